@@ -19,6 +19,7 @@ import asyncssh
 
 from buildpack import proxyheader
 from buildpack.errors import HeaderRefused, KeyNotAllowed
+from buildpack.standby import PING, PONG
 from controller.client import ControllerClient
 from controller.types import App, Key
 from discovery.wire.errors import NotFound, ServiceError
@@ -33,9 +34,6 @@ LOGIN_TIMEOUT_S = 60.0
 HEADER_TIMEOUT_S = 3.0
 _OPENSSH = re.compile(rb"SSH-2\.0-OpenSSH_.*\n")
 _NEWKEYS = bytes([0, 0, 0, 12, 10, 21])  # length, length of the padding, type
-PING = b"GET /ping "
-PONG = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
-"""hostd's health check: a process that hangs still accepts connections, but does not answer."""
 
 
 @dataclass(frozen=True)

@@ -3,9 +3,10 @@
 The controller has the SSH keys of those who may push. A client may run `git-receive-pack` and `git-upload-pack` on apps
 that its key may use, and nothing else: no shell, terminal, forwarding or files. Connections, commands, the time to log
 in, and the size and duration of a push are limited. Every node may have one: what they know of a repository is in
-`buildpack.history`. Started as `python3 -m buildpack.receive`; reached through the router's TCP route 2222.
+`buildpack.history`. Reached through the router's TCP route 2222. `buildpack.standby` starts it as
+`python3 -m buildpack.receive LISTENING_FD [CLIENT_FD]`, and it ends when it is idle.
 
-Environment: `PORT`, `SSH_PRIVATE_KEYS` (PEM, one or more), `CONTROLLER_URL` (http://controller.discoverd),
+Environment: `SSH_PRIVATE_KEYS` (PEM, one or more), `CONTROLLER_URL` (http://controller.discoverd),
 `CONTROLLER_KEY`, `BLOBSTORE_URL` (http://blobstore.discoverd), `BLOBSTORE_KEY`, `STORE_URL`, `STORE_CERT`, `STORE_KEY`
 and `STORE_CA` (discovery's store, of which it needs `/buildpack/`), `BUILD_ARTIFACT` and `STACK_ARTIFACT`
 (ids of the images' artifacts), `GIT_DATA` (/data/repos), `BUILD_MEMORY_MIB` (2048), `BUILD_DISK_MIB` (16384),
@@ -24,8 +25,9 @@ import shlex
 import signal
 import socket
 import ssl
+import sys
 import tempfile
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -42,6 +44,7 @@ from buildpack.places import Places
 from buildpack.push import PUSH_TIMEOUT_S, Hooks, Push
 from buildpack.repositories import Repositories, git_environment
 from buildpack.shelf import Shelf
+from buildpack.standby import TIDY_EVERY_S
 from buildpack.types import Recorded
 from controller.client import ControllerClient
 from controller.errors import AppNotFound, AppProtected
@@ -60,7 +63,6 @@ COMMANDS_MAX = 32
 KEY_COMMANDS_MAX = 16
 KEY_WISHES_MAX = 64
 """Commands that run or wait."""
-BACKLOG = 256
 CHUNK_BYTES = 64 * 1024
 SERVICES = ("git-receive-pack", "git-upload-pack", "git-lfs-transfer")
 NOTHING_TO_PUSH = b"0000"
@@ -68,7 +70,8 @@ NOTHING_TO_PUSH = b"0000"
 OBJECTS_REFUSED = b""" !     git refused the push before anything was built; its lines above say why.
  !     If an object of your history is broken, `git fsck --strict` finds it, and `git rebase` can repair it.
 """
-TIDY_EVERY_S = 600.0
+STAY_S = 2 * PUSH_TIMEOUT_S
+"""How long the daemon stays after a command began: more pushes tend to follow, and git may pack in the background."""
 UNNAMED_KEEP_S = 2 * PUSH_TIMEOUT_S
 """How long a blob stays that nobody names: a push names its bundle only once the release serves."""
 GIT_STOP_S = 5.0
@@ -79,7 +82,6 @@ _PEM = re.compile(r"-----BEGIN [^-]+-----.+?-----END [^-]+-----", re.DOTALL)
 class Settings:
     """What the daemon is told."""
 
-    port: int
     host_keys: str
     controller_url: str
     controller_key: str
@@ -91,6 +93,8 @@ class Settings:
     reserve_bytes: int
     builds_max: int
     router_token: str = ""
+    idle_s: float = 5.0
+    """How long it waits for a first command before it ends."""
     build: BuildSettings
 
     @classmethod
@@ -100,7 +104,6 @@ class Settings:
         try:
             build_memory_bytes = int(get("BUILD_MEMORY_MIB", "2048")) * MIB
             return cls(
-                port=int(get("PORT", "0")),
                 host_keys=environment["SSH_PRIVATE_KEYS"],
                 controller_url=get("CONTROLLER_URL", "http://controller.discoverd"),
                 controller_key=environment["CONTROLLER_KEY"].split(",")[0],
@@ -205,6 +208,7 @@ class GitServer:
         self._history = history
         self._hooks = hooks
         self._places = Places(COMMANDS_MAX, KEY_COMMANDS_MAX)
+        self._needed_until_s = 0.0
 
     async def handle(self, process: asyncssh.SSHServerProcess[bytes]) -> None:
         """Serve one command of a client, who is also told what is wrong with it."""
@@ -213,6 +217,7 @@ class GitServer:
             process.stderr.write(f"Waiting for other pushes and clones: number {position} in the queue\n".encode())
 
         status = 1
+        self._needed_until_s = max(self._needed_until_s, clock.monotonic_s() + STAY_S)
         connection = cast(Login, process.channel.get_connection().get_owner()).connection
         try:
             if self._places.wishes(connection.fingerprint) >= KEY_WISHES_MAX:
@@ -271,17 +276,26 @@ class GitServer:
         await self._repositories.pack_refs(push.repository)
         return status
 
-    async def tidy(self) -> None:
-        """Now and then remove what is of deleted apps, and keep anew the repositories whose bundles are missing."""
+    async def tidy_until_idle(self, idle_s: float, has_clients: Callable[[], bool]) -> None:
+        """Tidy now and then; return when no client is there, after `idle_s`, and `STAY_S` after the last command."""
+        self._needed_until_s = max(self._needed_until_s, clock.monotonic_s() + idle_s)
         while True:
-            try:
-                recorded = await self._history.all()
-                blobs = await self._forget_blobs()
-                for id in sorted({*self._repositories.ids(), *recorded}):
-                    await self._look_after(id, recorded.get(id), blobs)
-            except ServiceError as error:
-                log.info("repositories and slugs cannot be looked through: %s", error)
-            await asyncio.sleep(TIDY_EVERY_S)
+            await self._tidy()
+            next_s = clock.monotonic_s() + TIDY_EVERY_S
+            while clock.monotonic_s() < next_s:
+                await asyncio.sleep(min(1.0, TIDY_EVERY_S))
+                if clock.monotonic_s() > self._needed_until_s and not has_clients():
+                    return
+
+    async def _tidy(self) -> None:
+        """Remove what is of deleted apps, and keep anew the repositories whose bundles are missing."""
+        try:
+            recorded = await self._history.all()
+            blobs = await self._forget_blobs()
+            for id in sorted({*self._repositories.ids(), *recorded}):
+                await self._look_after(id, recorded.get(id), blobs)
+        except ServiceError as error:
+            log.info("repositories and slugs cannot be looked through: %s", error)
 
     async def _forget_blobs(self) -> set[str]:
         """Remove blobs that nobody names (their app was deleted, or their push failed); return the digests of all."""
@@ -390,10 +404,15 @@ def _signal_group(git: asyncio.subprocess.Process, number: signal.Signals) -> No
 
 
 @asynccontextmanager
-async def running(settings: Settings, host: str = "0.0.0.0") -> AsyncIterator[int]:  # noqa: S104
-    """Run git-receive and yield its port."""
+async def running(
+    settings: Settings, listening: socket.socket, clients: Sequence[socket.socket] = ()
+) -> AsyncIterator[int]:
+    """Run git-receive on a socket, which it closes, and yield its port; `clients` have been accepted already.
+
+    Once it is idle it sends this process a SIGTERM. Who connects from then on waits in the socket's backlog.
+    """
     keys = host_keys(settings.host_keys)
-    with tempfile.TemporaryDirectory(prefix="git-receive-") as scratch:
+    with listening, tempfile.TemporaryDirectory(prefix="git-receive-") as scratch:
         repositories = Repositories(settings.data, Path(scratch, "hooks"), reserve_bytes=settings.reserve_bytes)
         repositories.open()
         shelf = Shelf(settings.blobstore_url, settings.blobstore_key)
@@ -421,27 +440,30 @@ async def running(settings: Settings, host: str = "0.0.0.0") -> AsyncIterator[in
                 keepalive_count_max=4,
                 server_version="hostd",
             )
-            with socket.create_server((host, settings.port), backlog=BACKLOG) as listening:
-                listening.setblocking(False)
-                listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                door = Door(listening, None, doorkeeper.connection, CONNECTIONS_MAX)
-                async with hooks.listening(), asyncio.TaskGroup() as tasks:
-                    forever = (door.serve(), history.renew(), server.tidy())
-                    background = [tasks.create_task(work) for work in forever]
-                    port = listening.getsockname()[1]
-                    log.info("git-receive listens on %d", port)
-                    try:
-                        yield port
-                    finally:
-                        for task in background:
-                            task.cancel()
-                        doorkeeper.close()
+            door = Door(listening, None, doorkeeper.connection, CONNECTIONS_MAX)
+
+            async def tidy(accepting: asyncio.Task[None]) -> None:
+                await server.tidy_until_idle(settings.idle_s, lambda: door.is_in_use or bool(doorkeeper.connections))
+                accepting.cancel()
+                signal.raise_signal(signal.SIGTERM)
+
+            async with hooks.listening(), asyncio.TaskGroup() as tasks:
+                accepting = tasks.create_task(door.serve(clients))
+                background = [accepting, tasks.create_task(history.renew()), tasks.create_task(tidy(accepting))]
+                try:
+                    yield listening.getsockname()[1]
+                finally:
+                    for task in background:
+                        task.cancel()
+                    doorkeeper.close()
 
 
 def main() -> None:
-    """Start the daemon."""
+    """Start the daemon; it ends with the status 0 when it is idle, as when it is told to."""
     wire_logging.configure()
-    asyncio.run(until_stopped(running(Settings.read(os.environ))))
+    listening, *clients = (socket.socket(fileno=int(number)) for number in sys.argv[1:])
+    listening.setblocking(False)
+    asyncio.run(until_stopped(running(Settings.read(os.environ), listening, clients)))
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ import signal
 import socket
 import ssl
 from asyncio.sslproto import SSLProtocol
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from typing import cast
 
@@ -55,11 +55,18 @@ class Door:
         self._entered = entered
         self._waiting: dict[asyncio.Task[None], None] = {}
 
-    async def serve(self) -> None:
-        """Accept until cancelled, which sends away who stands at the door."""
+    @property
+    def is_in_use(self) -> bool:
+        """Whether somebody is on the way in."""
+        return bool(self._waiting)
+
+    async def serve(self, accepted: Iterable[socket.socket] = ()) -> None:
+        """Let in those that are `accepted`, and accept until cancelled, which sends away who stands at the door."""
         loop = asyncio.get_running_loop()
         has_complained = False
         async with asyncio.TaskGroup() as group:
+            for connection in accepted:
+                group.create_task(self._let_in(connection))
             while True:
                 try:
                     connection, _ = await loop.sock_accept(self._listening)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -12,7 +13,7 @@ import asyncssh
 import msgspec
 import pytest
 
-from buildpack import blobstore, receive, shelf
+from buildpack import blobstore, receive, shelf, standby
 from buildpack.build import BuildSettings
 from controller.types import Key
 from discovery.wire.serve import listen_tcp
@@ -160,7 +161,7 @@ class Cluster:
 
     def settings(self, blobstore_url: str, data: Path) -> receive.Settings:
         return receive.Settings(
-            port=0,
+            idle_s=math.inf,
             host_keys=self.host_key,
             controller_url=f"http://127.0.0.1:{self.controller_port}",
             controller_key="key",
@@ -198,7 +199,7 @@ async def server(tmp_path: Path, cluster: Cluster) -> AsyncIterator[Server]:
     shelf = {"BLOBSTORE_KEY": BLOBSTORE_KEY, "BLOBSTORE_DATA": str(tmp_path / "blobs"), "BLOBSTORE_RESERVE_MIB": "1"}
     async with blobstore.running(shelf, "127.0.0.1") as blobstore_port:
         settings = cluster.settings(f"http://127.0.0.1:{blobstore_port}", tmp_path / "repos")
-        async with receive.running(settings, "127.0.0.1") as port:
+        async with receive.running(settings, standby.listen("127.0.0.1", 0)) as port:
             yield Server(port, cluster.controller, settings.data, tmp_path / "blobs", tmp_path, blobstore_port)
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from buildpack import receive, source, start
+from buildpack import receive, source, standby, start
 from buildpack.refusals import BuildRefused
 from buildpack.repositories import Repositories
 from controller.types import Release
@@ -92,7 +92,7 @@ async def test_the_same_files_are_built_again_after_an_update_of_the_platform(
     old = cluster.settings(f"http://127.0.0.1:{server.blobstore_port}", tmp_path / "updated")
     updated = replace(old, build=replace(old.build, stack_artifact="newer"))
     git = server.git()
-    async with receive.running(updated, "127.0.0.1") as port:
+    async with receive.running(updated, standby.listen("127.0.0.1", 0)) as port:
         for each in (server, replace(server, port=port)):
             await git.commit({"index.html": "1"})
             pushed = await git("push", each.url("example"), "master")

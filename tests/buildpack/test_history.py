@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from buildpack import history, receive, shelf
+from buildpack import history, receive, shelf, standby
 from buildpack.errors import PushOvertaken
 from buildpack.history import PUSHES, REPOSITORIES, History, Seen
 from buildpack.repositories import Repositories
@@ -36,7 +36,7 @@ class Nodes:
         await self.stores.start(name, key=BLOBSTORE_KEY)
         settings = self.cluster.settings(ADDRESS, self.scratch / name / "repos")
         stack = self._running[name] = AsyncExitStack()
-        self.ports[name] = await stack.enter_async_context(receive.running(settings, "127.0.0.1"))
+        self.ports[name] = await stack.enter_async_context(receive.running(settings, standby.listen("127.0.0.1", 0)))
 
     async def stop(self, name: str) -> None:
         await self._running.pop(name).aclose()
