@@ -15,20 +15,27 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import sys
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
 from errno import ENODEV, ENXIO
+from importlib.util import find_spec, module_from_spec
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 from typing import Any
 
-from pyroute2 import AsyncIPRoute
-from pyroute2.netlink.exceptions import NetlinkError
-from pyroute2.netlink.nfnetlink.nfctsocket import AsyncNFCTSocket, NFCTAttrTuple
-
 from netns import rtnetlink
 from netns.errors import KernelError
+
+# pyroute2's `__init__` only gathers names, and imports every netlink family for that, Wi-Fi too: it is not run.
+if _spec := find_spec("pyroute2"):
+    sys.modules.setdefault("pyroute2", module_from_spec(_spec))
+
+import pyroute2.config.log  # noqa: F401 — keeps its log quiet
+from pyroute2.iproute import AsyncIPRoute
+from pyroute2.netlink.exceptions import NetlinkError
+from pyroute2.netlink.nfnetlink.nfctsocket import AsyncNFCTSocket, NFCTAttrTuple
 
 INNER_NAME = "eth0"
 _NETWORK_BITS_MIN = 8

@@ -130,6 +130,7 @@ def _global(settings: Settings, descriptors: Mapping[int, int]) -> list[str]:
         "    ssl-default-bind-options prefer-client-ciphers ssl-min-ver TLSv1.2 no-tls-tickets",
         # Sessions that may be resumed, held in memory from the start: the default of 20000 takes 4.8 MiB (measured).
         "    tune.ssl.cachesize 2000",
+        "    httpclient.ssl.verify none",  # we never use HAProxy's own client, for which it would load all public CAs
         *user,
         "",
         "defaults",

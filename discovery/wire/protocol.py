@@ -19,12 +19,18 @@ from starlette.types import Receive, Scope, Send
 from discovery.wire import attach
 from discovery.wire.limit import ConnectionLimit
 
-# `import uvicorn` loads its command line, which no daemon uses: 1.5 MiB and a fifth of the time of our imports.
-sys.modules.setdefault("uvicorn.main", SimpleNamespace(Server=None, main=None, run=None))  # type: ignore[arg-type]
+# uvicorn imports what no daemon uses: its command line (1.5 MiB, a fifth of the time of our imports), and what reads
+# configurations of logging (0.6 MiB). Whoever else imports these later gets the real ones.
+_UNUSED = {"uvicorn.main": SimpleNamespace(Server=None, main=None, run=None), "logging.config": SimpleNamespace()}
+_stand_ins = {name: module for name, module in _UNUSED.items() if name not in sys.modules}
+sys.modules.update(_stand_ins)  # type: ignore[arg-type]
 
 from uvicorn.config import Config  # noqa: E402
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol  # noqa: E402
 from uvicorn.server import ServerState  # noqa: E402
+
+for _name in _stand_ins:
+    del sys.modules[_name]
 
 KEEP_ALIVE_S = 75
 HEAD_BYTES_MAX = 16 * 1024
