@@ -25,6 +25,8 @@ from bench.stopping import is_stop_asked, on_signal
 
 ROOT = Path(__file__).parent.parent
 CLEAN_UP_S = 120.0
+_UNMOUNT = 'umount /sys/fs/cgroup/unified 2>/dev/null; exec "$@"'
+WITHOUT_UNIFIED = ("unshare", "-m", "--propagation", "private", "sh", "-c", _UNMOUNT, "sh")
 
 
 @dataclass(frozen=True)
@@ -66,10 +68,8 @@ def in_own_mounts() -> None:
     """Go on in a private mount namespace without the empty v2 mount of a hybrid machine, which crun refuses."""
     if os.environ.get("HOSTD_BENCH_MOUNTS") == "own":
         return
-    inside = 'umount /sys/fs/cgroup/unified 2>/dev/null; exec "$@"'
-    command = ["unshare", "-m", "--propagation", "private", "sh", "-c", inside, "sh"]
     os.environ["HOSTD_BENCH_MOUNTS"] = "own"
-    os.execvp(command[0], [*command, sys.executable, "-m", "bench.main", *sys.argv[1:]])
+    os.execvp(WITHOUT_UNIFIED[0], [*WITHOUT_UNIFIED, sys.executable, "-m", "bench.main", *sys.argv[1:]])
 
 
 def run_unit(name: str, result: Path) -> int:
