@@ -233,7 +233,7 @@ class CgroupStep(ABC):
 
     def pressure(self, job_id: str) -> dict[str, Pressure]:
         """Return how long the job's tasks waited for `cpu`, `memory` and `io`; without a v2 mount nothing."""
-        return pressure_in(f"{self._v2}{job_id}/")
+        return pressure_in(f"{self._v2}{job_id}", ".pressure")
 
     @abstractmethod
     def unenforced(self, resources: Resources) -> tuple[str, ...]:
@@ -297,11 +297,11 @@ def field(text: str, name: str) -> int:
     return int(text[begin:] if end < 0 else text[begin:end])
 
 
-def pressure_in(directory: str) -> dict[str, Pressure]:
-    """Read PSI of a v2 cgroup, or of the host from `/proc/pressure` (`directory` + `NAME`)."""
+def pressure_in(directory: str, suffix: str = "") -> dict[str, Pressure]:
+    """Read PSI of the host from `/proc/pressure`, or of a v2 cgroup, whose files have the `suffix` `.pressure`."""
     found = {}
     for name in ("cpu", "memory", "io"):
-        some, _, full = read(f"{directory}{name}{'.pressure' if directory[-1:] == '/' else ''}").partition("\n")
+        some, _, full = read(f"{directory}/{name}{suffix}").partition("\n")
         if some:
             found[name] = Pressure(some_s=_total_s(some), full_s=_total_s(full))
     return found

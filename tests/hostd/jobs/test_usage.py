@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -15,6 +16,7 @@ import pytest
 from hostd.cli.stats import rates, screen, size
 from hostd.jobs import metrics
 from hostd.jobs.usage import busy_s, link_bytes, process
+from hostd.runtime.cgroup_tree import pressure_in
 from hostd.types import MIB, JobStats, NodeStats, Pressure, Stats, Usage
 from tests.hostd.lab import Node, up_node, wait_until
 
@@ -95,6 +97,11 @@ def test_reading_proc() -> None:
     assert memory_bytes > MIB
     assert cpu_s > 0
     assert process(2**22 + 1) == (0, 0.0)
+
+
+def test_the_machines_pressure_is_read_from_files_without_a_suffix(tmp_path: Path) -> None:
+    (tmp_path / "io").write_text("some avg10=0.00 total=2500000\nfull avg10=0.00 total=1000000\n")
+    assert pressure_in(str(tmp_path)) == {"io": Pressure(some_s=2.5, full_s=1.0)}
 
 
 # screens
