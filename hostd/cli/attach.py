@@ -6,32 +6,30 @@ import argparse
 import sys
 from typing import Any
 
+from discovery.wire.blocking import BlockingCaller
 from hostd.cli.command import add
 from hostd.cli.connect import caller_of, job_path
-from hostd.types import Job
+from hostd.types import Job, JobSpec
 
 
 def attach_job(arguments: argparse.Namespace) -> int:
-    from discovery.wire import terminal
-
     caller = caller_of(arguments)
     job = caller.request("GET", job_path(arguments.id), into=Job)
-    path = job_path(arguments.id) + "/attach" + ("?logs=true" if arguments.logs else "")
-    has_input = job.spec.has_stdin or job.spec.has_tty
-    stdin = 0 if has_input else None
-    keys = terminal.detach_keys_of(arguments.detach_keys)
-    aside = job_path(arguments.id) + "/signal"
-    status = terminal.attach(caller, path, has_tty=job.spec.has_tty, stdin=stdin, detach_keys=keys, signal_path=aside)
-    return left(status, arguments.id)
+    return be_terminal(caller, job.spec, arguments.detach_keys, has_logs=arguments.logs)
 
 
-def left(status: int, job_id: str) -> int:
-    """Say so if the person has detached; return the exit status."""
+def be_terminal(caller: BlockingCaller, spec: JobSpec, detach_keys: str, *, has_logs: bool) -> int:
+    """Be a job's terminal until it ends or the person detaches; return the exit status."""
     from discovery.wire import terminal
 
+    path = job_path(spec.id) + "/attach" + ("?logs=true" if has_logs else "")
+    stdin = 0 if spec.has_stdin or spec.has_tty else None
+    keys = terminal.detach_keys_of(detach_keys)
+    aside = job_path(spec.id) + "/signal"
+    status = terminal.attach(caller, path, has_tty=spec.has_tty, stdin=stdin, detach_keys=keys, signal_path=aside)
     if status != terminal.DETACHED:
         return status
-    print(f"\ndetached; `hostd attach {job_id}` comes back", file=sys.stderr)
+    print(f"\ndetached; `hostd attach {spec.id}` comes back", file=sys.stderr)
     return 0
 
 

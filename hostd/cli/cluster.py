@@ -32,11 +32,11 @@ _MESH_S = 60.0
 _UNITS_S = {"m": 60, "h": 3600, "d": 86400}
 
 
-def list_nodes(arguments: argparse.Namespace) -> int:
+def list_nodes(arguments: argparse.Namespace) -> None:
     nodes = caller_of(arguments).request("GET", "/nodes", into=list[NodeStatus])
     if arguments.json:
         print_json(nodes)
-        return 0
+        return
     rows = [
         (
             node.id,
@@ -49,7 +49,6 @@ def list_nodes(arguments: argparse.Namespace) -> int:
     ]
     print_table(("NODE", "ADDRESS", "STATE", "STORE", "TAGS"), rows)
     print(f"\n{_votes_mean(nodes)}")
-    return 0
 
 
 def _votes_mean(nodes: Sequence[NodeStatus]) -> str:
@@ -67,13 +66,12 @@ def _votes_mean(nodes: Sequence[NodeStatus]) -> str:
     return f"{voters} nodes have votes in the store: any {(voters - 1) // 2} of them may fail."
 
 
-def remove_node(arguments: argparse.Namespace) -> int:
+def remove_node(arguments: argparse.Namespace) -> None:
     caller_of(arguments).request("DELETE", f"/nodes/{arguments.node_id}")
     print(f"{arguments.node_id} is no node of this cluster any more; `make purge` there removes what it had")
-    return 0
 
 
-def update_nodes(arguments: argparse.Namespace) -> int:
+def update_nodes(arguments: argparse.Namespace) -> None:
     """Have the other nodes take over this one's program, one after the other."""
     config = local_config(arguments)
     own = caller_of(arguments).request("GET", "/status", into=HostStatus)
@@ -94,7 +92,6 @@ def update_nodes(arguments: argparse.Namespace) -> int:
                 )
             time.sleep(1)
         print(f"{node.id} is updated")
-    return 0
 
 
 def _has(host: BlockingCaller, program: str) -> bool:
@@ -111,7 +108,7 @@ def _seconds(text: str) -> int:
     return int(match[1]) * _UNITS_S[match[2]]
 
 
-def print_token(arguments: argparse.Namespace) -> int:
+def print_token(arguments: argparse.Namespace) -> None:
     config = local_config(arguments)
     if arguments.mesh:
         _put_on_mesh(caller_of(arguments), BlockingCaller(f"unix://{config.discovery_socket}"))
@@ -127,7 +124,6 @@ def print_token(arguments: argparse.Namespace) -> int:
         until = time.strftime("%H:%M" if token.ends_at - clock.now_s() < _UNITS_S["d"] else "%F %H:%M",
                               time.localtime(token.ends_at))  # fmt: skip
         print(f"Paste this as root on a Debian 12 or 13 machine; it is good for one machine, until {until}:\n\n{line}")
-    return 0
 
 
 def _put_on_mesh(host: BlockingCaller, store: BlockingCaller) -> None:
@@ -156,13 +152,13 @@ def _pin(config: Config) -> str:
     return "sha256//" + base64.b64encode(hashlib.sha256(key).digest()).decode()
 
 
-def join(arguments: argparse.Namespace) -> int:
+def join(arguments: argparse.Namespace) -> None:
     """Get what makes a node of this machine, and keep it; hostd does the rest when it starts."""
     config = settings_of.with_host_ip(local_config(arguments))
     done = config.state_dir / "joined_by"
     if done.exists() and done.read_text() == arguments.url:  # what comes after this was cut off
         print(f"this machine is node {config.host_id}")
-        return 0
+        return
     if config.discovery_state_dir.exists():
         raise Conflict(
             "this machine has a cluster already", hint="`hostd nodes` shows it; `make purge` removes it with all data"
@@ -198,7 +194,6 @@ def join(arguments: argparse.Namespace) -> int:
     write_nodes(config, admitted.nodes)
     write_durably(done, arguments.url.encode())
     print(f"this machine is node {admitted.host_id} of a cluster of {len(admitted.nodes)}")
-    return 0
 
 
 def _set_store(store: str, config: Config) -> None:

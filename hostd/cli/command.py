@@ -8,7 +8,8 @@ from typing import Any, NoReturn
 
 from discovery.wire.errors import Invalid
 
-Command = Callable[[argparse.Namespace], int]
+Command = Callable[[argparse.Namespace], int | None]
+"""Returns an exit status of its own, or nothing for 0."""
 EXIT_CODES = (
     "exit codes: 0 done, 64 bad input, 66 not found, 69 not reachable, 70 internal error, 73 exists, 75 conflict,"
     " 77 not allowed; `run` exits with the job's own"
@@ -37,3 +38,14 @@ def add(
     if has_json:
         parser.add_argument("--json", action="store_true", help="print JSON")
     return parser
+
+
+def add_group(commands: Any, name: str, summary: str, description: str) -> Any:
+    """Add a word that has commands of its own, and return what these are added to."""
+    parser = commands.add_parser(name, help=summary, description=description)
+    return parser.add_subparsers(metavar="COMMAND", required=True)
+
+
+def add_repeated(parser: argparse.ArgumentParser, *flags: str, metavar: str | None = None, help: str) -> None:
+    """Add a flag that may be given any number of times; its values are a list."""
+    parser.add_argument(*flags, action="append", default=[], metavar=metavar, help=help)

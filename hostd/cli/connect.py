@@ -47,10 +47,14 @@ def caller_of(arguments: argparse.Namespace, timeout_s: float = 30.0) -> Blockin
         if not re.fullmatch(r"https://[^/?#]+/?", host):
             raise Invalid(f"host {host!r}", hint="https://HOST:PORT")
         return BlockingCaller(host, timeout_s=timeout_s, tls=_certificate(arguments), prefix=prefix)
-    socket = config_of(arguments).api_socket
+    return local_caller("hostd", config_of(arguments).api_socket, timeout_s, prefix)
+
+
+def local_caller(daemon: str, socket: Path, timeout_s: float, prefix: str = "") -> BlockingCaller:
+    """Return a caller of a daemon of this machine. Raises `Unavailable`, `Unauthorized`."""
     try:
         if not socket.exists():
-            raise Unavailable(f"hostd is not running here: there is no {socket}", hint="sudo hostd up")
+            raise Unavailable(f"{daemon} is not running here: there is no {socket}", hint="sudo hostd up")
     except PermissionError:
         raise Unauthorized(f"only root may speak to {socket}", hint="try again with sudo") from None
     return BlockingCaller(f"unix://{socket}", timeout_s=timeout_s, prefix=prefix)
@@ -87,3 +91,7 @@ def labels_query(words: Sequence[str]) -> str:
 
 def job_path(job_id: str) -> str:
     return "/jobs/" + quote(job_id, safe="")
+
+
+def image_path(name: str) -> str:
+    return "/images/" + quote(name, safe="")

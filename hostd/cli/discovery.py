@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 import signal
 import socket
@@ -19,10 +20,10 @@ import msgspec
 from discovery.types import StoreStatus
 from discovery.wire import clock
 from discovery.wire.blocking import BlockingCaller
-from discovery.wire.errors import Conflict, ErrorBody, Internal, Invalid, ServiceError, Unauthorized, Unavailable
-from hostd.cli.command import add
-from hostd.cli.connect import local_config
-from hostd.cli.output import mebibytes, print_json, print_table
+from discovery.wire.errors import Conflict, ErrorBody, Internal, Invalid, ServiceError, Unavailable
+from hostd.cli.command import add, add_group
+from hostd.cli.connect import local_caller, local_config
+from hostd.cli.output import mebibytes, print_json, print_list
 from hostd.config import Config
 
 _RESTART_S = 30.0
@@ -37,46 +38,38 @@ class _Contents(msgspec.Struct):
 
 
 def _caller(config: Config, timeout_s: float = 30.0) -> BlockingCaller:
-    path = config.discovery_socket
-    try:
-        if not path.exists():
-            raise Unavailable(f"discovery is not running here: there is no {path}", hint="sudo hostd up")
-    except PermissionError:
-        raise Unauthorized(f"only root may speak to {path}", hint="try again with sudo") from None
-    return BlockingCaller(f"unix://{path}", timeout_s=timeout_s)
+    return local_caller("discovery", config.discovery_socket, timeout_s)
 
 
-def show_status(arguments: argparse.Namespace) -> int:
-    status = _caller(local_config(arguments)).request("GET", "/status", into=StoreStatus)
+def _status(config: Config) -> StoreStatus:
+    return _caller(config).request("GET", "/status", into=StoreStatus)
+
+
+def show_status(arguments: argparse.Namespace) -> None:
+    status = _status(local_config(arguments))
     if arguments.json:
         print_json(status)
-        return 0
+        return
     for name, value in msgspec.structs.asdict(status).items():
         if name == "members":
             value = ", ".join(member.id for member in status.members) or "-"
         elif name == "disk_bytes":
             value = mebibytes(status.disk_bytes)
         print(f"{name.replace('_', ' ') + ':':<22} {value}")
-    return 0
 
 
-def list_members(arguments: argparse.Namespace) -> int:
-    status = _caller(local_config(arguments)).request("GET", "/status", into=StoreStatus)
-    if arguments.json:
-        print_json(status.members)
-        return 0
+def list_members(arguments: argparse.Namespace) -> None:
+    status = _status(local_config(arguments))
     rows = [
         (each.id, each.address or "-", "leader" if each.is_leader else "voter" if each.is_voter else "learner")
         for each in status.members
     ]
-    print_table(("MEMBER", "ADDRESS", "ROLE"), rows)
-    return 0
+    print_list(arguments, status.members, ("MEMBER", "ADDRESS", "ROLE"), rows)
 
 
-def change_member(arguments: argparse.Namespace) -> int:
+def change_member(arguments: argparse.Namespace) -> None:
     """Promote or demote; the leader carries it out, wherever it is."""
-    verb = "remove" if getattr(arguments, "remove", False) else arguments.verb
-    query = {"address": arguments.address} if getattr(arguments, "address", "") else None
+    verb, query = arguments.verb, {"address": arguments.address} if arguments.address else None
     path = f"/members/{quote(arguments.member, safe='')}/{verb}"
     _caller(local_config(arguments)).request("POST", path, query=query)
     said = {
@@ -85,15 +78,14 @@ def change_member(arguments: argparse.Namespace) -> int:
         "remove": "is no member",
     }
     print(f"{arguments.member} {said[verb]}")
-    return 0
 
 
-def force_new_cluster(arguments: argparse.Namespace) -> int:
+def force_new_cluster(arguments: argparse.Namespace) -> None:
     config = local_config(arguments)
     if config.store:
         raise Invalid("the store is elsewhere: this node is no member", hint=config.store)
     pid = _pid_of_daemon(config)
-    status = _caller(config).request("GET", "/status", into=StoreStatus) if pid else None
+    status = _status(config) if pid else None
     if status and status.leader_id and not arguments.despite_leader:
         raise Conflict(
             f"the store has a leader, {status.leader_id}: nothing needs to be forced",
@@ -106,15 +98,13 @@ def force_new_cluster(arguments: argparse.Namespace) -> int:
         )
     if pid:
         _offline("force", "--state-dir", str(config.discovery_state_dir), "--when-it-starts")
-        os.kill(pid, signal.SIGTERM)
-        _wait_for_another(config, pid)
+        _restart(config, pid)
     else:
         _offline("force", "--state-dir", str(config.discovery_state_dir))
     print("this member is a cluster of its own now; wipe the others and promote them to have them back")
-    return 0
 
 
-def save_snapshot(arguments: argparse.Namespace) -> int:
+def save_snapshot(arguments: argparse.Namespace) -> None:
     """Write beside, check, sync, rename: the file is there as a whole or not at all."""
     path = Path(arguments.file)
     if path.exists() and not arguments.replace:
@@ -140,29 +130,26 @@ def save_snapshot(arguments: argparse.Namespace) -> int:
     else:
         size = mebibytes(path.stat().st_size)
         print(f"{path}: {contents.keys} keys as of revision {contents.revision}, {size}")
-    return 0
 
 
-def restore_snapshot(arguments: argparse.Namespace) -> int:
+def restore_snapshot(arguments: argparse.Namespace) -> None:
     config = local_config(arguments)
     if config.store:
         contents = _run("follower.moving", arguments.file, config.store, config.store_ca, config.store_cert)
         print(f"wrote {contents.keys} keys as of revision {contents.revision} to {config.store}")
-        return 0
+        return
     directory = config.discovery_state_dir
     flags = [f"--address={config.raft_address}", *(["--discard-current"] if arguments.discard_current else [])]
     contents = _offline("restore", arguments.file, "--state-dir", str(directory), *flags)
     pid = _pid_of_daemon(config)
     if pid:
-        os.kill(pid, signal.SIGTERM)  # hostd starts it again, and it takes the new store as it starts
-        _wait_for_another(config, pid)
+        _restart(config, pid)  # it takes the new store as it starts
     else:
         _offline("adopt", "--state-dir", str(directory))
     print(f"restored {contents.keys} keys as of revision {contents.revision}")
     aside = sorted(directory.parent.glob(directory.name + ".before-*"), key=lambda path: path.stat().st_mtime)
     if aside:
         print(f"what was there before is in {aside[-1]}")
-    return 0
 
 
 def _offline(*words: str) -> _Contents:
@@ -190,16 +177,15 @@ def _pid_of_daemon(config: Config) -> int:
         return int(struct.unpack("iII", one.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0])
 
 
-def _wait_for_another(config: Config, pid: int) -> None:
+def _restart(config: Config, pid: int) -> None:
+    """End the daemon, and wait until hostd has started another that answers."""
+    os.kill(pid, signal.SIGTERM)
     deadline_s = clock.monotonic_s() + _RESTART_S
     while True:
-        now = _pid_of_daemon(config)
-        if now not in (0, pid):
-            try:
-                _caller(config).request("GET", "/status", into=StoreStatus)
+        if _pid_of_daemon(config) not in (0, pid):
+            with contextlib.suppress(ServiceError):
+                _status(config)
                 return
-            except ServiceError:
-                pass
         if clock.monotonic_s() > deadline_s:
             log = config.state_dir / "discovery.log"
             raise Unavailable(
@@ -209,8 +195,7 @@ def _wait_for_another(config: Config, pid: int) -> None:
 
 
 def declare(commands: Any) -> None:
-    store = commands.add_parser("discovery", help="look after the store", description="The store of the cluster.")
-    verbs = store.add_subparsers(metavar="COMMAND", required=True)
+    verbs = add_group(commands, "discovery", "look after the store", "The store of the cluster.")
     add(verbs, "status", show_status, "show how the store is here", "hostd discovery status --json", has_json=True)
     add(verbs, "members", list_members, "list the members of the store", "hostd discovery members", has_json=True)
     promote = add(
@@ -232,8 +217,8 @@ def declare(commands: Any) -> None:
         "hostd discovery demote host-4",
     )
     demote.add_argument("member", metavar="MEMBER")
-    demote.add_argument("--remove", action="store_true", help="and take it off the list")
-    demote.set_defaults(verb="demote")
+    demote.add_argument("--remove", dest="verb", action="store_const", const="remove", help="and take it off the list")
+    demote.set_defaults(verb="demote", address="")
     force = add(
         verbs,
         "force-new-cluster",
@@ -244,8 +229,7 @@ def declare(commands: Any) -> None:
     )
     force.add_argument("--lose-what-others-have", action="store_true", help="say that this is meant")
     force.add_argument("--despite-leader", action="store_true", help="even though the store works")
-    snapshots = verbs.add_parser("snapshot", help="save or restore the whole store", description="Snapshots.")
-    kinds = snapshots.add_subparsers(metavar="COMMAND", required=True)
+    kinds = add_group(verbs, "snapshot", "save or restore the whole store", "Snapshots.")
     save = add(
         kinds,
         "save",

@@ -8,14 +8,14 @@ from typing import Any
 
 import msgspec
 
-from hostd.cli.command import add
+from hostd.cli.command import add, add_repeated
 from hostd.cli.connect import caller_of, labels_query
 from hostd.types import JobEvent
 
 _OF_THE_PAST = ("snapshot", "current")
 
 
-def show_events(arguments: argparse.Namespace) -> int:
+def show_events(arguments: argparse.Namespace) -> None:
     query = labels_query(arguments.label)
     for event in caller_of(arguments).events("/events" + (f"?{query}" if query else ""), JobEvent):
         if event.kind in _OF_THE_PAST and not arguments.snapshot:
@@ -25,7 +25,6 @@ def show_events(arguments: argparse.Namespace) -> int:
             continue
         at = datetime.fromtimestamp(event.at, UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")[:-3] + "Z"
         print(" ".join([at, event.kind, *_about(event)]), flush=True)
-    return 0
 
 
 def _about(event: JobEvent) -> list[str]:
@@ -50,5 +49,5 @@ def declare(commands: Any) -> None:
         "hostd events --label app=example",
         has_json=True,
     )
-    events.add_argument("-l", "--label", action="append", default=[], metavar="KEY=VALUE", help="only with this label")
+    add_repeated(events, "-l", "--label", metavar="KEY=VALUE", help="only with this label")
     events.add_argument("--snapshot", action="store_true", help="first what there is, then `current`")

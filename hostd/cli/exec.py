@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from hostd.cli.command import add
+from hostd.cli.command import add, add_repeated
 from hostd.cli.connect import caller_of, job_path, labels_of
 from hostd.types import ExecSpec, ExecStarted
 
@@ -50,7 +50,7 @@ def declare(commands: Any) -> None:
     run.add_argument("-t", "--tty", action="store_true", help="give it a terminal")
     run.add_argument("-i", "--stdin", action="store_true", help="send it our stdin")
     run.add_argument("-d", "--detach", action="store_true", help="print its id and leave it running")
-    run.add_argument("-e", "--env", action="append", default=[], metavar="KEY=VALUE", help="environment variable")
+    add_repeated(run, "-e", "--env", metavar="KEY=VALUE", help="environment variable")
     run.add_argument("-w", "--workdir", "--cwd", default="", metavar="DIR", help="working directory")
     run.add_argument("-u", "--user", default="", metavar="USER[:GROUP]", help="user (default: the job's)")
     run.add_argument("id", metavar="ID")

@@ -9,36 +9,31 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 from discovery.wire.config import add_flags
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound, Unauthorized, Unavailable
-from hostd.cli.command import add
-from hostd.cli.connect import caller_of, local_config
-from hostd.cli.output import print_json, print_table
+from hostd.cli.command import add, add_group
+from hostd.cli.connect import caller_of, image_path, local_config
+from hostd.cli.output import mebibytes, print_json, print_list
 from hostd.config import SETTINGS
-from hostd.types import MIB, Image, Pruned
+from hostd.types import Image, Pruned
 
 
-def list_images(arguments: argparse.Namespace) -> int:
+def list_images(arguments: argparse.Namespace) -> None:
     images = caller_of(arguments).request("GET", "/images", into=list[Image])
-    if arguments.json:
-        print_json(images)
-        return 0
     rows = [
         (
             image.name,
             image.digest.removeprefix("sha256:")[:12],
             str(len(image.layers)),
-            f"{sum(layer.size_bytes for layer in image.layers) / MIB:.1f} MiB",
+            mebibytes(sum(layer.size_bytes for layer in image.layers)),
         )
         for image in images
     ]
-    print_table(("NAME", "DIGEST", "LAYERS", "SIZE"), rows)
-    return 0
+    print_list(arguments, images, ("NAME", "DIGEST", "LAYERS", "SIZE"), rows)
 
 
-def build_images(arguments: argparse.Namespace) -> int:
+def build_images(arguments: argparse.Namespace) -> None:
     from rootfs.errors import RootfsError
     from rootfs.images import build_images as build
 
@@ -56,10 +51,9 @@ def build_images(arguments: argparse.Namespace) -> int:
         raise Invalid(str(error), hint=getattr(error, "hint", "")) from error
     for image in images:
         print(f"{image.name} {image.digest}")
-    return 0
 
 
-def import_images(arguments: argparse.Namespace) -> int:
+def import_images(arguments: argparse.Namespace) -> None:
     from rootfs.intake import import_images as import_them
     from rootfs.store import Store
 
@@ -74,10 +68,9 @@ def import_images(arguments: argparse.Namespace) -> int:
         )
     for image in images:
         print(f"{image.name} {image.digest}")
-    return 0
 
 
-def pull_image(arguments: argparse.Namespace) -> int:
+def pull_image(arguments: argparse.Namespace) -> None:
     from rootfs import reference as references
     from rootfs.credentials import CredentialsFile
     from rootfs.registry import pull
@@ -86,7 +79,9 @@ def pull_image(arguments: argparse.Namespace) -> int:
     config = local_config(arguments)
     with _told():
         reference = references.parse(arguments.reference, config.default_registry)
-        _check_insecure(arguments, reference.registry, is_explicit=reference.is_explicit)
+        if arguments.insecure and not (reference.is_explicit or references.is_loopback(reference.registry)):
+            hint = "name the registry: REGISTRY/NAME:TAG"
+            raise Invalid(f"--insecure with {reference.registry}, which was not named", hint=hint)
         image = pull(
             Store(config.images_dir),
             reference,
@@ -97,17 +92,9 @@ def pull_image(arguments: argparse.Namespace) -> int:
             progress=lambda text: print(text, file=sys.stderr, flush=True),
         )
     print(f"{image.name} {image.digest}")
-    return 0
 
 
-def _check_insecure(arguments: argparse.Namespace, registry: str, *, is_explicit: bool) -> None:
-    from rootfs.reference import is_loopback
-
-    if arguments.insecure and not (is_explicit or is_loopback(registry)):
-        raise Invalid(f"--insecure with {registry}, which was not named", hint="name the registry: REGISTRY/NAME:TAG")
-
-
-def log_in(arguments: argparse.Namespace) -> int:
+def log_in(arguments: argparse.Namespace) -> None:
     from rootfs.credentials import Credentials, CredentialsFile
     from rootfs.registry import check_login
     from rootfs.store import Store
@@ -119,34 +106,30 @@ def log_in(arguments: argparse.Namespace) -> int:
         check_login(Store(config.images_dir), arguments.registry, credentials, is_insecure=arguments.insecure)
         CredentialsFile(config.registry_credentials).set(arguments.registry, credentials)
     print(f"{arguments.registry} knows {arguments.user}")
-    return 0
 
 
-def log_out(arguments: argparse.Namespace) -> int:
+def log_out(arguments: argparse.Namespace) -> None:
     from rootfs.credentials import CredentialsFile
 
     with _told():
         if not CredentialsFile(local_config(arguments).registry_credentials).remove(arguments.registry):
             raise NotFound(f"nobody is logged in at {arguments.registry}")
     print(f"{arguments.registry} is forgotten")
-    return 0
 
 
-def remove_images(arguments: argparse.Namespace) -> int:
+def remove_images(arguments: argparse.Namespace) -> None:
     caller = caller_of(arguments, timeout_s=600.0)
     for name in arguments.name:
-        caller.request("DELETE", "/images/" + quote(name, safe=""))
+        caller.request("DELETE", image_path(name))
         print(f"{name} removed")
-    return 0
 
 
-def prune_images(arguments: argparse.Namespace) -> int:
+def prune_images(arguments: argparse.Namespace) -> None:
     pruned = caller_of(arguments, timeout_s=600.0).request("POST", "/images/prune", into=Pruned)
     if arguments.json:
         print_json(pruned)
     else:
-        print(f"{pruned.freed_bytes / MIB:.1f} MiB freed, {pruned.layers} layers removed")
-    return 0
+        print(f"{mebibytes(pruned.freed_bytes)} freed, {pruned.layers} layers removed")
 
 
 @contextmanager
@@ -172,14 +155,12 @@ def _told() -> Iterator[None]:
         raise Unauthorized(f"only root may change the images: {error}", hint="try again with sudo") from error
 
 
-def inspect_image(arguments: argparse.Namespace) -> int:
-    print_json(caller_of(arguments).request("GET", "/images/" + quote(arguments.name, safe=""), into=Image))
-    return 0
+def inspect_image(arguments: argparse.Namespace) -> None:
+    print_json(caller_of(arguments).request("GET", image_path(arguments.name), into=Image))
 
 
 def declare(commands: Any) -> None:
-    image = commands.add_parser("image", help="list, build, import, pull, remove", description="The host's images.")
-    image_commands = image.add_subparsers(metavar="COMMAND", required=True)
+    image_commands = add_group(commands, "image", "list, build, import, pull, remove", "The host's images.")
     for name in ("list", "ls"):
         add(image_commands, name, list_images, "list the images", f"hostd image {name}", has_json=True)
     build = add(image_commands, "build", build_images, "build images (all if none is named)", "hostd image build")

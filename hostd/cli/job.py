@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 
 from discovery.wire.errors import Invalid
-from hostd.cli.command import add
+from hostd.cli.command import add, add_repeated
 from hostd.cli.connect import caller_of, job_path, labels_query
-from hostd.cli.output import age, print_json, print_table
+from hostd.cli.output import age, print_json, print_list
 from hostd.types import ENDED, Job, SignalRequest
 
 
@@ -28,12 +28,10 @@ def _why(job: Job) -> str:
     return f" ({job.end_reason})" if job.end_reason not in ("", "exited", "start-failed") else ""
 
 
-def list_jobs(arguments: argparse.Namespace) -> int:
+def list_jobs(arguments: argparse.Namespace) -> None:
     query = "&".join(filter(None, [labels_query(arguments.label), "" if arguments.all else "active"]))
     jobs = caller_of(arguments).request("GET", "/jobs" + (f"?{query}" if query else ""), into=list[Job])
-    if arguments.json:
-        print_json(jobs if arguments.env else [without_env(job) for job in jobs])
-        return 0
+    shown = jobs if arguments.env else [without_env(job) for job in jobs]
     rows = [
         (
             job.spec.id,
@@ -46,16 +44,14 @@ def list_jobs(arguments: argparse.Namespace) -> int:
         )
         for job in jobs
     ]
-    print_table(("ID", "STATUS", "AGE", "IP", "PORTS", "EXIT", "COMMAND"), rows)
-    return 0
+    print_list(arguments, shown, ("ID", "STATUS", "AGE", "IP", "PORTS", "EXIT", "COMMAND"), rows)
 
 
-def stop_jobs(arguments: argparse.Namespace) -> int:
+def stop_jobs(arguments: argparse.Namespace) -> None:
     caller = caller_of(arguments, timeout_s=600.0)
     for job_id in arguments.id:
         caller.request("POST", job_path(job_id) + "/stop", into=Job, query={"wait": ""})
         print(f"{job_id} stopped")
-    return 0
 
 
 def signal_number(text: str) -> int:
@@ -68,20 +64,18 @@ def signal_number(text: str) -> int:
         raise Invalid(f"signal {text!r}", hint="a number or a name such as HUP") from None
 
 
-def signal_jobs(arguments: argparse.Namespace) -> int:
+def signal_jobs(arguments: argparse.Namespace) -> None:
     caller, number = caller_of(arguments), signal_number(arguments.signal)
     for job_id in arguments.id:
         caller.request("POST", job_path(job_id) + "/signal", body=SignalRequest(number=number))
-    return 0
 
 
-def inspect_job(arguments: argparse.Namespace) -> int:
+def inspect_job(arguments: argparse.Namespace) -> None:
     job = caller_of(arguments).request("GET", job_path(arguments.id), into=Job)
     print_json(job if arguments.env else without_env(job))
-    return 0
 
 
-def forget_jobs(arguments: argparse.Namespace) -> int:
+def forget_jobs(arguments: argparse.Namespace) -> None:
     caller = caller_of(arguments)
     ids = arguments.id
     if not ids:
@@ -89,14 +83,13 @@ def forget_jobs(arguments: argparse.Namespace) -> int:
     for job_id in ids:
         caller.request("DELETE", job_path(job_id))
         print(f"{job_id} forgotten")
-    return 0
 
 
 def declare(commands: Any) -> None:
     ps = add(commands, "ps", list_jobs, "list jobs", "hostd ps --label app=example", has_json=True)
     ps.add_argument("-a", "--all", action="store_true", help="ended jobs, too")
     ps.add_argument("--env", action="store_true", help="show the environment's values in JSON")
-    ps.add_argument("-l", "--label", action="append", default=[], metavar="KEY=VALUE", help="only with this label")
+    add_repeated(ps, "-l", "--label", metavar="KEY=VALUE", help="only with this label")
     stop = add(commands, "stop", stop_jobs, "end jobs and wait for it", "hostd stop run-0123456789ab")
     stop.add_argument("id", nargs="+", metavar="ID")
     send = add(commands, "signal", signal_jobs, "send a signal to a job", "hostd signal run-0123456789ab HUP")

@@ -46,16 +46,14 @@ def since(text: str) -> dict[str, str]:
     return {"since_ms": str(max(int(at * 1000), 0))}
 
 
-def show_log(arguments: argparse.Namespace) -> int:
+def show_log(arguments: argparse.Namespace) -> None:
     query = {"follow": "true"} if arguments.follow else {}
     query |= {"lines": str(arguments.lines)} if arguments.lines is not None else {}
     query |= since(arguments.since) if arguments.since else {}
     if arguments.json:
         _print_json(arguments, query)
-        return 0
-    query |= {"stream": str(arguments.stream)} if arguments.stream is not None else {}
-    _print_text(arguments, query)
-    return 0
+    else:
+        _print_text(arguments, query | ({} if arguments.stream is None else {"stream": str(arguments.stream)}))
 
 
 def _print_json(arguments: argparse.Namespace, query: dict[str, str]) -> None:

@@ -115,7 +115,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if noun and noun not in NOUNS:
             _run_other(noun, words[words.index(noun) + 1 :])
         parsed = parser([noun] if noun else NOUNS).parse_args(words)
-        return int(parsed.act(parsed))
+        return parsed.act(parsed) or 0
     except ServiceError as error:
         print(f"hostd: {error.message}", file=sys.stderr)
         if error.hint:

@@ -45,33 +45,30 @@ def bring_up(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def take_down(arguments: argparse.Namespace) -> int:
+def take_down(arguments: argparse.Namespace) -> None:
     from hostd.cli import background
 
     background.down(local_config(arguments), print)
     print("hostd is down")
-    return 0
 
 
-def show_status(arguments: argparse.Namespace) -> int:
+def show_status(arguments: argparse.Namespace) -> None:
     status = caller_of(arguments).request("GET", "/status", into=HostStatus)
     if arguments.json:
         print_json(status)
-        return 0
+        return
     fields = msgspec.structs.asdict(status)
     extra = [*fields.pop("features").items(), *fields.pop("sysctls").items()]
     extra += [("obstacle", text) for text in fields.pop("obstacles") or ("none",)]
     for name, value in [*((name.replace("_", " "), value) for name, value in fields.items()), *extra]:
         print(f"{name + ':':<40} {value}")
-    return 0
 
 
-def show_version(arguments: argparse.Namespace) -> int:
+def show_version(arguments: argparse.Namespace) -> None:
     if arguments.json:
         print_json({"version": VERSION})
     else:
         print(f"hostd {VERSION}")
-    return 0
 
 
 def change_node(arguments: argparse.Namespace, changed: Callable[[Node], Node]) -> Node:
@@ -88,17 +85,16 @@ def change_node(arguments: argparse.Namespace, changed: Callable[[Node], Node]) 
     return asyncio.run(change())
 
 
-def drain(arguments: argparse.Namespace) -> int:
+def drain(arguments: argparse.Namespace) -> None:
     is_draining = arguments.is_draining
     change_node(arguments, lambda node: msgspec.structs.replace(node, is_draining=is_draining))
     if is_draining:
         print(f"{arguments.node_id} gets no new jobs, and those that can run elsewhere move now")
     else:
         print(f"{arguments.node_id} gets new jobs again")
-    return 0
 
 
-def tag(arguments: argparse.Namespace) -> int:
+def tag(arguments: argparse.Namespace) -> None:
     tags = labels_of(arguments.tags)
 
     def tagged(node: Node) -> Node:
@@ -106,7 +102,6 @@ def tag(arguments: argparse.Namespace) -> int:
 
     node = change_node(arguments, tagged)
     print(" ".join(f"{key}={value}" for key, value in sorted(node.tags.items())) or f"{node.id} has no tags")
-    return 0
 
 
 def declare(commands: Any) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -19,6 +20,14 @@ def print_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
     widths = [max(len(row[column]) for row in table) for column in range(len(header))]
     for row in table:
         print("  ".join(text.ljust(width) for text, width in zip(row, widths, strict=True)).rstrip())
+
+
+def print_list(arguments: argparse.Namespace, found: Any, header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    """Print what was found as JSON if `--json` says so, else its rows as a table."""
+    if arguments.json:
+        print_json(found)
+    else:
+        print_table(header, rows)
 
 
 def mebibytes(size_bytes: int) -> str:

@@ -9,15 +9,14 @@ import secrets
 import sys
 from pathlib import Path
 from typing import Any, NamedTuple
-from urllib.parse import quote
 
 import msgspec
 
 from discovery.wire.errors import Invalid
 from hostd import imagejob
-from hostd.cli.attach import add_detach_keys, left
-from hostd.cli.command import add
-from hostd.cli.connect import caller_of, job_path, labels_of
+from hostd.cli.attach import add_detach_keys, be_terminal
+from hostd.cli.command import add, add_repeated
+from hostd.cli.connect import caller_of, image_path, job_path, labels_of
 from hostd.types import (
     MIB,
     BindMount,
@@ -73,9 +72,8 @@ def _resources(arguments: argparse.Namespace) -> Resources:
 
 def _user(arguments: argparse.Namespace, image: Image) -> ImageUser:
     """Ask who the program runs as, and where that user is at home."""
-    path = f"/images/{quote(image.name, safe='')}/user"
     caller = caller_of(arguments, timeout_s=600.0)  # the first time, the image is unpacked for it
-    return caller.request("GET", path, into=ImageUser, query={"user": arguments.user})
+    return caller.request("GET", image_path(image.name) + "/user", into=ImageUser, query={"user": arguments.user})
 
 
 def _signal(arguments: argparse.Namespace, image: Image) -> int:
@@ -84,26 +82,9 @@ def _signal(arguments: argparse.Namespace, image: Image) -> int:
 
 
 def _spec(arguments: argparse.Namespace, image: Image, user: ImageUser) -> JobSpec:
-    volumes = []
-    for word in arguments.volume:
-        name, _, path = word.partition(":")
-        if not path:
-            raise Invalid(f"volume {word!r}", hint="NAME:/PATH, or NAME:/PATH:ro")
-        target, _, mode = path.partition(":")
-        if mode not in ("", "ro", "exclusive"):
-            raise Invalid(f"volume {word!r}", hint="NAME:/PATH, NAME:/PATH:ro or NAME:/PATH:exclusive")
-        is_exclusive = mode == "exclusive"
-        volumes.append(
-            VolumeMount(
-                name=name,
-                path=target,
-                is_read_only=mode == "ro",
-                is_exclusive=is_exclusive,
-                size_bytes=arguments.volume_size * MIB,
-            )
-        )
     from discovery.wire.terminal import size
 
+    volumes = tuple(_volume(word, arguments.volume_size * MIB) for word in arguments.volume)
     rows, columns = size() if arguments.tty else (24, 80)
     env = ({"HOME": user.home} if user.home else {}) | image.config.env | labels_of(arguments.env)
     if arguments.tty and "TERM" in os.environ:
@@ -122,8 +103,8 @@ def _spec(arguments: argparse.Namespace, image: Image, user: ImageUser) -> JobSp
         ports=_ports(arguments, image),
         mounts=tuple(_mount(word) for word in arguments.mount),
         stop_signal=_signal(arguments, image),
-        volumes=tuple(volumes),
-        secrets=_secrets(arguments.secret),
+        volumes=volumes,
+        secrets=tuple(_secret(word) for word in arguments.secret),
         resources=_resources(arguments),
         capabilities_add=tuple(arguments.cap_add),
         hostname=arguments.hostname,
@@ -150,6 +131,19 @@ def _ports(arguments: argparse.Namespace, image: Image) -> tuple[Port, ...]:
     return tuple(msgspec.structs.replace(port, is_public=arguments.public) for port in ports)
 
 
+def _volume(word: str, size_bytes: int) -> VolumeMount:
+    name, _, rest = word.partition(":")
+    if not rest:
+        raise Invalid(f"volume {word!r}", hint="NAME:/PATH, or NAME:/PATH:ro")
+    path, _, mode = rest.partition(":")
+    if mode not in ("", "ro", "exclusive"):
+        raise Invalid(f"volume {word!r}", hint="NAME:/PATH, NAME:/PATH:ro or NAME:/PATH:exclusive")
+    is_read_only, is_exclusive = mode == "ro", mode == "exclusive"
+    return VolumeMount(
+        name=name, path=path, is_read_only=is_read_only, is_exclusive=is_exclusive, size_bytes=size_bytes
+    )
+
+
 def _mount(word: str) -> BindMount:
     source, _, rest = word.partition(":")
     path, _, mode = rest.partition(":")
@@ -158,24 +152,21 @@ def _mount(word: str) -> BindMount:
     return BindMount(source=source, path=path, is_read_only=mode != "rw")
 
 
-def _secrets(words: list[str]) -> tuple[SecretFile, ...]:
-    found = []
-    for word in words:
-        path, _, source = word.partition("=")
-        if not source:
-            raise Invalid(f"secret {word!r}", hint="NAME=FILE, or /PATH=FILE")
-        try:
-            content = Path(source).read_bytes()
-        except OSError as error:
-            raise Invalid(f"secret {path}: {source}: {error.strerror}") from error
-        found.append(SecretFile(path=path, content_base64=base64.b64encode(content).decode()))
-    return tuple(found)
+def _secret(word: str) -> SecretFile:
+    path, _, source = word.partition("=")
+    if not source:
+        raise Invalid(f"secret {word!r}", hint="NAME=FILE, or /PATH=FILE")
+    try:
+        content = Path(source).read_bytes()
+    except OSError as error:
+        raise Invalid(f"secret {path}: {source}: {error.strerror}") from error
+    return SecretFile(path=path, content_base64=base64.b64encode(content).decode())
 
 
 def run_job(arguments: argparse.Namespace) -> int:
     arguments.args = arguments.args[1:] if arguments.args[:1] == ["--"] else arguments.args
     caller = caller_of(arguments)
-    image = caller.request("GET", "/images/" + quote(arguments.image, safe=""), into=Image)
+    image = caller.request("GET", image_path(arguments.image), into=Image)
     spec = _spec(arguments, image, _user(arguments, image))
     for path in spec.folders or ():
         print(f"hostd: what is written to {path} goes with the job; -v NAME:{path} keeps it", file=sys.stderr)
@@ -183,14 +174,7 @@ def run_job(arguments: argparse.Namespace) -> int:
     if arguments.detach:
         print(spec.id)
         return 0
-    from discovery.wire import terminal
-
-    path = job_path(spec.id) + "/attach?logs=true"
-    stdin = 0 if spec.has_stdin else None
-    keys = terminal.detach_keys_of(arguments.detach_keys)
-    aside = job_path(spec.id) + "/signal"
-    status = terminal.attach(caller, path, has_tty=spec.has_tty, stdin=stdin, detach_keys=keys, signal_path=aside)
-    return left(status, spec.id)
+    return be_terminal(caller, spec, arguments.detach_keys, has_logs=True)
 
 
 def declare(commands: Any) -> None:
@@ -200,10 +184,8 @@ def declare(commands: Any) -> None:
     run.add_argument("-t", "--tty", action="store_true", help="give it a terminal")
     run.add_argument("-i", "--stdin", action="store_true", help="send it our stdin")
     run.add_argument("-d", "--detach", action="store_true", help="print its id and leave it running")
-    run.add_argument("-e", "--env", action="append", default=[], metavar="KEY=VALUE", help="environment variable")
-    run.add_argument(
-        "-v", "--volume", action="append", default=[], metavar="NAME:/PATH[:ro|:exclusive]", help="mount a volume"
-    )
+    add_repeated(run, "-e", "--env", metavar="KEY=VALUE", help="environment variable")
+    add_repeated(run, "-v", "--volume", metavar="NAME:/PATH[:ro|:exclusive]", help="mount a volume")
     run.add_argument(
         "--volume-size",
         type=int,
@@ -211,32 +193,21 @@ def declare(commands: Any) -> None:
         metavar="MIB",
         help="how much each volume that is made now can hold (default: as much as the disk)",
     )
-    run.add_argument(
-        "--secret", action="append", default=[], metavar="NAME=FILE", help="a file below /run/secrets, never on disk"
-    )
-    run.add_argument(
+    add_repeated(run, "--secret", metavar="NAME=FILE", help="a file below /run/secrets, never on disk")
+    add_repeated(
+        run,
         "--store-prefix",
-        action="append",
-        default=[],
         metavar="PREFIX",
         help="let it use the store's keys that begin so, at $STORE_URL (with $STORE_CERT, $STORE_KEY, $STORE_CA)",
     )
-    run.add_argument("-l", "--label", action="append", default=[], metavar="KEY=VALUE", help="label it")
+    add_repeated(run, "-l", "--label", metavar="KEY=VALUE", help="label it")
     run.add_argument("-p", "--port", action="count", default=0, help="publish a port, its number is $PORT; repeatable")
-    run.add_argument(
-        "--publish", action="append", default=[], metavar="PORT[/udp]", help="publish a port that it listens on"
-    )
+    add_repeated(run, "--publish", metavar="PORT[/udp]", help="publish a port that it listens on")
     run.add_argument("--public", action="store_true", help="open its ports to everybody, not only to the cluster")
     run.add_argument(
         "--service", default="", metavar="NAME", help="register its first port as an instance of a service"
     )
-    run.add_argument(
-        "--mount",
-        action="append",
-        default=[],
-        metavar="/FROM:/PATH[:rw]",
-        help="privileged: show it a path of the host",
-    )
+    add_repeated(run, "--mount", metavar="/FROM:/PATH[:rw]", help="privileged: show it a path of the host")
     run.add_argument(
         "-m", "--memory", type=_amount, default=1024, metavar="MIB", help="memory limit in MiB (default: 1024)"
     )
@@ -245,13 +216,7 @@ def declare(commands: Any) -> None:
         text = f"{limit.help} (default: {default:g})"
         run.add_argument(limit.flag, dest=limit.field, type=_amount, default=default, metavar=limit.unit, help=text)
     run.add_argument("--batch", action="store_true", help="give it only the CPU time that nobody else wants")
-    run.add_argument(
-        "--cap-add",
-        action="append",
-        default=[],
-        metavar="NAME",
-        help="a capability that jobs do not have, such as NET_ADMIN",
-    )
+    add_repeated(run, "--cap-add", metavar="NAME", help="a capability that jobs do not have, such as NET_ADMIN")
     run.add_argument("--hostname", default="", metavar="NAME", help="its host name (default: its id)")
     run.add_argument("--metadata", action="store_true", help="let it ask the cloud's metadata addresses")
     run.add_argument("--no-log", action="store_true", help="keep no log of what it prints")

@@ -7,33 +7,28 @@ from typing import Any
 
 from hostd.cli.command import add
 from hostd.cli.connect import caller_of
-from hostd.cli.output import mebibytes, print_json, print_table
+from hostd.cli.output import mebibytes, print_json, print_list, print_table
 from hostd.types import DiskUse, Removed
 
 
-def measure(arguments: argparse.Namespace) -> int:
+def measure(arguments: argparse.Namespace) -> None:
     found = caller_of(arguments, timeout_s=600.0).request("GET", "/df", into=list[DiskUse])
-    if arguments.json:
-        print_json(found)
-        return 0
     rows = [
         (each.kind, str(each.count or "-"), mebibytes(each.size_bytes), mebibytes(each.reclaimable_bytes))
         for each in found
     ]
-    print_table(("KIND", "COUNT", "SIZE", "RECLAIMABLE"), rows)
-    return 0
+    print_list(arguments, found, ("KIND", "COUNT", "SIZE", "RECLAIMABLE"), rows)
 
 
-def collect(arguments: argparse.Namespace) -> int:
+def collect(arguments: argparse.Namespace) -> None:
     query = {name: "" for name, is_set in (("dry_run", arguments.dry_run), ("pressure", arguments.pressure)) if is_set}
     removed = caller_of(arguments, timeout_s=600.0).request("POST", "/gc", into=list[Removed], query=query)
     if arguments.json:
         print_json(removed)
-        return 0
+        return
     print_table(("KIND", "NAME", "SIZE"), [(each.kind, each.name, mebibytes(each.size_bytes)) for each in removed])
     word = "would be freed" if arguments.dry_run else "freed"
     print(f"{mebibytes(sum(each.size_bytes for each in removed))} {word}")
-    return 0
 
 
 def declare(commands: Any) -> None:

@@ -72,12 +72,12 @@ def node_lines(node: NodeStats, jobs: int, cpu_percent: float) -> list[str]:
     ]
 
 
-def _chosen(stats: Stats, ids: Sequence[str]) -> list[JobStats]:
+def _chosen(stats: Stats, ids: Sequence[str]) -> Stats:
     jobs = {job.id: job for job in stats.jobs}
     for job_id in ids:
         if job_id not in jobs:
             raise NotFound(f"no job {job_id!r} is running")
-    return [jobs[job_id] for job_id in ids] if ids else list(stats.jobs)
+    return msgspec.structs.replace(stats, jobs=tuple(jobs[job_id] for job_id in ids)) if ids else stats
 
 
 def _measured(arguments: argparse.Namespace) -> Iterator[Stats]:
@@ -87,23 +87,20 @@ def _measured(arguments: argparse.Namespace) -> Iterator[Stats]:
     return caller_of(arguments).events("/stats", Stats, query)
 
 
-def show_stats(arguments: argparse.Namespace) -> int:
+def show_stats(arguments: argparse.Namespace) -> None:
     if arguments.json and not arguments.follow:
-        stats = caller_of(arguments).request("GET", "/stats", into=Stats)
-        print_json(msgspec.structs.replace(stats, jobs=tuple(_chosen(stats, arguments.job))))
-        return 0
+        print_json(_chosen(caller_of(arguments).request("GET", "/stats", into=Stats), arguments.job))
+        return
     if arguments.json:
         for stats in _measured(arguments):
-            chosen = msgspec.structs.replace(stats, jobs=tuple(_chosen(stats, arguments.job)))
-            print(msgspec.json.encode(chosen).decode(), flush=True)
-        return 0
+            print(msgspec.json.encode(_chosen(stats, arguments.job)).decode(), flush=True)
+        return
     for before, now in pairwise(_measured(arguments)):
         cpu = rates(before, now)
-        print_table(HEADER, [row(job, cpu[job.id]) for job in _chosen(now, arguments.job)])
+        print_table(HEADER, [row(job, cpu[job.id]) for job in _chosen(now, arguments.job).jobs])
         if not arguments.follow:
             break
         print(flush=True)
-    return 0
 
 
 def screen(before: Stats, now: Stats, columns: int, lines: int) -> list[str]:
@@ -120,18 +117,17 @@ def screen(before: Stats, now: Stats, columns: int, lines: int) -> list[str]:
     return [line[:columns] for line in top[:lines]]
 
 
-def show_top(arguments: argparse.Namespace) -> int:
+def show_top(arguments: argparse.Namespace) -> None:
     is_terminal = sys.stdout.isatty()
     if is_terminal:
         steer(sys.stdout, _CLEAR)
     for before, now in pairwise(_measured(arguments)):
         if not is_terminal:
             print("\n".join(screen(before, now, 1000, len(now.jobs) + 10)))
-            return 0
+            return
         shape = shutil.get_terminal_size()
         lines = screen(before, now, shape.columns, shape.lines - 1)
         steer(sys.stdout, _HOME + "".join(f"{line}{_CLEAR_LINE}\n" for line in lines) + _CLEAR_REST)
-    return 0
 
 
 def declare(commands: Any) -> None:

@@ -8,12 +8,12 @@ from typing import Any
 
 from discovery.wire import roles
 from discovery.wire.errors import Invalid
-from hostd.cli.command import add
+from hostd.cli.command import add, add_group, add_repeated
 from hostd.cli.connect import local_config
 from hostd.cli.output import print_json
 
 
-def make_authority(arguments: argparse.Namespace) -> int:
+def make_authority(arguments: argparse.Namespace) -> None:
     from hostd.node.authority import Authority, authority_file, expiry
 
     folder = local_config(arguments).tls_dir
@@ -21,10 +21,9 @@ def make_authority(arguments: argparse.Namespace) -> int:
     print(f"the authority of this host is in {folder}, good until {expiry(authority_file(folder)):%Y-%m-%d}")
     if arguments.fresh:
         print("every earlier certificate is void once hostd is started again (jobs live on)")
-    return 0
 
 
-def make_client(arguments: argparse.Namespace) -> int:
+def make_client(arguments: argparse.Namespace) -> None:
     from hostd.node.authority import Authority
 
     authority = Authority.ensure(local_config(arguments).tls_dir)
@@ -38,10 +37,9 @@ def make_client(arguments: argparse.Namespace) -> int:
         days=arguments.days,
     )
     print(bundle.decode(), end="")
-    return 0
 
 
-def show(arguments: argparse.Namespace) -> int:
+def show(arguments: argparse.Namespace) -> None:
     from hostd.node.authority import Authority, authority_file, expiry, server_file
 
     config = local_config(arguments)
@@ -52,10 +50,9 @@ def show(arguments: argparse.Namespace) -> int:
         found[f"{what}_expires"] = expiry(path).isoformat() if path.exists() else ""
     if arguments.json:
         print_json(found)
-        return 0
+        return
     for name, value in found.items():
         print(f"{name.replace('_', ' ') + ':':<20} {value or '-'}")
-    return 0
 
 
 _CLIENT = """Whoever has it is as good as root on this host until it expires: no single one can be taken back
@@ -67,8 +64,7 @@ On the client: hostd --host https://HOST:PORT --cert FILE ps"""
 
 def declare(commands: Any) -> None:
     """Add these commands."""
-    tls = commands.add_parser("tls", help="let others reach this host over TCP", description="Mutual TLS.")
-    tls_commands = tls.add_subparsers(metavar="COMMAND", required=True)
+    tls_commands = add_group(commands, "tls", "let others reach this host over TCP", "Mutual TLS.")
     init = add(tls_commands, "init", make_authority, "make this host's certificate authority", "hostd tls init")
     init.add_argument("--fresh", action="store_true", help="a new one: every certificate made so far is void")
     client = add(
@@ -87,12 +83,7 @@ def declare(commands: Any) -> None:
         choices=roles.ROLES,
         help="what it may do in discovery, where without one it may do nothing; host and job may do nothing at hostd",
     )
-    client.add_argument(
-        "--prefix",
-        action="append",
-        default=[],
-        help="a prefix of keys that a job may use (with --role job; repeatable)",
-    )
+    add_repeated(client, "--prefix", help="a prefix of keys that a job may use (with --role job; repeatable)")
     client.add_argument("--days", type=float, default=365.0, metavar="COUNT", help="how long it is good (default: 365)")
     add(
         tls_commands,

@@ -7,91 +7,72 @@ from typing import Any
 from urllib.parse import quote
 
 from discovery.wire.errors import Invalid
-from hostd.cli.command import add
+from hostd.cli.command import add, add_group
 from hostd.cli.connect import caller_of
-from hostd.cli.output import age, mebibytes, print_json, print_table
+from hostd.cli.output import age, mebibytes, print_list
 from hostd.types import MIB, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, DiskUse, Snapshot, Volume
 
 
-def list_volumes(arguments: argparse.Namespace) -> int:
+def list_volumes(arguments: argparse.Namespace) -> None:
     volumes = caller_of(arguments).request("GET", "/volumes", into=list[Volume])
-    if arguments.json:
-        print_json(volumes)
-        return 0
-    print_table(
-        ("NAME", "SIZE", "USED BY", "PATH"),
-        [
-            (v.name, mebibytes(v.size_bytes) if v.size_bytes else "no bound", ",".join(v.used_by) or "-", v.path)
-            for v in volumes
-        ],
-    )
-    return 0
+    rows = [
+        (v.name, mebibytes(v.size_bytes) if v.size_bytes else "no bound", ",".join(v.used_by) or "-", v.path)
+        for v in volumes
+    ]
+    print_list(arguments, volumes, ("NAME", "SIZE", "USED BY", "PATH"), rows)
 
 
-def remove_volume(arguments: argparse.Namespace) -> int:
+def remove_volume(arguments: argparse.Namespace) -> None:
     caller_of(arguments, timeout_s=600.0).request("DELETE", "/volumes/" + quote(arguments.name, safe=""))
     print(f"volume {arguments.name} removed")
-    return 0
 
 
-def resize_volume(arguments: argparse.Namespace) -> int:
+def resize_volume(arguments: argparse.Namespace) -> None:
     if not VOLUME_BYTES_MIN <= arguments.size * MIB <= VOLUME_BYTES_MAX:
         limits = f"{VOLUME_BYTES_MIN // MIB} to {VOLUME_BYTES_MAX // MIB} MiB"
         raise Invalid(f"a volume cannot hold {arguments.size} MiB", hint=limits)
     path, query = f"/volumes/{quote(arguments.name, safe='')}/resize", {"size_bytes": str(arguments.size * MIB)}
     made = caller_of(arguments, timeout_s=3600.0).request("POST", path, into=Volume, query=query)
     print(f"volume {made.name} can hold {mebibytes(made.size_bytes)}")
-    return 0
 
 
 def _snapshots_path(name: str, snapshot: str) -> str:
     return f"/volumes/{quote(name, safe='')}/snapshots/{quote(snapshot, safe='')}"
 
 
-def list_snapshots(arguments: argparse.Namespace) -> int:
+def list_snapshots(arguments: argparse.Namespace) -> None:
     path = f"/volumes/{quote(arguments.name, safe='')}/snapshots" if arguments.name else "/snapshots"
     found = caller_of(arguments).request("GET", path, into=list[Snapshot])
-    if arguments.json:
-        print_json(found)
-        return 0
-    print_table(("VOLUME", "SNAPSHOT", "AGE"), [(each.volume, each.name, age(each.created_at)) for each in found])
-    return 0
+    rows = [(each.volume, each.name, age(each.created_at)) for each in found]
+    print_list(arguments, found, ("VOLUME", "SNAPSHOT", "AGE"), rows)
 
 
-def make_snapshot(arguments: argparse.Namespace) -> int:
+def make_snapshot(arguments: argparse.Namespace) -> None:
     query = {"freeze": ""} if arguments.freeze else None
     path = _snapshots_path(arguments.name, arguments.snapshot)
     made = caller_of(arguments, timeout_s=3600.0).request("PUT", path, into=Snapshot, query=query)
     held = f", {', '.join(made.frozen)} held still meanwhile" if made.frozen else ""
     print(f"snapshot {made.name} of volume {made.volume} made{held}")
-    return 0
 
 
-def restore_snapshot(arguments: argparse.Namespace) -> int:
+def restore_snapshot(arguments: argparse.Namespace) -> None:
     path = _snapshots_path(arguments.name, arguments.snapshot)
     caller_of(arguments, timeout_s=3600.0).request("POST", path + "/restore")
     print(f"volume {arguments.name} is what it was at {arguments.snapshot}")
-    return 0
 
 
-def remove_snapshot(arguments: argparse.Namespace) -> int:
+def remove_snapshot(arguments: argparse.Namespace) -> None:
     caller_of(arguments, timeout_s=600.0).request("DELETE", _snapshots_path(arguments.name, arguments.snapshot))
     print(f"snapshot {arguments.snapshot} of volume {arguments.name} removed")
-    return 0
 
 
-def measure_volumes(arguments: argparse.Namespace) -> int:
+def measure_volumes(arguments: argparse.Namespace) -> None:
     found = caller_of(arguments, timeout_s=600.0).request("GET", "/df", into=list[DiskUse], query={"volumes": ""})
-    if arguments.json:
-        print_json(found)
-        return 0
-    print_table(("NAME", "SIZE"), [(each.kind, mebibytes(each.size_bytes)) for each in found])
-    return 0
+    print_list(arguments, found, ("NAME", "SIZE"), [(each.kind, mebibytes(each.size_bytes)) for each in found])
 
 
 def declare(commands: Any) -> None:
-    volume = commands.add_parser("volume", help="volumes and their snapshots", description="The host's volumes.")
-    words = volume.add_subparsers(metavar="COMMAND", required=True)
+    words = add_group(commands, "volume", "volumes and their snapshots", "The host's volumes.")
     for name in ("list", "ls"):
         add(words, name, list_volumes, "list the volumes", f"hostd volume {name}", has_json=True)
     add(words, "df", measure_volumes, "measure volumes and snapshots", "hostd volume df", has_json=True)
