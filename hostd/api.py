@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
 from itertools import islice
 from typing import TypedDict, TypeVar, cast
 
@@ -130,21 +131,12 @@ class Api:
             raise Invalid(f"signal {call.body.number}", hint="1 to 64")
         await self._jobs.signal(call.path["id"], call.body.number)
 
-    async def forget_job(self, call: Call) -> None:
-        await self._jobs.forget(call.path["id"])
-
-    async def attach(self, call: Call) -> Response:
-        return await attach_client(self._jobs, call)
-
-    async def exec_attached(self, call: Call) -> Response:
-        return await exec_client(self._execs, call)
-
     async def exec_detached(self, call: Call) -> ExecStarted:
         run = await self._execs.start(call.path["id"], call.body)
         run.detach()
         return ExecStarted(id=run.id, job_id=run.job_id, pid=run.pid)
 
-    # logs and events
+    # logs
 
     async def job_log(self, call: Call) -> Response:
         job_id = call.path["id"]
@@ -171,9 +163,7 @@ class Api:
             found.close()
 
     async def log(self, call: Call) -> Response:
-        labels, lines = labels_of(call), _lines_of(call)
-        stream = _stream_of(call)
-        merged = Merged(self._jobs, labels, lines, stream)
+        merged = Merged(self._jobs, labels_of(call), _lines_of(call), _stream_of(call))
         if not call.flag("follow"):
             return await serve.send_events(call, merged.read())
         async with asyncio.TaskGroup() as group:
@@ -183,51 +173,13 @@ class Api:
             finally:
                 watching.cancel()
 
-    async def events(self, call: Call) -> Response:
-        return await serve.send_events(call, self._jobs.records.watch(labels_of(call)))
-
     # the host
-
-    async def status(self, _: Call) -> HostStatus:
-        return await self._host.status()
-
-    async def images(self, _: Call) -> list[Image]:
-        return await self._host.images.list()
-
-    async def image(self, call: Call) -> Image:
-        return await self._host.images.get(call.path["name"])
 
     async def image_user(self, call: Call) -> ImageUser:
         return await self._host.images.user(call.path["name"], call.query.get("user", ""))
 
-    async def remove_image(self, call: Call) -> None:
-        await self._host.images.remove(call.path["name"])
-
-    async def prune_images(self, _: Call) -> Pruned:
-        return await self._host.images.prune()
-
     async def blob(self, call: Call) -> Response:
         return FileResponse(self._host.images.blob(call.path["digest"]), media_type="application/octet-stream")
-
-    # the cluster
-
-    async def nodes(self, _: Call) -> list[NodeStatus]:
-        return await self._host.cluster.statuses()
-
-    async def remove_node(self, call: Call) -> None:
-        await self._host.cluster.remove(call.path["id"])
-
-    async def program(self, call: Call) -> Response:
-        return await program.send(call)
-
-    async def update(self, call: Call) -> None:
-        await self._host.update_from(call.body.host_id)
-
-    async def enter_mesh(self, _: Call) -> None:
-        await self._host.enter_mesh()
-
-    async def make_token(self, call: Call) -> Token:
-        return await self._host.joining.issue(call.body.valid_s)
 
     # what is stored
 
@@ -236,12 +188,6 @@ class Api:
 
     async def remove_volume(self, call: Call) -> None:
         await asyncio.to_thread(self._host.volumes.store.remove, call.path["name"])
-
-    async def read_volume(self, call: Call) -> Response:
-        return await self._host.volumes.send(call, call.path["name"])
-
-    async def write_volume(self, call: Call) -> None:
-        await self._host.volumes.receive(call, call.path["name"])
 
     async def resize_volume(self, call: Call) -> Volume:
         size_bytes = call.number("size_bytes", 0, low=VOLUME_BYTES_MIN, high=VOLUME_BYTES_MAX)
@@ -286,6 +232,7 @@ class Api:
 
     def endpoints(self) -> list[Endpoint]:
         """Return the table."""
+        jobs, host = self._jobs, self._host
         label = {"label": "KEY=VALUE that a job must have; may be repeated"}
         tail = {"follow": "go on with what comes", "lines": "only the last so many lines"}
         since = {
@@ -294,168 +241,132 @@ class Api:
         }
         return [
             Endpoint(
-                method="GET", path="/jobs", handler=self.list_jobs, summary="List jobs", response=list[Job],
+                "GET", "/jobs", self.list_jobs, "List jobs", list[Job],
                 query=label | {"active": "only jobs that have not ended"},
             ),
             Endpoint(
-                method="GET", path="/jobs/{id}", handler=self.get_job, summary="Show one job", response=Job,
+                "GET", "/jobs/{id}", self.get_job, "Show one job", Job, query={"wait": "answer when the job has ended"},
+            ),
+            Endpoint("PUT", "/jobs/{id}", self.put_job, "Record a job and have it started", Job, request=JobSpec),
+            Endpoint(
+                "POST", "/jobs/{id}/stop", self.stop_job, "Deregister, drain and end a job", Job,
                 query={"wait": "answer when the job has ended"},
             ),
             Endpoint(
-                method="PUT", path="/jobs/{id}", handler=self.put_job, summary="Record a job and have it started",
-                request=JobSpec, response=Job,
+                "POST", "/jobs/{id}/signal", self.signal_job, "Send a signal to a job's program", request=SignalRequest,
             ),
             Endpoint(
-                method="POST", path="/jobs/{id}/stop", handler=self.stop_job, response=Job,
-                summary="Deregister, drain and end a job", query={"wait": "answer when the job has ended"},
+                "DELETE", "/jobs/{id}", lambda call: jobs.forget(call.path["id"]), "Forget an ended job and its log",
             ),
             Endpoint(
-                method="POST", path="/jobs/{id}/signal", handler=self.signal_job, request=SignalRequest,
-                summary="Send a signal to a job's program",
+                "GET", "/jobs/{id}/attach", partial(attach_client, jobs), "Attach to a job's input and output",
+                kind="websocket", query={"logs": "first what it has printed so far"},
             ),
             Endpoint(
-                method="DELETE", path="/jobs/{id}", handler=self.forget_job, summary="Forget an ended job and its log"
+                "GET", "/jobs/{id}/exec", partial(exec_client, self._execs),
+                "Run a program inside a job and be its terminal: the first message is an ExecSpec, as text",
+                kind="websocket",
             ),
             Endpoint(
-                method="GET", path="/jobs/{id}/attach", handler=self.attach, kind="websocket",
-                summary="Attach to a job's input and output", query={"logs": "first what it has printed so far"},
+                "POST", "/jobs/{id}/exec", self.exec_detached,
+                "Run a program inside a job and leave it alone; its output is dropped", ExecStarted, request=ExecSpec,
             ),
             Endpoint(
-                method="GET", path="/jobs/{id}/exec", handler=self.exec_attached, kind="websocket",
-                summary="Run a program inside a job and be its terminal: the first message is an ExecSpec, as text",
+                "GET", "/jobs/{id}/log", self.job_log, "Read a job's log", LogLine, kind="sse", query=tail | since,
             ),
             Endpoint(
-                method="POST", path="/jobs/{id}/exec", handler=self.exec_detached, request=ExecSpec,
-                response=ExecStarted, summary="Run a program inside a job and leave it alone; its output is dropped",
+                "GET", "/jobs/{id}/pieces", self.job_pieces,
+                "Read a job's log as it lies on the disk, in frames (`hostd.logs.pieces` draws them)", bytes,
+                kind="bytes", query=tail | since | {"stream": "only 0, 1 or 2"},
             ),
             Endpoint(
-                method="GET", path="/jobs/{id}/log", handler=self.job_log, kind="sse", response=LogLine,
-                summary="Read a job's log", query=tail | since,
+                "GET", "/log", self.log, "Read the logs of several jobs, merged", LogLine, kind="sse",
+                query=label | tail | {"stream": "0, 1 or 2"},
             ),
             Endpoint(
-                method="GET", path="/jobs/{id}/pieces", handler=self.job_pieces, kind="bytes", response=bytes,
-                summary="Read a job's log as it lies on the disk, in frames (`hostd.logs.pieces` draws them)",
-                query=tail | since | {"stream": "only 0, 1 or 2"},
+                "GET", "/events", lambda call: serve.send_events(call, jobs.records.watch(labels_of(call))),
+                "Watch jobs: snapshot, current, changes", JobEvent, kind="sse", query=label,
             ),
+            Endpoint("GET", "/status", lambda _: host.status(), "Show the host", HostStatus),
             Endpoint(
-                method="GET", path="/log", handler=self.log, kind="sse", response=LogLine,
-                summary="Read the logs of several jobs, merged", query=label | tail | {"stream": "0, 1 or 2"},
-            ),
-            Endpoint(
-                method="GET", path="/events", handler=self.events, kind="sse", response=JobEvent,
-                summary="Watch jobs: snapshot, current, changes", query=label,
-            ),
-            Endpoint(
-                method="GET", path="/status", handler=self.status, summary="Show the host", response=HostStatus
-            ),
-            Endpoint(
-                method="GET", path="/stats", handler=self.stats, response=Stats,
-                summary="Measure the machine and every living job",
+                "GET", "/stats", self.stats, "Measure the machine and every living job", Stats,
                 query={
                     "follow": "again and again, as Server-Sent Events", "interval_s": "1 to 60, default 2",
                     "pressure": "also how long each job's tasks waited (PSI)",
                 },
             ),
+            Endpoint("GET", "/metrics", self.metrics, "The same for Prometheus, as text", bytes, kind="bytes"),
+            Endpoint("GET", "/images", lambda _: host.images.list(), "List images", list[Image]),
+            Endpoint("GET", "/images/{name}", lambda call: host.images.get(call.path["name"]), "Show one image", Image),
             Endpoint(
-                method="GET", path="/metrics", handler=self.metrics, kind="bytes", response=bytes,
-                summary="The same for Prometheus, as text",
+                "GET", "/images/{name}/user", self.image_user, "Say whom a user's name means in an image", ImageUser,
+                query={"user": "USER[:GROUP], or the image's own"},
             ),
             Endpoint(
-                method="GET", path="/images", handler=self.images, summary="List images", response=list[Image]
+                "DELETE", "/images/{name}", lambda call: host.images.remove(call.path["name"]),
+                "Forget an unused image",
             ),
             Endpoint(
-                method="GET", path="/images/{name}", handler=self.image, summary="Show one image", response=Image
+                "POST", "/images/prune", lambda _: host.images.prune(), "Remove layers that no image and no job needs",
+                Pruned,
+            ),
+            Endpoint("GET", "/blobs/{digest}", self.blob, "Read a layer of an image", bytes, kind="bytes"),
+            Endpoint(
+                "GET", "/nodes", lambda _: host.cluster.statuses(), "List the nodes of the cluster", list[NodeStatus],
             ),
             Endpoint(
-                method="GET", path="/images/{name}/user", handler=self.image_user, response=ImageUser,
-                summary="Say whom a user's name means in an image", query={"user": "USER[:GROUP], or the image's own"},
+                "DELETE", "/nodes/{id}", lambda call: host.cluster.remove(call.path["id"]),
+                "Take another node out of the cluster",
+            ),
+            Endpoint("GET", "/program", program.send, "Read the program, for another host", bytes, kind="bytes"),
+            Endpoint(
+                "POST", "/update", lambda call: program.update_from(host.config, call.body.host_id),
+                "Begin to take over another host's program", request=Update,
             ),
             Endpoint(
-                method="DELETE", path="/images/{name}", handler=self.remove_image, summary="Forget an unused image"
+                "POST", "/mesh", lambda _: host.enter_mesh(), "Put this host, and all that join later, on WireGuard",
             ),
             Endpoint(
-                method="POST", path="/images/prune", handler=self.prune_images, response=Pruned,
-                summary="Remove layers that no image and no job needs",
+                "POST", "/tokens", lambda call: host.joining.issue(call.body.valid_s), "Let one new node join", Token,
+                request=NewToken,
+            ),
+            Endpoint("GET", "/volumes", self.volumes, "List volumes", list[Volume]),
+            Endpoint("DELETE", "/volumes/{name}", self.remove_volume, "Delete an unused volume"),
+            Endpoint(
+                "POST", "/volumes/{name}/content", lambda call: host.volumes.send(call, call.path["name"]),
+                "Read a volume as it is now, as a tar; jobs that use it are held still while it is copied", bytes,
+                kind="bytes",
             ),
             Endpoint(
-                method="GET", path="/blobs/{digest}", handler=self.blob, kind="bytes", response=bytes,
-                summary="Read a layer of an image",
+                "PUT", "/volumes/{name}/content", lambda call: host.volumes.receive(call, call.path["name"]),
+                "Make an unused volume, or a new one, what such a tar holds", request=bytes,
             ),
             Endpoint(
-                method="GET", path="/nodes", handler=self.nodes, response=list[NodeStatus],
-                summary="List the nodes of the cluster",
-            ),
-            Endpoint(
-                method="DELETE", path="/nodes/{id}", handler=self.remove_node,
-                summary="Take another node out of the cluster",
-            ),
-            Endpoint(
-                method="GET", path="/program", handler=self.program, kind="bytes", response=bytes,
-                summary="Read the program, for another host",
-            ),
-            Endpoint(
-                method="POST", path="/update", handler=self.update, request=Update,
-                summary="Begin to take over another host's program",
-            ),
-            Endpoint(
-                method="POST", path="/mesh", handler=self.enter_mesh,
-                summary="Put this host, and all that join later, on WireGuard",
-            ),
-            Endpoint(
-                method="POST", path="/tokens", handler=self.make_token, request=NewToken, response=Token,
-                summary="Let one new node join",
-            ),
-            Endpoint(
-                method="GET", path="/volumes", handler=self.volumes, summary="List volumes", response=list[Volume]
-            ),
-            Endpoint(
-                method="DELETE", path="/volumes/{name}", handler=self.remove_volume, summary="Delete an unused volume"
-            ),
-            Endpoint(
-                method="POST", path="/volumes/{name}/content", handler=self.read_volume, kind="bytes", response=bytes,
-                summary="Read a volume as it is now, as a tar; jobs that use it are held still while it is copied",
-            ),
-            Endpoint(
-                method="PUT", path="/volumes/{name}/content", handler=self.write_volume, request=bytes,
-                summary="Make an unused volume, or a new one, what such a tar holds",
-            ),
-            Endpoint(
-                method="POST", path="/volumes/{name}/resize", handler=self.resize_volume, response=Volume,
-                summary="Let an unused volume hold more, or give it a bound",
+                "POST", "/volumes/{name}/resize", self.resize_volume,
+                "Let an unused volume hold more, or give it a bound", Volume,
                 query={"size_bytes": "how much it is to hold; it never shrinks"},
             ),
+            Endpoint("GET", "/volumes/{name}/snapshots", self.snapshots, "List a volume's snapshots", list[Snapshot]),
+            Endpoint("GET", "/snapshots", self.snapshots, "List all volumes' snapshots", list[Snapshot]),
             Endpoint(
-                method="GET", path="/volumes/{name}/snapshots", handler=self.snapshots, response=list[Snapshot],
-                summary="List a volume's snapshots",
+                "PUT", "/volumes/{name}/snapshots/{snapshot}", self.make_snapshot, "Copy a volume as it is now",
+                Snapshot, query={"freeze": "hold jobs that use it still meanwhile, instead of refusing"},
             ),
             Endpoint(
-                method="GET", path="/snapshots", handler=self.snapshots, response=list[Snapshot],
-                summary="List all volumes' snapshots",
+                "POST", "/volumes/{name}/snapshots/{snapshot}/restore", self.restore_snapshot,
+                "Make an unused volume what it was",
+            ),
+            Endpoint("DELETE", "/volumes/{name}/snapshots/{snapshot}", self.remove_snapshot, "Delete a snapshot"),
+            Endpoint(
+                "GET", "/df", self.df, "Measure what takes the host's disk", list[DiskUse],
+                query={"volumes": "each volume and snapshot instead"},
             ),
             Endpoint(
-                method="PUT", path="/volumes/{name}/snapshots/{snapshot}", handler=self.make_snapshot,
-                response=Snapshot, summary="Copy a volume as it is now",
-                query={"freeze": "hold jobs that use it still meanwhile, instead of refusing"},
-            ),
-            Endpoint(
-                method="POST", path="/volumes/{name}/snapshots/{snapshot}/restore", handler=self.restore_snapshot,
-                summary="Make an unused volume what it was",
-            ),
-            Endpoint(
-                method="DELETE", path="/volumes/{name}/snapshots/{snapshot}", handler=self.remove_snapshot,
-                summary="Delete a snapshot",
-            ),
-            Endpoint(
-                method="GET", path="/df", handler=self.df, response=list[DiskUse],
-                summary="Measure what takes the host's disk", query={"volumes": "each volume and snapshot instead"},
-            ),
-            Endpoint(
-                method="POST", path="/gc", handler=self.gc, response=list[Removed],
-                summary="Remove what nobody needs: ended jobs, layers and blobs by age",
+                "POST", "/gc", self.gc, "Remove what nobody needs: ended jobs, layers and blobs by age", list[Removed],
                 query={"dry_run": "only say what", "pressure": "as if the disk were full: any age, and unused images"},
             ),
             Endpoint(
-                method="POST", path="/shutdown", handler=self.shutdown, summary="Stop hostd",
+                "POST", "/shutdown", self.shutdown, "Stop hostd",
                 query={"jobs": "and every job, and all that hostd has made in the kernel"},
             ),
         ]  # fmt: skip

@@ -30,9 +30,9 @@ from hostd import config as settings_of
 from hostd.api import Api
 from hostd.config import Config
 from hostd.jobs.execs import Execs
-from hostd.jobs.host import Host, Opened
+from hostd.jobs.host import Host
 from hostd.jobs.jobs import Jobs
-from hostd.jobs.lifecycle import Parts
+from hostd.jobs.parts import Parts
 from hostd.jobs.records import Records
 from hostd.jobs.store import Store
 from hostd.jobs.takeover import Takeover
@@ -42,7 +42,7 @@ from hostd.node.cluster import Cluster, read_nodes
 from hostd.node.discovery_process import DiscoveryProcess
 from hostd.node.grants import Grants
 from hostd.node.joining import Joining
-from hostd.node.registry import DiscoveryRegistry, NoRegistry
+from hostd.node.registry import DiscoveryRegistry, Registry
 from hostd.runtime import subnet
 from hostd.runtime.cgroup import find_disk, open_cgroups
 from hostd.runtime.files import FilesStep
@@ -51,7 +51,6 @@ from hostd.runtime.network import NetworkStep
 from hostd.runtime.process import ProcessStep, Spawner
 from hostd.runtime.seccomp import SeccompCache
 from hostd.runtime.users import Ranges
-from hostd.types import JobSpec
 from netns.links import open_links
 
 log = logging.getLogger(__name__)
@@ -66,42 +65,17 @@ _PROXY_NAMES = ("http_proxy", "https_proxy", "no_proxy", "all_proxy")
 class Node:
     """The parts of this node, open and connected."""
 
-    def __init__(self, config: Config, parts: Opened, group: asyncio.TaskGroup) -> None:
-        self._config = config
+    def __init__(self, parts: Parts, group: asyncio.TaskGroup) -> None:
         self._parts = parts
-        self._discovery = DiscoveryProcess(config, parts.spawner) if config.has_discovery else None
-        launcher = Launcher(
-            cgroups=parts.cgroups,
-            network=parts.network,
-            files=parts.files,
-            process=ProcessStep(parts.spawner),
-            users=Ranges(start=crc32(str(config.state_dir).encode())),
-            seccomp=SeccompCache(config.state_dir / "seccomp"),
-            nameserver=config.gateway if config.has_discovery else "",
-            proxy_env={name: value for name, value in os.environ.items() if name.lower() in _PROXY_NAMES},
-            grants=parts.grants,
-        )
-        execs = Execs(parts.spawner, parts.records, launcher.exec_request, parts.files.user_in, group)
-        of_a_job = Parts(
-            host_id=config.host_id,
-            host_ip=config.host_ip,
-            records=parts.records,
-            logs=parts.logs,
-            registry=parts.registry,
-            launcher=launcher,
-            spawner=parts.spawner,
-            cgroups=parts.cgroups,
-            execs=execs,
-            starts=asyncio.Semaphore(config.starts_max),
-        )
-        self._jobs = Jobs(of_a_job, parts.spawner, group)
-        self.host = Host(config, parts, self._discovery, self._jobs)
-        self._takeover = Takeover(parts, launcher, self._jobs, execs, self._discovery)
+        execs = Execs(parts, group)
+        self._jobs = Jobs(parts, execs, group)
+        self.host = Host(parts, self._jobs)
+        self._takeover = Takeover(parts, self._jobs, execs)
         self.make_app = Api(self._jobs, execs, self.host).application
 
     async def open(self) -> None:
         """Take over what lives, and begin to serve."""
-        config = self._config
+        config = self._parts.config
         own = Instance(
             id=config.host_id,
             service=HOST_SERVICE,
@@ -122,19 +96,19 @@ class Node:
 
     def start(self, group: asyncio.TaskGroup) -> None:
         """Start the node's own tasks, which run for ever."""
-        config, parts = self._config, self._parts
+        parts = self._parts
         group.create_task(self._takeover.run())
         group.create_task(self.host.counts.follow(parts.records))
         group.create_task(parts.network.run())
-        group.create_task(places.bound_logs(config))
+        group.create_task(places.bound_logs(parts.config))
         group.create_task(self.host.space.run())
         group.create_task(parts.files.warm())
         group.create_task(self._jobs.watch_limits())
         group.create_task(self._jobs.sweep(self._takeover.leftovers))
-        if self._discovery is not None:
-            group.create_task(self._discovery.run())
-        if isinstance(parts.grants, Grants):
-            group.create_task(parts.grants.run(lambda: {spec.id for spec in self._running() if spec.store_prefixes}))
+        if parts.discovery is not None:
+            group.create_task(parts.discovery.run())
+        if isinstance(parts.launcher.grants, Grants):
+            group.create_task(parts.launcher.grants.run(self._granted))
         if isinstance(parts.registry, DiscoveryRegistry):
             group.create_task(parts.registry.run())
         if parts.cluster is not None and parts.joining is not None:
@@ -143,20 +117,20 @@ class Node:
             group.create_task(parts.joining.run())
             group.create_task(self.host.images.copy_from(parts.cluster.others))
 
-    def _running(self) -> list[JobSpec]:
-        return [record.job.spec for record in self._parts.records.active()]
+    def _granted(self) -> set[str]:
+        return {record.job.spec.id for record in self._parts.records.active() if record.job.spec.store_prefixes}
 
     async def end_all(self) -> None:
         """End every job, then discovery."""
         await self._jobs.stop_all()
         if isinstance(self._parts.registry, DiscoveryRegistry):
             await self._parts.registry.leave()
-        if self._discovery is not None:
-            await self._discovery.stop()
+        if self._parts.discovery is not None:
+            await self._parts.discovery.stop()
 
 
 @contextlib.asynccontextmanager
-async def open_parts(config: Config) -> AsyncIterator[Opened]:
+async def open_parts(config: Config) -> AsyncIterator[Parts]:
     """Open the parts; closing them leaves the jobs running."""
     async with contextlib.AsyncExitStack() as stack:
         store = Store(config.database)
@@ -171,7 +145,7 @@ async def open_parts(config: Config) -> AsyncIterator[Opened]:
         network = NetworkStep(config, spawner)
         stack.push_async_callback(network.close)
         services: Services | None = None
-        registry: DiscoveryRegistry | NoRegistry = NoRegistry()
+        registry = Registry()
         cluster: Cluster | None = None
         joining: Joining | None = None
         if config.has_discovery:
@@ -194,7 +168,19 @@ async def open_parts(config: Config) -> AsyncIterator[Opened]:
         )
         stack.push_async_callback(files.close)
         cgroups = open_cgroups(config.cgroup_parent, device=find_disk(config.state_dir))
-        yield Opened(
+        launcher = Launcher(
+            cgroups=cgroups,
+            network=network,
+            files=files,
+            process=ProcessStep(spawner),
+            users=Ranges(start=crc32(str(config.state_dir).encode())),
+            seccomp=SeccompCache(config.state_dir / "seccomp"),
+            nameserver=config.gateway if config.has_discovery else "",
+            proxy_env={name: value for name, value in os.environ.items() if name.lower() in _PROXY_NAMES},
+            grants=grants,
+        )
+        yield Parts(
+            config=config,
             store=store,
             records=records,
             logs=logs,
@@ -202,10 +188,12 @@ async def open_parts(config: Config) -> AsyncIterator[Opened]:
             network=network,
             files=files,
             cgroups=cgroups,
+            launcher=launcher,
+            starts=asyncio.Semaphore(config.starts_max),
             registry=registry,
+            discovery=DiscoveryProcess(config, spawner) if config.has_discovery else None,
             cluster=cluster,
             joining=joining,
-            grants=grants,
         )
 
 
@@ -244,7 +232,7 @@ async def serve_node(config: Config, stop: asyncio.Event, on_ready: Callable[[],
     async with open_parts(config) as parts:
         try:
             async with asyncio.TaskGroup() as group:
-                node = Node(config, parts, group)
+                node = Node(parts, group)
                 async with contextlib.AsyncExitStack() as doors:
                     await doors.enter_async_context(serve.listen_unix(node.make_app(), config.api_socket))
                     is_node = parts.cluster.is_node if parts.cluster else lambda _: False

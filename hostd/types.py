@@ -401,6 +401,9 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True):
     jobs: tuple[JobStats, ...]
 
 
+EventKind = Literal["snapshot", "current", "created", "started", "up", "down", "stopping", "ended", "removed"]
+
+
 class JobEvent(msgspec.Struct, frozen=True, kw_only=True):
     """A change of one job, with the job after it. The stream begins with a `snapshot` of each job, then `current`.
 
@@ -408,7 +411,7 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     sequence: int
-    kind: Literal["snapshot", "current", "created", "started", "up", "down", "stopping", "ended", "removed"]
+    kind: EventKind
     at: float
     job: Job | None = None
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
-from typing import Protocol
 
 import msgspec
 from starlette.responses import Response
@@ -23,7 +22,7 @@ from hostd.errors import JobNotRunning
 from hostd.jobs.execs import Exec, Execs
 from hostd.jobs.jobs import Jobs
 from hostd.jobs.lifecycle import JobRun
-from hostd.logs.pump import Input, Listener
+from hostd.logs.pump import Listener
 from hostd.logs.reader import raw_chunks
 from hostd.types import ExecSpec, Job
 
@@ -32,13 +31,10 @@ _UNKNOWN_STATUS = 255
 _FIRST_MESSAGE_S = 10.0
 
 
-def _pieces(data: bytes) -> list[bytes]:
-    return [data[start : start + _PAYLOAD_BYTES_MAX] for start in range(0, len(data), _PAYLOAD_BYTES_MAX)]
-
-
 async def _send(websocket: WebSocket, stream: int, data: bytes) -> None:
-    for piece in _pieces(data):
-        await websocket.send_bytes(attach.encode(attach.Data(stream, piece)))
+    """Send in as many frames as it takes; no bytes are one empty frame, which says that the stream has ended."""
+    for start in range(0, len(data) or 1, _PAYLOAD_BYTES_MAX):
+        await websocket.send_bytes(attach.encode(attach.Data(stream, data[start : start + _PAYLOAD_BYTES_MAX])))
 
 
 async def _replay(jobs: Jobs, job_id: str, until: int, websocket: WebSocket) -> None:
@@ -53,17 +49,6 @@ async def _say_end(job: Job, websocket: WebSocket) -> None:
     else:
         frame = attach.Exit(_UNKNOWN_STATUS if job.exit_status is None else job.exit_status)
     await websocket.send_bytes(attach.encode(frame))
-
-
-class Heard(Protocol):
-    """What a client types to: a job's run, or a program beside a job's own."""
-
-    @property
-    def input(self) -> Input | None:
-        """Its stdin or terminal."""
-
-    async def close_stdin(self) -> None:
-        """Have the spawner drop its write end."""
 
 
 async def _guard(act: Awaitable[None]) -> ServiceError | None:
@@ -92,13 +77,10 @@ async def _both_ways(receive: Awaitable[None], send: Awaitable[None]) -> None:
 
 async def _pass_on(listener: Listener, websocket: WebSocket) -> None:
     async for stream, data in listener:
-        if data:
-            await _send(websocket, stream, data)
-        else:
-            await websocket.send_bytes(attach.encode(attach.Data(stream, b"")))
+        await _send(websocket, stream, data)
 
 
-async def _hear(heard: Heard, signal: Callable[[int], Awaitable[None]], websocket: WebSocket) -> None:
+async def _hear(heard: JobRun | Exec, signal: Callable[[int], Awaitable[None]], websocket: WebSocket) -> None:
     async for frame in serve.frames(websocket):
         match frame:
             case attach.Data(attach.STDIN, payload) if heard.input is not None:
@@ -163,8 +145,11 @@ async def exec_client(execs: Execs, call: serve.Call) -> Response:
     execs.check(job_id)  # before the upgrade, so that an unknown job is an ordinary 404
     async with serve.open_websocket(call) as websocket:
         spec = await _first_message(websocket)
-        async with execs.client(job_id, spec) as run:
+        run = await execs.start(job_id, spec)
+        try:
             await _both_ways(_hear(run, run.signal, websocket), _tell_all(run, websocket))
+        finally:
+            run.leave()
     return serve.SENT
 
 

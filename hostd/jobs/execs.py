@@ -15,30 +15,23 @@ import logging
 import os
 import secrets
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable
 
 import msgspec
 
 from discovery.wire.errors import ServiceError
 from hostd import admission
 from hostd.errors import JobNotFound, JobNotRunning
-from hostd.jobs.records import Records
+from hostd.jobs.parts import Parts
 from hostd.logs.pump import Input, Listener, Output
 from hostd.runtime.messages import ExecRequest, Exited, Listing, Spawned
 from hostd.runtime.process import Spawner
-from hostd.types import ExecSpec, ImageUser, Job, JobSpec, Layer
+from hostd.types import ExecSpec, Job
 
 log = logging.getLogger(__name__)
 
 HANGUP_GRACE_S = 3.0
 OUTPUT_END_S = 1.0
 """How long we read on after the process has ended, if somebody else holds its output open."""
-
-
-Plan = Callable[[str, JobSpec, tuple[int, ...], ExecSpec], ExecRequest]
-"""`hostd.runtime.launch.Launcher.exec_request`."""
-FindUser = Callable[[tuple[Layer, ...], str], Awaitable[ImageUser]]
-"""`hostd.runtime.files.FilesStep.user_in`."""
 
 
 class Exec:
@@ -126,13 +119,9 @@ def _signal_group(pid: int, number: int) -> None:
 class Execs:
     """All such processes of this host."""
 
-    def __init__(
-        self, spawner: Spawner, records: Records, plan: Plan, find_user: FindUser, group: asyncio.TaskGroup
-    ) -> None:
-        self._find_user = find_user
-        self._spawner = spawner
-        self._records = records
-        self._plan = plan
+    def __init__(self, parts: Parts, group: asyncio.TaskGroup) -> None:
+        self._parts = parts
+        self._spawner = parts.spawner
         self._group = group
         self._running: dict[str, Exec] = {}
 
@@ -155,7 +144,7 @@ class Execs:
 
     def check(self, job_id: str) -> Job:
         """Return a job that something can be run in. Raises `JobNotFound`, `JobNotRunning`."""
-        job = self._records.get(job_id).job
+        job = self._parts.records.get(job_id).job
         if job.status not in ("running", "stopping"):
             raise JobNotRunning(f"job {job_id} is {job.status}", hint="only a running job can be executed in")
         return job
@@ -168,11 +157,12 @@ class Execs:
         """
         job = self.check(job_id)
         if spec.user:
-            user = await self._find_user(job.spec.layers, spec.user)
+            user = await self._parts.files.user_in(job.spec.layers, spec.user)
             env = {"HOME": user.home or ("/" if user.uid else "/root")} | spec.env
             spec = msgspec.structs.replace(spec, user=user.numbers, env=env)
         admission.check_exec(spec)
-        request = self._plan(admission.exec_id(job_id, secrets.token_hex(4)), job.spec, job.ports, spec)
+        process_id = admission.exec_id(job_id, secrets.token_hex(4))
+        request = self._parts.launcher.exec_request(process_id, job.spec, job.ports, spec)
         run = self._running[request.id] = Exec(request, self._spawner)
         started: asyncio.Future[Exec] = asyncio.get_running_loop().create_future()
         # its own task from the beginning: a client that goes away must not leave a process that nobody knows
@@ -202,12 +192,3 @@ class Execs:
         except ServiceError as ended:
             return ended
         return error
-
-    @contextlib.asynccontextmanager
-    async def client(self, job_id: str, spec: ExecSpec) -> AsyncIterator[Exec]:
-        """Run a program for as long as this block lasts."""
-        run = await self.start(job_id, spec)
-        try:
-            yield run
-        finally:
-            run.leave()

@@ -16,6 +16,7 @@ import contextlib
 import logging
 import re
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 
 import msgspec
 
@@ -136,42 +137,28 @@ class CommandLook:
         return next((line.strip() for line in reversed(lines) if line.strip()), "")
 
 
+@dataclass(frozen=True, kw_only=True)
 class PortWatch:
-    """Watches one service port of one job."""
+    """Watches one service port of one job; `is_up` is how it was when the watch began."""
 
-    def __init__(
-        self,
-        *,
-        host: str,
-        port: int,
-        check: HealthCheck,
-        instance: Instance,
-        registry: Registry,
-        on_change: Callable[[bool, str], None],
-        is_up: bool = False,
-        listens: Callable[[], bool] = lambda: True,
-        on_late: Callable[[str], None] = lambda _: None,
-        look_inside: Callable[[HealthCheck], Awaitable[str]] | None = None,
-    ) -> None:
-        self._host = host
-        self._port = port
-        self._check = check
-        self._check_of_living = msgspec.structs.replace(check, kind="tcp") if check.kind == "answer" else check
-        self._instance = instance
-        self._registry = registry
-        self._on_change = on_change
-        self._is_up = is_up
-        self._listens = listens
-        self._on_late = on_late
-        self._look_inside = look_inside
+    host: str
+    port: int
+    check: HealthCheck
+    instance: Instance
+    registry: Registry
+    on_change: Callable[[bool, str], None]
+    is_up: bool = False
+    listens: Callable[[], bool] = lambda: True
+    on_late: Callable[[str], None] = lambda _: None
+    look_inside: Callable[[HealthCheck], Awaitable[str]] | None = None
 
     async def run(self) -> None:
         """Watch until cancelled; calls `on_change(is_up, why)` after discovery knows."""
-        if self._check.kind == "none":
-            await self._registry.register(self._instance)
-            self._on_change(True, "")
+        if self.check.kind == "none":
+            await self.registry.register(self.instance)
+            self.on_change(True, "")
             return
-        if not self._is_up:
+        if not self.is_up:
             await self._until_up(has_been_up=False)
         while True:
             await self._until_down()
@@ -179,21 +166,21 @@ class PortWatch:
 
     async def _look(self, check: HealthCheck) -> str:
         """Look once; on a shared port another job would answer as well, so the listener has to be ours."""
-        if not self._listens():
+        if not self.listens():
             return "it does not listen"
-        if check.kind == "command" and self._look_inside is not None:
-            return await self._look_inside(check)
-        return await probe(self._host, self._port, check)
+        if check.kind == "command" and self.look_inside is not None:
+            return await self.look_inside(check)
+        return await probe(self.host, self.port, check)
 
     async def _do_others_better(self) -> bool:
-        found = await self._registry.instances(self._instance.service)
-        others = [each for each in found if each.id != self._instance.id][:_OTHERS_MAX]
-        return "" in [await probe(each.host, each.port, self._check) for each in others]
+        found = await self.registry.instances(self.instance.service)
+        others = [each for each in found if each.id != self.instance.id][:_OTHERS_MAX]
+        return "" in [await probe(each.host, each.port, self.check) for each in others]
 
     async def _until_up(self, *, has_been_up: bool = True) -> None:
         began = clock.monotonic_s()
         report_s, has_complained, faulty_at = _REPORT_S, False, 0.0
-        while problem := await self._look(self._check):
+        while problem := await self._look(self.check):
             now = clock.monotonic_s()
             waited = now - began
             if problem == _FAULTY:
@@ -202,31 +189,30 @@ class PortWatch:
                 faulty_at = faulty_at or now
                 if now - faulty_at > _FAULTY_S and not has_been_up:
                     faulty_at = now
-                    self._on_change(False, f"{problem}, others of {self._instance.service} do not")
-                    self._on_late("start-timeout")
-            if waited > self._check.start_timeout_s and not has_complained:
+                    self.on_change(False, f"{problem}, others of {self.instance.service} do not")
+                    self.on_late("start-timeout")
+            if waited > self.check.start_timeout_s and not has_complained:
                 has_complained = True
-                self._on_change(False, f"not up after {self._check.start_timeout_s:g} s: {problem}")
-                if self._check.has_to_start_in_time and not has_been_up:
-                    self._on_late("start-timeout")
+                self.on_change(False, f"not up after {self.check.start_timeout_s:g} s: {problem}")
+                if self.check.has_to_start_in_time and not has_been_up:
+                    self.on_late("start-timeout")
             elif waited > report_s and not has_complained:
                 report_s = 3 * waited
-                self._on_change(False, f"not up yet after {waited:.0f} s: {problem}")
-            if 0 < self._check.down_timeout_s < waited:
-                self._on_late("down-timeout")
+                self.on_change(False, f"not up yet after {waited:.0f} s: {problem}")
+            if 0 < self.check.down_timeout_s < waited:
+                self.on_late("down-timeout")
             # A refused connection costs the job nothing; requests and commands do, and fill its log.
             pause_s = waited * _PAUSE_SHARE if problem == _REFUSED else _ASK_AGAIN_S + waited / 3
-            await asyncio.sleep(max(FIRST_S, min(pause_s, self._check.interval_s)))
-        await self._registry.register(self._instance)
-        self._is_up = True
-        self._on_change(True, "")
+            await asyncio.sleep(max(FIRST_S, min(pause_s, self.check.interval_s)))
+        await self.registry.register(self.instance)
+        self.on_change(True, "")
 
     async def _until_down(self) -> None:
+        check = msgspec.structs.replace(self.check, kind="tcp") if self.check.kind == "answer" else self.check
         failures = 0
-        while failures < self._check.failures_until_down:
-            await asyncio.sleep(self._check.interval_s)
-            problem = await self._look(self._check_of_living)
+        while failures < self.check.failures_until_down:
+            await asyncio.sleep(self.check.interval_s)
+            problem = await self._look(check)
             failures = failures + 1 if problem else 0
-        await self._registry.deregister(self._instance.service, self._instance.id)
-        self._is_up = False
-        self._on_change(False, problem)
+        await self.registry.deregister(self.instance.service, self.instance.id)
+        self.on_change(False, problem)

@@ -3,74 +3,34 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
 
 from discovery.wire.errors import Unavailable
 from discovery.wire.version import VERSION
-from hostd.config import Config
-from hostd.jobs import metrics
+from hostd.jobs import metrics, usage
 from hostd.jobs.images import Images
 from hostd.jobs.jobs import Jobs
-from hostd.jobs.records import Records
+from hostd.jobs.parts import Parts
 from hostd.jobs.space import Space
-from hostd.jobs.store import Store
-from hostd.jobs.usage import Meter
 from hostd.jobs.volumes import Volumes
-from hostd.logs.logs import Logs
 from hostd.node import mesh, program
 from hostd.node.cluster import Cluster
-from hostd.node.discovery_process import DiscoveryProcess
-from hostd.node.grants import Grants
 from hostd.node.joining import Joining
-from hostd.node.registry import DiscoveryRegistry, NoRegistry
-from hostd.runtime.cgroup_tree import CgroupStep
-from hostd.runtime.files import FilesStep
-from hostd.runtime.launch import NoStore
-from hostd.runtime.network import NetworkStep
-from hostd.runtime.process import Spawner
 from hostd.types import HostStatus, Stats
-
-
-@dataclass(frozen=True, kw_only=True)
-class Opened:
-    """The parts of a node that hold something open."""
-
-    store: Store
-    records: Records
-    logs: Logs
-    spawner: Spawner
-    network: NetworkStep
-    files: FilesStep
-    cgroups: CgroupStep
-    registry: DiscoveryRegistry | NoRegistry
-    cluster: Cluster | None
-    joining: Joining | None
-    grants: Grants | NoStore
 
 
 class Host:
     """One host; `ending` is done when it has to shut down, and says whether the jobs go, too."""
 
-    def __init__(self, config: Config, parts: Opened, discovery: DiscoveryProcess | None, jobs: Jobs) -> None:
+    def __init__(self, parts: Parts, jobs: Jobs) -> None:
         self.images = Images(parts.files, parts.records)
         self.volumes = Volumes(parts.files, parts.cgroups)
-        self.space = Space(config, parts.files, jobs)
+        self.space = Space(parts.config, parts.files, jobs)
         self.counts = metrics.Counts()
         self.is_ready = False
         self.ending: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self._config = config
+        self.config = parts.config
         self._parts = parts
-        self._discovery = discovery
-        self._meter = Meter(
-            cgroups=parts.cgroups,
-            met=jobs.met,
-            logs=parts.logs,
-            disks=parts.files,
-            network=parts.network,
-            networks_wanted=config.netns_pool,
-            state_dir=config.state_dir,
-            spawner_pid=lambda: parts.spawner.pid,  # another one after it was killed
-        )
+        self._jobs = jobs
 
     @property
     def cluster(self) -> Cluster:
@@ -91,12 +51,8 @@ class Host:
 
         Raises `Conflict` (there are other nodes) or `Unavailable`.
         """
-        if await mesh.found(self._config, self.cluster.nodes):
+        if await mesh.found(self.config, self.cluster.nodes):
             self.shut_down(has_jobs=False)
-
-    async def update_from(self, host_id: str) -> None:
-        """Begin to take over another node's program. Raises `Unavailable`."""
-        await program.update_from(self._config, host_id)
 
     def shut_down(self, *, has_jobs: bool) -> None:
         """Begin to shut down."""
@@ -105,7 +61,7 @@ class Host:
 
     async def stats(self, *, has_pressure: bool) -> Stats:
         """Measure the machine and every living job."""
-        return await self._meter.stats(self._parts.records.active(), has_pressure=has_pressure)
+        return await usage.measure(self._parts, self._jobs.met, has_pressure=has_pressure)
 
     async def metrics(self) -> str:
         """Say the same, and what has happened so far, in Prometheus' text format."""
@@ -115,7 +71,7 @@ class Host:
         """Return the state of the host. Raises `Unavailable`: it is starting up."""
         if not self.is_ready:
             raise Unavailable("this host is starting up", hint="try again in a moment")
-        config, parts = self._config, self._parts
+        config, parts = self.config, self._parts
         return HostStatus(
             host_id=config.host_id,
             version=VERSION,
@@ -127,7 +83,7 @@ class Host:
             nat_backend=parts.network.backend,
             cgroup_version=parts.cgroups.version,
             jobs_running=len(parts.records.active()),
-            discovery=f"unix://{config.discovery_socket}" if self._discovery else "",
+            discovery=f"unix://{config.discovery_socket}" if parts.discovery else "",
             gateway=config.gateway,
             run_dir=str(config.run_dir),
             features=self._features(),
@@ -136,7 +92,7 @@ class Host:
         )
 
     def _features(self) -> dict[str, str]:
-        parts, discovery = self._parts, self._discovery
+        parts, discovery = self._parts, self._parts.discovery
         found = {
             "cgroup controllers missing": ", ".join(parts.cgroups.missing) or "none",
             "temp disks": str(parts.files.disks),
@@ -144,5 +100,5 @@ class Host:
         }
         if discovery is not None:
             found["discovery"] = f"pid {discovery.pid}" if discovery.pid else "not running"
-        found["store for jobs"] = self._config.store_url or "no"
+        found["store for jobs"] = self.config.store_url or "no"
         return found

@@ -22,13 +22,14 @@ from discovery.wire import clock
 from discovery.wire.errors import Conflict, ServiceError, Unavailable
 from hostd import admission
 from hostd.errors import JobExists, JobNotFound, JobNotRunning
-from hostd.jobs.lifecycle import JobRun, Parts, undo
+from hostd.jobs.execs import Execs
+from hostd.jobs.lifecycle import JobRun, undo
+from hostd.jobs.parts import Parts
 from hostd.jobs.records import has_labels, lost
 from hostd.jobs.store import Record
 from hostd.runtime.cgroup_tree import Incidents
 from hostd.runtime.messages import Belongings, Child, Exited, Listing
 from hostd.runtime.network import NetworkState
-from hostd.runtime.process import Spawner
 from hostd.types import ENDED, Job, JobSpec
 
 log = logging.getLogger(__name__)
@@ -85,11 +86,11 @@ def to_forget(records: Iterable[Record], *, now: float, keep_count: int, keep_s:
 class Jobs:
     """All jobs of this host."""
 
-    def __init__(self, parts: Parts, spawner: Spawner, group: asyncio.TaskGroup) -> None:
+    def __init__(self, parts: Parts, execs: Execs, group: asyncio.TaskGroup) -> None:
         self.records = parts.records
         self.logs = parts.logs
         self._parts = parts
-        self._spawner = spawner
+        self._execs = execs
         self._group = group
         self._runs: dict[str, JobRun] = {}
         self._recording: dict[str, asyncio.Future[Job]] = {}
@@ -163,7 +164,7 @@ class Jobs:
         note = self._parts.launcher.noted(job.spec.id)
         if child is not None and place is not None:
             try:
-                fds = await self._spawner.take(job.spec.id)
+                fds = await self._parts.spawner.take(job.spec.id)
             except JobNotFound:  # it was being started, and has failed
                 return await self._take_up(record, None, is_new_boot=is_new_boot)
             run = self._make_run(record.full_spec())
@@ -201,12 +202,10 @@ class Jobs:
 
     async def _end_stranger(self, child: Child) -> None:
         log.info("process %s belongs to no job: removed", child.id)
-        try:
+        with contextlib.suppress(JobNotFound):
             if child.state != "exited":
-                await self._spawner.kill(child.id)
-            await self._spawner.ack(child.id)
-        except JobNotFound:
-            pass
+                await self._parts.spawner.kill(child.id)
+            await self._parts.spawner.ack(child.id)
         if not child.job_id:
             await undo(self._parts.launcher, child.id)
 
@@ -223,7 +222,7 @@ class Jobs:
     # one job's life, and what follows
 
     def _make_run(self, spec: JobSpec) -> JobRun:
-        run = self._runs[spec.id] = JobRun(self._parts, spec)
+        run = self._runs[spec.id] = JobRun(self._parts, self._execs, spec)
         return run
 
     async def _live(self, run: JobRun) -> None:
@@ -255,8 +254,8 @@ class Jobs:
     async def _start(self, spec: JobSpec, *, predecessor: Record | None = None, restarts: int = 0) -> Job:
         job = Job(
             spec=spec,
-            host_id=self._parts.host_id,
-            host_ip=self._parts.host_ip,
+            host_id=self._parts.config.host_id,
+            host_ip=self._parts.config.host_ip,
             status="pending",
             created_at=clock.now_s(),
         )
@@ -338,17 +337,17 @@ class Jobs:
         if job.status not in ("running", "stopping"):
             raise JobNotRunning(f"job {job_id} is {job.status}")
         try:
-            await self._spawner.signal(job_id, number)
+            await self._parts.spawner.signal(job_id, number)
         except JobNotFound:
             raise JobNotRunning(f"job {job_id} has ended") from None
 
     async def forget(self, job_id: str) -> None:
         """Remove an ended job and its log. Raises `Conflict`: it has not ended."""
         job = self.records.get(job_id).job
-        if job.status in ENDED and (run := self._runs.get(job_id)):
-            await run.gone.wait()
         if job.status not in ENDED:
             raise Conflict(f"job {job_id} is {job.status}", hint="stop it first")
+        if run := self._runs.get(job_id):
+            await run.gone.wait()
         self.logs.remove(job_id)
         await self.records.remove([job_id])
 
@@ -401,8 +400,3 @@ class Jobs:
             for run in order:
                 await turn.acquire()
                 group.create_task(stop(run))
-
-    def leave(self) -> None:
-        """Let go of every job's pipes; the jobs live on."""
-        for run in self._runs.values():
-            run.leave()

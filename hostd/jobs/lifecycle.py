@@ -12,8 +12,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
 from zlib import crc32
 
@@ -24,16 +22,13 @@ from hostd.errors import JobNotFound, LaunchFailed, SpawnerUnavailable
 from hostd.jobs import drain
 from hostd.jobs.execs import Execs
 from hostd.jobs.health import CommandLook, PortWatch
-from hostd.jobs.records import Records
-from hostd.logs.logs import Logs
+from hostd.jobs.parts import Parts
 from hostd.logs.pump import Input, Output
-from hostd.node.registry import Registry
-from hostd.runtime.cgroup_tree import CgroupStep, Incidents
+from hostd.runtime.cgroup_tree import Incidents
 from hostd.runtime.launch import Launched, Launcher
 from hostd.runtime.messages import Belongings, Exited, Spawned
 from hostd.runtime.network import NetworkState
-from hostd.runtime.process import Spawner
-from hostd.types import MIB, JobSpec, Port
+from hostd.types import MIB, Job, JobSpec, Port
 
 log = logging.getLogger(__name__)
 
@@ -44,26 +39,10 @@ _SPAWNERS_LOST_MAX = 2
 _KILLED = 128 + 9
 
 
-@dataclass(frozen=True, kw_only=True)
-class Parts:
-    """What every job of this host is run with."""
-
-    host_id: str
-    host_ip: str
-    records: Records
-    logs: Logs
-    registry: Registry
-    launcher: Launcher
-    spawner: Spawner
-    cgroups: CgroupStep
-    execs: Execs
-    starts: asyncio.Semaphore
-
-
 class JobRun:
     """A job that has not ended."""
 
-    def __init__(self, parts: Parts, spec: JobSpec) -> None:
+    def __init__(self, parts: Parts, execs: Execs, spec: JobSpec) -> None:
         self.spec = spec
         self.output: Output | None = None
         self.input: Input | None = None
@@ -72,6 +51,7 @@ class JobRun:
         self.gone = asyncio.Event()
         self.stopping_or_ended = asyncio.Event()
         self._parts = parts
+        self._execs = execs
         self._launched: Spawned | None = None
         self._network: NetworkState | None = None
         self._uid_base = 0
@@ -95,6 +75,11 @@ class JobRun:
         self._up: dict[int, bool] = {}
         self._health: asyncio.Queue[tuple[int, bool, str] | None] = asyncio.Queue()
 
+    @property
+    def _job(self) -> Job:
+        """The job as it is recorded now."""
+        return self._parts.records.get(self.spec.id).job
+
     # what others tell it
 
     def adopt(self, fds: Spawned, network: NetworkState, uid_base: int, *, is_waiting: bool) -> None:
@@ -102,7 +87,7 @@ class JobRun:
         self._network, self._uid_base = network, uid_base
         self.met = self._parts.cgroups.incidents(self.spec.id)
         self._launched, self._is_waiting, self._is_adopted = fds, is_waiting, True
-        if self._parts.records.get(self.spec.id).job.is_up:
+        if self._job.is_up:
             for index, port in self._service_ports():
                 self._parts.registry.want(self.instance(index, port))
 
@@ -174,11 +159,6 @@ class JobRun:
 
     async def _launch(self) -> bool:
         async with self._parts.starts:
-            if self._stop.is_set():
-                await self._end("done", None, "stopped")
-                return False
-            self._parts.records.note(self.spec.id, status="starting")
-            self._began_at = clock.now_s()
             outcome = await self._launch_unless_stopped()
             if outcome is None:
                 await self._end("done", None, "stopped")
@@ -186,15 +166,18 @@ class JobRun:
             if isinstance(outcome, ServiceError):
                 await self._fail(outcome)
                 return False
-            launched = outcome
-            self._launched, self._is_waiting = launched.fds, launched.is_waiting
-            self._network, self._uid_base = launched.network, launched.uid_base
+            self._launched, self._is_waiting = outcome.fds, outcome.is_waiting
+            self._network, self._uid_base = outcome.network, outcome.uid_base
         if self._is_waiting:  # it may wait for long; the others are recorded when they run, a moment later
             await self._parts.records.change(self.spec.id, None, record=self._record(), **self._place())
         return True
 
     async def _launch_unless_stopped(self) -> Launched | ServiceError | None:
         """Take the launch steps; give up on one that takes long (a layer that does not come) when a stop is asked."""
+        if self._stop.is_set():
+            return None
+        self._parts.records.note(self.spec.id, status="starting")
+        self._began_at = clock.now_s()
         async with asyncio.TaskGroup() as group:
             launching = group.create_task(self._try_launch())
             stopping = group.create_task(self._stop.wait())
@@ -228,7 +211,7 @@ class JobRun:
             return {}
         return {
             "pid": self._launched.pid,
-            "host_ip": self._parts.host_ip,
+            "host_ip": self._parts.config.host_ip,
             "ip": self._network.ip,
             "ports": self._network.numbers,
         }
@@ -269,7 +252,7 @@ class JobRun:
         if self._is_waiting:
             if self._stop.is_set() or self._exited.done() or not await self._start_program():
                 return
-        elif self._is_adopted and self._parts.records.get(self.spec.id).job.status not in ("pending", "starting"):
+        elif self._is_adopted and self._job.status not in ("pending", "starting"):
             return  # it was recorded then
         for name in self._parts.cgroups.unenforced(self.spec.resources):
             self._say(f"not enforced on this machine: {name}")
@@ -334,47 +317,37 @@ class JobRun:
 
     def instance(self, index: int, port: Port) -> Instance:
         """Return how this job's port is announced."""
-        number = self._parts.records.get(self.spec.id).job.ports[index]
+        number = self._job.ports[index]
         return Instance(
-            id=f"{self._parts.host_id}-{number}" + (f"-{crc32(self.spec.id.encode()):08x}" if port.is_shared else ""),
+            id=f"{self._parts.config.host_id}-{number}"
+            + (f"-{crc32(self.spec.id.encode()):08x}" if port.is_shared else ""),
             service=port.service,
-            host=self._parts.host_ip,
+            host=self._parts.config.host_ip,
             port=number,
             protocol=port.protocol,
-            meta={**self.spec.labels, "job_id": self.spec.id, "host_id": self._parts.host_id},
+            meta={**self.spec.labels, "job_id": self.spec.id, "host_id": self._parts.config.host_id},
         )
 
     def _watches(self) -> list[PortWatch]:
-        job = self._parts.records.get(self.spec.id).job
+        job = self._job
         if job.status != "running":
             return []
-        found = []
-        for index, port in self._service_ports():
-            self._up[index] = job.is_up
+        self._up = {index: job.is_up for index, _ in self._service_ports()}
+        return [self._watch(job, index, port) for index, port in self._service_ports()]
 
-            def on_change(is_up: bool, why: str, index: int = index) -> None:
-                self._health.put_nowait((index, is_up, why))
-
-            found.append(
-                PortWatch(
-                    host=self._parts.host_ip if self.spec.has_host_network else job.ip,
-                    port=job.ports[index],
-                    check=port.check,
-                    instance=self.instance(index, port),
-                    registry=self._parts.registry,
-                    on_change=on_change,
-                    is_up=job.is_up,
-                    listens=self._listens(port),
-                    on_late=self._on_late,
-                    look_inside=CommandLook(self._parts.execs, self.spec.id),
-                )
-            )
-        return found
-
-    def _listens(self, port: Port) -> Callable[[], bool]:
-        if not port.is_shared:
-            return lambda: True
-        return lambda: drain.listens(self._parts.cgroups.pids(self.spec.id), port.number)
+    def _watch(self, job: Job, index: int, port: Port) -> PortWatch:
+        return PortWatch(
+            host=self._parts.config.host_ip if self.spec.has_host_network else job.ip,
+            port=job.ports[index],
+            check=port.check,
+            instance=self.instance(index, port),
+            registry=self._parts.registry,
+            on_change=lambda is_up, why: self._health.put_nowait((index, is_up, why)),
+            is_up=job.is_up,
+            listens=lambda: not port.is_shared or drain.listens(self._parts.cgroups.pids(self.spec.id), port.number),
+            on_late=self._on_late,
+            look_inside=CommandLook(self._execs, self.spec.id),
+        )
 
     async def _tell_health(self) -> None:
         while (item := await self._health.get()) is not None:
@@ -384,26 +357,25 @@ class JobRun:
             elif not is_up:
                 self._say(f"port {self._number_inside(index)}: {why}{self._where_else()}")
             self._up[index] = is_up
-            job = self._parts.records.get(self.spec.id).job
-            if job.status == "running" and (job.is_up != all(self._up.values()) or not is_up):
-                now_up = all(self._up.values())
+            now_up = all(self._up.values())
+            if self._job.status == "running" and (self._job.is_up != now_up or not is_up):
                 await self._parts.records.change(self.spec.id, "up" if now_up else "down", is_up=now_up)
 
     def _number_inside(self, index: int) -> int:
-        return self.spec.ports[index].target or self._parts.records.get(self.spec.id).job.ports[index]
+        return self.spec.ports[index].target or self._job.ports[index]
 
     def _where_else(self) -> str:
         """Say where the job listens, for the one who wonders why its port does not serve."""
         if self.spec.has_host_network:
             return ""
-        found = drain.addresses(self._parts.records.get(self.spec.id).job.pid)
+        found = drain.addresses(self._job.pid)
         return f"; the job listens on {', '.join(found[:5])}" if found else "; the job listens on no port"
 
     # the end
 
     async def _stop_when_asked(self, watches: list[asyncio.Task[None]]) -> None:
         await self._stop.wait()
-        job = self._parts.records.get(self.spec.id).job
+        job = self._job
         was_running = job.status in ("running", "stopping")
         record = {"is_stop_asked": self._is_final}
         await self._parts.records.change(self.spec.id, "stopping", record=record, status="stopping", is_up=False)
@@ -442,8 +414,7 @@ class JobRun:
             await asyncio.wait({self._exited}, timeout=_KILLED_S)
 
     async def _deregister(self) -> None:
-        job = self._parts.records.get(self.spec.id).job
-        if not job.ports:
+        if not self._job.ports:
             return
         for index, port in self._service_ports():
             await self._parts.registry.deregister(port.service, self.instance(index, port).id)
@@ -509,7 +480,7 @@ class JobRun:
             limit = f"pids limit of {self.spec.resources.pids_max} reached"
             self._say(f"{limit}: {met.forks_refused - self.met.forks_refused} new processes or threads refused")
         self.met = met
-        disk = self._parts.launcher.files.usage(self.spec.id)
+        disk = self._parts.files.usage(self.spec.id)
         was_full, self._is_disk_full = self._is_disk_full, disk is not None and disk.is_full
         if self._is_disk_full and not was_full:
             size = f"{self.spec.resources.temp_disk_bytes // MIB} MiB"

@@ -14,9 +14,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 
 from discovery.wire.errors import Unavailable
-from hostd.errors import JobNotFound
 from hostd.jobs.records import Records
-from hostd.types import JobEvent, JobStats, NodeStats, Pressure, Stats
+from hostd.types import Job, JobEvent, JobStats, NodeStats, Pressure, Stats
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _LAUNCH_BUCKETS_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
@@ -73,25 +72,23 @@ class Counts:
         self._launches[bisect_left(_LAUNCH_BUCKETS_S, took_s)] += 1
         self.launch_s_sum += took_s
 
-    def note(self, event: JobEvent, *, is_restart: bool = False) -> None:
-        """Count what an event tells."""
-        if event.job is None:
-            return
-        if event.kind == "created":
-            self.restarts += is_restart
-        elif event.kind == "started":
-            self.launched(max(0.0, event.at - event.job.created_at))
-        elif event.kind == "ended":
-            self.ended[event.job.end_reason or "unknown"] += 1
-
     async def follow(self, records: Records) -> None:
         """Count what happens to jobs, for ever."""
         while True:
             try:
                 async for event in records.watch({}):
-                    self.note(event, is_restart=_is_restart(records, event))
+                    if event.job is not None:
+                        self._count(event, event.job, records)
             except Unavailable:  # so far behind that events were dropped: they are not counted
                 continue
+
+    def _count(self, event: JobEvent, job: Job, records: Records) -> None:
+        if event.kind == "created":
+            self.restarts += job.spec.id in records and bool(records.get(job.spec.id).root)
+        elif event.kind == "started":
+            self.launched(max(0.0, event.at - job.created_at))
+        elif event.kind == "ended":
+            self.ended[job.end_reason or "unknown"] += 1
 
     def lines(self) -> Iterator[str]:
         """Yield the lines of these counters."""
@@ -107,15 +104,6 @@ class Counts:
             yield f'hostd_jobs_ended_total{{reason="{escape(reason)}"}} {count}'
         yield from _head("hostd_restarts_total", "counter", "Successors of jobs that always restart.")
         yield f"hostd_restarts_total {self.restarts}"
-
-
-def _is_restart(records: Records, event: JobEvent) -> bool:
-    if event.kind != "created" or event.job is None:
-        return False
-    try:
-        return bool(records.get(event.job.spec.id).root)
-    except JobNotFound:
-        return False
 
 
 def text(stats: Stats, counts: Counts) -> str:

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 
@@ -17,9 +16,8 @@ from discovery.wire import clock
 from discovery.wire.errors import ErrorBody, Unavailable
 from hostd.errors import JobNotFound
 from hostd.jobs.store import Record, Store
-from hostd.types import ENDED, Job, JobEvent, without_content
+from hostd.types import ENDED, EventKind, Job, JobEvent, without_content
 
-EventKind = Literal["snapshot", "current", "created", "started", "up", "down", "stopping", "ended", "removed"]
 _SUBSCRIBER_EVENTS_MAX = 10_000
 _SEQUENCE = "event_sequence"
 
@@ -91,21 +89,13 @@ class Records:
         return record
 
     async def change(
-        self,
-        job_id: str,
-        kind: EventKind | None,
-        *,
-        record: Mapping[str, Any] | None = None,
-        **job: Any,
-    ) -> Record:
+        self, job_id: str, kind: EventKind | None, *, record: Mapping[str, Any] | None = None, **job: Any
+    ) -> None:
         """Change fields of a job (and of its record), save, publish `kind` unless `None`.
 
         A full disk is not in the way: what has happened to a job is true before it is written.
         """
-        saving = self.changing(job_id, kind, record=record, **job)
-        changed = self._records[job_id]
-        await asyncio.shield(saving)
-        return changed
+        await asyncio.shield(self.changing(job_id, kind, record=record, **job))
 
     def changing(
         self, job_id: str, kind: EventKind | None, *, record: Mapping[str, Any] | None = None, **job: Any
@@ -166,21 +156,14 @@ class Records:
             else:
                 queue.put_nowait(event)
 
-    @contextmanager
-    def _subscription(self) -> Iterator[asyncio.Queue[JobEvent | None]]:
-        queue: asyncio.Queue[JobEvent | None] = asyncio.Queue()
-        self._subscribers.add(queue)
-        try:
-            yield queue
-        finally:
-            self._subscribers.discard(queue)
-
     async def watch(self, labels: Mapping[str, str]) -> AsyncIterator[JobEvent]:
         """Yield a `snapshot` of each job that has the labels, `current`, then every change; never ends.
 
         Raises `Unavailable`: the watcher is so far behind that it must begin again.
         """
-        with self._subscription() as queue:
+        queue: asyncio.Queue[JobEvent | None] = asyncio.Queue()
+        self._subscribers.add(queue)
+        try:
             sequence, at = self._sequence, clock.now_s()
             jobs = [record.job for record in self._records.values() if has_labels(record.job, labels)]
             for job in jobs:
@@ -192,6 +175,8 @@ class Records:
                     raise Unavailable("this watch is too far behind", hint="watch again from the snapshot")
                 if event.job is not None and has_labels(event.job, labels):
                     yield event
+        finally:
+            self._subscribers.discard(queue)
 
 
 def lost(message: str) -> ErrorBody:

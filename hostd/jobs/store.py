@@ -208,12 +208,9 @@ class Store:
         database = self._open_database()
         database.execute("BEGIN")
         try:
-            for row in saved:
-                database.execute("INSERT OR REPLACE INTO jobs VALUES (?, ?, ?)", row)
-            for fact in everything.facts.items():
-                database.execute("INSERT OR REPLACE INTO facts VALUES (?, ?)", fact)
-            for job_id in gone:
-                database.execute("DELETE FROM jobs WHERE id = ?", job_id)
+            database.executemany("INSERT OR REPLACE INTO jobs VALUES (?, ?, ?)", saved)
+            database.executemany("INSERT OR REPLACE INTO facts VALUES (?, ?)", everything.facts.items())
+            database.executemany("DELETE FROM jobs WHERE id = ?", gone)
             database.execute("COMMIT")
         except sqlite3.Error:
             if database.in_transaction:

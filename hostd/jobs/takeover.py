@@ -15,10 +15,8 @@ from discovery.wire.errors import ServiceError
 from hostd.admission import is_exec
 from hostd.errors import SpawnerUnavailable
 from hostd.jobs.execs import Execs
-from hostd.jobs.host import Opened
 from hostd.jobs.jobs import Jobs
-from hostd.node.discovery_process import DiscoveryProcess
-from hostd.runtime.launch import Launcher
+from hostd.jobs.parts import Parts
 from hostd.runtime.messages import Listing
 
 log = logging.getLogger(__name__)
@@ -30,19 +28,10 @@ _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 class Takeover:
     """What is there already when hostd or its spawner begins."""
 
-    def __init__(
-        self,
-        parts: Opened,
-        launcher: Launcher,
-        jobs: Jobs,
-        execs: Execs,
-        discovery: DiscoveryProcess | None,
-    ) -> None:
+    def __init__(self, parts: Parts, jobs: Jobs, execs: Execs) -> None:
         self._parts = parts
-        self._launcher = launcher
         self._jobs = jobs
         self._execs = execs
-        self._discovery = discovery
 
     async def open(self) -> None:
         """Make the kernel, the records and the spawner agree, and have the jobs go on."""
@@ -56,8 +45,8 @@ class Takeover:
         await parts.network.reconcile({job_id: network for job_id, (network, _) in places.items()})
         await parts.files.open()
         self._hold(listing)
-        if self._discovery is not None:
-            self._discovery.adopt(listing)
+        if parts.discovery is not None:
+            parts.discovery.adopt(listing)
         await self._execs.open(listing)
         boot_id = _BOOT_ID.read_text().strip()
         old_boot_id = await parts.store.fact("boot_id", boot_id)
@@ -66,14 +55,14 @@ class Takeover:
 
     def _hold(self, listing: Listing) -> None:
         """Keep user ids, disks and volumes for those who have them."""
-        records, ranges = self._parts.records, self._launcher.users
+        records, ranges = self._parts.records, self._parts.launcher.users
         for child in listing.children:
             if is_exec(child.id):
                 continue
             if not child.job_id:
                 ranges.hold(child.id, child.uid_base)
             if child.id in records and child.state != "exited":
-                note = self._launcher.noted(child.id)
+                note = self._parts.launcher.noted(child.id)
                 device = "" if note is None else note.device
                 self._parts.files.adopt(records.get(child.id).job.spec, child.pid, device)
         for record in records.active():
@@ -91,8 +80,8 @@ class Takeover:
         while True:
             try:
                 async for exited in spawner.exits():
-                    if self._discovery is not None:
-                        self._discovery.on_exit(exited)
+                    if self._parts.discovery is not None:
+                        self._parts.discovery.on_exit(exited)
                     self._execs.on_exit(exited)
                     self._jobs.on_exit(exited)
             except SpawnerUnavailable:

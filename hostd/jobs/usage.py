@@ -8,17 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
 
 from discovery.wire import clock
+from hostd.jobs.parts import Parts
 from hostd.jobs.store import Record
-from hostd.logs.logs import Logs
-from hostd.runtime.cgroup_tree import CgroupStep, Incidents, field, pressure_in, read
-from hostd.runtime.files import FilesStep
-from hostd.runtime.network import NetworkStep
+from hostd.runtime.cgroup_tree import Incidents, field, pressure_in, read
 from hostd.types import JobStats, NodeStats, Stats
 
 _SLICE_JOBS = 25
@@ -26,83 +24,62 @@ _TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
-class Meter:
-    """Measures; the pressure of each job costs half as much again as all the rest."""
+async def measure(parts: Parts, met: Callable[[str], Incidents], *, has_pressure: bool) -> Stats:
+    """Measure the machine and its living jobs; the pressure of each job costs half as much again as all the rest."""
+    links = link_bytes(read_all("/proc/self/net/dev"))
+    found = []
+    for count, record in enumerate(parts.records.active(), 1):
+        found.append(_job(parts, record, met(record.job.spec.id), links, has_pressure=has_pressure))
+        if count % _SLICE_JOBS == 0:
+            await asyncio.sleep(0)
+    return Stats(at=clock.now_s(), node=_node(parts), jobs=tuple(found))
 
-    def __init__(
-        self,
-        *,
-        cgroups: CgroupStep,
-        met: Callable[[str], Incidents],
-        logs: Logs,
-        disks: FilesStep,
-        network: NetworkStep,
-        networks_wanted: int,
-        state_dir: Path,
-        spawner_pid: Callable[[], int],
-    ) -> None:
-        self._cgroups = cgroups
-        self._met = met
-        self._logs = logs
-        self._disks = disks
-        self._network = network
-        self._networks_wanted = networks_wanted
-        self._state_dir = state_dir
-        self._spawner_pid = spawner_pid
 
-    async def stats(self, records: Iterable[Record], *, has_pressure: bool) -> Stats:
-        """Measure the machine and these jobs."""
-        links = link_bytes(read_all("/proc/self/net/dev"))
-        found = []
-        for count, record in enumerate(records, 1):
-            found.append(self._job(record, links, has_pressure=has_pressure))
-            if count % _SLICE_JOBS == 0:
-                await asyncio.sleep(0)
-        return Stats(at=clock.now_s(), node=self._node(), jobs=tuple(found))
+def _job(
+    parts: Parts, record: Record, met: Incidents, links: dict[str, tuple[int, int]], *, has_pressure: bool
+) -> JobStats:
+    spec = record.job.spec
+    name = record.network.netns_name if record.network is not None else None
+    sent, received = links.get(name or "", (0, 0))  # what the host's end receives, the job has sent
+    log, disk = parts.logs.opened(spec.id), parts.files.usage(spec.id)
+    usage = parts.cgroups.usage(spec.id, has_quota=spec.resources.cpu_quota_millis > 0)
+    return JobStats(
+        id=spec.id,
+        usage=msgspec.structs.replace(usage, oom_kills=met.oom_kills, forks_refused=met.forks_refused),
+        memory_limit_bytes=spec.resources.memory_bytes,
+        pids_limit=spec.resources.pids_max,
+        started_at=record.job.started_at,
+        restarts=record.restarts,
+        network_received_bytes=received,
+        network_sent_bytes=sent,
+        log_bytes=0 if log is None else log.position,
+        log_dropped_bytes=0 if log is None else log.bytes_dropped,
+        temp_disk_bytes=0 if disk is None else disk.used_bytes,
+        temp_disk_limit_bytes=0 if disk is None else spec.resources.temp_disk_bytes,
+        pressure=parts.cgroups.pressure(spec.id) if has_pressure else {},
+    )
 
-    def _job(self, record: Record, links: dict[str, tuple[int, int]], *, has_pressure: bool) -> JobStats:
-        spec = record.job.spec
-        name = record.network.netns_name if record.network is not None else None
-        sent, received = links.get(name or "", (0, 0))  # what the host's end receives, the job has sent
-        log, disk = self._logs.opened(spec.id), self._disks.usage(spec.id)
-        met = self._met(spec.id)
-        usage = self._cgroups.usage(spec.id, has_quota=spec.resources.cpu_quota_millis > 0)
-        return JobStats(
-            id=spec.id,
-            usage=msgspec.structs.replace(usage, oom_kills=met.oom_kills, forks_refused=met.forks_refused),
-            memory_limit_bytes=spec.resources.memory_bytes,
-            pids_limit=spec.resources.pids_max,
-            started_at=record.job.started_at,
-            restarts=record.restarts,
-            network_received_bytes=received,
-            network_sent_bytes=sent,
-            log_bytes=0 if log is None else log.position,
-            log_dropped_bytes=0 if log is None else log.bytes_dropped,
-            temp_disk_bytes=0 if disk is None else disk.used_bytes,
-            temp_disk_limit_bytes=0 if disk is None else spec.resources.temp_disk_bytes,
-            pressure=self._cgroups.pressure(spec.id) if has_pressure else {},
-        )
 
-    def _node(self) -> NodeStats:
-        memory = read("/proc/meminfo").replace(":", " ").replace("kB", "")
-        disk = os.statvfs(self._state_dir)
-        hostd_memory, hostd_cpu_s = process(os.getpid())
-        spawner_memory, spawner_cpu_s = process(self._spawner_pid())
-        return NodeStats(
-            cpus=os.cpu_count() or 1,
-            cpu_s=busy_s(read("/proc/stat")),
-            memory_bytes=field(memory, "MemTotal") * 1024,
-            memory_available_bytes=field(memory, "MemAvailable") * 1024,
-            disk_bytes=disk.f_blocks * disk.f_frsize,
-            disk_free_bytes=disk.f_bavail * disk.f_frsize,
-            networks_ready=self._network.ready,
-            networks_wanted=self._networks_wanted,
-            hostd_memory_bytes=hostd_memory,
-            hostd_cpu_s=hostd_cpu_s,
-            spawner_memory_bytes=spawner_memory,
-            spawner_cpu_s=spawner_cpu_s,
-            pressure=pressure_in("/proc/pressure"),
-        )
+def _node(parts: Parts) -> NodeStats:
+    memory = read("/proc/meminfo").replace(":", " ").replace("kB", "")
+    disk = os.statvfs(parts.config.state_dir)
+    hostd_memory, hostd_cpu_s = process(os.getpid())
+    spawner_memory, spawner_cpu_s = process(parts.spawner.pid)
+    return NodeStats(
+        cpus=os.cpu_count() or 1,
+        cpu_s=busy_s(read("/proc/stat")),
+        memory_bytes=field(memory, "MemTotal") * 1024,
+        memory_available_bytes=field(memory, "MemAvailable") * 1024,
+        disk_bytes=disk.f_blocks * disk.f_frsize,
+        disk_free_bytes=disk.f_bavail * disk.f_frsize,
+        networks_ready=parts.network.ready,
+        networks_wanted=parts.config.netns_pool,
+        hostd_memory_bytes=hostd_memory,
+        hostd_cpu_s=hostd_cpu_s,
+        spawner_memory_bytes=spawner_memory,
+        spawner_cpu_s=spawner_cpu_s,
+        pressure=pressure_in("/proc/pressure"),
+    )
 
 
 def read_all(file: str) -> str:

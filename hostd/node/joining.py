@@ -116,7 +116,7 @@ class Joining:
         base = "/join/{token}"
         endpoints = [
             Endpoint("GET", base, self._installer, "Get the installer", kind="bytes"),
-            Endpoint("GET", base + "/source", self._program, "Get the program", kind="bytes"),
+            Endpoint("GET", base + "/source", program.send, "Get the program", kind="bytes"),
             Endpoint(
                 "GET",
                 base + "/venv",
@@ -143,9 +143,6 @@ class Joining:
         text = _INSTALLER.read_text().replace("@URL@", url).replace("@HOST@", self._config.host_id)
         authority = (self._config.tls_dir / "ca.pem").read_text().strip()
         return PlainTextResponse(text.replace("@AUTHORITY@", authority))
-
-    async def _program(self, call: Call) -> Response:
-        return await program.send(call)
 
     async def _installed(self, call: Call) -> Response:
         """Send the virtual environment. Raises `Conflict`: it is for another Python, machine or place."""

@@ -15,7 +15,6 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Protocol
 
 from discovery.client import Services, Store
 from discovery.errors import LeaseNotFound
@@ -35,8 +34,8 @@ _PATIENCE_S = 3.0
 """For so long discovery may be away without a word in the log: it starts in about a second."""
 
 
-class Registry(Protocol):
-    """Where instances are announced."""
+class Registry:
+    """Where instances are announced. This one is for a host without discovery: every instance counts as announced."""
 
     def want(self, instance: Instance) -> None:
         """State that an instance is there, without waiting."""
@@ -49,31 +48,13 @@ class Registry(Protocol):
 
     async def instances(self, service: str) -> Sequence[Instance]:
         """Return the instances of a service on all hosts; none if discovery cannot be asked."""
+        return ()
 
     async def fence(self) -> None:
         """Fence all singletons, one that is about to start included. Raises `Unavailable`: none may run here now."""
 
 
-class NoRegistry:
-    """For a host without discovery: every instance counts as announced."""
-
-    def want(self, instance: Instance) -> None:
-        return
-
-    async def register(self, instance: Instance) -> None:
-        return
-
-    async def deregister(self, service: str, instance_id: str, *, timeout_s: float = 2.0) -> None:
-        return
-
-    async def instances(self, service: str) -> Sequence[Instance]:
-        return ()
-
-    async def fence(self) -> None:
-        return
-
-
-class DiscoveryRegistry:
+class DiscoveryRegistry(Registry):
     """The instances of one host, in discovery."""
 
     def __init__(
@@ -223,17 +204,9 @@ class DiscoveryRegistry:
                 self._registered.add(key)
             self._settle()
         if self._old_lease:
-            await self._end_old_lease()
-
-    async def _end_old_lease(self) -> None:
-        old, self._old_lease = self._old_lease, 0
-        try:
-            await self._store.lease_revoke(old)
-        except LeaseNotFound:
-            return
-        except ServiceError:
-            self._old_lease = old
-            raise
+            with contextlib.suppress(LeaseNotFound):
+                await self._store.lease_revoke(self._old_lease)
+            self._old_lease = 0
 
     async def leave(self) -> None:
         """End the lease: everything of this host vanishes from discovery."""

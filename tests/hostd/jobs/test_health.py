@@ -13,6 +13,7 @@ from starlette.responses import Response
 from discovery.types import Instance
 from hostd.jobs import health
 from hostd.jobs.health import PortWatch, probe
+from hostd.node.registry import Registry
 from hostd.types import HealthCheck
 from tests.pace import SLOWNESS
 from tests.web import serving
@@ -20,7 +21,7 @@ from tests.web import serving
 QUICK = HealthCheck(interval_s=0.1, timeout_s=0.5, start_timeout_s=0.2)
 
 
-class Announced:
+class Announced(Registry):
     """A registry in memory."""
 
     def __init__(self) -> None:
@@ -38,9 +39,6 @@ class Announced:
 
     async def instances(self, service: str) -> tuple[Instance, ...]:
         return self.others
-
-    async def fence(self) -> None:
-        return
 
 
 @asynccontextmanager

@@ -1,0 +1,40 @@
+"""The parts of a node that all its jobs share, opened by `hostd.daemon`."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+from hostd.config import Config
+from hostd.jobs.records import Records
+from hostd.jobs.store import Store
+from hostd.logs.logs import Logs
+from hostd.node.cluster import Cluster
+from hostd.node.discovery_process import DiscoveryProcess
+from hostd.node.joining import Joining
+from hostd.node.registry import Registry
+from hostd.runtime.cgroup_tree import CgroupStep
+from hostd.runtime.files import FilesStep
+from hostd.runtime.launch import Launcher
+from hostd.runtime.network import NetworkStep
+from hostd.runtime.process import Spawner
+
+
+@dataclass(frozen=True, kw_only=True)
+class Parts:
+    """`starts` bounds how many jobs are launched at once. A host without discovery lacks the last three."""
+
+    config: Config
+    store: Store
+    records: Records
+    logs: Logs
+    spawner: Spawner
+    network: NetworkStep
+    files: FilesStep
+    cgroups: CgroupStep
+    launcher: Launcher
+    starts: asyncio.Semaphore
+    registry: Registry
+    discovery: DiscoveryProcess | None
+    cluster: Cluster | None
+    joining: Joining | None
