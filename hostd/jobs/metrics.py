@@ -84,7 +84,7 @@ class Counts:
 
     def _count(self, event: JobEvent, job: Job, records: Records) -> None:
         if event.kind == "created":
-            self.restarts += job.spec.id in records and bool(records.get(job.spec.id).root)
+            self.restarts += job.spec.id in records and records.get(job.spec.id).root != job.spec.id
         elif event.kind == "started":
             self.launched(max(0.0, event.at - job.created_at))
         elif event.kind == "ended":

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from hostd.errors import JobNotFound
+from hostd.jobs.metrics import Counts
 from hostd.jobs.records import Records
 from hostd.jobs.store import Store
 from hostd.types import Job, JobEvent
@@ -103,3 +104,19 @@ async def test_a_successor_and_its_predecessor_are_linked_at_once(records: Recor
 async def test_an_unknown_job_is_not_found(records: Records) -> None:
     with pytest.raises(JobNotFound):
         records.get("nosuch")
+
+
+async def test_only_successors_are_counted_as_restarts(records: Records) -> None:
+    counts = Counts()
+    async with asyncio.TaskGroup() as group:
+        counting = group.create_task(counts.follow(records))
+        await asyncio.sleep(0)  # it watches from here on
+        first = await records.add(a_job("a"))
+        await records.add(a_job("a-2"), predecessor=first)
+        await records.add(a_job("b"))
+        await records.change("b", "ended", status="done")
+        async with asyncio.timeout(5 * SLOWNESS):
+            while not counts.ended:
+                await asyncio.sleep(0)
+        counting.cancel()
+    assert counts.restarts == 1
