@@ -14,7 +14,7 @@ import fcntl
 import functools
 import os
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from netns.errors import KernelError
 
@@ -82,6 +82,7 @@ _SYS_FSOPEN, _SYS_FSCONFIG, _SYS_FSMOUNT = 430, 431, 432
 _FSCONFIG_SET_FLAG, _FSCONFIG_SET_STRING, _FSCONFIG_CMD_CREATE = 0, 1, 6
 _LOOP_CTL_GET_FREE, _LOOP_CONFIGURE, _LOOP_SET_DIRECT_IO, _LOOP_GET_STATUS64 = 0x4C82, 0x4C0A, 0x4C08, 0x4C05
 _LOOP_INFO64_BYTES = 232
+_LOOP_CONFIG = struct.Struct("=II52xI240x")  # struct loop_config, as far as we fill it: fd, block_size, lo_flags
 _FIFREEZE, _FITHAW = 0xC0045877, 0xC0045878
 _PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 0xC040FF0B, 1 << 3  # _IOWR(0xFF, 11, 64 bytes)
 
@@ -152,23 +153,6 @@ _libc.umount2.argtypes = (_text, _int)
 _libc.prctl.argtypes = (_int, _ulong, _ulong, _ulong, _ulong)
 
 
-class _OpenHow(ctypes.Structure):
-    _fields_ = (("flags", ctypes.c_uint64), ("mode", ctypes.c_uint64), ("resolve", ctypes.c_uint64))
-
-
-class _LoopConfig(ctypes.Structure):
-    """`struct loop_config` with the `struct loop_info64` in its middle, as far as we fill it."""
-
-    _fields_ = (
-        ("fd", ctypes.c_uint32),
-        ("block_size", ctypes.c_uint32),
-        ("device_to_key_size", ctypes.c_byte * 52),
-        ("lo_flags", ctypes.c_uint32),
-        ("names_and_key", ctypes.c_byte * 176),
-        ("reserved", ctypes.c_uint64 * 8),
-    )
-
-
 def _check(result: int, syscall: str, target: str | int = "") -> int:
     if result < 0:
         raise KernelError(ctypes.get_errno(), syscall, target if isinstance(target, str) else hex(target))
@@ -179,11 +163,20 @@ def _encode(path: str | None) -> bytes | None:
     return None if path is None else os.fsencode(path)
 
 
-def _ioctl(fd: int, request: int, argument: int | bytearray | _LoopConfig, name: str) -> None:
+def _ioctl(fd: int, request: int, argument: int | bytes | bytearray, name: str) -> None:
     try:
         fcntl.ioctl(fd, request, argument)
     except OSError as error:
         raise KernelError(error.errno or 0, "ioctl", name) from error
+
+
+@contextlib.contextmanager
+def closing(fd: int) -> Iterator[int]:
+    """Close an fd when the block is left, as `contextlib.closing` does for objects."""
+    try:
+        yield fd
+    finally:
+        os.close(fd)
 
 
 def clone3(flags: int, exit_signal: int) -> tuple[int, int]:
@@ -267,28 +260,21 @@ def umount2(target: str, flags: int) -> None:
     _check(_libc.umount2(_encode(target), flags), "umount2", target)
 
 
-def fsopen(fstype: str) -> int:
-    """Begin to configure a file system of this type; the fd closes on exec."""
-    return _check(_libc.syscall(_long(_SYS_FSOPEN), _encode(fstype), _long(FSOPEN_CLOEXEC)), "fsopen", fstype)
+def fsmount(fstype: str, options: Iterable[tuple[str, str | None]], attributes: int) -> int:
+    """Return an fd of a new mount that has no place in the tree, and ends with its last fd.
 
-
-def fsconfig(fs_fd: int, key: str, value: str | None = None) -> None:
-    """Set an option of what `fsopen` began: a flag, or a text."""
-    command = _FSCONFIG_SET_FLAG if value is None else _FSCONFIG_SET_STRING
-    done = _libc.syscall(_long(_SYS_FSCONFIG), _int(fs_fd), _long(command), _encode(key), _encode(value), _long(0))
-    _check(done, "fsconfig", key)
-
-
-def fsconfig_create(fs_fd: int) -> None:
-    """Make the file system's superblock: reads its device."""
-    done = _libc_waiting.syscall(_long(_SYS_FSCONFIG), _int(fs_fd), _long(_FSCONFIG_CMD_CREATE), None, None, _long(0))
-    _check(done, "fsconfig", "CMD_CREATE")
-
-
-def fsmount(fs_fd: int, attributes: int) -> int:
-    """Return an fd of a mount that has no place in the tree, and ends with its last fd."""
-    done = _libc_waiting.syscall(_long(_SYS_FSMOUNT), _int(fs_fd), _long(FSMOUNT_CLOEXEC), _long(attributes))
-    return _check(done, "fsmount")
+    `options` are texts, or flags without a value. Source: fsopen(2), fsconfig(2), fsmount(2).
+    """
+    opened = _libc.syscall(_long(_SYS_FSOPEN), _encode(fstype), _long(FSOPEN_CLOEXEC))
+    with closing(_check(opened, "fsopen", fstype)) as fd:
+        for key, value in options:
+            command = _FSCONFIG_SET_FLAG if value is None else _FSCONFIG_SET_STRING
+            done = _libc.syscall(_long(_SYS_FSCONFIG), _int(fd), _long(command), _encode(key), _encode(value), _long(0))
+            _check(done, "fsconfig", key)
+        done = _libc_waiting.syscall(_long(_SYS_FSCONFIG), _int(fd), _long(_FSCONFIG_CMD_CREATE), None, None, _long(0))
+        _check(done, "fsconfig", "CMD_CREATE")
+        done = _libc_waiting.syscall(_long(_SYS_FSMOUNT), _int(fd), _long(FSMOUNT_CLOEXEC), _long(attributes))
+        return _check(done, "fsmount")
 
 
 def loop_get_free(control_fd: int) -> int:
@@ -298,8 +284,7 @@ def loop_get_free(control_fd: int) -> int:
 
 def loop_configure(loop_fd: int, file_fd: int, flags: int, block_bytes: int = 0) -> None:
     """Attach a file to a loop device, with blocks of 512 bytes by default. EBUSY: another one was attached first."""
-    config = _LoopConfig(fd=file_fd, lo_flags=flags, block_size=block_bytes)
-    _ioctl(loop_fd, _LOOP_CONFIGURE, config, "LOOP_CONFIGURE")
+    _ioctl(loop_fd, _LOOP_CONFIGURE, _LOOP_CONFIG.pack(file_fd, block_bytes, flags), "LOOP_CONFIGURE")
 
 
 def loop_file(loop_fd: int) -> tuple[int, int]:
@@ -333,11 +318,9 @@ def openat2(directory_fd: int, path: str, flags: int, mode: int = 0, resolve: in
 
     Tries again when the kernel could not tell, for a rename elsewhere, whether the walk left the tree (EAGAIN).
     """
-    how = _OpenHow(flags | os.O_CLOEXEC, mode, resolve)
+    how = struct.pack("=3Q", flags | os.O_CLOEXEC, mode, resolve)  # struct open_how
     for _ in range(100):
-        fd = _libc.syscall(
-            _long(_SYS_OPENAT2), _int(directory_fd), _encode(path), ctypes.byref(how), _long(ctypes.sizeof(how))
-        )
+        fd = _libc.syscall(_long(_SYS_OPENAT2), _int(directory_fd), _encode(path), how, _long(len(how)))
         if fd >= 0 or ctypes.get_errno() not in (errno.EAGAIN, errno.EINTR):
             break
     return _check(fd, "openat2", path)

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hostd.runtime import ending
+from netns.syscalls import closing
 
 STRAGGLER_END_S = 2.0
 _PROC = Path("/proc")
@@ -79,20 +80,11 @@ def open_streams(pid: int, names: Iterable[str]) -> dict[str, int]:
     found = {}
     for name in names:
         number, flags = _STREAM_FDS[name]
-        with contextlib.suppress(OSError), _held(_PROC / str(pid) / "fd" / str(number)) as path:
+        with contextlib.suppress(OSError), closing(os.open(f"/proc/{pid}/fd/{number}", os.O_PATH | os.O_CLOEXEC)) as fd:
+            path = Path(f"/proc/self/fd/{fd}")  # held fast, but not opened: nobody can change where this leads
             if str(path.readlink()).startswith("pipe:"):
                 found[name] = os.open(path, flags | os.O_NONBLOCK | os.O_CLOEXEC)
     return found
-
-
-@contextlib.contextmanager
-def _held(path: Path) -> Iterator[Path]:
-    """Hold fast what a path leads to, without opening it, and yield another path to it that nobody can change."""
-    fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
-    try:
-        yield Path(f"/proc/self/fd/{fd}")
-    finally:
-        os.close(fd)
 
 
 def kill_stragglers(run_dir: Path) -> None:

@@ -23,6 +23,7 @@ import msgspec
 from discovery.wire.clock import monotonic_s
 from hostd.types import JobId, Pressure, Resources, Usage, parse_job_id
 from netns.errors import KernelError
+from netns.syscalls import closing
 
 CPU_PERIOD_US = 100_000
 IO_WEIGHT_DEFAULT = 100
@@ -327,11 +328,8 @@ def mkdir(directory: Path) -> None:
 def write(file: Path, value: str) -> None:
     """Write one value. Raises `KernelError`: it is refused; `target` names file and value."""
     try:
-        fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
-        try:
+        with closing(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)) as fd:
             os.write(fd, value.encode())
-        finally:
-            os.close(fd)
     except OSError as error:
         raise KernelError(error.errno or 0, "write", f"{file} = {value}") from error
 

@@ -36,6 +36,7 @@ from hostd.runtime import loops
 from hostd.runtime.loops import BLOCK_BYTES
 from hostd.types import MIB
 from netns import syscalls
+from netns.syscalls import closing
 
 POOL_SIZE = 4
 UPPER, WORK, ROOT, SECRETS = "upper", "work", "root", "secrets"
@@ -98,11 +99,9 @@ class Disk:
         Where the host's file system cannot do that, and if nobody remembers the device, all stays as it is.
         """
         with contextlib.suppress(OSError, ValueError):
-            loop = loops.open_device(int(self.device.partition(":")[2]), os.O_RDONLY)
-            try:
+            number = int(self.device.partition(":")[2])
+            with closing(loops.open_device(number, os.O_RDONLY)) as loop:
                 syscalls.loop_set_direct_io(loop)
-            finally:
-                os.close(loop)
 
     def is_own(self) -> bool:
         """Say whether `fd` lies on a file system of `size_bytes`, and not on the host's."""
@@ -143,7 +142,7 @@ class Disks:
         try:
             self._ready.append(self._make(self._size_bytes))
             self.refusal = ""
-        except (OSError, subprocess.CalledProcessError) as error:
+        except OSError as error:
             self.refusal = str(error)
             _log.warning("jobs' temp disks are plain directories without a bound: %s", error)
             return
@@ -171,7 +170,7 @@ class Disks:
         while self._has_room():
             try:
                 self._ready.append(self._make(self._size_bytes))
-            except (OSError, subprocess.CalledProcessError) as error:  # the start that needs one will say so, too
+            except OSError as error:  # the start that needs one will say so, too
                 _log.warning("no temp disk could be made ahead: %s", error)
                 return
             finally:
@@ -191,10 +190,8 @@ class Disks:
             for offset, content in self._template(size_bytes):
                 os.pwrite(file.fileno(), content, offset)
             loop, number = loops.attach(file.fileno())
-        try:
+        with closing(loop):  # after that the mount alone keeps it
             fd = loops.mount(number, _OPTIONS)
-        finally:
-            os.close(loop)  # from here on the mount alone keeps it
         disk = Disk(fd, size_bytes, loops.device(number))
         try:
             for name, mode in ((UPPER, 0o755), (WORK, 0o700), (ROOT, 0o700), (SECRETS, 0o700)):

@@ -40,6 +40,7 @@ from hostd.runtime.hostlayer import HostLayers
 from hostd.runtime.volume_disks import DATA, VolumeDisk
 from hostd.runtime.volumes import Volumes
 from hostd.types import ImageUser, JobSpec, Layer, Resources, parse_job_id
+from netns.syscalls import closing
 from rootfs import mounts
 from rootfs.artifacts import Artifacts, Resolve
 from rootfs.errors import (
@@ -379,11 +380,8 @@ class FilesStep:
         It lives as long as the job's other files; no power cut has to be survived, for no job survives one.
         """
         path = str(self._jobs / job_id / _NOTE)
-        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-        try:
+        with closing(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)) as fd:
             os.write(fd, content)
-        finally:
-            os.close(fd)
         return path
 
     def noted(self, job_id: str) -> bytes:
@@ -470,12 +468,9 @@ def _etc_files(hostname: str, nameserver: str, ip: str) -> dict[str, str]:
 def _write_etc(etc: Path, files: Mapping[str, str]) -> None:
     _make_dir(etc)
     for name, content in files.items():  # as few calls as it takes: a start waits for each
-        fd = os.open(etc / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC)
-        try:
+        with closing(os.open(etc / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC)) as fd:
             os.fchmod(fd, 0o644)
             os.write(fd, content.encode())
-        finally:
-            os.close(fd)
 
 
 @contextmanager

@@ -19,7 +19,6 @@ from netns.errors import KernelError
 
 PIPE_BYTES = 256 * 1024  # what hostd reads at once; also what a job can say while hostd is away
 USER_IDS = 65536
-_F_SETPIPE_SZ = 1031
 
 Asker = tuple[Connection, Any]
 """Whom an answer goes to: the connection and its number for the call."""
@@ -58,10 +57,8 @@ class Process:
             return None
         fd, notes = self.table
         self.table = None
-        try:
+        with syscalls.closing(fd):
             failed = failure(fd, notes)
-        finally:
-            os.close(fd)
         return told(*failed) if failed is not None else None
 
     def exit_message(self) -> dict[str, Any]:
@@ -119,7 +116,7 @@ def _jobs_end(ours: int) -> int:
     Neither what it prints is lost nor is it killed by SIGPIPE while both hostd and the spawner are gone, and
     what comes after them gets another end of the pipe from /proc/PID/fd.
     """
-    fcntl.fcntl(ours, _F_SETPIPE_SZ, PIPE_BYTES)
+    fcntl.fcntl(ours, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     return os.open(f"/proc/self/fd/{ours}", os.O_RDWR | os.O_CLOEXEC)
 
 

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from netns import syscalls
 from netns.errors import KernelError
+from netns.syscalls import closing
 
 BLOCK_BYTES = 4096
 """As large as any disk's sectors, so that a loop device can go direct on each."""
@@ -33,8 +34,7 @@ def device(number: int) -> str:
 
 def attach(file: int) -> tuple[int, int]:
     """Return an open loop device that stands for the file until its last user is gone, and its number."""
-    control = os.open(_CONTROL, os.O_RDWR | os.O_CLOEXEC)
-    try:
+    with closing(os.open(_CONTROL, os.O_RDWR | os.O_CLOEXEC)) as control:
         for _ in range(_ATTEMPTS):
             number = syscalls.loop_get_free(control)
             loop = open_device(number)
@@ -45,8 +45,6 @@ def attach(file: int) -> tuple[int, int]:
                 os.close(loop)
                 if error.errno != errno.EBUSY:  # EBUSY: another was faster
                     raise
-    finally:
-        os.close(control)
     raise KernelError(errno.EBUSY, "ioctl", "LOOP_CONFIGURE")
 
 
@@ -84,12 +82,5 @@ def open_device(number: int, access: int = os.O_RDWR) -> int:
 
 def mount(number: int, options: Iterable[tuple[str, str | None]]) -> int:
     """Return a new mount, which hangs nowhere, of the ext4 on a loop device; all mounts of it are one file system."""
-    configured = syscalls.fsopen("ext4")
-    try:
-        syscalls.fsconfig(configured, "source", f"/dev/loop{number}")
-        for key, value in options:
-            syscalls.fsconfig(configured, key, value)
-        syscalls.fsconfig_create(configured)
-        return syscalls.fsmount(configured, syscalls.MOUNT_ATTR_NOSUID | syscalls.MOUNT_ATTR_NODEV)
-    finally:
-        os.close(configured)
+    attributes = syscalls.MOUNT_ATTR_NOSUID | syscalls.MOUNT_ATTR_NODEV
+    return syscalls.fsmount("ext4", [("source", f"/dev/loop{number}"), *options], attributes)

@@ -22,7 +22,7 @@ from rootfs import mounts
 from rootfs.mounts import Bind
 
 _FOLDER_MODE = 0o755  # whatever the daemon's umask
-_SIZE = "4m"  # whole pages, and directories
+_OPTIONS = (("size", "4m"), ("mode", "0755"))  # room for whole pages, and directories
 _IN_FOLDER, _ELSEWHERE = "folder", "file-{}"
 _ATTRIBUTES = syscalls.MOUNT_ATTR_NOSUID | syscalls.MOUNT_ATTR_NODEV | syscalls.MOUNT_ATTR_NOEXEC
 
@@ -42,20 +42,14 @@ def make(secrets: Sequence[SecretFile], uid_base: int) -> int:
 
 def binds(secrets: Sequence[SecretFile], place: str) -> list[Bind]:
     """Say what to bind where, once the mount hangs on `place`."""
-    found, has_folder = [], False
-    for index, secret in enumerate(secrets):
-        inner = _inner_path(index, secret)
-        if inner.startswith(_IN_FOLDER + "/"):
-            has_folder = True
-            continue
-        source = f"{place}/{inner}"
-        found.append(
-            Bind(source=source, target=path_of(secret), is_read_only=True, is_file=True, flags=mounts.MS_NOEXEC)
-        )
-    if has_folder:
-        source = f"{place}/{_IN_FOLDER}"
-        found.append(Bind(source=source, target=SECRETS, is_read_only=True, flags=mounts.MS_NOEXEC))
-    return found
+    files = {_inner_path(index, secret): path_of(secret) for index, secret in enumerate(secrets)}
+    places = [(inner, path, True) for inner, path in files.items() if not inner.startswith(_IN_FOLDER + "/")]
+    if len(places) < len(files):
+        places.append((_IN_FOLDER, SECRETS, False))
+    return [
+        Bind(source=f"{place}/{inner}", target=path, is_read_only=True, is_file=is_file, flags=mounts.MS_NOEXEC)
+        for inner, path, is_file in places
+    ]
 
 
 def _inner_path(index: int, secret: SecretFile) -> str:
@@ -67,22 +61,9 @@ def _inner_path(index: int, secret: SecretFile) -> str:
 
 def _mount() -> int:
     try:
-        return _mount_with("noswap")
+        return syscalls.fsmount("tmpfs", (*_OPTIONS, ("noswap", None)), _ATTRIBUTES)
     except KernelError:
-        return _mount_with("")
-
-
-def _mount_with(option: str) -> int:
-    configured = syscalls.fsopen("tmpfs")
-    try:
-        syscalls.fsconfig(configured, "size", _SIZE)
-        syscalls.fsconfig(configured, "mode", "0755")
-        if option:
-            syscalls.fsconfig(configured, option)
-        syscalls.fsconfig_create(configured)
-        return syscalls.fsmount(configured, _ATTRIBUTES)
-    finally:
-        os.close(configured)
+        return syscalls.fsmount("tmpfs", _OPTIONS, _ATTRIBUTES)
 
 
 def _write(mount: int, path: str, secret: SecretFile, uid_base: int) -> None:

@@ -245,11 +245,8 @@ def _run_dir() -> str:
     """Return the node's directory, the spawner's last argument: the name of what a child executes until it has become
     its program bears it, and by that `adoption` knows what a spawner left behind.
     """
-    fd = os.open("/proc/self/cmdline", os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with syscalls.closing(os.open("/proc/self/cmdline", os.O_RDONLY | os.O_CLOEXEC)) as fd:
         return os.fsdecode(os.read(fd, 1 << 16).split(b"\0")[-2])
-    finally:
-        os.close(fd)
 
 
 def _sealed(name: str, content: bytes) -> int:

@@ -26,6 +26,7 @@ from hostd.errors import LaunchFailed
 from hostd.runtime import loops
 from netns import syscalls
 from netns.errors import KernelError
+from netns.syscalls import closing
 from rootfs import programs
 
 DATA = "data"
@@ -56,8 +57,7 @@ class VolumeDisk(NamedTuple):
 
 def make(path: Path, size_bytes: int) -> None:
     """Make the file of a new volume and bring it to the disk. Raises `OSError`: ENOSPC if the host's disk is full."""
-    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    try:
+    with closing(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)) as fd:
         os.ftruncate(fd, size_bytes)
         with tempfile.TemporaryDirectory() as content:
             data = Path(content, DATA)
@@ -65,8 +65,6 @@ def make(path: Path, size_bytes: int) -> None:
             data.chmod(0o755)  # whatever the daemon's umask: users of jobs who are not root pass through here
             _run(*_MKFS, "-d", content, str(path))
         os.fsync(fd)
-    finally:
-        os.close(fd)
 
 
 def size_of(path: Path) -> int:
@@ -84,11 +82,8 @@ def mount(path: Path, size_bytes: int = 0) -> VolumeDisk:
     Raises `LaunchFailed` (the file system is damaged beyond what a boot would mend) or `OSError` (the kernel cannot).
     """
     loop, number = loops.find(path) or _attach(path, size_bytes)
-    try:
-        fd = loops.mount(number, _OPTIONS)
-    finally:
-        os.close(loop)  # from here on the mount alone keeps it
-    return VolumeDisk(fd, loops.device(number))
+    with closing(loop):  # after that the mount alone keeps it
+        return VolumeDisk(loops.mount(number, _OPTIONS), loops.device(number))
 
 
 def _attach(path: Path, size_bytes: int) -> tuple[int, int]:
@@ -97,11 +92,8 @@ def _attach(path: Path, size_bytes: int) -> tuple[int, int]:
         _check(path, is_thorough=True)  # resize2fs insists on it
         os.truncate(path, max(size_bytes, path.stat().st_size))
         _run("resize2fs", str(path))
-    file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-    try:
+    with closing(os.open(path, os.O_RDWR | os.O_CLOEXEC)) as file:
         loop, number = loops.attach(file)
-    finally:
-        os.close(file)
     with contextlib.suppress(KernelError):  # a host's file system that takes no direct writes
         syscalls.loop_set_direct_io(loop)
     return loop, number
@@ -115,19 +107,12 @@ def _check(path: Path, *, is_thorough: bool) -> None:
 @contextlib.contextmanager
 def frozen(path: Path) -> Iterator[None]:
     """Keep a volume's file complete and unchanged; jobs that write to the volume wait."""
-    disk = mount(path)
-    try:
-        folder = os.open(f"/proc/self/fd/{disk.fd}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    with closing(mount(path).fd) as fd, closing(_open_top(fd)) as folder:
+        syscalls.freeze(folder)
         try:
-            syscalls.freeze(folder)
-            try:
-                yield
-            finally:
-                syscalls.thaw(folder)
+            yield
         finally:
-            os.close(folder)
-    finally:
-        disk.close()
+            syscalls.thaw(folder)
 
 
 def thaw(path: Path) -> None:
@@ -137,18 +122,17 @@ def thaw(path: Path) -> None:
         return
     loop, number = found
     os.close(loop)
-    fd = loops.mount(number, _OPTIONS)
-    try:
-        folder = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    with closing(loops.mount(number, _OPTIONS)) as fd, closing(_open_top(fd)) as folder:
         try:
             syscalls.thaw(folder)
         except KernelError as error:
             if error.errno != errno.EINVAL:  # EINVAL: nobody held it
                 raise
-        finally:
-            os.close(folder)
-    finally:
-        os.close(fd)
+
+
+def _open_top(mount_fd: int) -> int:
+    """Open the top directory of a mount, whose own fd takes no ioctl."""
+    return os.open(f"/proc/self/fd/{mount_fd}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
 
 
 def _run(*command: str, accept: int = 0) -> None:
