@@ -155,6 +155,16 @@ SETTINGS: tuple[Setting, ...] = (
 )
 
 
+class _Below:
+    """A path of `Config` that follows from another one, which `folder` names."""
+
+    def __init__(self, folder: str, name: str) -> None:
+        self._folder, self._name = folder, name
+
+    def __get__(self, settings: Config, _: type) -> Path:
+        return Path(getattr(settings, self._folder), self._name)
+
+
 class Config(msgspec.Struct, frozen=True, kw_only=True):
     """The settings' values, checked; see `SETTINGS` for what each means."""
 
@@ -194,10 +204,30 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     outside_ip: str = ""
     """Where machines that are no nodes reach this host. It is `host_ip`, unless nodes are on a mesh."""
 
-    @property
-    def subnet_file(self) -> Path:
-        """Return where the range of jobs' addresses is kept that hostd has chosen."""
-        return self.state_dir / "subnet"
+    api_socket = _Below("run_dir", "api/hostd.sock")
+    discovery_socket = _Below("run_dir", "discovery/discovery.sock")
+    pid_file = _Below("run_dir", "hostd.pid")
+    subnet_file = _Below("state_dir", "subnet")
+    """The range of jobs' addresses that hostd has chosen."""
+    keeper_file = _Below("state_dir", "keeper.pid")
+    """The pid of the daemon's keeper, if `hostd up` started one."""
+    daemon_log = _Below("state_dir", "hostd.log")
+    """The daemon's own log, when no supervisor collects it."""
+    database = _Below("state_dir", "hostd.db")
+    logs_dir = _Below("state_dir", "logs")
+    images_dir = _Below("state_dir", "images")
+    discovery_state_dir = _Below("state_dir", "discovery")
+    tls_dir = _Below("state_dir", "tls")
+    member_pem = _Below("tls_dir", "member.pem")
+    """This node's certificate and key towards the others."""
+    mesh_key = _Below("tls_dir", "mesh.key")
+    """This node's private key for the mesh."""
+    mesh_file = _Below("state_dir", _MESH)
+    """This node's address on the mesh; without a mesh there is no such file."""
+    nodes_file = _Below("state_dir", "nodes.json")
+    """The cluster's nodes as they were last seen: a cold start needs them."""
+    registry_credentials = _Below("state_dir", "registries.json")
+    """The names and passwords of `hostd image login`."""
 
     @property
     def gateway(self) -> str:
@@ -242,76 +272,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(sorted({int(port) for port in ports if port.isdigit() and port != "0"}))
 
     @property
-    def api_socket(self) -> Path:
-        return self.run_dir / "api" / "hostd.sock"
-
-    @property
-    def discovery_socket(self) -> Path:
-        return self.run_dir / "discovery" / "discovery.sock"
-
-    @property
-    def pid_file(self) -> Path:
-        return self.run_dir / "hostd.pid"
-
-    @property
-    def keeper_file(self) -> Path:
-        """Return where the pid of the daemon's keeper is, if `hostd up` started one."""
-        return self.state_dir / "keeper.pid"
-
-    @property
-    def daemon_log(self) -> Path:
-        """Return where the daemon's own log goes when no supervisor collects it."""
-        return self.state_dir / "hostd.log"
-
-    @property
-    def database(self) -> Path:
-        return self.state_dir / "hostd.db"
-
-    @property
-    def logs_dir(self) -> Path:
-        return self.state_dir / "logs"
-
-    @property
-    def images_dir(self) -> Path:
-        return self.state_dir / "images"
-
-    @property
-    def tls_dir(self) -> Path:
-        return self.state_dir / "tls"
-
-    @property
-    def member_pem(self) -> Path:
-        """Return where this node's certificate and key towards the others are."""
-        return self.tls_dir / "member.pem"
-
-    @property
     def mesh_device(self) -> str:
         """Return the name of the WireGuard device, if the nodes are on a mesh."""
         return f"{self.bridge}wg"
-
-    @property
-    def mesh_file(self) -> Path:
-        """Return where this node's address on the mesh is; without a mesh there is no such file."""
-        return self.state_dir / _MESH
-
-    @property
-    def mesh_key(self) -> Path:
-        """Return where this node's private key for the mesh is."""
-        return self.tls_dir / "mesh.key"
-
-    @property
-    def nodes_file(self) -> Path:
-        """Return where the cluster's nodes are kept as they were last seen: a cold start needs them."""
-        return self.state_dir / "nodes.json"
-
-    @property
-    def registry_credentials(self) -> Path:
-        """Return where `hostd image login` keeps names and passwords."""
-        return self.state_dir / "registries.json"
-
-    @property
-    def discovery_state_dir(self) -> Path:
-        return self.state_dir / "discovery"
 
     def flags(self) -> list[str]:
         """Return the flags that give another process exactly these settings."""
