@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import closing
 from functools import partial
 from itertools import islice
 from typing import TypedDict, TypeVar, cast
@@ -141,26 +142,22 @@ class Api:
     async def job_log(self, call: Call) -> Response:
         job_id = call.path["id"]
         job = self._jobs.records.get(job_id).job
-        reader = self._jobs.logs.reader(job_id, job.spec.labels, **_start_of(call))
-        try:
-            if call.flag("follow"):
-                return await serve.send_events(call, _follow_job(self._jobs, job_id, reader.read))
-            return await serve.send_events(call, _all_of(reader.read))
-        finally:
-            reader.close()
+        with closing(self._jobs.logs.reader(job_id, job.spec.labels, **_start_of(call))) as reader:
+            return await serve.send_events(call, self._parts_of(call, reader.read))
 
     async def job_pieces(self, call: Call) -> Response:
         job_id, stream = call.path["id"], _stream_of(call)
         self._jobs.records.get(job_id)
         logs = self._jobs.logs
-        found = Pieces(logs.folder(job_id), logs.start(job_id, stream=stream, **_start_of(call)), stream=stream)
-        try:
-            parts = _follow_job(self._jobs, job_id, found.read) if call.flag("follow") else _all_of(found.read)
+        start = logs.start(job_id, stream=stream, **_start_of(call))
+        with closing(Pieces(logs.folder(job_id), start, stream=stream)) as found:
+            parts = self._parts_of(call, found.read)
             return await serve.send_stream(
                 call, parts, "application/octet-stream", pieces.KEEP_ALIVE, buffer_bytes=_OUTPUT_BUFFER_BYTES
             )
-        finally:
-            found.close()
+
+    def _parts_of(self, call: Call, read: Callable[[], T]) -> AsyncIterator[T]:
+        return _follow_job(self._jobs, call.path["id"], read) if call.flag("follow") else _all_of(read)
 
     async def log(self, call: Call) -> Response:
         merged = Merged(self._jobs, labels_of(call), _lines_of(call), _stream_of(call))
@@ -475,9 +472,7 @@ class Merged:
         followers.create_task(self._pass_on(reader))
 
     async def _pass_on(self, reader: Reader) -> None:
-        try:
+        with closing(reader):
             async for lines in _follow_job(self._jobs, reader.job_id, reader.read):
                 if wanted := [line for line in lines if self._is_wanted(line)]:
                     await self._queue.put(wanted)
-        finally:
-            reader.close()

@@ -203,7 +203,7 @@ def _older(folder: Path, position: int) -> Iterator[Segment]:
                 segment = Segment.open(folder, first)
             except FileNotFoundError:  # dropped: so are those before
                 return
-            with segment:
+            with contextlib.closing(segment):
                 yield segment
 
 
@@ -268,7 +268,7 @@ def start_at_time(folder: Path, at: float) -> int:
             segment = Segment.open(folder, first)
         except FileNotFoundError:
             continue
-        with segment:
+        with contextlib.closing(segment):
             for record in segment.record(segment.find(0, at_us=at_us), 2):
                 if record.at_us >= at_us:
                     return record.position
@@ -278,11 +278,8 @@ def start_at_time(folder: Path, at: float) -> int:
 
 def raw_chunks(folder: Path, until: int) -> Iterator[tuple[int, bytes]]:
     """Yield what the job printed, as it printed it, as (stream, bytes), up to position `until` (exclusive)."""
-    cursor = Cursor(folder)
-    try:
+    with contextlib.closing(Cursor(folder)) as cursor:
         while pieces := cursor.read(until):
             for piece in pieces:
                 if piece.kind == OUTPUT:
                     yield piece.stream, piece.data
-    finally:
-        cursor.close()

@@ -64,14 +64,13 @@ def this_boot() -> int:
     return crc32(_BOOT_ID.read_bytes()) & 0xFFFF
 
 
-def unpack(block: bytes) -> list[Record]:
-    """Return the records of a block of an index, without those that are torn."""
-    found = []
-    for offset, (*fields, checksum) in enumerate(_WHOLE.iter_unpack(block)):
+def _numbered(block: bytes) -> Iterator[tuple[int, Record]]:
+    """Yield the records of a block of an index with their places in it, without those that are torn."""
+    whole = block[: len(block) // RECORD_BYTES * RECORD_BYTES]
+    for offset, (*fields, checksum) in enumerate(_WHOLE.iter_unpack(whole)):
         start = offset * RECORD_BYTES
         if crc32(block[start : start + _BODY.size]) == checksum:
-            found.append(Record(*fields))
-    return found
+            yield offset, Record(*fields)
 
 
 def path_of(folder: Path, first: int, kind: str) -> Path:
@@ -97,16 +96,6 @@ def drop(folder: Path, first: int) -> None:
         path.unlink(missing_ok=True)
 
 
-def _numbered(block: bytes, whole: int) -> Iterator[tuple[int, Record]]:
-    found = unpack(block[: whole * RECORD_BYTES])
-    if len(found) == whole:
-        yield from enumerate(found)
-        return
-    for offset in range(whole):  # some are torn
-        for each in unpack(block[offset * RECORD_BYTES : (offset + 1) * RECORD_BYTES]):
-            yield offset, each
-
-
 class Segment:
     """One segment, open for reading."""
 
@@ -124,12 +113,6 @@ class Segment:
         except OSError:
             os.close(data_fd)
             raise
-
-    def __enter__(self) -> Segment:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def close(self) -> None:
         """Give the files back."""
@@ -149,7 +132,7 @@ class Segment:
     def record(self, number: int, count: int = 1) -> list[Record]:
         """Return up to `count` records from `number` on."""
         block = os.pread(self._index_fd, count * RECORD_BYTES, number * RECORD_BYTES)
-        return unpack(block[: len(block) // RECORD_BYTES * RECORD_BYTES])
+        return [record for _, record in _numbered(block)]
 
     def data_file(self) -> FileIO:
         """Return the data as a file, to be sent; it is closed with the segment."""
@@ -181,7 +164,7 @@ class Segment:
         count = _RECORDS_AT_FIRST
         while block := os.pread(self._index_fd, count * RECORD_BYTES, number * RECORD_BYTES):
             whole = len(block) // RECORD_BYTES
-            for offset, each in _numbered(block, whole):
+            for offset, each in _numbered(block):
                 if before is not None:
                     begin, end = max(before[1].position, start), min(each.position, stop)
                     if end > begin:
