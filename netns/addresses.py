@@ -6,7 +6,7 @@ and a client that still has the port of an ended job would talk to another one. 
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from ipaddress import IPv4Address, IPv4Network
 from itertools import chain
 
@@ -47,10 +47,6 @@ class AddressPool:
         self._taken: set[IPv4Address] = set()
         self._last = 1 + start
 
-    @property
-    def taken(self) -> frozenset[IPv4Address]:
-        return frozenset(self._taken)
-
     def take_next(self) -> IPv4Address:
         """Take the next free address after the last one given, going round. Raises `Exhausted`."""
         usable = self.subnet.num_addresses - 3
@@ -90,10 +86,13 @@ class PortPool:
         self._owners: dict[int, str] = {}
         self._sharers: dict[int, set[str]] = {}
 
-    def take_next(self, owner: str, *, skip: frozenset[int] = frozenset()) -> int:
-        """Take the next free number after the last one given, going round, none of `skip`. Raises `Exhausted`."""
+    def take_next(self, owner: str, *, is_free: Callable[[int], bool] = lambda _: True) -> int:
+        """Take the next number after the last one given, going round, that nobody has and that `is_free`.
+
+        Raises `Exhausted`.
+        """
         for number in chain(range(self._last + 1, self.high + 1), range(self.low, self._last + 1)):
-            if number not in self._owners and number not in self._sharers and number not in skip:
+            if number not in self._owners and number not in self._sharers and is_free(number):
                 self._last = number
                 self._owners[number] = owner
                 return number
@@ -125,7 +124,3 @@ class PortPool:
             sharers.discard(owner)
             if not sharers:
                 del self._sharers[number]
-
-    def release(self, number: int) -> None:
-        """Return one number; one that was not taken is fine."""
-        self._owners.pop(number, None)

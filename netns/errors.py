@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno as _errno
 import os
 
 
@@ -16,11 +15,6 @@ class KernelError(OSError):
         super().__init__(number, f"{syscall}({target}): {os.strerror(number)}")
         self.syscall = syscall
         self.target = target
-
-    @property
-    def name(self) -> str:
-        """Return the symbolic name of the error, such as `EPERM`."""
-        return _errno.errorcode.get(self.errno or 0, str(self.errno))
 
 
 class Exhausted(Exception):

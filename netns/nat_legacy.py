@@ -72,10 +72,7 @@ class LegacyNat:
 
     async def publish(self, publications: Iterable[Publication]) -> None:
         """Append the rules of one or more publications, firewall first."""
-        new = tuple(publications)
-        if not new:
-            return
-        for table_name, rules in (("filter", _filter_rules(new)), ("nat", _nat_rules(new))):
+        for table_name, rules in _rules_of(publications).items():
             if rules:
                 await self._change(table_name, functools.partial(self._append, rules=rules))
 
@@ -227,16 +224,13 @@ class LegacyNat:
         found = [(rule, None) for rule in self._rules(filters, "HOST-PORTS")]
         translated = self._rules(self._table("nat"), "PUBLISHED")
         pairs = [*found, *((rule, IPv4Address(rule.target.to_destination)) for rule in translated)]
-        publications = [
-            Publication(
-                job_id=_comment_of(rule),
-                protocol=_port_of(rule)[0],
-                number=_port_of(rule)[1],
-                address=address,
-                is_public=(_comment_of(rule), *_port_of(rule)) in public,
+        publications = []
+        for rule, address in pairs:
+            job_id, (protocol, number) = _comment_of(rule), _port_of(rule)
+            is_public = (job_id, protocol, number) in public
+            publications.append(
+                Publication(job_id=job_id, protocol=protocol, number=number, address=address, is_public=is_public)
             )
-            for rule, address in pairs
-        ]
         return tuple(sorted(publications, key=lambda p: (p.job_id, p.protocol, p.number)))
 
     # The way onto the owner thread.
@@ -245,13 +239,10 @@ class LegacyNat:
         def guarded() -> _T:
             try:
                 return act()
-            except self._failures() as error:
+            except (self._iptc.IPTCError, self._iptc.xtables.XTablesError, ValueError) as error:
                 raise KernelError(EIO, "iptables", str(error)) from error
 
         return await asyncio.get_running_loop().run_in_executor(self._owner, guarded)
-
-    def _failures(self) -> tuple[type[Exception], ...]:
-        return (self._iptc.IPTCError, self._iptc.xtables.XTablesError, ValueError)
 
     async def _change(self, table_name: str, change: Callable[[Any], bool | None]) -> None:
         """Run a change on the owner thread; one that returns False had nothing to do."""
@@ -388,31 +379,18 @@ def _to_host(config: NatConfig, too_many: Rule) -> tuple[Rule, ...]:
     )
 
 
-def _nat_rules(publications: Iterable[Publication]) -> list[tuple[str, Rule]]:
-    return [
-        (
-            "PUBLISHED",
-            Rule(
-                protocol=p.protocol,
-                number=p.number,
-                comment=p.job_id,
-                target="DNAT",
-                target_options={"to-destination": str(p.address)},
-            ),
-        )
-        for p in publications
-        if p.address is not None
-    ]
-
-
-def _filter_rules(publications: Iterable[Publication]) -> list[tuple[str, Rule]]:
-    rules = []
+def _rules_of(publications: Iterable[Publication]) -> dict[str, list[tuple[str, Rule]]]:
+    """Return the rules of publications with their chains, by table, firewall first."""
+    filters, nat = [], []
     for p in publications:
+        rule = functools.partial(Rule, protocol=p.protocol, number=p.number, comment=p.job_id)
         if p.is_public:
-            rules.append(("PUBLIC", Rule(protocol=p.protocol, number=p.number, comment=p.job_id, target="ACCEPT")))
+            filters.append(("PUBLIC", rule(target="ACCEPT")))
         if p.address is None:
-            rules.append(("HOST-PORTS", Rule(protocol=p.protocol, number=p.number, comment=p.job_id, target="GUARD")))
-    return rules
+            filters.append(("HOST-PORTS", rule(target="GUARD")))
+        else:
+            nat.append(("PUBLISHED", rule(target="DNAT", target_options={"to-destination": str(p.address)})))
+    return {"filter": filters, "nat": nat}
 
 
 def is_installed() -> bool:

@@ -174,10 +174,7 @@ class NftNat:
 
     async def set_members(self, addresses: Iterable[IPv4Address]) -> None:
         """Swap the members' set in one transaction."""
-        commands = [f"flush set ip {self._config.name} members"]
-        if wanted := sorted(set(addresses)):
-            commands.append(f"add element ip {self._config.name} members {{ {', '.join(map(str, wanted))} }}")
-        self._nft.run("\n".join(commands))
+        self._refill({"members": [str(address) for address in sorted(set(addresses))]})
 
     async def members(self) -> frozenset[IPv4Address]:
         return frozenset(IPv4Address(element) for element in self._read("set", "members"))
@@ -192,6 +189,9 @@ class NftNat:
             "pinned_senders": [client.mac for client in pinned],
             "pinned": [f"{client.mac} . {client.address}" for client in pinned],
         }
+        self._refill(wanted)
+
+    def _refill(self, wanted: dict[str, list[str]]) -> None:
         commands = [f"flush set ip {self._config.name} {name}" for name in wanted]
         for name, elements in wanted.items():
             if elements:

@@ -14,7 +14,7 @@ import secrets
 import socket
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
@@ -487,19 +487,14 @@ async def remove_leftovers(config: Config) -> None:
 
     Namespaces that are dying get a moment to take their veths along; what then remains is deleted.
     """
-    for backend, is_live in (("nft", nat_nft.is_live), ("legacy", nat_legacy.is_live)):
-        if is_live(config.nat_name):
-            wanted = _nat_config(config)
-            nat = nat_nft.NftNat(wanted) if backend == "nft" else nat_legacy.LegacyNat(wanted)
-            try:
-                await nat.remove_all()
-            finally:
-                nat.close()
-    firewalls = Firewalls(config.nat_name, config.bridge)
-    try:
+    if nat_nft.is_live(config.nat_name):
+        with closing(nat_nft.NftNat(_nat_config(config))) as nft:
+            await nft.remove_all()
+    if nat_legacy.is_live(config.nat_name):
+        with closing(nat_legacy.LegacyNat(_nat_config(config))) as legacy:
+            await legacy.remove_all()
+    with closing(Firewalls(config.nat_name, config.bridge)) as firewalls:
         await firewalls.remove()
-    finally:
-        firewalls.close()
     async with open_links() as links:
         deadline = monotonic_s() + _VANISH_TIMEOUT_S
         while await links.ports(config.bridge) and monotonic_s() < deadline:

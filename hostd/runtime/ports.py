@@ -71,16 +71,10 @@ class Ports:
 
     def _take_next(self, job_id: str, port: Port) -> int:
         """Take the next number that neither a job nor a process of the host has."""
-        busy: frozenset[int] = frozenset()
-        while True:
-            try:
-                number = self._pool.take_next(job_id, skip=busy)
-            except Exhausted as error:
-                raise HostFull(str(error)) from error
-            if _is_free(number, port.protocol):
-                return number
-            self._pool.release(number)
-            busy |= {number}
+        try:
+            return self._pool.take_next(job_id, is_free=lambda number: _is_free(number, port.protocol))
+        except Exhausted as error:
+            raise HostFull(str(error)) from error
 
 
 def _is_free(number: int, protocol: Literal["tcp", "udp"]) -> bool:

@@ -50,7 +50,7 @@ def test_no_two_hold_an_address(moves: list[int | None]) -> None:
             address = pool.take_next()
             assert address not in held
             held.add(address)
-    assert pool.taken == held
+    assert pool._taken == held
 
 
 def networks(*texts: str) -> list[IPv4Network]:
@@ -91,8 +91,8 @@ def test_a_port_that_is_given_back_goes_to_nobody_until_all_others_had_their_tur
     pool.give_back("a")
     pool.give_back("a")
     assert pool.take_next("c") == 55003
-    assert pool.take_next("d", skip=frozenset({55004})) == 55000
-    pool.release(55000)
+    assert pool.take_next("d", is_free=lambda number: number != 55004) == 55000
+    pool.give_back("d")
     assert pool._owners == {55001: "b", 55003: "c"}
     assert [pool.take_next("e") for _ in range(3)] == [55002, 55004, 55000]
 

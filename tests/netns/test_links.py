@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import socket
@@ -149,7 +150,7 @@ async def test_a_refusal_names_the_link() -> None:
         links.add_veth("tbr0-a", "tbr0", made.netns_fd, JOB, 1400)
         with pytest.raises(KernelError, match="tbr0-a") as refused:
             links.add_veth("tbr0-a", "tbr0", made.netns_fd, JOB, 1400)
-        assert refused.value.name == "EEXIST"
+        assert refused.value.errno == errno.EEXIST
         with pytest.raises(KernelError, match="no-bridge"):
             links.add_veth("tbr0-b", "no-bridge", made.netns_fd, JOB, 1400)
         with pytest.raises(KernelError, match="default via"):

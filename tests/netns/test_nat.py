@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import shutil
 import socket
 import subprocess
@@ -171,7 +172,7 @@ async def test_a_port_is_never_published_to_two_addresses(nat: Nat, backend: Bac
     await nat.publish([published("job-a", 55000)])
     with pytest.raises(KernelError) as refused:
         await nat.publish([published("job-b", 55001, host=3), published("job-b", 55000, host=3)])
-    assert refused.value.name == "EEXIST"
+    assert refused.value.errno == errno.EEXIST
     assert await nat.publications() == (published("job-a", 55000),)
 
 

@@ -31,7 +31,11 @@ def in_child(code: str, *arguments: str) -> str:
 def test_an_error_names_the_call_and_its_target() -> None:
     with pytest.raises(KernelError) as caught:
         syscalls.umount2("/no/such/place", 0)
-    assert (caught.value.syscall, caught.value.target, caught.value.name) == ("umount2", "/no/such/place", "ENOENT")
+    assert (caught.value.syscall, caught.value.target, caught.value.errno) == (
+        "umount2",
+        "/no/such/place",
+        errno.ENOENT,
+    )
 
 
 def test_openat2_keeps_a_symlink_inside_the_root(tmp_path: Path) -> None:

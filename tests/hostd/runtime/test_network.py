@@ -191,7 +191,7 @@ async def test_what_joins_the_pool_during_a_comparison_stays_with_its_address(
     monkeypatch.setattr(source, "listing", list_and_fill)
     await step.reconcile({})
     assert step.ready == len(source.held) == 2
-    assert {ready.address for ready in step._pool} <= set(step._addresses.taken)
+    assert {ready.address for ready in step._pool} <= step._addresses._taken
 
 
 async def test_the_namespace_of_an_ended_job_goes_behind_its_end_and_frees_its_address_then(
@@ -204,8 +204,8 @@ async def test_the_namespace_of_an_ended_job_goes_behind_its_end_and_frees_its_a
         address = IPv4Address(state.ip)
         await step.undo("web-1")
         assert state.netns_name in source.held
-        assert address in step._addresses.taken
-        await lab.until(lambda: address not in step._addresses.taken)
+        assert address in step._addresses._taken
+        await lab.until(lambda: address not in step._addresses._taken)
         assert state.netns_name not in source.held
         running.cancel()
 
