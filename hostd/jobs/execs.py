@@ -37,32 +37,28 @@ OUTPUT_END_S = 1.0
 class Exec:
     """One process beside a job's own, running or just ended."""
 
+    output: Output
+    input: Input
+    listener: Listener
+    """What it prints, from its first byte on. All three are there once it is open."""
+
     def __init__(self, request: ExecRequest, spawner: Spawner) -> None:
         self.id = request.id
         self.job_id = request.job_id
         self.pid = 0
         self.ended = asyncio.Event()
         self.status: int | None = None
-        self.output: Output | None = None
-        self.input: Input | None = None
         self.exited: asyncio.Future[Exited] = asyncio.get_running_loop().create_future()
         self.is_left = asyncio.Event()
         self._spawner = spawner
         self._is_patient = True
         self._stack = contextlib.ExitStack()
-        self._listener: Listener | None = None
 
     def open(self, fds: Spawned) -> None:
         """Begin to read what it prints: all of it goes to the one listener."""
         self.pid = fds.pid
         self.output, self.input = Output(fds, None), Input(fds)
-        self._listener = self._stack.enter_context(self.output.listen())
-
-    @property
-    def listener(self) -> Listener:
-        """What it prints, from its first byte on."""
-        assert self._listener is not None
-        return self._listener
+        self.listener = self._stack.enter_context(self.output.listen())
 
     async def signal(self, number: int) -> None:
         """Send a signal; an ended process is fine."""
@@ -85,8 +81,6 @@ class Exec:
 
     async def live(self) -> None:
         """See it to its end, or bring it there when its client goes."""
-        assert self.output is not None
-        assert self.input is not None
         async with asyncio.TaskGroup() as group:
             hanging_up = group.create_task(self._hang_up_when_left())
             await asyncio.wait({self.exited})

@@ -135,7 +135,7 @@ class CgroupStep(ABC):
 
     async def freeze(self, job_id: str, timeout_s: float = 5.0) -> None:
         """Hold all processes of the job still until `thaw`. Raises `KernelError`."""
-        if not any(directory.exists() for directory in self._directories(job_id)):  # it has just ended
+        if not any(Path(directory).exists() for directory in self._names_of(job_id)):  # it has just ended
             return
         self._set_frozen(job_id, True)
         deadline = monotonic_s() + timeout_s
@@ -158,7 +158,7 @@ class CgroupStep(ABC):
 
     def pids(self, job_id: str) -> tuple[int, ...]:
         """Return the job's processes, as the host numbers them."""
-        found = {pid for directory in self._directories(job_id) for pid in _pids_below(directory)}
+        found = {pid for directory in self._names_of(job_id) for pid in _pids_below(Path(directory))}
         return tuple(sorted(found))
 
     def list(self) -> tuple[str, ...]:
@@ -177,9 +177,6 @@ class CgroupStep(ABC):
             await remove_tree(top)
         if self._flat is not None:
             _is_removed(self._older)
-
-    def _directories(self, job_id: str) -> tuple[Path, ...]:
-        return tuple(Path(name) for name in self._names_of(job_id))
 
     def _names_of(self, job_id: str) -> tuple[str, ...]:
         name: JobId = parse_job_id(job_id)
@@ -290,12 +287,7 @@ def number(file: str) -> int:
 
 def field(text: str, name: str) -> int:
     """Return the number beside a name in lines of `name number`, 0 without."""
-    at = 0 if text.startswith(name + " ") else text.find(f"\n{name} ") + 1
-    if at == 0 and not text.startswith(name + " "):
-        return 0
-    begin = at + len(name) + 1
-    end = text.find("\n", begin)
-    return int(text[begin:] if end < 0 else text[begin:end])
+    return int(f"\n{text}".partition(f"\n{name} ")[2].partition("\n")[0] or 0)
 
 
 def pressure_in(directory: str, suffix: str = "") -> dict[str, Pressure]:
@@ -342,16 +334,12 @@ def _names(directory: Path) -> tuple[str, ...]:
         return ()
 
 
-def _children(directory: Path) -> tuple[Path, ...]:
-    return tuple(directory / name for name in _names(directory))
-
-
 def _pids_below(directory: Path) -> Iterator[int]:
     """Yield the processes of a cgroup and of those below it; none when it is gone."""
     with suppress(FileNotFoundError, OSError):
         yield from (int(pid) for pid in (directory / "cgroup.procs").read_text().split())
-    for child in _children(directory):
-        yield from _pids_below(child)
+    for name in _names(directory):
+        yield from _pids_below(directory / name)
 
 
 def _is_removed(directory: str) -> bool:
@@ -370,8 +358,8 @@ async def remove_tree(directory: Path, timeout_s: float = 2.0) -> None:
 
     The kernel may need a moment after the last process was killed, until it has let go of it.
     """
-    for child in _children(directory):
-        await remove_tree(child, timeout_s)
+    for name in _names(directory):
+        await remove_tree(directory / name, timeout_s)
     deadline = monotonic_s() + timeout_s
     while True:
         try:

@@ -28,6 +28,7 @@ Called by `spawner`. Refuses what cannot be right, such as capabilities that do 
 from __future__ import annotations
 
 import errno
+import functools
 import os
 import resource
 import socket
@@ -38,7 +39,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from hostd.runtime.root import AT_FDCWD, DIRECTORY, Places, Root, open_inside
-from hostd.runtime.table import FAILED_STATUS, Label, Table
+from hostd.runtime.table import FAILED_STATUS, Label, Passage, Table
 from netns import syscalls
 from netns.errors import KernelError
 
@@ -345,9 +346,7 @@ def _drop_privileges(table: Table, request: Mapping[str, Any], userns: int, warm
             # These it may have as its own: copies, in which it can unmount nothing of what the plan mounted.
             call("unshare", syscalls.CLONE_NEWNS | syscalls.CLONE_NEWUTS)
     keep = has if names is None else syscalls.capability_mask(names) & has
-    drop = has & ~keep
-    dropped = tuple((syscalls.PR_CAPBSET_DROP, number) for number in range(drop.bit_length()) if drop >> number & 1)
-    table.calls("prctl", dropped)
+    table.add(_dropping(has & ~keep, table.step))
     groups = (gid, *request.get("groups", ()))  # an older hostd says none
     call("setgroups", len(groups), struct.pack(f"{len(groups)}I", *groups))
     call("setresgid", gid, gid, gid)
@@ -360,6 +359,17 @@ def _drop_privileges(table: Table, request: Mapping[str, Any], userns: int, warm
         call("prctl", syscalls.PR_SET_NO_NEW_PRIVS, 1)
 
 
+@functools.lru_cache(64)
+def _dropping(capabilities: int, step: str) -> Passage:
+    """Return the calls that take these bits out of the bounding set: the same for most jobs."""
+    table = Table()
+    table.step = step
+    for number in range(capabilities.bit_length()):
+        if capabilities >> number & 1:
+            table.call("prctl", syscalls.PR_CAPBSET_DROP, number)
+    return table.passage()
+
+
 def _find_program(table: Table, request: Mapping[str, Any], execute: Label) -> None:
     """Find the program as a shell would, in the new root and as the job's user; `execute` gets the execve itself."""
     args, env, after = list(request["args"]), request["env"], Label()
@@ -368,7 +378,7 @@ def _find_program(table: Table, request: Mapping[str, Any], execute: Label) -> N
     environment = table.pointers([f"{key}={value}" for key, value in env.items()])
     table.jump(after)
     table.place(execute)
-    path_at = table.argument(table.length, 0)
+    path_at = table.word(table.length, 1)
     table.call("execve", first[0] if first else name, table.pointers([*first, *args]), environment, target=name)
     table.place(after)
     if "/" in name:

@@ -36,7 +36,7 @@ from hostd.client import HostClient
 from hostd.errors import HostFull, ImageNotFound, InvalidSpec, LaunchFailed
 from hostd.runtime import copyup, secret_files
 from hostd.runtime.disks import POOL_SIZE, ROOT, SECRETS, UPPER, WORK, Disk, Disks, DiskUsage
-from hostd.runtime.hostlayer import HostLayers
+from hostd.runtime.hostlayer import HostLayers, make_open_dir
 from hostd.runtime.volume_disks import DATA, VolumeDisk
 from hostd.runtime.volumes import Volumes
 from hostd.types import ImageUser, JobSpec, Layer, Resources, parse_job_id
@@ -90,14 +90,9 @@ class FilesStep:
         *,
         resolve: Resolve | None = None,
         others: Callable[[], Iterable[str]] = tuple,
-        init_path: Path | None = None,
-        ca_bundle: Path = Path("/etc/ssl/certs/ca-certificates.crt"),
         disk_pool: int = POOL_SIZE,
     ) -> None:
-        """Begin nothing yet; `others` are the addresses of other hosts' APIs, which may have a layer that is not here.
-
-        `init_path` is for tests, a program in the place of the usual init.
-        """
+        """Begin nothing yet; `others` are the APIs of other hosts, which may have a layer that is not here."""
         self.images = Store(state_dir / "images")
         self.layers = Layers(state_dir / "layers")
         self._downloads = Store(state_dir / "downloads")
@@ -107,7 +102,7 @@ class FilesStep:
         self._state_dir = state_dir
         self._jobs = state_dir / "jobs"
         self.volumes = Volumes(state_dir)
-        self._host_layers = HostLayers(state_dir / "host", init_path, ca_bundle)
+        self._host_layers = HostLayers(state_dir / "host")
         self._own_mounts: list[str] = []
         self._kernel = mounts.probe()
         self._in_use: dict[str, tuple[str, ...]] = {}
@@ -269,7 +264,7 @@ class FilesStep:
         try:
             job.mkdir(mode=0o700)  # nobody inside the job passes through this, nor through `work` and `root`
             if disk is None:
-                _make_dir(job / UPPER)
+                make_open_dir(job / UPPER)
                 for name in (WORK, ROOT, SECRETS):
                     (job / name).mkdir(mode=0o700)
             for name in volumes:
@@ -466,7 +461,7 @@ def _etc_files(hostname: str, nameserver: str, ip: str) -> dict[str, str]:
 
 
 def _write_etc(etc: Path, files: Mapping[str, str]) -> None:
-    _make_dir(etc)
+    make_open_dir(etc)
     for name, content in files.items():  # as few calls as it takes: a start waits for each
         with closing(os.open(etc / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC)) as fd:
             os.fchmod(fd, 0o644)
@@ -492,11 +487,6 @@ def _told() -> Iterator[None]:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
         raise HostFull(f"no room for the job's files: {error}", hint="free some disk space") from error
-
-
-def _make_dir(path: Path) -> None:
-    path.mkdir(exist_ok=True)
-    path.chmod(0o755)  # whatever the daemon's umask: users of jobs who are not root pass through here
 
 
 def _log_removal(path: str, error: OSError) -> None:

@@ -28,6 +28,7 @@ _BUNDLES = (
     "etc/ssl/ca-bundle.pem",
     "etc/ssl/cert.pem",
 )
+_HOSTS_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 _FOLDERS = ("proc", "sys", "dev", ".hostd", "etc")
 _BEGIN, _END = b"-----BEGIN CERTIFICATE-----", b"-----END CERTIFICATE-----"
 _KNOWN_MAX = 1024
@@ -36,10 +37,8 @@ _KNOWN_MAX = 1024
 class HostLayers:
     """The layers of one state directory."""
 
-    def __init__(self, path: Path, init_path: Path | None, ca_bundle: Path) -> None:
+    def __init__(self, path: Path) -> None:
         self.path = path
-        self._init_path = init_path
-        self._ca_bundle = ca_bundle
         self._certificates = b""
         self._program = b""
         self._boot = ""
@@ -48,8 +47,8 @@ class HostLayers:
 
     def open(self) -> None:
         """Read the host's files and remove what is of an earlier boot. Raises `Unavailable`: there is no init."""
-        self._program = init.program(self._init_path)
-        self._certificates = self._ca_bundle.read_bytes() if self._ca_bundle.is_file() else b""
+        self._program = init.program()
+        self._certificates = _HOSTS_BUNDLE.read_bytes() if _HOSTS_BUNDLE.is_file() else b""
         self._boot = Path("/proc/sys/kernel/random/boot_id").read_text()[:8]
         self.path.mkdir(parents=True, exist_ok=True)
         for path in self.path.iterdir():
@@ -94,10 +93,10 @@ class HostLayers:
         staging = Path(tempfile.mkdtemp(dir=self.path, prefix="new-"))
         staging.chmod(0o755)
         for name in _FOLDERS:
-            _make_folder(staging / name)
+            make_open_dir(staging / name)
         for name, each in ((".hostd/init", self._program), *files.items()):
             for parent in reversed((staging / name).relative_to(staging).parents):
-                _make_folder(staging / parent)
+                make_open_dir(staging / parent)
             (staging / name).write_bytes(each)
             (staging / name).chmod(0o755 if each is self._program else 0o644)
         staging.rename(target)
@@ -125,6 +124,7 @@ def _each(bundle: bytes) -> list[bytes]:
     return [part.partition(_END)[0] for part in bundle.split(_BEGIN)[1:] if _END in part]
 
 
-def _make_folder(path: Path) -> None:
+def make_open_dir(path: Path) -> None:
+    """Make a directory that every user of a job may pass through, whatever the daemon's umask."""
     path.mkdir(exist_ok=True)
-    path.chmod(0o755)  # whatever the daemon's umask: users of jobs who are not root pass through here
+    path.chmod(0o755)

@@ -42,15 +42,10 @@ xvbmU6IHJlZnVzZWQKAA==
 """By machine, in base64."""
 
 
-def program(path: Path | None = None) -> bytes:
-    """Return the program, an ELF file; with `path` the one that is there, in the place of ours.
-
-    Raises `Unavailable`: there is none for this machine, and no tini.
-    """
-    text = IMAGES.get(os.uname().machine)
-    if path is None and text is not None:
+def program() -> bytes:
+    """Return the program, an ELF file. Raises `Unavailable`: there is none for this machine, and no tini."""
+    if text := IMAGES.get(os.uname().machine):
         return base64.b64decode("".join(text.split()))
-    path = path or TINI
-    if not path.is_file():
-        raise Unavailable(f"{path} is missing, jobs need it as their init", hint="apt-get install tini", retry=False)
-    return path.read_bytes()
+    if not TINI.is_file():
+        raise Unavailable(f"{TINI} is missing, jobs need it as their init", hint="apt-get install tini", retry=False)
+    return TINI.read_bytes()

@@ -91,15 +91,10 @@ class Launched:
     what `Ranges.hold` does.
     """
 
-    job_id: str
     fds: Spawned
     network: NetworkState
     is_waiting: bool
     uid_base: int = 0
-
-    @property
-    def pid(self) -> int:
-        return self.fds.pid
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -162,7 +157,7 @@ class Launcher:
                 request = msgspec.structs.replace(request, note_path=self.files.note(spec.id, _NOTE.encode(note)))
                 fds = await self._run(request)
             undo.pop_all()
-        return Launched(job_id=spec.id, fds=fds, network=network, is_waiting=request.waits, uid_base=uid_base)
+        return Launched(fds=fds, network=network, is_waiting=request.waits, uid_base=uid_base)
 
     async def _run(self, request: SpawnRequest) -> Spawned:
         """Have the program run; if the spawner is killed meanwhile, `SpawnerUnavailable` says that it never began.

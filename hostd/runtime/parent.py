@@ -82,7 +82,6 @@ class Parent:
         self._ops: dict[str, Callable[[dict[str, Any], Asker], None]] = {
             "hello": self._hello,
             "create_netns": self._create_netns,
-            "open_netns": self._open_netns,
             "drop_netns": self._drop_netns,
             "spawn": self._spawn,
             "exec": self._exec,
@@ -221,21 +220,11 @@ class Parent:
             for path, data in children.NETWORK_SETTINGS:
                 with open(path, "wb", buffering=0) as file:
                     file.write(data)
-        finally:
-            self._go_home()
-        self._open_netns(message, asker)
-
-    def _open_netns(self, message: dict[str, Any], asker: Asker) -> None:
-        fd = self._netns.get(message["name"])
-        if fd is None:
-            raise Refusal("not_found", f"no network namespace {message['name']}")
-        syscalls.setns(fd, syscalls.CLONE_NEWNET)
-        try:
             netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, socket.NETLINK_ROUTE)
         finally:
             self._go_home()
         with netlink:
-            self._answer(asker, {}, [fd, netlink.fileno()])
+            self._answer(asker, {}, [self._netns[name], netlink.fileno()])
 
     def _go_home(self) -> None:
         """Return to the host's network; a spawner that cannot must not go on as if it were there."""

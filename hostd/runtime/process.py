@@ -21,7 +21,6 @@ import itertools
 import os
 import signal
 import socket
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -35,7 +34,7 @@ from hostd.runtime import adoption
 from hostd.runtime.adoption import Living
 from hostd.runtime.connection import PROTOCOL, Connection, close_fds
 from hostd.runtime.messages import Belongings, Child, ExecRequest, Exited, Listing, Netns, Spawned, SpawnRequest
-from hostd.runtime.reach import connect_to, reach
+from hostd.runtime.reach import START_S, connect_to, reach
 
 _OUTLIVED_SINCE = 2
 """Jobs of a spawner with an older protocol die with it."""
@@ -69,7 +68,8 @@ class Spawner:
         self._watchers: set[asyncio.Queue[Exited | None]] = set()
         self._ended: set[str] = set()
         self._is_closed = False
-        self._pid = 0
+        self.pid = 0
+        """The spawner's own process id."""
         self._start_again: Callable[[], Awaitable[socket.socket]] | None = None
         self._run_dir: Path | None = None
         self._is_back = asyncio.Event()
@@ -79,14 +79,7 @@ class Spawner:
         self._attach(connection)
 
     @classmethod
-    async def open(
-        cls,
-        run_dir: Path,
-        *,
-        may_start: bool = True,
-        python: str = sys.executable,
-        timeout_s: float = 15.0,
-    ) -> Spawner:
+    async def open(cls, run_dir: Path, *, may_start: bool = True) -> Spawner:
         """Connect to the spawner of `run_dir`, starting one if none answers and `may_start`.
 
         One of another version hands everything over to a new one of ours, and is ended. Raises `SpawnerUnavailable`:
@@ -94,15 +87,15 @@ class Spawner:
         """
 
         async def connect() -> socket.socket:
-            return await reach(run_dir, python, timeout_s) if may_start else connect_to(run_dir)
+            return await reach(run_dir) if may_start else connect_to(run_dir)
 
         self = cls(await connect())
         self._run_dir, self._start_again = run_dir, connect
         try:
-            protocol = await self._greet(timeout_s)
+            protocol = await self._greet()
             if may_start and protocol != PROTOCOL and protocol >= _OUTLIVED_SINCE:
                 await self._replace()
-                protocol = await self._greet(timeout_s)
+                protocol = await self._greet()
             if protocol != PROTOCOL:
                 raise SpawnerUnavailable(
                     f"the spawner {self.pid} speaks protocol {protocol}, we speak {PROTOCOL}",
@@ -113,18 +106,18 @@ class Spawner:
             raise
         return self
 
-    async def _greet(self, timeout_s: float = 15.0) -> int:
+    async def _greet(self) -> int:
         """Say hello and return the protocol; a spawner that is just dying may have let us in."""
         for is_last in (False, False, True):
             try:
-                hello = await self._exchange("hello", timeout_s=timeout_s, is_urgent=True, protocol=PROTOCOL)
+                hello = await self._exchange("hello", timeout_s=START_S, is_urgent=True, protocol=PROTOCOL)
             except SpawnerUnavailable:
                 if is_last or self._start_again is None:
                     raise
                 self._attach(await self._start_again())
             else:
                 break
-        self._pid = hello["pid"]
+        self.pid = hello["pid"]
         return int(hello["protocol"])
 
     async def _replace(self) -> None:
@@ -138,7 +131,7 @@ class Spawner:
                 fds = await self.take(child.id)
                 stack.callback(fds.close)
                 held.append((child, fds))
-            os.kill(self._pid, signal.SIGKILL)
+            os.kill(self.pid, signal.SIGKILL)
             self._disconnect()
             adoption.kill_stragglers(self._run_dir)
             self._attach(await self._start_again())
@@ -206,11 +199,6 @@ class Spawner:
             await self._adopt_held(child.id, Belongings(child.netns, child.uid_base, child.started_at, fds.by_name()))
 
     @property
-    def pid(self) -> int:
-        """The spawner's own process id."""
-        return self._pid
-
-    @property
     def is_connected(self) -> bool:
         """Whether the spawner is still there."""
         return self._connection.is_open
@@ -232,11 +220,6 @@ class Spawner:
         answer = await self._exchange("create_netns", name=name, uid_base=uid_base)
         return Netns(*answer["fds"])
 
-    async def open_netns(self, name: str) -> Netns:
-        """Return fresh fds of a namespace that the spawner holds (after a restart of hostd). Raises `JobNotFound`."""
-        answer = await self._exchange("open_netns", name=name)
-        return Netns(*answer["fds"])
-
     async def drop_netns(self, name: str) -> None:
         """Forget a namespace; the kernel frees it once no process is inside. An unknown name is fine."""
         await self._exchange("drop_netns", name=name)
@@ -251,13 +234,13 @@ class Spawner:
         answer = await self._exchange("spawn", timeout_s=timeout_s, fds=pipes, request=request)
         return self._held_fast(request.id, answer)
 
-    async def exec(self, request: ExecRequest, *, timeout_s: float = 30.0) -> Spawned:
+    async def exec(self, request: ExecRequest) -> Spawned:
         """Run a process inside a living job; its end is told like any other's, and wants its `ack`.
 
         Raises `JobNotFound` (the spawner holds no process `job_id`), `Conflict` (the job has ended, or its own program
         does not run yet), `LaunchFailed` (as `spawn`) or `JobExists` (as `spawn`).
         """
-        answer = await self._exchange("exec", timeout_s=timeout_s, request=request)
+        answer = await self._exchange("exec", request=request)
         return self._held_fast(request.id, answer, request.job_id)
 
     async def start(self, job_id: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import sys
 from pathlib import Path
 
 from hostd.errors import SpawnerUnavailable
@@ -12,16 +13,17 @@ from hostd.runtime import adoption
 
 SCRIPT = Path(__file__).with_name("spawner.py")
 SOCKET_NAME = "spawner.sock"
+START_S = 15.0
 NO_RSEQ = "glibc.pthread.rseq=0"  # see `seed`
 
 
-async def reach(run_dir: Path, python: str, timeout_s: float) -> socket.socket:
+async def reach(run_dir: Path) -> socket.socket:
     """Connect to the spawner, or clear away what is left of the last one, start one and connect to that."""
     if connection := _connect(run_dir):
         return connection
     adoption.kill_stragglers(run_dir)
     try:
-        await _start(run_dir, python, timeout_s)
+        await _start(run_dir)
     except SpawnerUnavailable:
         if connection := _connect(run_dir):  # somebody else has just started one
             return connection
@@ -49,10 +51,10 @@ def _connect(run_dir: Path) -> socket.socket | None:
     return connection
 
 
-async def _start(run_dir: Path, python: str, timeout_s: float) -> None:
+async def _start(run_dir: Path) -> None:
     """Start a spawner that outlives us: it leaves our session, and its starter ends once its socket answers."""
     starter = await asyncio.create_subprocess_exec(
-        python,
+        sys.executable,
         "-SIE",
         str(SCRIPT),
         "--run-dir",
@@ -65,11 +67,11 @@ async def _start(run_dir: Path, python: str, timeout_s: float) -> None:
         env={"PATH": os.defpath, "GLIBC_TUNABLES": NO_RSEQ},
     )
     try:
-        async with asyncio.timeout(timeout_s):
+        async with asyncio.timeout(START_S):
             _, complaint = await starter.communicate()
     except TimeoutError:
         starter.kill()
         await starter.wait()
-        raise SpawnerUnavailable(f"the spawner did not start within {timeout_s:g} s") from None
+        raise SpawnerUnavailable(f"the spawner did not start within {START_S:g} s") from None
     if starter.returncode != 0:
         raise SpawnerUnavailable(f"the spawner did not start: {complaint.decode(errors='replace').strip()[-500:]}")

@@ -244,8 +244,7 @@ class Root:
 
     def _attach(self, source: str, place: str, is_mapped: bool) -> None:
         """Hang up a mount that another process holds: `source` leads to it through /proc, `place` is the HOST's."""
-        self._table.call("openat", AT_FDCWD, source, DIRECTORY, target=source, store=self._table.next_argument(0))
-        self._table.call("dup3", -1, self._places.source, os.O_CLOEXEC)
+        self._keep_open(source, self._places.source)
         if is_mapped and self._userns >= 0:
             self._shift_owners(source)
         self._hang_up(place)

@@ -33,7 +33,6 @@ descriptors travel as SCM_RIGHTS with the first byte of the message that names t
     op             fields             answer
     hello          protocol           protocol, pid
     create_netns   name, uid_base     fds: the namespace, a NETLINK_ROUTE datagram socket opened inside
-    open_netns     name               the same, of one that is there
     drop_netns     name
     spawn          request, fds       pid, streams; comes when the program runs, or waits, or failed. The fds, if any,
                                       are the read ends of the pipes to use for stdout and stderr

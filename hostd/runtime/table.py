@@ -78,10 +78,6 @@ class Label:
         self.users: list[tuple[int, int]] = []
 
 
-_SAME_CALLS: dict[Any, tuple[list[int], list[Note]]] = {}
-_SAME_CALLS_MAX = 64
-
-
 class Table:
     """The entries, their data, and what to say about each."""
 
@@ -133,20 +129,6 @@ class Table:
             self._lead(index, MORE, more)
         return index
 
-    def calls(self, name: str, rows: tuple[tuple[int, int], ...]) -> None:
-        """Add many calls with two numbers each, as `call` would; the same ones are made only once."""
-        key = (name, rows, self._base, self.step)
-        if key not in _SAME_CALLS:
-            apart = self.apart()
-            for row in rows:
-                apart.call(name, *row)
-            _SAME_CALLS[key] = (apart._words[WORDS:], apart.notes[1:])
-            if len(_SAME_CALLS) > _SAME_CALLS_MAX:
-                del _SAME_CALLS[next(iter(_SAME_CALLS))]
-        words, notes = _SAME_CALLS[key]
-        self._words += words
-        self.notes += notes
-
     def set_word(self, value: Argument, address: int) -> None:
         """Add an entry that only writes a word."""
         number = value if isinstance(value, int) else self.keep(value)
@@ -183,10 +165,6 @@ class Table:
         """Have an entry go on at an address, in this table or another; `word` is ERROR, ZERO or MORE."""
         here = self._base + index * ENTRY_BYTES
         self._words[index * WORDS + word] = address if word == ERROR else address - here
-
-    def argument(self, index: int, number: int) -> int:
-        """Return the address of an argument of an entry, for `store`."""
-        return self._base + index * ENTRY_BYTES + 8 + 8 * number
 
     def word(self, index: int, number: int) -> int:
         """Return the address of a word of an entry: 1 to 6 are its arguments, or RESULT and so on."""

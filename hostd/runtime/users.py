@@ -21,15 +21,15 @@ class Ranges:
         """Begin at range number `start` (any number), so that two nodes on one machine seldom meet."""
         self._start = start
         self._base_of: dict[str, int] = {}
-        self._taken: set[int] = set()
 
     def take(self, job_id: str) -> int:
         """Return the first id of the job's range; the same one if it has a range already. Raises `HostFull`."""
         if (base := self._base_of.get(job_id)) is not None:
             return base
+        taken = set(self._base_of.values())
         for index in range(_COUNT):
             base = LOW + (self._start + index) % _COUNT * RANGE_IDS
-            if base not in self._taken:
+            if base not in taken:
                 self.hold(job_id, base)
                 return base
         raise HostFull("every range of user ids is in use", hint="stop jobs")
@@ -38,10 +38,7 @@ class Ranges:
         """Note that a job has this range, from before a restart; 0 is no range."""
         if base:
             self._base_of[job_id] = base
-            self._taken.add(base)
 
     def give_back(self, job_id: str) -> None:
         """Free the job's range; none is fine. Nothing of the job may be left."""
-        base = self._base_of.pop(job_id, None)
-        if base is not None and base not in self._base_of.values():
-            self._taken.discard(base)
+        self._base_of.pop(job_id, None)

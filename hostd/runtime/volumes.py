@@ -150,11 +150,8 @@ class Volumes:
             return
         volume_disks.make(path, size_bytes)
         if fill is not None:
-            disk = volume_disks.mount(path)
-            try:
+            with contextlib.closing(volume_disks.mount(path)) as disk:  # closing waits until all is written
                 fill(Path(disk.source, volume_disks.DATA))
-            finally:
-                disk.close()  # waits until all is written
 
     def mount(self, name: str, size_bytes: int = 0, fill: Callable[[Path], None] | None = None) -> VolumeDisk | None:
         """Return one more mount of a volume, the caller's to close; `None` if it is a directory.
@@ -261,7 +258,7 @@ class Volumes:
         """Make a volume what it was; the snapshot stays. Raises `NotFound`, `VolumeInUse` or `HostFull`."""
         source = self._existing_snapshot(name, snapshot) / DATA
         with self._one, self._kept_from_new_jobs(name):
-            staging = Path(tempfile.mkdtemp(dir=self.path, prefix=_NEW))
+            staging = self.stage()
             try:
                 _copy(source, staging / DATA)
                 self._replace(name, staging / DATA)

@@ -66,7 +66,7 @@ class Messages:
         mounts = [["mount", "tmpfs", "/", "tmpfs", 0, None], ["mkdir", "/a/b", 0o755], ["symlink", "x", "/l"]]
         for messages in (
             [{"n": 1, "op": "hello", "protocol": 1}, {"n": 2, "op": "list"}, {"n": 3, "op": "watch"}],
-            [{"n": 1, "op": "create_netns", "name": "a"}, {"n": 2, "op": "open_netns", "name": "a"}, {"n": 3, "op": "drop_netns", "name": "a"}],
+            [{"n": 1, "op": "create_netns", "name": "a"}, {"n": 3, "op": "drop_netns", "name": "a"}],
             [_spawn(1), {"n": 2, "op": "kill", "id": "p"}, {"n": 3, "op": "ack", "id": "p"}],
             [_spawn(1, args=("/bin/sleep", "60")), {"n": 2, "op": "signal", "id": "p", "number": 15}],
             [_spawn(1, has_stdin=True, waits=True), {"n": 2, "op": "start", "id": "p"}, {"n": 3, "op": "close_stdin", "id": "p"}, {"n": 4, "op": "take", "id": "p"}],

@@ -97,8 +97,6 @@ async def test_a_new_spawner_goes_on_where_the_old_one_was_killed(spawner: Spawn
         "plain": (silent.pid, "running"),
     }
     assert listing.netns == ("net-1",)
-    for fd in await spawner.open_netns("net-1"):
-        os.close(fd)
     await spawner.drop_netns("net-1")
     # another hostd finds it there, stdin and all
     second = await Spawner.open(Path(held_dir(spawner)), may_start=False)

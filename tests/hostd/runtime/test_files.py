@@ -18,6 +18,7 @@ import pytest
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.admission import check_files
 from hostd.errors import HostFull, ImageNotFound, InvalidSpec, LaunchFailed
+from hostd.runtime import init
 from hostd.runtime.files import FilesState, FilesStep
 from hostd.types import MIB, BindMount, JobSpec, Layer, VolumeMount
 from rootfs.types import ImageConfig
@@ -440,8 +441,10 @@ async def test_daemon_with_a_strict_umask_makes_roots_that_others_can_read(tmp_p
     await step.close()
 
 
-async def test_missing_init_says_what_to_install(tmp_path: Path) -> None:
-    step = FilesStep(tmp_path / "state", init_path=tmp_path / "nosuch")
+async def test_missing_init_says_what_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(init, "IMAGES", {})
+    monkeypatch.setattr(init, "TINI", tmp_path / "nosuch")
+    step = FilesStep(tmp_path / "state")
     with pytest.raises(Unavailable) as caught:
         await step.open()
     assert "tini" in caught.value.hint

@@ -135,7 +135,7 @@ UNDO_ALL = ["undo process", "undo cgroup", "undo files", "undo network"]
 async def test_every_step_in_order(launcher: Launcher, recorder: Recorder) -> None:
     launched = await launcher.launch(spec(ports=(Port(), Port())))
     assert recorder.told == ["cgroup", "network", "files", "note", "process"]
-    assert (launched.pid, launched.is_waiting, launched.network.numbers) == (4711, False, (55000, 55001))
+    assert (launched.fds.pid, launched.is_waiting, launched.network.numbers) == (4711, False, (55000, 55001))
 
 
 async def test_what_the_spawner_is_told(launcher: Launcher, recorder: Recorder) -> None:

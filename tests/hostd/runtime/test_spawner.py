@@ -237,15 +237,11 @@ class TestNetns:
         first = await spawner.create_netns("a")
         with pytest.raises(JobExists):
             await spawner.create_netns("a")
-        again = await spawner.open_netns("a")
-        assert os.fstat(first.netns_fd).st_ino == os.fstat(again.netns_fd).st_ino
         assert (await spawner.listing()).netns == ("a",)
         await spawner.drop_netns("a")
         await spawner.drop_netns("a")
         assert (await spawner.listing()).netns == ()
-        with pytest.raises(JobNotFound):
-            await spawner.open_netns("a")
-        for fd in (*first, *again):
+        for fd in first:
             os.close(fd)
 
     async def test_the_spawner_itself_stays_in_the_hosts_network(self, spawner: Spawner) -> None:

@@ -118,7 +118,7 @@ def test_a_label_may_lie_behind_and_a_word_be_set(walked: Walked, tmp_path: Path
     end = table.call("exit_group", 1)
     table.call("mkdirat", -100, str(tmp_path / "never"), 0o755)
     table.place(after)
-    table.set_word(42, table.argument(end, 0))
+    table.set_word(42, table.word(end, 1))
     table.jump(again)
     status, fd = walked(table)
     assert status == 42
