@@ -1,7 +1,7 @@
 """The program as it is installed on this host, and as other hosts get it: to join, and to be updated.
 
 `make up` keeps the source beside the virtual environment that hostd runs in. Called by `hostd.node.joining` and by
-`hostd.jobs.host`; `vagrant/provision.sh` unpacks and installs it.
+`hostd.api`; `vagrant/provision.sh` unpacks and installs it.
 """
 
 from __future__ import annotations
