@@ -244,6 +244,8 @@ class Caller:
             async with self._answer(method, path, payload, query, headers or {}) as answer:
                 if answer.status >= 400:
                     raise error_of(answer.status, await answer.read(), self.address)
+                if headers and "Range" in headers and answer.status != 206:
+                    raise Unavailable(f"{self.address} does not go on where it broke off: it answers {answer.status}")
                 yield aiter(answer)
         except _BROKEN as error:
             raise Unavailable(f"{self.address}: the stream broke: {error}") from error

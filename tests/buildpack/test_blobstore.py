@@ -17,7 +17,7 @@ from buildpack.errors import BlobExists, BlobNotFound, BlobTooLarge, DigestMisma
 from buildpack.shelf import Shelf
 from buildpack.types import Blob
 from discovery.wire.call import Caller
-from discovery.wire.errors import Invalid, Unauthorized
+from discovery.wire.errors import Invalid, Unauthorized, Unavailable
 from tests.web import Session
 
 TEXT = b"x" * 3_000_000
@@ -156,13 +156,14 @@ async def test_a_blob_that_was_kept_again_is_not_removed(place: str, tmp_path: P
 
 
 @asynccontextmanager
-async def breaking_link(place: str, after_bytes: int) -> AsyncIterator[str]:
+async def breaking_link(place: str, after_bytes: int, *, has_ranges: bool = True) -> AsyncIterator[str]:
     """Yield another way to a blob store, on which each answer breaks off after so many bytes."""
 
     async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         answers, requests = await asyncio.open_connection("127.0.0.1", urlsplit(place).port)
         with closing(writer), closing(requests):
-            requests.write((await reader.readuntil(b"\r\n\r\n"))[:-2] + b"Connection: close\r\n\r\n")
+            head = (await reader.readuntil(b"\r\n\r\n"))[:-2] + b"Connection: close\r\n\r\n"
+            requests.write(head if has_ranges else head.replace(b"Range:", b"Ignored:"))
             writer.write((await answers.read())[:after_bytes])
 
     async with await asyncio.start_server(relay, "127.0.0.1") as server:
@@ -176,3 +177,12 @@ async def test_a_download_that_breaks_off_is_resumed(place: str, tmp_path: Path)
     async with breaking_link(place, 300_000) as link:
         await Shelf(link, "new").fetch(digest, tmp_path / "fetched")
     assert (tmp_path / "fetched").read_bytes() == content
+
+
+async def test_a_download_is_not_resumed_with_the_beginning_again(place: str, tmp_path: Path) -> None:
+    digest = f"sha256:{HEX}"
+    await Shelf(place, "new").store(digest, _body(TEXT), timeout_s=30)
+    async with breaking_link(place, 300_000, has_ranges=False) as link, asyncio.timeout(10):
+        with pytest.raises(Unavailable, match="does not go on where it broke off"):
+            await Shelf(link, "new").fetch(digest, tmp_path / "fetched")
+    assert (tmp_path / "fetched").stat().st_size <= 300_000
