@@ -35,8 +35,7 @@ def detect(app: Path) -> str | None:
 
 def compile(shop: contract.Workshop) -> None:
     """Install Java and make the jar; the tests are not run."""
-    version = _version(shop.app)
-    home = _provide_java(shop, version)
+    version, home = _provide_java(shop, _version(shop.app))
     tool, command = ("Maven", _maven(shop)) if (shop.app / "pom.xml").is_file() else ("Gradle", _gradle(shop, version))
     output.step(f"Building with {tool} and Java {version}")
     output.run(
@@ -78,15 +77,16 @@ def _read(app: Path, *names: str) -> str:
     return "\n".join((app / name).read_text("utf-8", "replace") for name in names if (app / name).is_file())
 
 
-def _provide_java(shop: contract.Workshop, version: int) -> Path:
-    """Install Java, for the running app as well; return its `JAVA_HOME`."""
+def _provide_java(shop: contract.Workshop, version: int) -> tuple[int, Path]:
+    """Install that Java or the next one there is, for the running app as well; return which, and its `JAVA_HOME`."""
     if version not in DEBIAN_VERSIONS:
         versions = [str(each) for each in range(version, version + 6)]  # each runs what was written for an older one
         conda.install("openjdk", versions, shop.app / JAVA, shop.cache, shop.environment)
-        return (shop.app / JAVA / "bin/javac").resolve().parent.parent
+        record = next((shop.app / JAVA).glob("conda-meta/openjdk-[0-9]*"))  # openjdk-17.0.15-BUILD.json
+        return int(re.findall(r"\d+", record.name)[0]), (shop.app / JAVA / "bin/javac").resolve().parent.parent
     debian.install([f"openjdk-{version}-jre-headless"], shop.app, shop.cache, shop.environment, is_for_running=True)
     debian.install([f"openjdk-{version}-jdk-headless"], shop.app, shop.cache, shop.environment)
-    return next(Path("/usr/lib/jvm").glob(f"java-{version}-openjdk-*"))
+    return version, next(Path("/usr/lib/jvm").glob(f"java-{version}-openjdk-*"))
 
 
 def _maven(shop: contract.Workshop) -> list[str]:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from buildpack import detect
+from buildpack import conda, detect
 from buildpack.packs import contract, dockerfile, java, nodejs, php, python, pythondeps, ruby, rust, static
 from buildpack.packs.dockerfile import web_port
 from buildpack.packs.node import runtime
@@ -431,3 +431,17 @@ def test_java_starts_the_jar_that_has_its_dependencies(tmp_path: Path, jars: tup
         with zipfile.ZipFile(tmp_path / name, "w") as jar:
             jar.writestr("META-INF/MANIFEST.MF", "Main-Class: Shop\n")
     assert java.release(tmp_path)["web"].endswith(f"-jar {jars[0]}")
+
+
+def test_the_build_names_the_java_that_was_taken_for_a_missing_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def install(name: str, versions: list[str], target: Path, *_: object) -> None:
+        (target / "conda-meta").mkdir(parents=True)
+        (target / "conda-meta" / f"{name}-{versions[2]}.0.15-h5ddf6bc_0.json").touch()
+
+    monkeypatch.setattr(conda, "install", install)
+    for name, text in {"system.properties": "java.runtime.version=15", "pom.xml": "", "mvnw": "true"}.items():
+        (tmp_path / name).write_text(text)
+    java.compile(contract.Workshop(tmp_path, tmp_path, {}, {"PATH": "/usr/bin:/bin"}))
+    assert "Building with Maven and Java 17" in capsys.readouterr().out
