@@ -22,6 +22,7 @@ from controller.reviews import Reviews
 from controller.scheduler.hosts import Hosts
 from controller.store import ControllerStore, event_put, new_id
 from controller.types import (
+    DEPLOY_TIMEOUT_MAX_S,
     ActualJob,
     App,
     AppChange,
@@ -66,8 +67,6 @@ from hostd.types import LogLine
 from router.client import Routes
 from router.errors import InvalidRoute, RouteExists, RouteNotFound
 from router.types import Route, RouteStatus
-
-DEPLOY_TIMEOUT_MAX_S = 3600.0
 
 AnyRoute = TypeVar("AnyRoute", bound=Route)
 

@@ -11,6 +11,7 @@ from controller.errors import InvalidName
 from hostd.types import ImageConfig, Layer, Port, Resources, Strict, VolumeMount
 
 APP_NAME_LETTERS_MAX = 40
+DEPLOY_TIMEOUT_MAX_S = 3600.0
 REVIEW_TEMPLATE = "review.template"
 """In the meta of an app whose branches get review apps: the id of the app whose variables they copy, or nothing."""
 REVIEW_OF, REVIEW_BRANCH = "review.of", "review.branch"

@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec import UNSET, UnsetType
 
+from controller import types
 from controller.cli import output
 from controller.cli.app import number_of
 from controller.cli.command import Failed, argument, command
@@ -138,7 +139,7 @@ def show(session: Session, arguments: Namespace) -> None:
 @command(
     "deployment timeout",
     "flynn deployment timeout 180",
-    argument("seconds", metavar="SECONDS", nargs="?", type=float, help="1 to 86400"),
+    argument("seconds", metavar="SECONDS", nargs="?", type=float, help=f"1 to {types.DEPLOY_TIMEOUT_MAX_S:g}"),
     has_json=True,
     needs_app=True,
 )
@@ -146,8 +147,8 @@ def timeout(session: Session, arguments: Namespace) -> None:
     """Show or set how long a deployment may wait for a job, in seconds."""
     if arguments.seconds is None:
         app = session.ask("GET", session.path(), App)
-    elif 1 <= arguments.seconds <= 86400:
+    elif 1 <= arguments.seconds <= types.DEPLOY_TIMEOUT_MAX_S:
         app = session.ask("POST", session.path(), App, AppChange(deploy_timeout_s=arguments.seconds))
     else:
-        raise Invalid(f"{arguments.seconds:g} is not a timeout", hint="1 to 86400 seconds")
+        raise Invalid(f"{arguments.seconds:g} is not a timeout", hint=f"1 to {types.DEPLOY_TIMEOUT_MAX_S:g} seconds")
     output.print_json({"timeout_s": app.deploy_timeout_s}) if arguments.is_json else print(f"{app.deploy_timeout_s:g}")

@@ -62,3 +62,4 @@ def test_deployment_timeout(flynn: Shell, app: str) -> None:
     assert flynn.ok("deployment", "timeout", "180") == "180\n"
     assert json.loads(flynn.ok("deployment", "timeout", "--json")) == {"timeout_s": 180}
     assert flynn("deployment", "timeout", "0").code == 64
+    assert flynn("deployment", "timeout", "3601").code == 64
