@@ -23,8 +23,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from buildpack import debian, detect, output, procfile, slug, source, start, transfer
-from buildpack.packs import contract
+from buildpack import contract, debian, detect, output, procfile, slug, source, start, transfer
 from buildpack.refusals import BuildRefused
 
 CACHE_BYTES_MAX = 2 * 1024**3
@@ -109,13 +108,12 @@ def build(task: Task, outer: Mapping[str, str]) -> None:
     Path(environment["HOME"]).mkdir(exist_ok=True)
     clear_foreign_cache(task.cache, platform.freedesktop_os_release()["VERSION_CODENAME"])
     bound_cache(task.cache)  # first: a build that filled it may have failed
-    task.cache.mkdir(parents=True, exist_ok=True)
     used = bring_source(task, environment)
     detected = detect.choose(task.build, task.work, task.app_environment.get("BUILDPACK_URL", ""), environment)
     output.step(f"{detected.shown} app detected")
-    declared = read_procfile(task.build)  # before the long part, so that a mistake is reported at once
+    declared = procfile.read(task.build)  # before the long part, so that a mistake is reported at once
     if detected.pack.name != "dockerfile" and (packages := debian.read_aptfile(task.build)):
-        debian.install(packages, task.build, task.cache, environment, is_for_running=True)
+        debian.install(packages, contract.Workshop(task.build, task.cache, {}, environment), is_for_running=True)
     compile_with(detected.pack, task, environment)
     processes = process_types(detected, declared, task, environment)
     image = task.build / contract.IMAGE
@@ -137,7 +135,7 @@ def build(task: Task, outer: Mapping[str, str]) -> None:
 def bring_source(task: Task, environment: Mapping[str, str]) -> dict[str, list[str]]:
     """Fill the build folder, but for what `.slugignore` names; return `BuildResult`'s `files` and `paths`."""
     source.unpack(task.source_url, task.root)
-    source.add_submodules(task.submodules, task.root, environment, task.app_environment)
+    source.add_submodules(task.submodules, contract.Workshop(task.root, task.cache, task.app_environment, environment))
     pointers = source.large_files(task.root)
     source.drop_ignored(task.root)
     paths: list[str] = []
@@ -146,17 +144,6 @@ def bring_source(task: Task, environment: Mapping[str, str]) -> dict[str, list[s
         source.drop_ignored(task.build)
     source.add_large_files(pointers, task.blobstores)
     return {"files": sorted({f"sha256:{sha256}" for sha256, _ in pointers.values()}), "paths": paths}
-
-
-def read_procfile(app: Path) -> dict[str, str]:
-    """Return the Procfile's types, none if there is no Procfile."""
-    file = app / "Procfile"
-    try:
-        return procfile.parse(file.read_bytes())
-    except FileNotFoundError:
-        return {}
-    except OSError as error:
-        raise BuildRefused(f"Procfile cannot be read: {error.strerror}", "it must be a text file") from error
 
 
 def compile_with(pack: detect.Pack, task: Task, environment: Mapping[str, str]) -> None:

@@ -6,10 +6,10 @@ buildpacks of Ruby, Rust, Java and PHP; standard library and `uv` only.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
-from buildpack import output
+from buildpack import contract, output
 
 _INSTALL = """
 import asyncio, os, sys
@@ -33,17 +33,16 @@ os._exit(asyncio.run(install(*sys.argv[1:])))  # py-rattler has crashed while Py
 """
 
 
-def install(name: str, versions: Sequence[str], target: Path, cache: Path, environment: Mapping[str, str]) -> None:
+def install(name: str, versions: Sequence[str], target: Path, shop: contract.Workshop) -> None:
     """Install the first of `versions` that there is (`3.4`: the newest 3.4.x); it works only at `target`.
 
     Raises `BuildRefused`.
     """
     output.step(f"Installing {name} {versions[0]} from conda-forge")
     uv = ["uv", "run", "--quiet", "--no-project", "--python=/usr/bin/python3", "--with=py-rattler==0.28.0"]
-    output.run(
+    shop.adding(XDG_CACHE_HOME=str(shop.cache / "conda")).run(
         [*uv, "python", "-uc", _INSTALL, str(target), name, *versions],
-        cwd=cache,
-        environment={**environment, "XDG_CACHE_HOME": str(cache / "conda")},
-        otherwise=f"{name} {versions[0]} cannot be installed",
-        hint="ask for another version, or bring it along in a Dockerfile",
+        f"{name} {versions[0]} cannot be installed",
+        "ask for another version, or bring it along in a Dockerfile",
+        cwd=shop.cache,
     )

@@ -12,16 +12,17 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
-from buildpack import output
+from buildpack import contract, output
 from buildpack.refusals import BuildRefused
 
 SYSTEM = Path(".hostd/system")
 """The folder of an app whose content a slug has at the root."""
 KEPT_S = 7 * 86400.0
 _PACKAGE = re.compile(r"[a-z0-9][a-z0-9+.-]+(:[a-z0-9]+)?(=[\w.+:~-]+)?")
+_NOT_COPIED = "the packages cannot be copied"
 _APT = """
 set -e
 began=$(date +%s.%N) cache=$1 fresh=$2
@@ -40,10 +41,7 @@ find /usr /etc /var/lib -newerct "@$began" ! -path '/usr/share/doc/*' ! -path '/
 
 def read_aptfile(app: Path) -> list[str]:
     """Return the packages that an app's `Aptfile` names. Raises `BuildRefused`."""
-    file = app / "Aptfile"
-    if not file.is_file():
-        return []
-    lines = [line.split("#")[0].strip() for line in file.read_text("utf-8", "replace").splitlines()]
+    lines = [line.split("#")[0].strip() for line in contract.text_of(app / "Aptfile").splitlines()]
     names = [name for name in lines if name]
     for name in names:
         if not _PACKAGE.fullmatch(name):
@@ -56,45 +54,32 @@ def is_recent(kept: Path) -> bool:
     return kept.is_dir() and 0 <= time.time() - kept.stat().st_mtime < KEPT_S  # noqa: TID251 — the file system's time
 
 
-def install(
-    packages: Sequence[str], app: Path, cache: Path, environment: Mapping[str, str], *, is_for_running: bool = False
-) -> None:
+def install(packages: Sequence[str], shop: contract.Workshop, *, is_for_running: bool = False) -> None:
     """Install packages here, and if asked for the running app as well. Raises `BuildRefused`."""
     shown = " ".join(packages)
-    record = app / ".hostd" / "packages"  # what was installed before is missing in what this adds
+    record = shop.app / ".hostd" / "packages"  # what was installed before is missing in what this adds
     record.parent.mkdir(exist_ok=True)
     with record.open("a+") as file:
         file.write(f"{shown}\n")
         file.seek(0)
-        kept = cache / "debian" / hashlib.sha256(file.read().encode()).hexdigest()
+        kept = shop.cache / "debian" / hashlib.sha256(file.read().encode()).hexdigest()
     if is_recent(kept):
         output.step(f"Using Debian's {shown} from the build cache")
-        _copy(kept, Path("/"), environment)
+        shop.copy(kept, Path("/"), _NOT_COPIED)
     else:
         output.step(f"Installing Debian's {shown}")
         shutil.rmtree(kept, ignore_errors=True)
         fresh = kept.with_name("new")
         shutil.rmtree(fresh, ignore_errors=True)
         kept.parent.mkdir(parents=True, exist_ok=True)
-        output.run(
-            ["/bin/sh", "-c", _APT, "apt", str(cache / "apt"), str(fresh), *packages],
-            cwd=cache,
-            environment={**environment, "DEBIAN_FRONTEND": "noninteractive"},
-            otherwise=f"Debian has no {shown}, or cannot be reached",
-            hint="apt's output is above",
+        shop.adding(DEBIAN_FRONTEND="noninteractive").run(
+            ["/bin/sh", "-c", _APT, "apt", str(shop.cache / "apt"), str(fresh), *packages],
+            f"Debian has no {shown}, or cannot be reached",
+            "apt's output is above",
+            cwd=shop.cache,
             silent=True,
         )
         os.utime(fresh)
         fresh.rename(kept)
     if is_for_running:
-        (app / SYSTEM).mkdir(exist_ok=True)
-        _copy(kept, app / SYSTEM, environment)
-
-
-def _copy(source: Path, target: Path, environment: Mapping[str, str]) -> None:
-    output.run(
-        ["cp", "-a", f"{source}/.", str(target)],
-        cwd=source,
-        environment=environment,
-        otherwise="the packages cannot be copied",
-    )
+        shop.copy(kept, shop.app / SYSTEM, _NOT_COPIED)

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
 
-from buildpack import output
+from buildpack import contract, output
 from buildpack.refusals import BuildRefused
 
 BUILT_IN = ("ruby", "go", "rust", "java", "php", "nodejs", "python", "static", "dockerfile")
@@ -132,12 +132,10 @@ def _clone(work: Path, url: str, environment: Mapping[str, str]) -> Path:
     output.step(f"Fetching buildpack {_public(url)}")
     folder = work / "buildpack"
     branch = ["--branch", reference] if reference else []
-    output.run(
+    contract.Workshop(work, work, {}, environment).adding(**contract.GIT_ASKS_NOTHING).run(
         ["git", "clone", "--quiet", "--depth", "1", "--recurse-submodules", *branch, "--", address, str(folder)],
-        cwd=work,
-        environment={**environment, "GIT_TERMINAL_PROMPT": "0", "GIT_SSH_COMMAND": "ssh -oBatchMode=yes"},
-        otherwise=f"BUILDPACK_URL: {_public(url)} cannot be cloned",
-        hint="the builder must be able to reach it; a folder of the repository works without a network",
+        f"BUILDPACK_URL: {_public(url)} cannot be cloned",
+        "the builder must be able to reach it; a folder of the repository works without a network",
     )
     return folder
 

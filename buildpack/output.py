@@ -86,18 +86,3 @@ def follow(
         for line in kept:
             _say(prefix, line.rstrip("\r\n"))
     return process.returncode
-
-
-def run(
-    command: Sequence[str],
-    *,
-    cwd: Path,
-    environment: Mapping[str, str],
-    otherwise: str,
-    hint: str = "",
-    silent: bool = False,
-) -> None:
-    """Run a program as `follow` does. Raises `BuildRefused` with `otherwise` and `hint` if it fails."""
-    status = follow(command, cwd=cwd, environment=environment, silent=silent)
-    if status != 0:
-        raise BuildRefused(f"{otherwise} (exit status {status})", hint)

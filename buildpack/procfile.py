@@ -1,17 +1,28 @@
-"""Reads a Procfile: one `type: command` a line, blank lines and lines that begin with `#` aside; pure.
+"""Reads a Procfile: one `type: command` a line, blank lines and lines that begin with `#` aside.
 
-Anything else is an error, because a Procfile that was half understood would run half an app. Called by `compile`;
-standard library only.
+Anything else is an error, because a Procfile that was half understood would run half an app. Called by `compile` and
+`packs`; standard library only.
 """
 
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
 from buildpack.refusals import BuildRefused
 
 _TYPE = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,30}[a-z0-9])?", re.IGNORECASE)  # as controller.types parses it
 _HINT = "each line is `type: command`, for example `web: node server.js`"
+
+
+def read(app: Path) -> dict[str, str]:
+    """Return the types of an app's Procfile, none if it has no Procfile. Raises `BuildRefused`."""
+    try:
+        return parse((app / "Procfile").read_bytes())
+    except FileNotFoundError:
+        return {}
+    except OSError as error:
+        raise BuildRefused(f"Procfile cannot be read: {error.strerror}", "it must be a text file") from error
 
 
 def parse(raw: bytes) -> dict[str, str]:

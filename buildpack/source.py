@@ -14,7 +14,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from buildpack import output, transfer
+from buildpack import contract, output, transfer
 from buildpack.packs.node import workspace
 from buildpack.refusals import BuildRefused
 
@@ -55,29 +55,20 @@ def unpack(url: str, app: Path) -> None:
         raise BuildRefused("the repository has .hostd, a name that the platform uses in slugs", "rename it")
 
 
-def add_submodules(
-    submodules: str, app: Path, environment: Mapping[str, str], app_environment: Mapping[str, str]
-) -> None:
+def add_submodules(submodules: str, shop: contract.Workshop) -> None:
     """Fetch `submodules`, lines of `git ls-tree`. The app's `GIT_CONFIG_*` may say how private ones are reached."""
     if not submodules:
         return
-    if not (app / ".gitmodules").is_file():
+    if not (shop.app / ".gitmodules").is_file():
         paths = ", ".join(line.partition("\t")[2] for line in submodules.splitlines())
         output.warn(f"Empty, because it is a repository of its own and no submodule: {paths}")
         return
     output.step("Fetching submodules")
-    output.run(
+    settings = {name: value for name, value in shop.app_environment.items() if name.startswith("GIT_CONFIG_")}
+    shop.adding(**settings, **contract.GIT_ASKS_NOTHING, SUBMODULES=submodules).run(
         ["sh", "-c", _SUBMODULES],
-        cwd=app,
-        environment={
-            **{name: value for name, value in app_environment.items() if name.startswith("GIT_CONFIG_")},
-            **environment,
-            "SUBMODULES": submodules,
-            "GIT_TERMINAL_PROMPT": "0",
-            "GIT_SSH_COMMAND": "ssh -oBatchMode=yes",
-        },
-        otherwise="a submodule cannot be fetched",
-        hint="the build reaches what anybody may clone; for others see docs/apps.md",
+        "a submodule cannot be fetched",
+        "the build reaches what anybody may clone; for others see docs/apps.md",
     )
 
 
@@ -147,7 +138,7 @@ def choose_folder(root: Path, folder: str) -> list[str]:
         kept, matters = app, [f":(literal){name}" for name in (folder, *_SHARED)]
     while kept != root:
         for other in set(kept.parent.iterdir()) - {kept}:
-            shutil.rmtree(other) if other.is_dir() and not other.is_symlink() else other.unlink()
+            _remove(other)
         kept = kept.parent
     (root / ".hostd").mkdir()
     (app / ".hostd").symlink_to(os.path.relpath(root / ".hostd", app))
@@ -156,15 +147,16 @@ def choose_folder(root: Path, folder: str) -> list[str]:
 
 def drop_ignored(app: Path) -> None:
     """Remove what `.slugignore` names."""
-    file = app / ".slugignore"
-    if not file.is_file():
-        return
-    for pattern in file.read_text("utf-8", "replace").splitlines():
+    for pattern in contract.text_of(app / ".slugignore").splitlines():
         wanted = pattern.strip().strip("/")
         if not wanted or wanted.startswith("#") or ".." in wanted.split("/"):
             continue
         for path in list(app.glob(wanted if pattern.strip().startswith("/") else f"**/{wanted}")):
-            if path.is_dir() and not path.is_symlink():
-                shutil.rmtree(path)
-            else:
-                path.unlink(missing_ok=True)
+            _remove(path)
+
+
+def _remove(path: Path) -> None:
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)

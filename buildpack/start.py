@@ -10,6 +10,8 @@ import shlex
 from collections.abc import Mapping
 from pathlib import Path
 
+from buildpack import contract
+
 RUNNER = """\
 #!/bin/sh
 # Becomes a process of this app, with the environment that its buildpack prepared.
@@ -49,7 +51,5 @@ def install(app: Path, processes: Mapping[str, str], place: str = "") -> None:
     folder.mkdir(parents=True, exist_ok=True)
     for name, command in processes.items():
         (folder / name).write_text(command + "\n", encoding="utf-8")
-    runner = app / ".hostd" / "start"
     inside = shlex.quote(f"/{place}") if place else ""
-    runner.write_text(RUNNER.replace("@PLACE@", inside), encoding="utf-8")
-    runner.chmod(0o755)
+    contract.write(app / ".hostd" / "start", RUNNER.replace("@PLACE@", inside))

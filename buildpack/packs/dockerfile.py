@@ -14,17 +14,18 @@ import re
 import shutil
 import subprocess
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from buildpack import debian, output, slug
-from buildpack.packs import contract
+from buildpack import contract, debian, output, slug
 from buildpack.refusals import BuildRefused
 from rootfs.errors import NameInvalid
 from rootfs.passwd import find_user
 
 PACKAGES = ("buildah", "netavark")
 KEPT_BYTES_MAX = 1536 * 1024**2
+_NOT_COPIED = "the build cache cannot be copied"
 _REGISTRIES = 'unqualified-search-registries = ["docker.io"]\nshort-name-mode = "disabled"\n'
 _ARGUMENTS = re.compile(r"^\s*ARG\s+(.+)", re.IGNORECASE | re.MULTILINE)
 _EXPOSED = re.compile(r"^\s*EXPOSE\s+(.+)", re.IGNORECASE | re.MULTILINE)
@@ -39,19 +40,18 @@ def detect(app: Path) -> str | None:
 def compile(shop: contract.Workshop) -> None:
     """Build the image, and leave it in `contract.IMAGE`."""
     work = Path(shop.environment["TMPDIR"])
-    debian.install(PACKAGES, work, shop.cache, shop.environment)  # not into the app: that is what COPY copies
+    debian.install(PACKAGES, replace(shop, app=work))  # not into the app: that is what COPY copies
     images, kept = work / "images", shop.cache / "images"
     if kept.is_dir():
-        _copy(kept, images, shop)
+        shop.copy(kept, images, _NOT_COPIED)
     (images / "tmp").mkdir(parents=True, exist_ok=True)
     registries = work / "registries.conf"
     registries.write_text(_REGISTRIES)
-    environment = {
-        **shop.environment,
-        "TMPDIR": str(images / "tmp"),  # where buildah keeps what RUN --mount=type=cache asks for
-        "BUILDAH_NOPIVOT": "1",  # it cannot let go of the old root, whose flags are not the job's to change
-        "CONTAINERS_REGISTRIES_CONF": str(registries),
-    }
+    shop = shop.adding(
+        TMPDIR=str(images / "tmp"),  # where buildah keeps what RUN --mount=type=cache asks for
+        BUILDAH_NOPIVOT="1",  # it cannot let go of the old root, whose flags are not the job's to change
+        CONTAINERS_REGISTRIES_CONF=str(registries),
+    )
     known = {"SOURCE_VERSION": shop.environment.get("SOURCE_VERSION", ""), **shop.app_environment}
     dockerfile = (shop.app / "Dockerfile").read_text("utf-8", "replace")
     options, passed_on = variables(dockerfile, known)
@@ -60,19 +60,15 @@ def compile(shop: contract.Workshop) -> None:
     status = output.follow(
         [*buildah, "build", "--isolation=chroot", "--network=host", "--layers", "--squash", *options, "--tag=app", "."],
         cwd=shop.app,
-        environment={**passed_on, **environment},
+        environment={**passed_on, **shop.environment},
     )
     if status != 0:
         raise BuildRefused(
             "the Dockerfile cannot be built",
             "the lines above say why; to build by language instead: flynn env set BUILDPACK_URL=nodejs, for example",
         )
-    output.run(
-        [*buildah, "push", "--quiet", "--compression-format=zstd", "app", f"oci:{work}/layout:app"],
-        cwd=work,
-        environment=environment,
-        otherwise="the image cannot be packed",
-    )
+    push = [*buildah, "push", "--quiet", "--compression-format=zstd", "app", f"oci:{work}/layout:app"]
+    shop.run(push, "the image cannot be packed", cwd=work)
     _take(work / "layout", shop.app / contract.IMAGE, work, dockerfile)
     _keep(images, kept, shop)
 
@@ -150,13 +146,4 @@ def _keep(images: Path, kept: Path, shop: contract.Workshop) -> None:
     shutil.rmtree(kept, ignore_errors=True)
     output.follow(["hardlink", "-q", str(images)], cwd=images, environment=shop.environment, silent=True)
     if slug.disk_use(images) <= KEPT_BYTES_MAX:
-        _copy(images, kept, shop)
-
-
-def _copy(source: Path, target: Path, shop: contract.Workshop) -> None:
-    output.run(
-        ["cp", "-a", str(source), str(target)],
-        cwd=source,
-        environment=shop.environment,
-        otherwise="the build cache cannot be copied",
-    )
+        shop.copy(images, kept, _NOT_COPIED)

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from buildpack import debian, output
-from buildpack.packs import contract
+from buildpack import contract, debian, output
 
 
 def detect(app: Path) -> str | None:
@@ -16,23 +15,15 @@ def detect(app: Path) -> str | None:
 
 def compile(shop: contract.Workshop) -> None:
     """Build with Debian's Go; another one that go.mod asks for is fetched by Go itself."""
-    debian.install(("golang-go",), shop.app, shop.cache, shop.environment)
+    debian.install(("golang-go",), shop)
     (shop.app / "bin").mkdir(exist_ok=True)
     output.step("go build ./...")
-    output.run(
-        ["go", "build", "-o", "bin/", "./..."],
-        cwd=shop.app,
-        environment={
-            "GOTOOLCHAIN": "auto",
-            **shop.app_environment,
-            **shop.environment,
-            "GOCACHE": str(shop.cache / "build"),
-            "GOMODCACHE": str(shop.cache / "modules"),
-            "GOFLAGS": "-buildvcs=false -modcacherw " + shop.app_environment.get("GOFLAGS", ""),
-        },
-        otherwise="the app does not compile",
-        hint="the compiler's output is above",
-    )
+    shop.for_tools(
+        GOTOOLCHAIN=shop.app_environment.get("GOTOOLCHAIN", "auto"),
+        GOCACHE=str(shop.cache / "build"),
+        GOMODCACHE=str(shop.cache / "modules"),
+        GOFLAGS="-buildvcs=false -modcacherw " + shop.app_environment.get("GOFLAGS", ""),
+    ).run(["go", "build", "-o", "bin/", "./..."], "the app does not compile", "the compiler's output is above")
     shop.write_profile("go", 'export PATH="$PATH:$HOME/bin"\n')  # Procfiles for Heroku name the program alone
 
 

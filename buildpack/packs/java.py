@@ -10,8 +10,7 @@ import shlex
 from collections.abc import Mapping
 from pathlib import Path
 
-from buildpack import conda, debian, output
-from buildpack.packs import contract
+from buildpack import conda, contract, debian, output
 
 DEBIAN_VERSIONS = (21, 25)
 JAVA = Path(".hostd/java")
@@ -38,22 +37,15 @@ def compile(shop: contract.Workshop) -> None:
     version, home = _provide_java(shop, _version(shop.app))
     tool, command = ("Maven", _maven(shop)) if (shop.app / "pom.xml").is_file() else ("Gradle", _gradle(shop, version))
     output.step(f"Building with {tool} and Java {version}")
-    output.run(
-        command,
-        cwd=shop.app,
-        environment={
-            **shop.app_environment,
-            **shop.environment,
-            "JAVA_HOME": str(home),
-            "PATH": f"{home}/bin:{shop.environment['PATH']}",
-            # Java takes its home from /etc/passwd, and Maven keeps its downloads there.
-            "MAVEN_OPTS": f"-Duser.home={shop.cache} {shop.app_environment.get('MAVEN_OPTS', '')}",
-            "MAVEN_USER_HOME": str(shop.cache / ".m2"),
-            "GRADLE_USER_HOME": str(shop.cache / "gradle"),
-        },
-        otherwise=f"{tool} cannot build the app",
-        hint="its output is above; java.runtime.version=17 in system.properties chooses another Java",
-    )
+    hint = "its output is above; java.runtime.version=17 in system.properties chooses another Java"
+    shop.for_tools(
+        JAVA_HOME=str(home),
+        PATH=f"{home}/bin:{shop.environment['PATH']}",
+        # Java takes its home from /etc/passwd, and Maven keeps its downloads there.
+        MAVEN_OPTS=f"-Duser.home={shop.cache} {shop.app_environment.get('MAVEN_OPTS', '')}",
+        MAVEN_USER_HOME=str(shop.cache / ".m2"),
+        GRADLE_USER_HOME=str(shop.cache / "gradle"),
+    ).run(command, f"{tool} cannot build the app", hint)
     shop.write_profile("java", _PROFILE % shlex.quote(str(home)))
 
 
@@ -74,18 +66,18 @@ def _version(app: Path) -> int:
 
 
 def _read(app: Path, *names: str) -> str:
-    return "\n".join((app / name).read_text("utf-8", "replace") for name in names if (app / name).is_file())
+    return "\n".join(contract.text_of(app / name) for name in names)
 
 
 def _provide_java(shop: contract.Workshop, version: int) -> tuple[int, Path]:
     """Install that Java or the next one there is, for the running app as well; return which, and its `JAVA_HOME`."""
     if version not in DEBIAN_VERSIONS:
         versions = [str(each) for each in range(version, version + 6)]  # each runs what was written for an older one
-        conda.install("openjdk", versions, shop.app / JAVA, shop.cache, shop.environment)
+        conda.install("openjdk", versions, shop.app / JAVA, shop)
         record = next((shop.app / JAVA).glob("conda-meta/openjdk-[0-9]*"))  # openjdk-17.0.15-BUILD.json
         return int(re.findall(r"\d+", record.name)[0]), (shop.app / JAVA / "bin/javac").resolve().parent.parent
-    debian.install([f"openjdk-{version}-jre-headless"], shop.app, shop.cache, shop.environment, is_for_running=True)
-    debian.install([f"openjdk-{version}-jdk-headless"], shop.app, shop.cache, shop.environment)
+    debian.install([f"openjdk-{version}-jre-headless"], shop, is_for_running=True)
+    debian.install([f"openjdk-{version}-jdk-headless"], shop)
     return version, next(Path("/usr/lib/jvm").glob(f"java-{version}-openjdk-*"))
 
 
@@ -93,7 +85,7 @@ def _maven(shop: contract.Workshop) -> list[str]:
     """Install Maven unless the app has its wrapper; return the command that builds."""
     program = ["sh", "./mvnw"]
     if not (shop.app / "mvnw").is_file():
-        debian.install(["maven"], shop.app, shop.cache, shop.environment)
+        debian.install(["maven"], shop)
         program = ["mvn"]
     options = shlex.split(shop.app_environment.get("MAVEN_CUSTOM_OPTS", "-DskipTests"))
     goals = shlex.split(shop.app_environment.get("MAVEN_CUSTOM_GOALS", "clean package"))
@@ -106,7 +98,7 @@ def _gradle(shop: contract.Workshop, java_version: int) -> list[str]:
     if not program.is_file():
         home = Path(shop.environment["HOME"], "gradle")
         series = "9" if java_version >= _OLDEST_FOR_GRADLE_9 else "8"
-        conda.install("gradle", [series], home, shop.cache, shop.environment)
+        conda.install("gradle", [series], home, shop)
         program = home / "bin/gradle"
     usual = "stage" if _STAGE.search(_read(shop.app, *_GRADLE_FILES)) else "assemble"
     return ["bash", str(program), "--no-daemon", *shlex.split(shop.app_environment.get("GRADLE_TASK", usual))]

@@ -12,11 +12,12 @@ import re
 import shlex
 import shutil
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from buildpack import output, procfile
-from buildpack.packs import contract, python, static
+from buildpack import contract, output, procfile
+from buildpack.packs import python, static
 from buildpack.packs.node import manager, runtime, workspace
 from buildpack.packs.node.packages import INSTALL_SCRIPTS, Packages
 from buildpack.refusals import BuildRefused
@@ -58,12 +59,12 @@ def compile(shop: contract.Workshop) -> None:
     node = runtime.provide_node(shop, wanted)
     tool = manager.provide_manager(shop, root, manager.wanted_manager(root, project))
     environment = runtime.environment(shop, node, root) | manager.environment(tool, root, shop)
-    packages = Packages(shop, root, project, tool, node.version, environment)
+    packages = Packages(replace(shop, environment=environment), root, project, tool, node.version)
     before = _pages(app)
     is_prunable = build(packages, scripts)
     made = [page for page, changed in _pages(app).items() if before.get(page) != changed]
     site = min(made, key=lambda page: (len(page.parts), page)).parent if made else None
-    declared = procfile.parse((app / "Procfile").read_bytes()) if (app / "Procfile").is_file() else {}
+    declared = procfile.read(app)
     is_site = "web" not in declared and serves_pages(app, scripts, site)
     is_only_site = is_site and site is not None and not declared
     if is_prunable and not is_only_site:
@@ -125,7 +126,7 @@ def build(packages: Packages, scripts: dict[str, Any]) -> bool:
     script = next((name for name in ("heroku-postbuild", "build") if name in scripts), "")
     hooks = scripts | contract.section(packages.package, "scripts")
     needs = bool(script) or any(name in hooks for name in (*INSTALL_SCRIPTS, "heroku-cleanup"))
-    has_development, stays = development(packages.environment, needs=needs)
+    has_development, stays = development(packages.shop.environment, needs=needs)
     has_development = has_development or packages.manager.is_modern_yarn  # it always installs all
     if not needs and not packages.are_there:
         output.step("No dependencies to install")
@@ -162,10 +163,5 @@ def has_server(app: Path, scripts: Mapping[str, Any]) -> bool:
 
 def _pages(app: Path) -> dict[Path, int]:
     """Return each index.html of the app, with the time of its last change."""
-    found: dict[Path, int] = {}
-    for path, names, files in os.walk(app):
-        names[:] = [name for name in names if name != "node_modules" and not name.startswith(".")]
-        if "index.html" in files:
-            page = Path(path, "index.html")
-            found[page] = page.stat().st_mtime_ns
-    return found
+    pages = (folder / "index.html" for folder in workspace.folders(app))
+    return {page: page.stat().st_mtime_ns for page in pages if page.is_file()}

@@ -9,12 +9,10 @@ from __future__ import annotations
 import json
 import re
 import shutil
-import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
-from buildpack import conda, debian, output, procfile
-from buildpack.packs import contract
+from buildpack import conda, contract, debian, output, procfile
 from buildpack.refusals import BuildRefused
 
 EXTENSIONS = ("bcmath", "curl", "gd", "intl", "mbstring", "mysql", "pgsql", "sqlite3", "xml", "zip")
@@ -112,38 +110,28 @@ def compile(shop: contract.Workshop) -> None:
     """Install PHP and the packages, and leave the configuration in the app."""
     has_composer = (shop.app / "composer.json").is_file()
     packages = ["php-fpm", *(f"php-{name}" for name in (*EXTENSIONS, *extensions(shop.app)))]
-    debian.install(packages, shop.app, shop.cache, shop.environment, is_for_running=True)
+    debian.install(packages, shop, is_for_running=True)
     if has_composer:
-        debian.install(("composer",), shop.app, shop.cache, shop.environment)
+        debian.install(("composer",), shop)
         composer = [_provide_php(shop), "-d", "include_path=.:/usr/share/php", "/usr/bin/composer"]
         output.step("composer install")
-        output.run(
+        shop.for_tools(
+            PATH=f"{shop.app / PHP}/bin:{shop.environment['PATH']}",
+            COMPOSER_HOME=str(shop.cache / "composer"),
+            COMPOSER_ALLOW_SUPERUSER="1",
+        ).run(
             [*composer, "install", "--no-dev", "--prefer-dist", "--optimize-autoloader", "--no-interaction"],
-            cwd=shop.app,
-            environment={
-                **shop.app_environment,
-                **shop.environment,
-                "PATH": f"{shop.app / PHP}/bin:{shop.environment['PATH']}",
-                "COMPOSER_HOME": str(shop.cache / "composer"),
-                "COMPOSER_ALLOW_SUPERUSER": "1",
-            },
-            otherwise="the packages of composer.json cannot be installed",
-            hint="composer's output is above; a version or an extension that is not here needs a Dockerfile",
+            "the packages of composer.json cannot be installed",
+            "composer's output is above; a version or an extension that is not here needs a Dockerfile",
         )
     root = document_root(shop.app)
     output.step(f"Serving {'the whole folder' if root == '.' else root + '/'} with nginx and PHP")
     nginx = _NGINX % {"own_folders": contract.NGINX_OWN_FOLDERS, "root": root}
-    folder = shop.app / ".hostd" / "php"
-    folder.mkdir(parents=True, exist_ok=True)
     for name, text in (("nginx.conf", nginx), ("php-fpm.conf", _FPM), ("serve", _RUNNER)):
-        (folder / name).write_text(text, encoding="utf-8")
-    (folder / "serve").chmod(0o755)
-    programs = shop.app / "vendor/bin"
-    programs.mkdir(parents=True, exist_ok=True)
-    for script in (programs / "heroku-php-apache2", programs / "heroku-php-nginx"):
+        contract.write(shop.app / ".hostd/php" / name, text)
+    for script in (shop.app / "vendor/bin/heroku-php-apache2", shop.app / "vendor/bin/heroku-php-nginx"):
         script.unlink(missing_ok=True)
-        script.write_text('#!/bin/sh\nexec "$HOME/.hostd/php/serve"\n', encoding="utf-8")
-        script.chmod(0o755)
+        contract.write(script, '#!/bin/sh\nexec "$HOME/.hostd/php/serve"\n')
     shop.write_profile("php", f'export PATH="$HOME/{PHP}/bin:$PATH:$HOME/vendor/bin"\n')
     if any((shop.app / root).rglob(".htaccess")):
         output.warn("nginx reads no .htaccess: what these files forbid is served. Paths without a file go to index.php")
@@ -155,10 +143,10 @@ def _provide_php(shop: contract.Workshop) -> str:
     conda-forge has older ones, too, but without mbstring and the drivers of databases. Composer refuses what is left.
     """
     wanted = str(_required(shop.app).get("php", "*"))
-    asked = subprocess.run(["php", "-r", _NEWER, "--", wanted], capture_output=True, text=True, check=False)
+    asked = shop.ask("php", "-r", _NEWER, "--", wanted)
     if asked.returncode or not asked.stdout:
         return "php"
-    conda.install("php", asked.stdout.split(), shop.app / PHP, shop.cache, shop.environment)
+    conda.install("php", asked.stdout.split(), shop.app / PHP, shop)
     for settings in Path("/etc/php").glob("*/fpm/php.ini"):  # without any, visitors would see errors
         shutil.copy(settings, shop.app / PHP)
     output.warn(
@@ -178,8 +166,7 @@ def _required(app: Path) -> dict[str, object]:
 
 def document_root(app: Path) -> str:
     """Return the folder to serve: what the Procfile gives Heroku's script, else a usual one. Raises `BuildRefused`."""
-    file = app / "Procfile"
-    web = procfile.parse(file.read_bytes()).get("web", "") if file.is_file() else ""
+    web = procfile.read(app).get("web", "")
     if found := re.search(r"heroku-php-(?:apache2|nginx)((?: +-[CcFfilp] +\S+| +-v)*) *(\S*)", web):
         options, root = found[1].strip(), found[2].strip("\"'/")
         if options:

@@ -7,7 +7,6 @@ those that can. What is installed is `pythondeps`'s matter. Standard library and
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import subprocess
@@ -16,11 +15,13 @@ from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 
-from buildpack import output
-from buildpack.packs import contract, pythondeps
+from buildpack import contract, output
+from buildpack.packs import pythondeps
 from buildpack.refusals import BuildRefused
 
 STACK_PYTHON = "/usr/bin/python3"
+HOME = Path(".hostd/python")
+"""Where an app has its virtual environment."""
 _PYTHONS = (
     ("pyproject.toml", "project", "requires-python"),
     ("pyproject.toml", "tool", "poetry", "dependencies", "python"),
@@ -50,11 +51,10 @@ def detect(app: Path) -> str | None:
 
 def compile(shop: contract.Workshop) -> None:
     """Make the virtual environment and fill it."""
-    environment = _environment(shop)
-    interpreter = provide_python(shop, environment)
-    make_environment(shop, interpreter, environment)
-    pythondeps.install(shop, environment)
-    collect_static(shop, environment)
+    shop = _for_python(shop)
+    make_environment(shop, provide_python(shop))
+    pythondeps.install(shop)
+    collect_static(shop)
     output.step("Building runtime environment")
     shop.write_profile("python", _PROFILE)
 
@@ -63,13 +63,12 @@ def release(app: Path) -> Mapping[str, str]:
     """Start Django, or an `app` where people have it, by the server that is among the app's dependencies."""
     if (app / "Procfile").is_file():
         return {}
-    has = {name: (app / ".hostd/python/bin" / name).is_file() for name in ("gunicorn", "uvicorn")}
+    has = {name: (app / HOME / "bin" / name).is_file() for name in ("gunicorn", "uvicorn")}
     projects = [file.parent.name for file in app.glob("*/wsgi.py")] if (app / "manage.py").is_file() else []
     if len(projects) == 1 and has["gunicorn"]:
         return {"web": f"gunicorn {projects[0]}.wsgi"}
     for module in ("app", "main", "app.main"):
-        file = app / f"{module.replace('.', '/')}.py"
-        if file.is_file() and _SERVED.search(file.read_text("utf-8", "replace")):
+        if _SERVED.search(contract.text_of(app / f"{module.replace('.', '/')}.py")):
             if has["uvicorn"]:
                 return {"web": f"uvicorn {module}:app --host 0.0.0.0 --port $PORT"}
             if has["gunicorn"]:
@@ -77,23 +76,21 @@ def release(app: Path) -> Mapping[str, str]:
     return {}
 
 
-def _environment(shop: contract.Workshop) -> dict[str, str]:
-    home = shop.app / ".hostd" / "python"
-    return {
-        **shop.app_environment,
-        **shop.environment,
-        "VIRTUAL_ENV": str(home),
-        "PATH": f"{home / 'bin'}{os.pathsep}{shop.environment.get('PATH', '/usr/local/bin:/usr/bin:/bin')}",
-        "PIP_CACHE_DIR": str(shop.cache / "pip"),
-        "PIP_DISABLE_PIP_VERSION_CHECK": "1",
-        "PIP_NO_INPUT": "1",
-        "PIP_ROOT_USER_ACTION": "ignore",
-        "UV_CACHE_DIR": str(shop.cache / "uv"),
-        "UV_PYTHON_INSTALL_DIR": str(shop.app / ".hostd" / "pythons"),
-        "UV_PROJECT_ENVIRONMENT": str(home),
-        "UV_LINK_MODE": "copy",
-        "UV_NO_PROGRESS": "1",
-    }
+def _for_python(shop: contract.Workshop) -> contract.Workshop:
+    home = shop.app / HOME
+    return shop.for_tools(
+        VIRTUAL_ENV=str(home),
+        PATH=f"{home}/bin:{shop.environment.get('PATH', '/usr/local/bin:/usr/bin:/bin')}",
+        PIP_CACHE_DIR=str(shop.cache / "pip"),
+        PIP_DISABLE_PIP_VERSION_CHECK="1",
+        PIP_NO_INPUT="1",
+        PIP_ROOT_USER_ACTION="ignore",
+        UV_CACHE_DIR=str(shop.cache / "uv"),
+        UV_PYTHON_INSTALL_DIR=str(shop.app / ".hostd" / "pythons"),
+        UV_PROJECT_ENVIRONMENT=str(home),
+        UV_LINK_MODE="copy",
+        UV_NO_PROGRESS="1",
+    )
 
 
 def wanted_version(app: Path) -> tuple[str, str]:
@@ -143,23 +140,19 @@ def _numbers(version: str) -> tuple[int, ...]:
 def _fits(have: tuple[int, ...], operator: str, need: tuple[int, ...], *, is_prefix: bool) -> bool:
     padded = need + (0,) * (len(have) - len(need))
     is_same = have[: len(need)] == need if is_prefix else have == padded
-    match operator:
-        case "==" | "===":
-            return is_same
-        case "!=":
-            return not is_same
-        case "~=":
-            return have >= padded and have[: len(need) - 1] == need[:-1]
-        case ">=":
-            return have >= padded
-        case "<=":
-            return have <= padded
-        case ">":
-            return have > padded
-    return have < padded
+    return {
+        "==": is_same,
+        "===": is_same,
+        "!=": not is_same,
+        "~=": have >= padded and have[: len(need) - 1] == need[:-1],
+        ">=": have >= padded,
+        "<=": have <= padded,
+        ">": have > padded,
+        "<": have < padded,
+    }[operator]
 
 
-def provide_python(shop: contract.Workshop, environment: Mapping[str, str]) -> str:
+def provide_python(shop: contract.Workshop) -> str:
     """Return the interpreter to use: the stack's, or one of uv's put into the app. Raises `BuildRefused`."""
     own = _version_of(STACK_PYTHON)
     wanted, source = wanted_version(shop.app)
@@ -170,94 +163,67 @@ def provide_python(shop: contract.Workshop, environment: Mapping[str, str]) -> s
     if satisfies(own, wanted):
         output.step(f"Using Python {own}")
         return STACK_PYTHON
-    return _managed_python(shop, wanted, own, environment)
+    return _managed_python(shop, wanted, own)
 
 
 @cache
 def _version_of(interpreter: str) -> str:
     if interpreter == sys.executable:
         return ".".join(map(str, sys.version_info[:3]))
-    answer = subprocess.run(
-        [interpreter, "-SIc", "import sys; print(*sys.version_info[:3], sep='.')"],
-        capture_output=True,
-        text=True,
-        check=True,
-    )
-    return answer.stdout.strip()
+    script = "import sys; print(*sys.version_info[:3], sep='.')"
+    return subprocess.check_output([interpreter, "-SIc", script], text=True).strip()
 
 
-def _managed_python(shop: contract.Workshop, wanted: str, own: str, environment: Mapping[str, str]) -> str:
+def _managed_python(shop: contract.Workshop, wanted: str, own: str) -> str:
     output.step(f"Installing Python {wanted}")
     kept, target = shop.cache / "pythons", shop.app / ".hostd" / "pythons"
     target.parent.mkdir(parents=True, exist_ok=True)
     if kept.is_dir():
         shutil.copytree(kept, target, symlinks=True, dirs_exist_ok=True)
-    status = output.follow(
-        ["uv", "python", "install", "--no-bin", wanted], cwd=shop.cache, environment=environment, silent=True
-    )
-    found = subprocess.run(
-        ["uv", "python", "find", "--managed-python", "--no-project", wanted],
-        cwd=shop.cache,
-        env=dict(environment) | {"VIRTUAL_ENV": ""},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    install = ["uv", "python", "install", "--no-bin", wanted]
+    status = output.follow(install, cwd=shop.cache, environment=shop.environment, silent=True)
+    found = shop.adding(VIRTUAL_ENV="").ask("uv", "python", "find", "--managed-python", "--no-project", wanted)
     if status != 0 or found.returncode != 0:
-        raise BuildRefused(
-            f"Python {wanted} cannot be had here", f"there is {own} (the stack's own){_offered(environment)}"
-        )
+        raise BuildRefused(f"Python {wanted} cannot be had here", f"there is {own} (the stack's own){_offered(shop)}")
     shutil.rmtree(kept, ignore_errors=True)
     shutil.copytree(target, kept, symlinks=True)
     output.step(f"Using Python {_version_of(found.stdout.strip())}")
     return found.stdout.strip()
 
 
-def _offered(environment: Mapping[str, str]) -> str:
+def _offered(shop: contract.Workshop) -> str:
     """Name the newest of each minor version that uv could install where its downloads can be reached."""
-    answer = subprocess.run(
-        ["uv", "python", "list", "--only-downloads"], env=dict(environment), capture_output=True, text=True, check=False
-    )
+    answer = shop.ask("uv", "python", "list", "--only-downloads")
     versions = re.findall(r"^cpython-(3\.\d+\.\d+)-", answer.stdout, re.MULTILINE)
     return f"; where uv's downloads can be reached also {', '.join(dict.fromkeys(versions))}" if versions else ""
 
 
-def make_environment(shop: contract.Workshop, interpreter: str, environment: Mapping[str, str]) -> None:
+def make_environment(shop: contract.Workshop, interpreter: str) -> None:
     """Make the virtual environment at the place that it keeps in the slug, with setuptools where Python had it."""
-    home = shop.app / ".hostd" / "python"
+    home = shop.app / HOME
     shutil.rmtree(home, ignore_errors=True)
     if interpreter == sys.executable:
         import venv  # late: builds of other languages import this module, too
 
         venv.create(home, symlinks=True)
     else:
-        output.run(
-            ["uv", "venv", "--quiet", "--no-project", "--python", interpreter, str(home)],
-            cwd=shop.app,
-            environment={name: value for name, value in environment.items() if name != "VIRTUAL_ENV"},
-            otherwise="the virtual environment cannot be made",
-        )
+        command = ["uv", "venv", "--quiet", "--no-project", "--python", interpreter, str(home)]
+        shop.adding(VIRTUAL_ENV="").run(command, "the virtual environment cannot be made")
     if _numbers(_version_of(interpreter))[:2] < _FIRST_WITHOUT_SETUPTOOLS:
-        output.run(
-            ["uv", "pip", "install", "--quiet", "setuptools<81"],  # later ones lack pkg_resources
-            cwd=shop.app,
-            environment=environment,
-            otherwise="setuptools cannot be installed",
-        )
+        wanted = "setuptools<81"  # later ones lack pkg_resources
+        shop.run(["uv", "pip", "install", "--quiet", wanted], "setuptools cannot be installed")
 
 
-def collect_static(shop: contract.Workshop, environment: Mapping[str, str]) -> None:
+def collect_static(shop: contract.Workshop) -> None:
     """Collect a Django project's static files, as Heroku's buildpack does."""
     manage = shop.app / "manage.py"
-    packages = (shop.app / ".hostd" / "python" / "lib").glob("python*/site-packages/django")
+    packages = (shop.app / HOME / "lib").glob("python*/site-packages/django")
     is_off = shop.app_environment.get("DISABLE_COLLECTSTATIC", "0") not in ("", "0")
     if not manage.is_file() or not any(packages) or is_off:
         return
     output.step("python manage.py collectstatic --noinput")
-    output.run(
-        [str(shop.app / ".hostd" / "python" / "bin" / "python"), "manage.py", "collectstatic", "--noinput"],
-        cwd=shop.app,
-        environment=environment,
-        otherwise="collectstatic failed",
-        hint="set DISABLE_COLLECTSTATIC=1 to leave it out: flynn env set DISABLE_COLLECTSTATIC=1",
+    shop.run(
+        [str(shop.app / HOME / "bin/python"), "manage.py", "collectstatic", "--noinput"],
+        "collectstatic failed",
+        "set DISABLE_COLLECTSTATIC=1 to leave it out: flynn env set DISABLE_COLLECTSTATIC=1",
     )

@@ -8,14 +8,11 @@ that no longer fits its project is refused. Groups for development stay out. Cal
 from __future__ import annotations
 
 import re
-import subprocess
 import tomllib
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from buildpack import output
-from buildpack.packs import contract
+from buildpack import contract, output
 from buildpack.refusals import BuildRefused
 
 _INSTALL = ("uv", "pip", "install", "--compile-bytecode")
@@ -79,7 +76,7 @@ def sources(app: Path) -> list[str]:
     return [name for name in SOURCES if (app / name).is_file() and (name != "pyproject.toml" or is_project)]
 
 
-def install(shop: contract.Workshop, environment: Mapping[str, str]) -> None:
+def install(shop: contract.Workshop) -> None:
     """Install what the first of `sources` says, then the app itself if it is a package. Raises `BuildRefused`."""
     there = sources(shop.app)
     if not there and (shop.app / "Pipfile").is_file():
@@ -91,25 +88,20 @@ def install(shop: contract.Workshop, environment: Mapping[str, str]) -> None:
     output.step(f"Installing requirements from {source}")
     if unread := [name for name in others if name not in _PROJECTS]:
         output.detail(f"{' and '.join(unread)} beside it is not read")
-    command = _COMMANDS.get(source) or _exported(shop, source, environment)
+    command = _COMMANDS.get(source) or _exported(shop, source)
     heard: list[str] = []
-    if output.follow(command, cwd=shop.app, environment=environment, heard=heard) != 0:
+    if output.follow(command, cwd=shop.app, environment=shop.environment, heard=heard) != 0:
         raise BuildRefused(f"the requirements in {source} cannot be installed", _advice("".join(heard)))
     if source in _PROJECTS and is_package(shop.app):
-        _install_itself(shop, environment)
+        _install_itself(shop)
 
 
-def _exported(shop: contract.Workshop, source: str, environment: Mapping[str, str]) -> tuple[str, ...]:
+def _exported(shop: contract.Workshop, source: str) -> tuple[str, ...]:
     """Write the requirements of a lock file that uv does not read; return what installs them."""
     file = Path(shop.environment.get("TMPDIR", "/tmp"), "requirements.txt")
-    output.run(
-        ["sh", "-c", _EXPORTS[source], "sh", str(file)],
-        cwd=shop.app,
-        environment={**environment, "PIPENV_VERBOSITY": "-1"},
-        otherwise=f"{source} cannot be used",
-        hint="its own tool says why, above",
-        silent=True,
-    )
+    export = ["sh", "-c", _EXPORTS[source], "sh", str(file)]
+    hint = "its own tool says why, above"
+    shop.adding(PIPENV_VERBOSITY="-1").run(export, f"{source} cannot be used", hint, silent=True)
     return (*_INSTALL, _LOCKED, "-r", str(file))
 
 
@@ -130,11 +122,10 @@ def is_package(app: Path) -> bool:
     return False not in said and (True in said or "build-system" in project or (app / "src").is_dir())
 
 
-def _install_itself(shop: contract.Workshop, environment: Mapping[str, str]) -> None:
+def _install_itself(shop: contract.Workshop) -> None:
     """Install the app as a package; one that cannot be built runs from its folder, as it would for its developers."""
     output.step("Installing the app itself")
-    command = (*_INSTALL, "--no-deps", ".")
-    done = subprocess.run(command, cwd=shop.app, env=dict(environment), capture_output=True, text=True, check=False)
+    done = shop.ask(*_INSTALL, "--no-deps", ".", cwd=shop.app)
     if done.returncode != 0:
         if (shop.app / "src").is_dir():  # from there it will hardly start
             output.detail(done.stderr)

@@ -9,10 +9,10 @@ import re
 import secrets
 import shutil
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
-from buildpack import conda, debian, output
-from buildpack.packs import contract
+from buildpack import conda, contract, debian, output
 
 PACKAGES = ("ruby", "ruby-dev", "bundler", "libyaml-dev")
 GEMS = Path(".hostd/gems")
@@ -45,38 +45,30 @@ def compile(shop: contract.Workshop) -> None:
     gems, kept = shop.app / GEMS, shop.cache / f"gems-{provide_ruby(shop)}"
     if kept.is_dir():
         shutil.copytree(kept, gems, symlinks=True)
-    environment = {
-        "BUNDLE_WITHOUT": "development:test",
-        **shop.app_environment,
-        **shop.environment,
-        "GEM_HOME": str(gems),
-        "PATH": f"{gems}/bin:{shop.app / RUBY}/bin:{shop.environment['PATH']}",
-        "BUNDLE_FROZEN": str((shop.app / "Gemfile.lock").is_file()).lower(),
-        "BUNDLE_SILENCE_ROOT_WARNING": "1",
-    }
+    tools = shop.for_tools(
+        BUNDLE_WITHOUT=shop.app_environment.get("BUNDLE_WITHOUT", "development:test"),
+        GEM_HOME=str(gems),
+        PATH=f"{gems}/bin:{shop.app / RUBY}/bin:{shop.environment['PATH']}",
+        BUNDLE_FROZEN=str((shop.app / "Gemfile.lock").is_file()).lower(),
+        BUNDLE_SILENCE_ROOT_WARNING="1",
+    )
     output.step("Installing gems")
     local = ["bundle", "install", "--local", "--quiet"]  # those of an Aptfile, and those that the cache had
-    if output.follow(local, cwd=shop.app, environment={**environment, "BUNDLE_SILENT": "1"}, prefix="", silent=True):
-        output.run(
-            ["bundle", "install", "--jobs", "4"],
-            cwd=shop.app,
-            environment=environment,
-            otherwise="the gems cannot be installed",
-            hint="bundler's output is above",
-        )
+    quiet = {**tools.environment, "BUNDLE_SILENT": "1"}
+    if output.follow(local, cwd=shop.app, environment=quiet, prefix="", silent=True):
+        tools.run(["bundle", "install", "--jobs", "4"], "the gems cannot be installed", "bundler's output is above")
     shutil.rmtree(kept, ignore_errors=True)
     if gems.is_dir():
         shutil.copytree(gems, kept, symlinks=True)
     shop.write_profile("ruby", _PROFILE)
     if (shop.app / "bin/rails").is_file():
-        _prepare_rails(shop, environment)
+        _prepare_rails(tools)
 
 
 def wanted_version(app: Path) -> str:
     """Return the Ruby that an app asks for, such as `3.4` or `3.4.1`; Debian's if it does not care."""
     for name, pattern in _WANTED.items():
-        file = app / name
-        if file.is_file() and (found := re.search(pattern, file.read_text("utf-8", "replace"), re.MULTILINE)):
+        if found := re.search(pattern, contract.text_of(app / name), re.MULTILINE):
             return found[1]
     return DEBIAN_SERIES
 
@@ -87,9 +79,9 @@ def provide_ruby(shop: contract.Workshop) -> str:
     series = ".".join(wanted.split(".")[:2])
     if series == DEBIAN_SERIES:
         output.step(f"Ruby {wanted}: using Debian's newest {series}")
-        debian.install(PACKAGES, shop.app, shop.cache, shop.environment, is_for_running=True)
+        debian.install(PACKAGES, shop, is_for_running=True)
     else:
-        conda.install("ruby", [wanted, series], shop.app / RUBY, shop.cache, shop.environment)
+        conda.install("ruby", [wanted, series], shop.app / RUBY, shop)
         for config in (shop.app / RUBY).glob("lib/ruby/*/*/rbconfig.rb"):  # gems are compiled by the stack's tools
             _remove(r"[\w/.-]*-conda\w*-linux-gnu-", config)
     for name, pattern in _PINS.items():  # or bundler would refuse another patch release
@@ -102,23 +94,22 @@ def _remove(pattern: str, file: Path) -> None:
         file.write_bytes(re.sub(pattern.encode(), b"", file.read_bytes()))
 
 
-def _prepare_rails(shop: contract.Workshop, environment: Mapping[str, str]) -> None:
+def _prepare_rails(shop: contract.Workshop) -> None:
     """Do what Heroku does for Rails: give it a secret if it has none, and compile its assets."""
-    environment = {"RAILS_ENV": "production", "SECRET_KEY_BASE": "only for the build", **environment}
+    usual = {"RAILS_ENV": "production", "SECRET_KEY_BASE": "only for the build"}
+    shop = replace(shop, environment={**usual, **shop.environment})
     if not {"SECRET_KEY_BASE", "RAILS_MASTER_KEY"} & shop.app_environment.keys():
         kept = shop.cache / "secret_key_base"
-        secret = (kept.read_text() if kept.is_file() else "") or secrets.token_hex(64)
+        secret = contract.text_of(kept) or secrets.token_hex(64)
         kept.write_text(secret)
         shop.write_profile("rails", f'export SECRET_KEY_BASE="${{SECRET_KEY_BASE:-{secret}}}"\n')
         output.warn("Sessions last only as long as the build cache, until: flynn env set SECRET_KEY_BASE=…")
     rails = ["ruby", "bin/rails"]
     tasks: list[str] = []
-    output.follow([*rails, "--prereqs"], cwd=shop.app, environment=environment, silent=True, heard=tasks)
+    output.follow([*rails, "--prereqs"], cwd=shop.app, environment=shop.environment, silent=True, heard=tasks)
     if any(line.split()[-1:] == ["assets:precompile"] for line in tasks):
         output.step("rails assets:precompile")
-        output.run(
-            [*rails, "assets:precompile"], cwd=shop.app, environment=environment, otherwise="the assets do not compile"
-        )
+        shop.run([*rails, "assets:precompile"], "the assets do not compile")
 
 
 def release(app: Path) -> Mapping[str, str]:

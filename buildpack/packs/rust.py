@@ -8,8 +8,7 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
-from buildpack import conda, debian, output
-from buildpack.packs import contract
+from buildpack import conda, contract, debian, output
 
 
 def detect(app: Path) -> str | None:
@@ -21,24 +20,16 @@ def compile(shop: contract.Workshop) -> None:
     """Build with the Rust that the app names, else Debian's, and take the programs only."""
     home = Path(shop.environment["TMPDIR"], "rust")
     if version := wanted_version(shop.app):
-        conda.install("rust", [version], home, shop.cache, shop.environment)
+        conda.install("rust", [version], home, shop)
     else:
-        debian.install(("cargo",), shop.app, shop.cache, shop.environment)
+        debian.install(("cargo",), shop)
     locked = ["--locked"] if (shop.app / "Cargo.lock").is_file() else []
     output.step("cargo build --release")
-    output.run(
-        ["cargo", "build", "--release", *locked],
-        cwd=shop.app,
-        environment={
-            **shop.app_environment,
-            **shop.environment,
-            "PATH": f"{home}/bin:{shop.environment['PATH']}",
-            "CARGO_HOME": str(shop.cache / "home"),
-            "CARGO_TARGET_DIR": str(shop.cache / "target"),
-        },
-        otherwise="the app does not compile",
-        hint="the compiler's output is above",
-    )
+    shop.for_tools(
+        PATH=f"{home}/bin:{shop.environment['PATH']}",
+        CARGO_HOME=str(shop.cache / "home"),
+        CARGO_TARGET_DIR=str(shop.cache / "target"),
+    ).run(["cargo", "build", "--release", *locked], "the app does not compile", "the compiler's output is above")
     (shop.app / "bin").mkdir(exist_ok=True)
     for path in (shop.cache / "target" / "release").iterdir():
         if path.is_file() and os.access(path, os.X_OK) and path.suffix != ".so":

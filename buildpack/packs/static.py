@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from buildpack import output
-from buildpack.packs import contract
+from buildpack import contract, output
 from buildpack.refusals import BuildRefused
 
 RUNNER = Path(".hostd/static/serve")
@@ -99,11 +98,8 @@ def serve(app: Path, built: Path | None = None) -> None:
         "directory": "autoindex on;" if settings.get("directory") == "visible" else "",
         "fallback": "/index.html" if settings.get("pushstate", usual) == "enabled" else "=404",
     }
-    runner = app / RUNNER
-    runner.parent.mkdir(parents=True, exist_ok=True)
-    (runner.parent / "nginx.conf").write_text(text, encoding="utf-8")
-    runner.write_text(_RUNNER, encoding="utf-8")
-    runner.chmod(0o755)
+    contract.write((app / RUNNER).with_name("nginx.conf"), text)
+    contract.write(app / RUNNER, _RUNNER)
 
 
 def release(app: Path) -> Mapping[str, str]:
@@ -113,11 +109,8 @@ def release(app: Path) -> Mapping[str, str]:
 
 def read_staticfile(app: Path) -> dict[str, str]:
     """Return the settings of the Staticfile, if there is one. Raises `BuildRefused`, naming the line."""
-    file = app / "Staticfile"
-    if not file.is_file():
-        return {}
     settings: dict[str, str] = {}
-    for number, line in enumerate(file.read_text("utf-8", "replace").splitlines(), 1):
+    for number, line in enumerate(contract.text_of(app / "Staticfile").splitlines(), 1):
         if not line.strip() or line.lstrip().startswith("#"):
             continue
         name, colon, value = line.partition(":")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from buildpack import compile, detect, slug, source
+from buildpack import compile, detect, procfile, slug, source
 from buildpack.refusals import BuildRefused
 from tests.hostd.disk import on_small_disk
 
@@ -81,10 +81,10 @@ def test_default_types_are_read_as_buildpacks_print_them(text: str, types: dict[
 
 
 def test_a_procfile_that_is_no_file_is_refused_and_none_is_fine(tmp_path: Path) -> None:
-    assert compile.read_procfile(tmp_path) == {}
+    assert procfile.read(tmp_path) == {}
     (tmp_path / "Procfile").mkdir()
     with pytest.raises(BuildRefused, match="cannot be read"):
-        compile.read_procfile(tmp_path)
+        procfile.read(tmp_path)
 
 
 def test_a_cache_that_grew_too_large_is_emptied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

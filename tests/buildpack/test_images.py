@@ -155,7 +155,8 @@ async def test_the_stacks_own_python_is_taken_whatever_the_host_has(built: Serve
 
 _COMPILE = """
 import os, pathlib
-from buildpack.packs import contract, python
+from buildpack import contract
+from buildpack.packs import python
 python.compile(contract.Workshop(pathlib.Path("/app"), pathlib.Path("/cache"), {}, os.environ))
 """
 _PROJECT = """

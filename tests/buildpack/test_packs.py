@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from buildpack import conda, detect
-from buildpack.packs import contract, dockerfile, java, nodejs, php, python, pythondeps, ruby, rust, static
+from buildpack import conda, contract, detect
+from buildpack.packs import dockerfile, java, nodejs, php, python, pythondeps, ruby, rust, static
 from buildpack.packs.dockerfile import web_port
 from buildpack.packs.node import runtime
 from buildpack.packs.node.manager import MODERN_YARN, Manager, environment, provide_manager, wanted_manager

@@ -16,8 +16,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from buildpack import debian, output
-from buildpack.packs import contract
+from buildpack import contract, debian, output
 from buildpack.packs.node import runtime
 from buildpack.packs.node.workspace import LOCKS
 from buildpack.refusals import BuildRefused
@@ -97,8 +96,7 @@ def provide_manager(shop: contract.Workshop, root: Path, wanted: Manager) -> Man
     kept = shop.cache / "managers" / key
     if not (kept.is_dir() if _EXACT.fullmatch(wanted.version) else debian.is_recent(kept)):
         _fetch(shop, wanted, kept)
-    home.mkdir(parents=True, exist_ok=True)
-    output.run(["cp", "-a", f"{kept}/.", str(home)], cwd=kept, environment=shop.environment, otherwise="cp failed")
+    shop.copy(kept, home, "cp failed")
     description = json.loads((home / "lib" / "node_modules" / wanted.package / "package.json").read_text("utf-8"))
     output.step(f"Using {wanted.name} {description['version']}")
     return replace(wanted, version=description["version"])
@@ -123,8 +121,7 @@ def environment(manager: Manager, root: Path, shop: contract.Workshop) -> dict[s
 
 def setting(root: Path, name: str) -> str:
     """Return a setting of `.yarnrc.yml`, empty if there is none."""
-    file = root / ".yarnrc.yml"
-    text = file.read_text("utf-8", "replace") if file.is_file() else ""
+    text = contract.text_of(root / ".yarnrc.yml")
     found = re.search(rf"""^{name}: *["']?([^"'#\n]+)""", text, re.MULTILINE)
     return found[1].strip() if found else ""
 
@@ -150,14 +147,9 @@ def _fetch(shop: contract.Workshop, wanted: Manager, kept: Path) -> None:
     fresh.mkdir()
 
     def npm(*arguments: str) -> None:
-        output.run(
-            [*runtime.stack_npm(shop), *arguments],
-            cwd=fresh,
-            environment=runtime.registry_environment(shop),
-            otherwise=f"{wanted.name} {wanted.version} cannot be installed",
-            hint="npm's output is above",
-            silent=True,
-        )
+        command = [*runtime.stack_npm(shop), *arguments]
+        otherwise = f"{wanted.name} {wanted.version} cannot be installed"
+        runtime.for_registry(shop).run(command, otherwise, "npm's output is above", cwd=fresh, silent=True)
 
     output.step(f"Downloading {wanted.name} {wanted.version}")
     npm("pack", f"{wanted.package}@{wanted.version}")

@@ -15,8 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from buildpack import output
-from buildpack.packs import contract
+from buildpack import contract, output
 from buildpack.packs.node import workspace
 from buildpack.packs.node.manager import Manager, setting
 from buildpack.packs.node.workspace import LOCKS
@@ -25,6 +24,7 @@ INSTALL_SCRIPTS = ("preinstall", "install", "postinstall", "prepare")
 """Scripts of an app that its package manager runs when it installs; Yarn 2 and later leaves out the last."""
 _INPUTS = {"package.json", ".npmrc", ".yarnrc", ".yarnrc.yml", "pnpm-workspace.yaml", ".pnpmfile.cjs", *LOCKS}
 _NOT_PRUNED = "the development dependencies cannot be removed"
+_NO_CACHE = "the build cache cannot be used"
 _NEXT_CACHE = Path(".next/cache")
 _SETTINGS = ("NODE_", "NPM_", "YARN", "PNPM_")
 
@@ -38,7 +38,6 @@ class Packages:
     package: Mapping[str, Any]
     manager: Manager
     node_version: str
-    environment: Mapping[str, str]
 
     @property
     def _lock(self) -> str:
@@ -55,12 +54,7 @@ class Packages:
     def run(self, script: str, folder: Path) -> None:
         """Run a script of the package.json in a folder, as the app's developers do."""
         output.step(f"Running the {script} script")
-        output.run(
-            [self.manager.name, "run", script],
-            cwd=folder,
-            environment=self.environment,
-            otherwise=f"the {script} script failed",
-        )
+        self.shop.run([self.manager.name, "run", script], f"the {script} script failed", cwd=folder)
 
     def install(self, *, has_development: bool) -> None:
         """Install what the lock file names, with or without development packages. Raises `BuildRefused`."""
@@ -71,13 +65,13 @@ class Packages:
             scripts = contract.section(self.package, "scripts")
             for name in INSTALL_SCRIPTS[: 3 if self.manager.is_modern_yarn else 4]:
                 if name in scripts:
-                    self._do(["npm", "run", "--ignore-scripts", name], f"the {name} script failed")
+                    self.shop.run(["npm", "run", "--ignore-scripts", name], f"the {name} script failed", cwd=self.root)
             return
         output.step("Installing dependencies")
         tool, lock = self.manager.name, self._lock
         mend = f"; if {lock} does not fit package.json: {tool} install, then commit {lock}" if lock else ""
         command = self._install_command(has_development=has_development)
-        self._do(command, "the dependencies cannot be installed", f"{tool}'s output is above{mend}")
+        self.shop.run(command, "the dependencies cannot be installed", f"{tool}'s output is above{mend}", cwd=self.root)
         if kept and (installed := self._installed()):
             shutil.rmtree(kept.parent, ignore_errors=True)
             kept.parent.mkdir()
@@ -93,7 +87,7 @@ class Packages:
         names = [Path(str(name)) for name in asked] if isinstance(asked, list) else []
         inside = [name for name in names if not name.is_absolute() and ".." not in name.parts and name.name]
         wanted = [_NEXT_CACHE, *(name for name in inside if name != Path("node_modules"))]
-        if self.environment.get("NODE_MODULES_CACHE") != "false":
+        if self.shop.environment.get("NODE_MODULES_CACHE") != "false":
             self._copy(wanted, cache, app)
         yield
         shutil.rmtree(cache, ignore_errors=True)
@@ -103,8 +97,7 @@ class Packages:
     def _copy(self, names: Sequence[Path], source: Path, target: Path) -> None:
         for name in names:
             if (source / name).is_dir():
-                (target / name).mkdir(parents=True, exist_ok=True)
-                self._do(["cp", "-a", f"{source / name}/.", str(target / name)], "the build cache cannot be used")
+                self.shop.copy(source / name, target / name, _NO_CACHE)
 
     def prune(self) -> None:
         """Remove development packages."""
@@ -116,7 +109,7 @@ class Packages:
             self._prune_by_manifest(manifests)
         else:
             command = self._install_command(has_development=False, is_pruning=True)
-            self._do(command, _NOT_PRUNED, is_silent=True)
+            self.shop.run(command, _NOT_PRUNED, cwd=self.root, silent=True)
 
     def _install_command(self, *, has_development: bool, is_pruning: bool = False) -> list[str]:
         cache = self.shop.cache
@@ -143,18 +136,6 @@ class Packages:
         production = f"--production={str(not has_development).lower()}"
         return ["yarn", "install", lock, production, "--ignore-engines", "--non-interactive", *pruning]
 
-    def _do(
-        self, command: Sequence[str], otherwise: str, hint: str = "", *, is_silent: bool = False, **more: str
-    ) -> None:
-        output.run(
-            command,
-            cwd=self.root,
-            environment={**self.environment, **more},
-            otherwise=otherwise,
-            hint=hint,
-            silent=is_silent,
-        )
-
     def _prune_by_manifest(self, manifests: Mapping[Path, Mapping[str, Any]]) -> None:
         """Install from manifests without development packages: Yarn 2 to 4 and Bun cannot take them away otherwise.
 
@@ -168,7 +149,8 @@ class Packages:
                 (folder / "package.json").write_text(json.dumps(kept, indent=2) + "\n", encoding="utf-8")
 
         write("devDependencies", "scripts")
-        self._do([self.manager.name, "install"], _NOT_PRUNED, is_silent=True, YARN_ENABLE_IMMUTABLE_INSTALLS="false")
+        shop = self.shop.adding(YARN_ENABLE_IMMUTABLE_INSTALLS="false")
+        shop.run([self.manager.name, "install"], _NOT_PRUNED, cwd=self.root, silent=True)
         write("devDependencies")
 
     # what the build cache keeps
@@ -179,11 +161,11 @@ class Packages:
         return [str(path.relative_to(self.root)) for path in found if path.exists()]
 
     def _tar(self, *arguments: str) -> None:
-        self._do(["tar", "-I", "zstd -1 -T0", *arguments], "the build cache cannot be used")
+        self.shop.run(["tar", "-I", "zstd -1 -T0", *arguments], _NO_CACHE, cwd=self.root)
 
     def _kept(self, *, has_development: bool) -> Path | None:
         """Return where the cache has what would be installed; None if only an installation can tell."""
-        if self.environment.get("NODE_MODULES_CACHE") == "false":
+        if self.shop.environment.get("NODE_MODULES_CACHE") == "false":
             return None
         if self.manager.is_modern_yarn and (not self._lock or setting(self.root, "nodeLinker") != "node-modules"):
             return None  # without a lock file it runs nothing; without node_modules it installs in no time

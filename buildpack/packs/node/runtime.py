@@ -12,13 +12,11 @@ import platform
 import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from functools import cache
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from buildpack import debian, output
-from buildpack.packs import contract
+from buildpack import contract, debian, output
 from buildpack.refusals import BuildRefused
 
 HOME = Path(".hostd/node")
@@ -50,7 +48,8 @@ def wanted_range(app: Path, package: Mapping[str, Any]) -> str:
 
 def provide_node(shop: contract.Workshop, wanted: str) -> Node:
     """Return the Node to use: the stack's, or one put into the app. Raises `BuildRefused`."""
-    program, own = _stack_node(shop)
+    program = _stack_program(shop, "node")
+    own = subprocess.check_output([program, "--version"], text=True).strip().removeprefix("v")
     output.step(f"Requested node range: {wanted}" if wanted else "No node version requested: using the stack's")
     if not wanted or pick_version([own], wanted, shop):
         output.step(f"Resolved node version: {own}")
@@ -67,29 +66,20 @@ def provide_node(shop: contract.Workshop, wanted: str) -> Node:
     return Node(version, _install_node(shop, version))
 
 
-def _stack_node(shop: contract.Workshop) -> tuple[Path, str]:
-    found = shutil.which("node", path=shop.environment.get("PATH"))
+def _stack_program(shop: contract.Workshop, name: str) -> Path:
+    found = shutil.which(name, path=shop.environment.get("PATH"))
     if found is None:
-        raise BuildRefused("the stack has no Node.js: the builder's image is broken")
-    return Path(found), _version_of(found)
-
-
-@cache
-def _version_of(program: str) -> str:
-    answer = subprocess.run([program, "--version"], capture_output=True, text=True, check=True)
-    return answer.stdout.strip().removeprefix("v")
+        raise BuildRefused(f"the stack has no {name}: the builder's image is broken")
+    return Path(found)
 
 
 def _npm_script(shop: contract.Workshop) -> Path:
-    found = shutil.which("npm", path=shop.environment.get("PATH"))
-    if found is None:
-        raise BuildRefused("the stack has no npm: the builder's image is broken")
-    return Path(found).resolve()
+    return _stack_program(shop, "npm").resolve()
 
 
 def stack_npm(shop: contract.Workshop) -> list[str]:
     """Return how to call the stack's npm, whatever Node the app has."""
-    return [str(_stack_node(shop)[0]), str(_npm_script(shop))]
+    return [str(_stack_program(shop, "node")), str(_npm_script(shop))]
 
 
 def npm_version(shop: contract.Workshop) -> str:
@@ -105,13 +95,8 @@ def pick_version(versions: Sequence[str], wanted: str, shop: contract.Workshop) 
         "if(s.validRange(i.wanted)===null){process.exit(3)}"
         "console.log(s.maxSatisfying(i.versions,i.wanted)||'')"
     )
-    answer = subprocess.run(
-        [str(_stack_node(shop)[0]), "-e", script, str(semver)],
-        input=json.dumps({"wanted": wanted, "versions": list(versions)}),
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    question = json.dumps({"wanted": wanted, "versions": list(versions)})
+    answer = shop.ask(str(_stack_program(shop, "node")), "-e", script, str(semver), input=question)
     if answer.returncode == 3:
         raise BuildRefused(f"{wanted!r} is not a version range", "for example 22.x or >=20")
     if answer.returncode != 0:
@@ -119,10 +104,10 @@ def pick_version(versions: Sequence[str], wanted: str, shop: contract.Workshop) 
     return answer.stdout.strip()
 
 
-def registry_environment(shop: contract.Workshop) -> dict[str, str]:
-    """Return the environment in which npm fetches what the build itself needs."""
+def for_registry(shop: contract.Workshop) -> contract.Workshop:
+    """Return the workshop in which npm fetches what the build itself needs."""
     settings = {name: value for name, value in shop.app_environment.items() if name.startswith(_SETTINGS)}
-    return {**settings, **shop.environment, **npm_settings(shop)}
+    return replace(shop, environment={**settings, **shop.environment, **npm_settings(shop)})
 
 
 def npm_settings(shop: contract.Workshop) -> dict[str, str]:
@@ -143,15 +128,7 @@ def _node_package() -> str:
 
 def _published_versions(shop: contract.Workshop) -> list[str]:
     """Return the versions of Node that npm's registry has, none if it cannot be reached."""
-    answer = subprocess.run(
-        [*stack_npm(shop), "view", _node_package(), "versions", "--json"],
-        cwd=shop.cache,
-        env=registry_environment(shop),
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=120,
-    )
+    answer = for_registry(shop).ask(*stack_npm(shop), "view", _node_package(), "versions", "--json", timeout=120)
     try:
         versions = json.loads(answer.stdout) if answer.returncode == 0 else []
     except ValueError:
@@ -177,13 +154,8 @@ def _install_node(shop: contract.Workshop, version: str) -> Path:
         fresh = shop.cache / "node-new"
         shutil.rmtree(fresh, ignore_errors=True)
         fresh.mkdir(parents=True)
-        output.run(
-            [*stack_npm(shop), "install", "--no-save", "--prefix", str(fresh), f"{_node_package()}@{version}"],
-            cwd=fresh,
-            environment=registry_environment(shop),
-            otherwise=f"node {version} cannot be installed",
-            silent=True,
-        )
+        command = [*stack_npm(shop), "install", "--no-save", "--prefix", str(fresh), f"{_node_package()}@{version}"]
+        for_registry(shop).run(command, f"node {version} cannot be installed", cwd=fresh, silent=True)
         package = fresh / "node_modules" / _node_package()
         (kept / "bin").mkdir(parents=True)
         if (package / "include").is_dir():
@@ -203,11 +175,10 @@ def _install_node(shop: contract.Workshop, version: str) -> Path:
 
 def _write_npm(shop: contract.Workshop, folder: Path) -> None:
     """Let the stack's npm run by the stack's Node beside an old one; the scripts that it starts use the old one."""
-    own = _stack_node(shop)[0]
+    own = _stack_program(shop, "node")
     for name in ("npm", "npx"):
         script = _npm_script(shop).with_name(f"{name}-cli.js")
-        (folder / name).write_text(f'#!/bin/sh\nexec "{own}" "{script}" "$@"\n', encoding="utf-8")
-        (folder / name).chmod(0o755)
+        contract.write(folder / name, f'#!/bin/sh\nexec "{own}" "{script}" "$@"\n')
 
 
 def environment(shop: contract.Workshop, node: Node, root: Path) -> dict[str, str]:
