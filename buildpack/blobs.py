@@ -19,7 +19,6 @@ import secrets
 import threading
 from collections.abc import Iterator
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 from buildpack.errors import BlobDamaged, BlobExists, BlobNotFound, BlobTooLarge, DigestMismatch, DiskFull
@@ -90,9 +89,7 @@ class Incoming:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         with contextlib.suppress(OSError):  # a full disk may refuse the last flush, too
             self._file.close()
         self.path.unlink(missing_ok=True)

@@ -14,6 +14,7 @@ import logging
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import TypeVar
 
 import msgspec
 
@@ -42,6 +43,7 @@ from hostd.types import MIB, ImageConfig, Layer, Port, Resources, VolumeMount
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
 Say = Callable[[str], Awaitable[None]]
 
 COMPILE = ("/usr/bin/python3", "-P", "-m", "buildpack.compile")
@@ -103,9 +105,6 @@ class _Blobs:
     slug: str
     result: str
 
-    def names(self) -> tuple[str, ...]:
-        return (self.source, self.slug, self.result)
-
 
 @dataclass(frozen=True)
 class Built:
@@ -128,8 +127,16 @@ class Builder:
         """Make a slug of the source. Raises `BuildFailed`."""
         await say(f"-----> Building {source.app.name}...")
         current = await self._current(source.app)
-        result, slug = await self._build(source, current, say)
-        return Built(result, slug, current.env if current else {})
+        env = current.env if current else {}
+        stem = secrets.token_hex(16)
+        blobs = _Blobs(await self._shelf.place(), f"{stem}-source", f"{stem}-slug", f"{stem}-result")
+        try:
+            await self._shelf.put(blobs.place, blobs.source, source.content)
+            await self._stop_orphans(source.app)
+            _judge(await self._watched(source.app, self._job(source, env, blobs, await self._shelf.places()), say))
+            return Built(*await self._take_result(source, blobs), env)
+        finally:
+            await self._tidy(blobs)
 
     async def built_from(self, app: App) -> tuple[str, list[str]]:
         """Return the commit of an app's release, and what of it matters, as `BuildResult.paths`; nothing is everything.
@@ -205,26 +212,13 @@ class Builder:
 
     # the build job
 
-    async def _build(self, source: Source, current: Release | None, say: Say) -> tuple[BuildResult, Artifact]:
-        stem = secrets.token_hex(16)
-        place = await self._shelf.place()
-        blobs = _Blobs(place, f"{stem}-source", f"{stem}-slug", f"{stem}-result")
-        try:
-            await self._shelf.put(place, blobs.source, source.content)
-            await self._run(source, current, blobs, say)
-            return await self._take_result(source, blobs)
-        finally:
-            await self._tidy(blobs)
-
     async def _tidy(self, blobs: _Blobs) -> None:
         """Remove the temporary blobs; if that fails, they end by themselves."""
         with contextlib.suppress(ServiceError, TimeoutError):
             async with asyncio.timeout(TIDY_S):
-                await asyncio.gather(*(self._shelf.drop(blobs.place, name) for name in blobs.names()))
-
-    async def _run(self, source: Source, current: Release | None, blobs: _Blobs, say: Say) -> None:
-        await self._stop_orphans(source.app)
-        _judge(await self._watched(source.app, self._job(source, current, blobs, await self._shelf.places()), say))
+                await asyncio.gather(
+                    *(self._shelf.drop(blobs.place, name) for name in (blobs.source, blobs.slug, blobs.result))
+                )
 
     async def _watched(self, app: App, new: NewJob, say: Say) -> ActualJob:
         """Run a job, say what it prints, and return it once it has ended. Raises `BuildFailed`: it took too long."""
@@ -247,9 +241,9 @@ class Builder:
                 log.warning("stopping the build job %s that nobody waits for", job.id)
                 await self._stop(app, job)
 
-    def _job(self, source: Source, current: Release | None, blobs: _Blobs, places: Sequence[str]) -> NewJob:
+    def _job(self, source: Source, env: Mapping[str, str], blobs: _Blobs, places: Sequence[str]) -> NewJob:
         settings, shelf = self._settings, self._shelf
-        app_environment = json.dumps(current.env if current else {})
+        app_environment = json.dumps(env)
         if len(app_environment.encode()) > ENVIRONMENT_BYTES_MAX:
             raise BuildFailed(
                 f"the app's environment is too large to build with (above {ENVIRONMENT_BYTES_MAX} bytes)",
@@ -323,19 +317,11 @@ class Builder:
 
     async def _wait(self, app: App, job: ActualJob) -> ActualJob:
         """Return the job once it has ended, also if the controller is away for a while."""
-        heard_s = clock.monotonic_s()
-        while True:
-            try:
-                async for seen in self._controller.wait_job(app.id, job.id):
-                    heard_s = clock.monotonic_s()
-                    if seen.state in _ENDED:
-                        return seen
-            except Unavailable:
-                if clock.monotonic_s() - heard_s > PATIENCE_S:
-                    raise
-            except NotFound as error:
-                raise BuildFailed("the build job is gone", hint="did its host stop? push again") from error
-            await asyncio.sleep(RETRY_S)
+        try:
+            changes = _followed(lambda: self._controller.wait_job(app.id, job.id))
+            return await anext(seen async for seen in changes if seen.state in _ENDED)
+        except NotFound as error:
+            raise BuildFailed("the build job is gone", hint="did its host stop? push again") from error
 
     async def _stop(self, app: App, job: ActualJob) -> None:
         try:
@@ -398,25 +384,31 @@ class Builder:
 
     async def _follow_deployment(self, deployment: Deployment, say: Say, *, has_old: bool) -> None:
         said: set[tuple[str, str]] = set()
-        heard_s = clock.monotonic_s()
-        while True:
-            try:
-                async for event in self._controller.deployment_events(deployment.id):
-                    heard_s = clock.monotonic_s()
-                    if event.job_id and (event.job_id, event.job_state) not in said:
-                        said.add((event.job_id, event.job_state))
-                        await say(f"       {event.job_type} {event.job_id} is {event.job_state}")
-                    if event.status == "complete":
-                        return
-                    if event.status == "failed":
-                        raise DeploymentFailed(
-                            f"the new release did not come up: {event.error}",
-                            hint="the old release keeps serving" if has_old else "mend it and push again",
-                        )
-            except Unavailable:
-                if clock.monotonic_s() - heard_s > PATIENCE_S:
-                    raise
-            await asyncio.sleep(RETRY_S)
+        async for event in _followed(lambda: self._controller.deployment_events(deployment.id)):
+            if event.job_id and (event.job_id, event.job_state) not in said:
+                said.add((event.job_id, event.job_state))
+                await say(f"       {event.job_type} {event.job_id} is {event.job_state}")
+            if event.status == "complete":
+                return
+            if event.status == "failed":
+                raise DeploymentFailed(
+                    f"the new release did not come up: {event.error}",
+                    hint="the old release keeps serving" if has_old else "mend it and push again",
+                )
+
+
+async def _followed(follow: Callable[[], AsyncIterator[T]]) -> AsyncIterator[T]:
+    """Yield what the controller says, and ask again whenever that ends. Raises `Unavailable` after `PATIENCE_S`."""
+    heard_s = clock.monotonic_s()
+    while True:
+        try:
+            async for item in follow():
+                heard_s = clock.monotonic_s()
+                yield item
+        except Unavailable:
+            if clock.monotonic_s() - heard_s > PATIENCE_S:
+                raise
+        await asyncio.sleep(RETRY_S)
 
 
 def _common_volumes(processes: Iterable[ProcessType]) -> tuple[VolumeMount, ...]:

@@ -61,7 +61,7 @@ class Pack:
 
     def has(self, verb: str) -> bool:
         """Return whether the program exists and can be run."""
-        return self.folder is None or os.access(self.folder / "bin" / verb, os.X_OK)
+        return os.access(self.command(verb)[0], os.X_OK)
 
 
 @dataclass(frozen=True)

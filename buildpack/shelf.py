@@ -56,8 +56,7 @@ class Shelf:
 
     async def _ping(self, place: str) -> None:
         """Find out soon whether an instance answers: one whose node was lost stays registered for some 15 s."""
-        async with self._caller(place) as caller:
-            await caller.request("GET", "/ping", timeout_s=LOOK_TIMEOUT_S)
+        await self._ask(place, "GET", "/ping", timeout_s=LOOK_TIMEOUT_S)
 
     @asynccontextmanager
     async def _caller(self, place: str) -> AsyncIterator[Caller]:

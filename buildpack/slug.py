@@ -64,17 +64,17 @@ def packed(layer: Path) -> Slug:
 
 def _members(app: Path, unpacked_bytes_max: int) -> Iterator[str]:
     """Yield what goes into the layer, folders before their files. Raises `BuildRefused` if it is too much."""
-    system = f"{SYSTEM}/"
-    size_bytes = 0
-    for count, (name, entry) in enumerate(_below(str(app), ""), 1):
+    yield ""
+    size_bytes = 512
+    for count, (name, entry) in enumerate(_below(str(app), ""), 2):
         if count > unpacked_bytes_max // BYTES_PER_ENTRY:
             raise _too_large(f"has more than {count - 1} files and folders")
         size_bytes += 512
-        if entry is not None and entry.is_file(follow_symlinks=False):
+        if entry.is_file(follow_symlinks=False):
             size_bytes += entry.stat(follow_symlinks=False).st_size
         if size_bytes > unpacked_bytes_max:
             raise _too_large(f"is more than {human_size(unpacked_bytes_max)} unpacked")
-        if f"{name}/" != system:
+        if name != str(SYSTEM):
             yield name
 
 
@@ -82,9 +82,7 @@ def _too_large(how: str) -> BuildRefused:
     return BuildRefused(f"the slug {how}", "name what the running app does not need in .slugignore")
 
 
-def _below(folder: str, place: str) -> Iterator[tuple[str, os.DirEntry[str] | None]]:
-    if not place:
-        yield "", None
+def _below(folder: str, place: str) -> Iterator[tuple[str, os.DirEntry[str]]]:
     for entry in sorted(os.scandir(folder), key=lambda entry: entry.name):
         is_folder = entry.is_dir(follow_symlinks=False)
         if is_folder or entry.is_symlink() or entry.is_file():  # no pipes, sockets and devices

@@ -36,7 +36,7 @@ find . -name .git -prune -exec rm -rf {} +
 def unpack(url: str, app: Path) -> None:
     """Fetch the commit's files."""
     app.mkdir(parents=True, exist_ok=True)
-    with transfer.fetch(url, "the source") as source:
+    with transfer.opened(url, "the source") as source:
         command = ["tar", "-x", "-C", str(app), "--no-same-owner", "-f", "-"]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE) as tar:
             assert tar.stdin is not None
@@ -104,7 +104,7 @@ def _fetch(path: Path, sha256: str, size_bytes: int, blobstores: Sequence[str]) 
     """Write a file's content from the first blob store that has it; return whether one did."""
     for place in blobstores:
         try:
-            with transfer.fetch(f"{place}/sha256/{sha256}", path.name) as content, path.open("wb") as file:
+            with transfer.opened(f"{place}/sha256/{sha256}", path.name) as content, path.open("wb") as file:
                 shutil.copyfileobj(content, file, transfer.CHUNK_BYTES)
         except BuildRefused:
             continue

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import IO
 from urllib.parse import urlsplit
@@ -15,24 +15,18 @@ TIMEOUT_S = 60.0
 CHUNK_BYTES = 256 * 1024
 
 
-@contextmanager
-def fetch(url: str, what: str) -> Iterator[IO[bytes]]:
-    """Open `url` and yield its content as a stream. Raises `BuildRefused`; `what` names the thing for the pusher."""
-    with _answer("GET", url, what, None, {}) as response:
-        yield response
-
-
 def store(url: str, what: str, content: IO[bytes], size_bytes: int) -> None:
     """Send `content` to `url`. Raises `BuildRefused`."""
     headers = {"Content-Length": str(size_bytes), "Content-Type": "application/octet-stream"}
-    with _answer("PUT", url, what, content, headers) as response:
+    with opened(url, what, "PUT", content, headers) as response:
         response.read()
 
 
 @contextmanager
-def _answer(
-    method: str, url: str, what: str, content: IO[bytes] | None, headers: dict[str, str]
+def opened(
+    url: str, what: str, method: str = "GET", content: IO[bytes] | None = None, headers: Mapping[str, str] = {}
 ) -> Iterator[http.client.HTTPResponse]:
+    """Yield what `url` answers, as a stream. Raises `BuildRefused`; `what` names the thing for the pusher."""
     parts = urlsplit(url)
     connection = http.client.HTTPConnection(parts.hostname or "", parts.port or 80, timeout=TIMEOUT_S)
     connection.blocksize = CHUNK_BYTES
