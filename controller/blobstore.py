@@ -15,40 +15,37 @@ import getpass
 import os
 import secrets
 import sys
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import msgspec
 
+from controller import rootcommand
 from controller.backup.blobs import Blobs
-from controller.bootstrap import BUCKET, DEFAULT_RUN_DIR, host_status, report
+from controller.bootstrap import BUCKET
 from controller.inception.actions import PREFIX, Inception
+from controller.rootcommand import Sockets, say
 from controller.types import BucketAccess
-from discovery.client import Services, Store
-from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
-from hostd.client import HostClient
+from discovery.wire.errors import Conflict, Invalid, Unavailable
 from hostd.types import MIB
 
 
 class Whereabouts:
     """Where the cluster keeps its blobs."""
 
-    def __init__(self, host: HostClient, store: Store, services: Services) -> None:
-        self._host = host
-        self._store = store
-        self._services = services
+    def __init__(self, sockets: Sockets) -> None:
+        self._sockets = sockets
 
     async def access(self) -> BucketAccess | None:
         """Return the bucket that is in use, or is being left."""
-        kept = await self._store.get(PREFIX + BUCKET)
+        kept = await self._sockets.store.get(PREFIX + BUCKET)
         text = msgspec.json.decode(kept.value, type=dict[str, str])["access"] if kept else ""
         return msgspec.json.decode(text, type=BucketAccess) if text else None
 
     async def describe(self) -> str:
         """Say in a sentence or two where blobs are. Raises `Unavailable`: a blob store or the bucket."""
-        access, blobs = await self.access(), await Blobs.open(self._store, self._services)
+        access, blobs = await self.access(), await Blobs.open(self._sockets)
         everywhere, there = len(await blobs.list()), await blobs.in_bucket()
         if access is None:
             return f"Blobs are on the nodes' disks: {everywhere}."
@@ -70,7 +67,7 @@ class Whereabouts:
             if now.url != new.url:
                 raise Conflict(f"blobs are in {now.url}", hint="first bring them back: hostd blobstore disks")
             new = msgspec.structs.replace(new, folder=now.folder)
-        await (await Blobs.open(self._store, self._services)).try_bucket(new)
+        await (await Blobs.open(self._sockets)).try_bucket(new)
         await self._set(new)
 
     async def leave(self, *, may_lose: bool) -> None:
@@ -78,7 +75,7 @@ class Whereabouts:
         if not (access := await self.access()):
             return
         await self._set(msgspec.structs.replace(access, is_left=True))
-        blobs = await Blobs.open(self._store, self._services)
+        blobs = await Blobs.open(self._sockets)
         while not may_lose and (there := await blobs.in_bucket()):
             say(f"Bringing back {len(there)} blobs, {sum(there.values()) / MIB:.1f} MiB")
             for digest in there:
@@ -92,25 +89,10 @@ class Whereabouts:
     async def _set(self, access: BucketAccess | None) -> None:
         """Start all blob stores anew with this bucket."""
         text = msgspec.json.encode(access).decode() if access else ""
-        await self._store.put(PREFIX + BUCKET, msgspec.json.encode({"access": text}))
-        inception = Inception(self._host, self._store, self._services, await host_status(self._host))
+        await self._sockets.store.put(PREFIX + BUCKET, msgspec.json.encode({"access": text}))
+        inception = await Inception.open(self._sockets)
         inception.outputs["controller-key"] = await inception.kept("controller-key")
         await inception.change_environment("blobstore", {"BLOBSTORE_BUCKET": text})
-
-
-@asynccontextmanager
-async def opened(run_dir: Path) -> AsyncIterator[Whereabouts]:
-    discoverd = f"unix://{run_dir}/discovery/discovery.sock"
-    async with (
-        HostClient(f"unix://{run_dir}/api/hostd.sock") as host,
-        Store(discoverd) as store,
-        Services(discoverd) as services,
-    ):
-        yield Whereabouts(host, store, services)
-
-
-def say(text: str) -> None:
-    print(text, flush=True)
 
 
 def access_of(given: argparse.Namespace) -> BucketAccess:
@@ -136,7 +118,8 @@ def access_of(given: argparse.Namespace) -> BucketAccess:
 
 async def carry_out(given: argparse.Namespace) -> None:
     access = access_of(given) if given.where == "s3" else None
-    async with opened(given.run_dir) as whereabouts:
+    async with rootcommand.opened(given.run_dir) as sockets:
+        whereabouts = Whereabouts(sockets)
         if access:
             await whereabouts.use(access)
         elif given.where == "disks":
@@ -145,15 +128,13 @@ async def carry_out(given: argparse.Namespace) -> None:
 
 
 def parser() -> argparse.ArgumentParser:
-    made = argparse.ArgumentParser(
-        prog="hostd blobstore",
-        description="Say where built apps and pushed code are kept, or move them.",
-        epilog="example: hostd blobstore s3 https://s3.eu-central-1.amazonaws.com/my-bucket --region eu-central-1\n\n"
-        "exit status: 0 done, 64 bad input, 69 the S3 store or a node does not answer, 70 a step failed,\n"
+    made = rootcommand.parser(
+        "blobstore",
+        "Say where built apps and pushed code are kept, or move them.",
+        example="s3 https://s3.eu-central-1.amazonaws.com/my-bucket --region eu-central-1",
+        statuses="64 bad input, 69 the S3 store or a node does not answer, 70 a step failed,\n"
         "75 blobs are in another bucket",
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    made.add_argument("--run-dir", default=os.environ.get("HOSTD_RUN_DIR", DEFAULT_RUN_DIR), type=Path, metavar="DIR")
     places = made.add_subparsers(dest="where", metavar="PLACE")
     s3 = places.add_parser(
         "s3",
@@ -172,14 +153,7 @@ def parser() -> argparse.ArgumentParser:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status."""
-    try:
-        asyncio.run(carry_out(parser().parse_args(argv)))
-    except ServiceError as error:
-        return report("hostd blobstore", error)
-    except (KeyboardInterrupt, EOFError):
-        print("hostd blobstore: interrupted; run it again", file=sys.stderr)
-        return 130
-    return 0
+    return rootcommand.status_of("blobstore", lambda: asyncio.run(carry_out(parser().parse_args(argv))))
 
 
 if __name__ == "__main__":

@@ -20,26 +20,20 @@ from pathlib import Path
 
 import msgspec
 
+from controller import rootcommand
 from controller.cli import config
-from controller.cli.cluster import make_cluster
+from controller.cli.cluster import GIT_PORT, make_cluster
 from controller.errors import DomainFixed
 from controller.inception import ports
-from controller.inception.actions import Inception
-from controller.inception.steps import AnyStep, DeployApp, Manifest, filled, read_manifest
-from discovery.client import Services, Store
+from controller.inception.actions import HOST_PATIENCE_S, Inception
+from controller.inception.steps import AnyStep, DeployApp, Manifest, RunApp, filled, read_manifest
 from discovery.wire import clock
-from discovery.wire.errors import Invalid, ServiceError, Unavailable
-from hostd.client import HostClient
-from hostd.types import HostStatus
+from discovery.wire.errors import Invalid, ServiceError
 
 DEFAULT_DOMAIN = "cluster.test"
-DEFAULT_RUN_DIR = "/run/hostd"
 MANIFEST = Path(__file__).parent / "manifest.json"
-GIT_PORT = 2222
 BUCKET = "bucket"
 """What is kept under this name is set by `hostd blobstore`."""
-HOST_PATIENCE_S = 120.0
-"""For so long hostd and its store may take to start, on a machine that has other things to do."""
 
 
 class Printer:
@@ -61,20 +55,8 @@ class Printer:
 
 def router_ports(manifest: Manifest) -> list[int]:
     """Return the fixed ports that the manifest's jobs need on the host."""
-    plans = [step.app for step in manifest.steps if hasattr(step, "app") and not isinstance(step.app, str)]
+    plans = [step.app for step in manifest.steps if isinstance(step, RunApp | DeployApp)]
     return sorted({p.number for plan in plans for t in plan.processes.values() for p in t.ports if p.number})
-
-
-async def host_status(host: HostClient) -> HostStatus:
-    """Ask the host who it is, and give one that is just starting some time. Raises `Unavailable`."""
-    deadline = clock.monotonic_s() + HOST_PATIENCE_S
-    while True:
-        try:
-            return await host.status()
-        except Unavailable as error:
-            if clock.monotonic_s() > deadline:
-                raise Unavailable(f"hostd does not answer: {error.message}", hint="start it: hostd up") from error
-        await asyncio.sleep(0.2)
 
 
 async def settle_domain(inception: Inception, domain: str) -> str:
@@ -126,15 +108,9 @@ async def bootstrap(
 
     Without steps only the `flynn` command gets what it needs, on a host whose cluster has a platform.
     """
-    discoverd = f"unix://{run_dir}/discovery/discovery.sock"
-    host_socket = run_dir / "api" / "hostd.sock"
-    async with (
-        HostClient(f"unix://{host_socket}") as host,
-        Store(discoverd, timeout_s=HOST_PATIENCE_S) as store,
-        Services(discoverd) as services,
-    ):
-        status = await host_status(host)
-        inception = Inception(host, store, services, status)
+    async with rootcommand.opened(run_dir, store_timeout_s=HOST_PATIENCE_S) as sockets:
+        inception = await Inception.open(sockets)
+        status = inception.status
         outside_ip = status.outside_ip or status.host_ip  # an older hostd does not say it
         inception.outputs["cluster"] = {
             "domain": await settle_domain(inception, domain),
@@ -149,7 +125,7 @@ async def bootstrap(
             for name in ("controller-key", "controller-cert"):
                 inception.outputs[name] = await inception.kept(name)
         if has_cli:
-            configure_cli(inception, host_socket)
+            configure_cli(inception, run_dir / "api" / "hostd.sock")
 
 
 def read_file(path: Path) -> Manifest:
@@ -169,31 +145,19 @@ def check_domain(text: str) -> str:
     return ".".join(labels)
 
 
-def report(command: str, error: ServiceError) -> int:
-    """Print why a command failed, and return its exit status."""
-    hint = f" ({error.hint})" if error.hint else ""
-    print(f"{command}: {error.message}{hint}", file=sys.stderr)
-    return error.exit_code
-
-
 def parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="hostd bootstrap",
-        description="Start the platform on this host: controller, router, git-receive and blob store.\n"
+    parser = rootcommand.parser(
+        "bootstrap",
+        "Start the platform on this host: controller, router, git-receive and blob store.\n"
         "Safe to run again at any time.",
-        epilog="example: hostd bootstrap --domain example.test\n\n"
-        "exit status: 0 done, 75 a port is taken or the domain is another, 69 hostd does not answer, 70 a step failed",
-        formatter_class=argparse.RawDescriptionHelpFormatter,
+        example="--domain example.test",
+        statuses="75 a port is taken or the domain is another, 69 hostd does not answer, 70 a step failed",
     )
-    run_dir = os.environ.get("HOSTD_RUN_DIR", DEFAULT_RUN_DIR)
     parser.add_argument(
         "--domain",
         default=os.environ.get("CLUSTER_DOMAIN", ""),
         metavar="DOMAIN",
         help=f"apps are at APP.DOMAIN (default: what it was the first time, else {DEFAULT_DOMAIN})",
-    )
-    parser.add_argument(
-        "--run-dir", default=run_dir, type=Path, metavar="DIR", help=f"where hostd's sockets are (default: {run_dir})"
     )
     parser.add_argument(
         "--manifest",
@@ -209,31 +173,20 @@ def parser() -> argparse.ArgumentParser:
     return parser
 
 
+def carry_out(given: argparse.Namespace) -> None:
+    manifest = read_file(given.manifest)
+    domain = check_domain(given.domain) if given.domain else ""
+    ports.check(router_ports(manifest), os.environ)
+    if not given.check:
+        printer, has_cli, has_steps = Printer(is_json=given.is_json), given.configure_cli, not given.no_steps
+        asyncio.run(bootstrap(given.run_dir, domain, printer, manifest=manifest, has_cli=has_cli, has_steps=has_steps))
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status."""
-    arguments = parser().parse_args(argv)
+    given = parser().parse_args(argv)
     logging.basicConfig(level=logging.ERROR)
-    try:
-        manifest = read_file(arguments.manifest)
-        domain = check_domain(arguments.domain) if arguments.domain else ""
-        ports.check(router_ports(manifest), os.environ)
-        if not arguments.check:
-            asyncio.run(
-                bootstrap(
-                    arguments.run_dir,
-                    domain,
-                    Printer(is_json=arguments.is_json),
-                    manifest=manifest,
-                    has_cli=arguments.configure_cli,
-                    has_steps=not arguments.no_steps,
-                )
-            )
-    except ServiceError as error:
-        return report("hostd bootstrap", error)
-    except KeyboardInterrupt:
-        print("hostd bootstrap: interrupted; run it again to go on", file=sys.stderr)
-        return 130
-    return 0
+    return rootcommand.status_of("bootstrap", lambda: carry_out(given), again="run it again to go on")
 
 
 if __name__ == "__main__":

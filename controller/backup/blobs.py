@@ -10,8 +10,8 @@ from typing import Self
 import msgspec
 
 from controller.inception.actions import PREFIX
+from controller.rootcommand import Sockets
 from controller.types import BucketAccess
-from discovery.client import Services, Store
 from discovery.wire.call import Caller
 from discovery.wire.errors import NotFound, Unavailable
 
@@ -36,10 +36,10 @@ class Blobs:
         self._key = key
 
     @classmethod
-    async def open(cls, store: Store, services: Services) -> Self:
+    async def open(cls, sockets: Sockets) -> Self:
         """Find the blob stores and their key. Raises `Unavailable`."""
-        kept = await store.get(f"{PREFIX}blobstore-key")
-        places = [f"http://{each.host}:{each.port}" for each in await services.instances(SERVICE)]
+        kept = await sockets.store.get(f"{PREFIX}blobstore-key")
+        places = [f"http://{each.host}:{each.port}" for each in await sockets.services.instances(SERVICE)]
         if kept is None or not places:
             raise Unavailable("the blob store does not run", hint="hostd doctor")
         return cls(places, msgspec.json.decode(kept.value, type=dict[str, str])["value"])

@@ -10,27 +10,24 @@ Example: hostd restore /root/cluster.tar.zst
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import os
 import sys
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 
 import msgspec
 
-from controller import keys
+from controller import keys, rootcommand
 from controller.admit import is_system
 from controller.backup import archive
 from controller.backup.blobs import Blobs
 from controller.backup.save import Record
-from controller.bootstrap import DEFAULT_RUN_DIR, MANIFEST, Printer, bootstrap, host_status, read_file, report
+from controller.bootstrap import MANIFEST, Printer, bootstrap, read_file
 from controller.inception.actions import PREFIX, Inception
+from controller.rootcommand import Sockets, say
 from controller.store import ControllerStore, encode
 from controller.types import Artifact
-from discovery.client import Services, Store
-from discovery.wire.errors import Conflict, NotFound, ServiceError
-from hostd.client import HostClient
+from discovery.wire.errors import Conflict, NotFound
 from router.client import Routes
 
 MARK = f"{PREFIX}restoring"
@@ -43,13 +40,11 @@ _LOOK_S = 0.5
 class Restore:
     """One restore, on the host with these sockets."""
 
-    def __init__(self, run_dir: Path, host: HostClient, store: Store, services: Services) -> None:
-        self._run_dir = run_dir
-        self._host = host
-        self._store = store
-        self._services = services
-        self._records = ControllerStore(store)
-        self._routes = Routes(store)
+    def __init__(self, sockets: Sockets) -> None:
+        self._sockets = sockets
+        self._store = sockets.store
+        self._records = ControllerStore(sockets.store)
+        self._routes = Routes(sockets.store)
 
     async def make_room(self, backup_id: str, *, may_remove: bool) -> None:
         """Remove the apps that are there, which only an earlier try may have left. Raises `Conflict`."""
@@ -72,14 +67,14 @@ class Restore:
 
     async def take_over(self, records: Sequence[Record]) -> None:
         """Give the platform the old cluster's domain, keys and certificate, and start it with these."""
-        inception = Inception(self._host, self._store, self._services, await host_status(self._host))
+        inception = await Inception.open(self._sockets)
         controller = await inception.app("controller")
         await inception.stop_all(controller.id)  # they only listen to the key that they were started with
         await self._routes.remove_owned(controller.id)  # one has the certificate
         for record in records:
             if record.key.startswith(PREFIX) and not record.key.startswith((_IMAGE, MARK)):
                 await self._store.put(record.key, record.value)
-        await bootstrap(self._run_dir, "", Printer(is_json=False), manifest=read_file(MANIFEST), has_cli=True)
+        await bootstrap(self._sockets.run_dir, "", Printer(is_json=False), manifest=read_file(MANIFEST), has_cli=True)
 
     async def record(self, records: Sequence[Record]) -> None:
         """Write what the apps are. What ran in an image of the old platform runs in this one's of the same name."""
@@ -94,22 +89,22 @@ class Restore:
     async def _with_image(self, value: bytes) -> bytes:
         artifact = msgspec.json.decode(value, type=Artifact)
         try:
-            image = await self._host.image(artifact.meta["image"])
+            image = await self._sockets.host.image(artifact.meta["image"])
         except NotFound:
             return value
         return encode(msgspec.structs.replace(artifact, layers=image.layers, config=image.config))
 
     async def fill(self, contents: Iterator[tuple[str, Iterator[bytes]]]) -> None:
         """Bring volumes and blobs back. Volumes that were on one node are on one again, for jobs may need several."""
-        hosts = sorted(instance.id for instance in await self._services.instances("hostd"))
-        blobs = await Blobs.open(self._store, self._services)
+        hosts = sorted(instance.id for instance in await self._sockets.services.instances("hostd"))
+        blobs = await Blobs.open(self._sockets)
         homes: dict[str, str] = {}
         for name, pieces in contents:
             folder, _, rest = name.partition("/")
             if folder == "volumes":
                 old, _, volume = rest.partition("/")
                 home = homes.setdefault(old, hosts[len(homes) % len(hosts)])
-                async with HostClient(f"unix://{self._run_dir}/api/nodes/{home}.sock") as host:
+                async with self._sockets.node(home) as host:
                     await host.put_volume(volume, _sent(pieces))
                 await self._store.put(keys.pin(volume), home.encode())
                 say(f"volume {volume} is on {home}")
@@ -130,21 +125,12 @@ async def _sent(pieces: Iterator[bytes]) -> AsyncIterator[bytes]:
             yield piece
 
 
-def say(text: str) -> None:
-    print(text, flush=True)
-
-
 async def restore(run_dir: Path, path: Path, *, may_remove: bool) -> None:
     """Restore a backup. Raises `Invalid` (it is damaged) or `Conflict` (there are apps) before it changes anything."""
     index = await asyncio.to_thread(archive.check, path)
     say(f"{path} is whole; {index}" + "".join(f"\nmissing: {what}" for what in index.missing))
-    discoverd = f"unix://{run_dir}/discovery/discovery.sock"
-    async with (
-        HostClient(f"unix://{run_dir}/api/hostd.sock") as host,
-        Store(discoverd) as store,
-        Services(discoverd) as services,
-    ):
-        work = Restore(run_dir, host, store, services)
+    async with rootcommand.opened(run_dir) as sockets:
+        work = Restore(sockets)
         await work.make_room(index.id, may_remove=may_remove)
         with archive.contents(path) as contents:
             _, pieces = next(contents)
@@ -157,32 +143,20 @@ async def restore(run_dir: Path, path: Path, *, may_remove: bool) -> None:
     say(f"Restored {apps} apps, which start now; see: flynn apps")
 
 
-def parser() -> argparse.ArgumentParser:
-    made = argparse.ArgumentParser(
-        prog="hostd restore",
-        description="Make this fresh cluster what a backup holds: apps, volumes, repositories, keys.\n"
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command and return its exit status."""
+    made = rootcommand.parser(
+        "restore",
+        "Make this fresh cluster what a backup holds: apps, volumes, repositories, keys.\n"
         "After an interruption the same command begins again.",
-        epilog="example: hostd restore /root/cluster.tar.zst\n\n"
-        "exit status: 0 done, 64 the file is damaged, 69 a node does not answer, 70 a step failed, 75 there are apps",
-        formatter_class=argparse.RawDescriptionHelpFormatter,
+        example="/root/cluster.tar.zst",
+        statuses="64 the file is damaged, 69 a node does not answer, 70 a step failed, 75 there are apps",
     )
     made.add_argument("file", metavar="FILE", type=Path, help="what `hostd backup` wrote")
     made.add_argument("--remove-apps", action="store_true", help="first remove the apps that are here, with their data")
-    made.add_argument("--run-dir", default=os.environ.get("HOSTD_RUN_DIR", DEFAULT_RUN_DIR), type=Path, metavar="DIR")
-    return made
-
-
-def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command and return its exit status."""
-    given = parser().parse_args(argv)
-    try:
-        asyncio.run(restore(given.run_dir, given.file, may_remove=given.remove_apps))
-    except ServiceError as error:
-        return report("hostd restore", error)
-    except KeyboardInterrupt:
-        print("hostd restore: interrupted; run it again", file=sys.stderr)
-        return 130
-    return 0
+    given = made.parse_args(argv)
+    work = restore(given.run_dir, given.file, may_remove=given.remove_apps)
+    return rootcommand.status_of("restore", lambda: asyncio.run(work))
 
 
 if __name__ == "__main__":

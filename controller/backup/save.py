@@ -9,7 +9,6 @@ Example: hostd backup /root/cluster.tar.zst
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import os
@@ -21,16 +20,15 @@ from typing import IO
 
 import msgspec
 
-from controller import keys, owned
+from controller import keys, owned, rootcommand
 from controller.backup.archive import Index, Writer
 from controller.backup.blobs import Blobs
-from controller.bootstrap import BUCKET, DEFAULT_RUN_DIR, report
+from controller.bootstrap import BUCKET
 from controller.inception.actions import PREFIX
+from controller.rootcommand import say
 from controller.types import Release
-from discovery.client import Services, Store
 from discovery.types import KeyValue
-from discovery.wire.errors import Conflict, Internal, Invalid, NotFound, ServiceError, Unavailable
-from hostd.client import HostClient
+from discovery.wire.errors import Conflict, Internal, Invalid, NotFound, Unavailable
 from hostd.types import MIB, NODES, Strict
 
 _OF_MACHINES = (
@@ -93,13 +91,13 @@ async def _lines(records: Iterable[Record]) -> AsyncIterator[bytes]:
 
 async def save(run_dir: Path, file: IO[bytes]) -> Index:
     """Write a backup of the cluster to a file. Raises `ServiceError`: the store or a blob store does not answer."""
-    archive, discoverd = Writer(file), f"unix://{run_dir}/discovery/discovery.sock"
-    async with Store(discoverd) as store, Services(discoverd) as services:
-        records = lasting((await store.range("")).items)
+    archive = Writer(file)
+    async with rootcommand.opened(run_dir) as sockets:
+        records = lasting((await sockets.store.range("")).items)
         await archive.add("store", _lines(records))
         for name, home in volumes_of(records).items():
             async with AsyncExitStack() as stack:
-                host = await stack.enter_async_context(HostClient(f"unix://{run_dir}/api/nodes/{home}.sock"))
+                host = await stack.enter_async_context(sockets.node(home))
                 try:
                     content = await stack.enter_async_context(host.volume(name))
                 except NotFound:
@@ -108,7 +106,7 @@ async def save(run_dir: Path, file: IO[bytes]) -> Index:
                     archive.miss(f"volume {name} is on {home}, which is away")
                     continue
                 await archive.add(f"volumes/{home}/{name}", content)
-        blobs = await Blobs.open(store, services)
+        blobs = await Blobs.open(sockets)
         for digest, places in (await blobs.list()).items():
             with contextlib.suppress(NotFound):  # it was removed meanwhile
                 async with blobs.read(digest, places) as content:
@@ -134,40 +132,32 @@ def _save(run_dir: Path, path: Path) -> Index:
     return index
 
 
-def parser() -> argparse.ArgumentParser:
-    made = argparse.ArgumentParser(
-        prog="hostd backup",
-        description="Write all apps with their volumes, slugs and repositories, and the cluster's keys, into one file.",
-        epilog="example: hostd backup /root/cluster.tar.zst\n\n"
-        "exit status: 0 done, 64 bad input, 69 volumes of a node that is away are missing,\n"
-        "70 the disk fails, 75 the file exists",
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    made.add_argument("file", metavar="FILE", help="a new file, or - for the standard output")
-    made.add_argument("--run-dir", default=os.environ.get("HOSTD_RUN_DIR", DEFAULT_RUN_DIR), type=Path, metavar="DIR")
-    return made
+def back_up(run_dir: Path, name: str) -> None:
+    """Write a backup to a file or `-`. Raises `Unavailable` afterwards if it lacks something."""
+    if name == "-":
+        if sys.stdout.isatty():
+            raise Invalid("a backup is nothing for a terminal", hint="hostd backup - | ssh other 'cat >FILE'")
+        index = asyncio.run(save(run_dir, sys.stdout.buffer))
+        sys.stdout.buffer.flush()
+    else:
+        path = Path(name)
+        index = _save(run_dir, path)
+        say(f"{path}: {index}, {path.stat().st_size / MIB:.1f} MiB")
+    if index.missing:
+        raise Unavailable("the backup lacks something: " + "; ".join(index.missing), hint="take another one later")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status."""
-    given = parser().parse_args(argv)
-    try:
-        if given.file == "-":
-            if sys.stdout.isatty():
-                raise Invalid("a backup is nothing for a terminal", hint="hostd backup - | ssh other 'cat >FILE'")
-            index = asyncio.run(save(given.run_dir, sys.stdout.buffer))
-            sys.stdout.buffer.flush()
-        else:
-            path = Path(given.file)
-            index = _save(given.run_dir, path)
-            print(f"{path}: {index}, {path.stat().st_size / MIB:.1f} MiB")
-        if index.missing:
-            raise Unavailable("the backup lacks something: " + "; ".join(index.missing), hint="take another one later")
-    except ServiceError as error:
-        return report("hostd backup", error)
-    except KeyboardInterrupt:
-        return 130
-    return 0
+    made = rootcommand.parser(
+        "backup",
+        "Write all apps with their volumes, slugs and repositories, and the cluster's keys, into one file.",
+        example="/root/cluster.tar.zst",
+        statuses="64 bad input, 69 volumes of a node that is away are missing,\n70 the disk fails, 75 the file exists",
+    )
+    made.add_argument("file", metavar="FILE", help="a new file, or - for the standard output")
+    given = made.parse_args(argv)
+    return rootcommand.status_of("backup", lambda: back_up(given.run_dir, given.file))
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ import logging
 import secrets as dice
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TypeVar
+from typing import Self, TypeVar
 from urllib.parse import urlsplit
 
 import msgspec
@@ -40,9 +40,9 @@ from controller.inception.steps import (
     RunApp,
     Wait,
 )
+from controller.rootcommand import Sockets
 from controller.store import ControllerStore, new_id
 from controller.types import App, Artifact, NewApp, NewArtifact, NewDeployment, NewRelease, Release
-from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.call import Caller
@@ -54,6 +54,8 @@ from router.client import Routes
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 PREFIX = "/bootstrap/"
+HOST_PATIENCE_S = 120.0
+"""For so long hostd and its store may take to start, on a machine that has other things to do."""
 CONTROLLER_PATIENCE_S = 60.0
 JOBS_UP_S = 180.0
 REGISTERED_S = 120.0
@@ -74,14 +76,24 @@ def content_id(*parts: object) -> str:
 class Inception:
     """A cluster in the making: one host, its discovery, and the outputs of the steps so far."""
 
-    def __init__(self, host: HostClient, store: Store, services: Services, status: HostStatus) -> None:
-        self._host = host
-        self._store = store
-        self._records = ControllerStore(store)
-        self._services = services
-        self._status = status
+    def __init__(self, sockets: Sockets, status: HostStatus) -> None:
+        _, self._host, self._store, self._services = sockets
+        self._records = ControllerStore(self._store)
+        self.status = status
         self._plans: dict[str, AppPlan] = {}
         self.outputs: dict[str, dict[str, str]] = {}
+
+    @classmethod
+    async def open(cls, sockets: Sockets) -> Self:
+        """Ask the host who it is, and give one that is just starting some time. Raises `Unavailable`."""
+        deadline = clock.monotonic_s() + HOST_PATIENCE_S
+        while True:
+            try:
+                return cls(sockets, await sockets.host.status())
+            except Unavailable as error:
+                if clock.monotonic_s() > deadline:
+                    raise Unavailable(f"hostd does not answer: {error.message}", hint="start it: hostd up") from error
+            await asyncio.sleep(0.2)
 
     async def carry_out(self, step: AnyStep, tell: Tell) -> dict[str, str]:
         """Run one step and return its outputs; `tell` prints text for people."""
@@ -170,8 +182,8 @@ class Inception:
         if not [job for job in running if job.status != "stopping"]:
             app, release, artifact = await self._known_or_new(new, plan)
             place = translate.Place(
-                host_id=self._status.host_id,
-                host_ip=self._status.host_ip,
+                host_id=self.status.host_id,
+                host_ip=self.status.host_ip,
                 run_dir=translate.place_of(await self._instance()).run_dir,
             )
             for type, count in plan.scale.items():
@@ -235,7 +247,7 @@ class Inception:
             app = await self._records.app(app_id)
             await self._records.set_formation(app.id, app.release_id, lambda _: {})
         nodes = Path(translate.place_of(await self._instance()).run_dir) / "api" / "nodes"
-        others = [path for path in nodes.glob("*.sock") if path.stem != self._status.host_id]
+        others = [path for path in nodes.glob("*.sock") if path.stem != self.status.host_id]
         for path in others:
             async with HostClient(f"unix://{path}") as host:
                 try:
@@ -266,10 +278,10 @@ class Inception:
         deadline = clock.monotonic_s() + REGISTERED_S
         while clock.monotonic_s() < deadline:
             for instance in await self._services.instances("hostd"):
-                if instance.id == self._status.host_id:
+                if instance.id == self.status.host_id:
                     return instance
             await asyncio.sleep(LOOK_S)
-        raise Unavailable(f"host {self._status.host_id} is not registered in discovery", hint="hostd status")
+        raise Unavailable(f"host {self.status.host_id} is not registered in discovery", hint="hostd status")
 
     async def _until_up(self, job: Job) -> None:
         deadline = clock.monotonic_s() + JOBS_UP_S

@@ -12,6 +12,7 @@ from controller import keys
 from controller.backup import archive
 from controller.backup.restore import Restore
 from controller.backup.save import Record, lasting, volumes_of
+from controller.rootcommand import Sockets
 from controller.store import ControllerStore, encode
 from controller.types import Artifact, ProcessType, Release
 from discovery.client import Services
@@ -110,7 +111,7 @@ async def test_what_ran_in_an_image_of_the_old_platform_runs_in_this_ones(
         Record(keys.pin("data"), b"old-node"),
     ]
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
-        await Restore(discovery.folder, hostd, store.raw, services).record(records)
+        await Restore(Sockets(discovery.folder, hostd, store.raw, services)).record(records)
     assert [layer.digest for layer in (await store.artifact(stack.id)).layers] == [DIGEST]
     assert await store.artifact(own.id) == own
     assert await store.pinned("data") == ""
