@@ -20,7 +20,8 @@ from controller.errors import AppHasVolumes, AppNotFound, NoRelease
 from controller.jobs import Jobs
 from controller.reviews import Reviews
 from controller.scheduler.hosts import Hosts
-from controller.store import ControllerStore, event_put, new_id
+from controller.store import ControllerStore, event_put
+from controller.translate import actual_job
 from controller.types import (
     DEPLOY_TIMEOUT_MAX_S,
     ActualJob,
@@ -120,17 +121,14 @@ class Api:
 
     async def _create(self, new: NewApp) -> App:
         app = admit.app(new, clock.now_s())
-        if not self.domain:
-            return await self.store.create_app(app)
         # the route first: it costs nothing without an app, and the sweep removes it should we end here
-        route = await self._default_route(app)
+        route = await self._default_route(app) if self.domain else None
         try:
-            created = await self.store.create_app(app)
+            return await self.store.create_app(app)
         except AlreadyExists:
             if route is not None:
                 await self.routes.remove(route.id)
             raise
-        return created
 
     async def _default_route(self, app: App) -> Route | None:
         """Route APP.CLUSTER_DOMAIN to the app's web jobs; `None`: an app of that name has it.
@@ -161,9 +159,6 @@ class Api:
             return await self.store.app(app)
         except AppNotFound:
             return None
-
-    async def get_app(self, call: Call) -> App:
-        return await self._app(call)
 
     async def change_app(self, call: Call) -> App:
         change: AppChange = call.body
@@ -280,7 +275,7 @@ class Api:
         if not release.artifact_ids:
             raise Invalid(f"release v{release.number} has nothing to run", hint="git push flynn main makes one")
         admit.counts(Scale(processes=new.processes), release, app, {})
-        return await deploy.begin(self.store, app, release, new, id=new_id())
+        return await deploy.begin(self.store, app, release, new)
 
     async def get_deployment(self, call: Call) -> Deployment:
         return await self.deployments.get(call.path["deployment"])
@@ -301,7 +296,7 @@ class Api:
         return await self.jobs.run(await self._changeable(call), call.body)
 
     async def get_job(self, call: Call) -> ActualJob:
-        return await self.jobs.show(await self._app(call), call.path["job"])
+        return actual_job(await self.jobs.find(await self._app(call), call.path["job"]))
 
     async def stop_job(self, call: Call) -> None:
         await self.jobs.stop(await self._changeable(call), call.path["job"])
@@ -315,7 +310,7 @@ class Api:
         app = await self._changeable(call)
         job = await self.jobs.find(app, call.path["job"])
         async with open_websocket(call) as websocket:
-            await self.jobs.attach(app, job.spec.id, websocket, has_logs=call.flag("logs"))
+            await self.jobs.attach(app, job, websocket, has_logs=call.flag("logs"))
         return SENT
 
     # schedules
@@ -362,9 +357,12 @@ class Api:
         name = below.rpartition(".")[2]  # also of a.APP.DOMAIN
         if not rest and name not in ("", app.name) and (holder := await self._find(name)) and holder.name == name:
             raise RouteExists(f"{new.domain} belongs to the app {name}", hint="it is in that app's default domain")
-        route = await self._route(app, new)
+        return await self._announce("route", await self._route(app, new))
+
+    async def _announce(self, kind: str, route: Route) -> Route:
+        """Record what has happened to a route, and return it as it may be shown."""
         shown = public_route(route)
-        await self.store.add_events([event_put("route", app.id, route.id, shown)])
+        await self.store.add_events([event_put(kind, route.owner, route.id, shown)])
         return shown
 
     async def _own_route(self, app: App, call: Call) -> Route:
@@ -382,15 +380,13 @@ class Api:
             raise InvalidRoute("a TCP route has no certificate and no cookie", hint="only its service can change")
         if change.service is not None:
             await self.store.check_services(app, {change.service})
-        shown = public_route(await self.routes.change(route.id, **fields))
-        await self.store.add_events([event_put("route", app.id, route.id, shown)])
-        return shown
+        return await self._announce("route", await self.routes.change(route.id, **fields))
 
     async def remove_route(self, call: Call) -> None:
         app = await self._changeable(call)
         route = await self._own_route(app, call)
         await self.routes.remove(route.id)
-        await self.store.add_events([event_put("route_deleted", app.id, route.id, public_route(route))])
+        await self._announce("route_deleted", route)
 
     # SSH keys
 
@@ -430,7 +426,7 @@ class Api:
             _get("/cluster", self.cluster, "What cluster this is", ClusterInfo),
             _get("/apps", self.list_apps, "List apps by name", list[App]),
             _post("/apps", self.create_app, "Create an app", App, request=NewApp),
-            _get(app, self.get_app, "One app, by name or id", App),
+            _get(app, self._app, "One app, by name or id", App),
             _post(app, self.change_app, "Change an app's meta or deploy timeout", App, request=AppChange),
             _delete(app, self.delete_app, "Remove an app and all that belongs to it", AppDeleted, query=volumes),
             _get(app + "/volumes", self.list_volumes, "List the volumes that hold its data", list[AppVolume]),

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from typing import Literal
 
 import msgspec
@@ -25,7 +26,7 @@ from controller.scheduler.fleet import fixed_numbers
 from controller.scheduler.hosts import Hosts, group_of
 from controller.scheduler.loop import Scheduler
 from controller.scheduler.wanted import Wanted
-from controller.store import ControllerStore
+from controller.store import ControllerStore, new_id
 from controller.types import App, Deployment, Formation, NewDeployment, Release, is_web
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotFound, ServiceError
@@ -77,21 +78,19 @@ def is_instant(deployment: Deployment, new: NewDeployment) -> bool:
     return not any(deployment.old_processes.values()) and not any(new.processes.values())
 
 
-async def begin(store: ControllerStore, app: App, release: Release, new: NewDeployment, *, id: str) -> Deployment:
+async def begin(store: ControllerStore, app: App, release: Release, new: NewDeployment) -> Deployment:
     """Start a deployment; with nothing to replace or start it is complete at once.
 
     Raises `DeploymentInProgress`, `ReleaseOutdated`.
     """
-    deployments = Deployments(store)
+    deployments, id = Deployments(store), new_id()
     for _ in range(BEGIN_TRIES):
         app, formations, unchanged = await deployments.base_of(app.id, release.id)
         check_base(new, app)
         deployment = plan(app, release, formations, new, id=id, now_s=clock.now_s())
         if is_instant(deployment, new):
-            ended = msgspec.structs.replace(deployment, status="complete", finished_at=deployment.created_at)
-            if await deployments.complete_at_once(app, ended, unchanged):
-                return ended
-        elif await deployments.begin(deployment, unchanged):
+            deployment = msgspec.structs.replace(deployment, status="complete", finished_at=deployment.created_at)
+        if await deployments.begin(app, deployment, unchanged):
             return deployment
         # somebody scaled, or set a release, meanwhile: plan again
     raise Conflict("this app changes too fast", retry=True)
@@ -179,12 +178,14 @@ class Rollout:
         except StepDidNotWork as failure:
             await self._return(str(failure), new, old)
             return
-        await self._hosts.bell.until(self._has_old_ended, LET_GO_S)
+        await self._until_ended(deployment.old_release_id, deployment.old_processes, LET_GO_S)
         await self._deployments.finish(deployment, release_id=deployment.new_release_id)
 
-    def _has_old_ended(self) -> bool:
-        old_id, types = self._deployment.old_release_id, self._deployment.old_processes
-        return all(job.status in ENDED for type in types for job in self._jobs(old_id, type))
+    async def _until_ended(self, release_id: str, types: Collection[str], timeout_s: float) -> None:
+        """Wait until all jobs of these types have ended, but no longer than `timeout_s`."""
+        await self._hosts.bell.until(
+            lambda: all(job.status in ENDED for type in types for job in self._jobs(release_id, type)), timeout_s
+        )
 
     async def _release(self, release_id: str) -> Release | None:
         if not release_id:
@@ -237,12 +238,10 @@ class Rollout:
         return (await self._store.formation(self._deployment.app_id, release_id)).processes.get(type, 0)
 
     async def _step(self, release_id: str, type: str, count: int) -> None:
-        await self._store.set_formation(
-            self._deployment.app_id,
-            release_id,
-            lambda processes: {**processes, type: count},
-            deployment_id=self._deployment.id,
-        )
+        await self._change(release_id, lambda processes: {**processes, type: count})
+
+    async def _change(self, release_id: str, change: Callable[[dict[str, int]], dict[str, int]]) -> None:
+        await self._store.set_formation(self._deployment.app_id, release_id, change, deployment_id=self._deployment.id)
 
     def _jobs(self, release_id: str, type: str) -> list[Job]:
         group = Group(self._deployment.app_id, release_id, type)
@@ -306,27 +305,17 @@ class Rollout:
         exclusive = [t for t in new.processes if _is_exclusive(t, (new, old))]
         for type in exclusive:
             await self._step(deployment.new_release_id, type, 0)
-            await self._hosts.bell.until(
-                lambda type=type: all(j.status in ENDED for j in self._jobs(deployment.new_release_id, type)),  # type: ignore[misc]
-                RETURN_TIMEOUT_S,
-            )
+            await self._until_ended(deployment.new_release_id, [type], RETURN_TIMEOUT_S)
         if deployment.old_release_id:
-            await self._store.set_formation(
-                deployment.app_id,
-                deployment.old_release_id,
-                lambda processes: {**processes, **deployment.old_processes},
-                deployment_id=deployment.id,
-            )
+            await self._change(deployment.old_release_id, lambda processes: {**processes, **deployment.old_processes})
             await self._hosts.bell.until(self._is_old_up, RETURN_TIMEOUT_S)
-        await self._store.set_formation(
-            deployment.app_id, deployment.new_release_id, lambda _: {}, deployment_id=deployment.id
-        )
+        await self._change(deployment.new_release_id, lambda _: {})
         await self._deployments.finish(deployment, error=reason)
 
     def _is_old_up(self) -> bool:
         deployment = self._deployment
         return all(
-            sum(translate.state_of(job) == "up" for job in self._jobs(deployment.old_release_id, type)) >= count
+            sum(map(_is_up, self._jobs(deployment.old_release_id, type))) >= count
             for type, count in deployment.old_processes.items()
             if type not in self._broken_types
         )
@@ -365,17 +354,12 @@ class Rollout:
         return f"{type} job {job.spec.id} {how}; {await self._last_words(job)}"
 
     async def _last_words(self, job: Job) -> str:
-        lines = await self._last_lines(job)
-        return "its last lines:" + "".join(f"\n  {line}" for line in lines) if lines else "it wrote nothing"
-
-    async def _last_lines(self, job: Job) -> Sequence[str]:
-        try:
+        lines = []
+        with suppress(ServiceError, TimeoutError):
             host = self._hosts.host_of(job.spec.id)
             async with asyncio.timeout(5.0):
-                lines = [line.text async for line in host.client.log(job.spec.id, lines=LAST_LINES)]
-        except (ServiceError, TimeoutError):
-            return []
-        return [line[:300] for line in lines]
+                lines = [line.text[:300] async for line in host.client.log(job.spec.id, lines=LAST_LINES)]
+        return "its last lines:" + "".join(f"\n  {line}" for line in lines) if lines else "it wrote nothing"
 
     async def _too_slow(self, release_id: str, type: str) -> str:
         patience_s = self._patience_s.get(type, self._deployment.timeout_s)

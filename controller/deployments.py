@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Sequence
 import msgspec
 
 from controller import keys
-from controller.errors import AppNotFound, DeploymentNotFound
+from controller.errors import DeploymentNotFound
 from controller.store import SWAP_TRIES, ControllerStore, encode, event_put, without_deployments
 from controller.types import App, Deployment, DeploymentEvent, DeploymentStatus, Formation
 from discovery.client import compare_exists, compare_missing, compare_revision, compare_value
@@ -41,51 +41,36 @@ class Deployments:
 
     async def base_of(self, app_id: str, new_release_id: str) -> tuple[App, list[Formation], list[Compare]]:
         """Return what a deployment is planned from, and the comparisons that hold while the plan is valid."""
-        at = await self._store.get(keys.app(app_id), App)
-        if at is None:
-            raise AppNotFound("the app was deleted meanwhile")
-        app, revision = at
+        app, revision = await self._store.app_at(app_id)
         found: list[Formation] = []
         unchanged = [compare_missing(keys.deploying(app_id)), compare_revision(keys.app(app_id), revision)]
         for release_id in sorted({app.release_id, new_release_id} - {""}):
-            key = keys.formation(app_id, release_id)
-            formation = await self._store.get(key, Formation)
-            unchanged.append(compare_revision(key, formation[1] if formation else 0))
-            found += [formation[0]] if formation else []
+            formation, revision = await self._store.formation_at(app_id, release_id)
+            unchanged.append(compare_revision(keys.formation(app_id, release_id), revision))
+            found.append(formation)
         return app, found, unchanged
 
-    async def complete_at_once(self, app: App, deployment: Deployment, unchanged: Sequence[Compare]) -> bool:
-        """Record a deployment that had nothing to replace; `False` when `unchanged` does not hold."""
-        after = msgspec.structs.replace(app, release_id=deployment.new_release_id, updated_at=clock.now_s())
-        beside: list[Operation] = [Put(keys.app(app.id), encode(after))]
-        if deployment.old_release_id:
-            beside.append(Delete(keys.formation(app.id, deployment.old_release_id)))
-        return await self._record(deployment, unchanged, beside)
+    async def begin(self, app: App, deployment: Deployment, unchanged: Sequence[Compare]) -> bool:
+        """Record a deployment; `False` when `unchanged` does not hold.
 
-    async def begin(self, deployment: Deployment, unchanged: Sequence[Compare]) -> bool:
-        """Record a deployment for the deployer and lock the app; `False` when `unchanged` does not hold."""
-        return await self._record(
-            deployment, unchanged, [Put(keys.deploying(deployment.app_id), deployment.id.encode())]
-        )
-
-    async def _record(self, deployment: Deployment, unchanged: Sequence[Compare], beside: Sequence[Operation]) -> bool:
-        done = await self._store.raw.txn(
-            unchanged,
-            [
-                *beside,
-                Put(keys.deployment(deployment.id), encode(deployment)),
-                self.event(deployment, status=deployment.status),
-                event_put("deployment", deployment.app_id, deployment.id, deployment),
-                *await self._prune(deployment.app_id),
-            ],
-        )
+        One for the deployer locks the app. One that had nothing to replace, and so has ended, moves it at once.
+        """
+        writes: list[Operation] = [Put(keys.deploying(app.id), deployment.id.encode())]
+        if deployment.finished_at:
+            after = msgspec.structs.replace(app, release_id=deployment.new_release_id, updated_at=clock.now_s())
+            writes = [Put(keys.app(app.id), encode(after))]
+            if deployment.old_release_id:
+                writes.append(Delete(keys.formation(app.id, deployment.old_release_id)))
+        writes += [
+            Put(keys.deployment(deployment.id), encode(deployment)),
+            self.event(deployment, status=deployment.status),
+            event_put("deployment", app.id, deployment.id, deployment),
+            *without_deployments([each for each in await self.of_app(app.id) if each.finished_at][PER_APP_MAX:]),
+        ]
+        done = await self._store.raw.txn(unchanged, writes)
         if not done.succeeded:
-            await self._store.explain(deployment.app_id, "")
+            await self._store.explain(app.id, "")
         return done.succeeded
-
-    async def _prune(self, app_id: str) -> list[Operation]:
-        old = [d for d in await self.of_app(app_id) if d.finished_at][PER_APP_MAX:]
-        return without_deployments(old)
 
     def event(self, deployment: Deployment, status: DeploymentStatus, **details: str) -> Put:
         """Make the write that records one step of a deployment; `details` are further fields of its event."""
@@ -98,16 +83,13 @@ class Deployments:
         """Record steps, unless the app was deleted meanwhile."""
         await self._store.raw.txn([compare_exists(keys.deployment(deployment.id))], list(events))
 
-    async def finish(self, deployment: Deployment, *, release_id: str = "", error: str = "") -> Deployment:
+    async def finish(self, deployment: Deployment, *, release_id: str = "", error: str = "") -> None:
         """Record the end, unlock the app and, with `release_id`, make that release current; remove empty formations."""
         status: DeploymentStatus = "failed" if error else "complete"
         ended = msgspec.structs.replace(deployment, status=status, error=error, finished_at=clock.now_s())
         lock = keys.deploying(deployment.app_id)
         for _ in range(SWAP_TRIES):
-            found = await self._store.get(keys.app(deployment.app_id), App)
-            if found is None:
-                raise AppNotFound("the app was deleted meanwhile")
-            app, revision = found
+            app, revision = await self._store.app_at(deployment.app_id)
             after = msgspec.structs.replace(app, release_id=release_id or app.release_id, updated_at=clock.now_s())
             keep = release_id or deployment.old_release_id
             spent = [f for f in await self._store.formations(app.id) if not f.processes and f.release_id != keep]
@@ -123,7 +105,7 @@ class Deployments:
                 ],
             )
             if done.succeeded:
-                return ended
+                return
             await self._store.explain(app.id, deployment.id)
         raise Conflict("this app changes too fast", retry=True)
 

@@ -49,7 +49,7 @@ class Jobs:
         def is_known() -> bool:
             return bool(self._hosts.all) and self._hosts.is_known(HOSTS_KNOWN_S)
 
-        if not is_known() and not await self._hosts.bell.until(is_known, HOSTS_KNOWN_S):
+        if not await self._hosts.bell.until(is_known, HOSTS_KNOWN_S):
             raise NoHosts("the cluster has no host that answers", hint="hostd status, on each host")
 
     async def _reachable(self) -> None:
@@ -76,15 +76,10 @@ class Jobs:
             raise JobNotFound(f"{app.name} has no job {job_id[:80]!r}", hint="flynn ps lists the jobs of an app")
         return job
 
-    async def show(self, app: App, job_id: str) -> ActualJob:
-        return translate.actual_job(await self.find(app, job_id))
-
     async def _asked(self, job_id: str) -> Job | None:
         for host in list(self._hosts.all.values()):
-            try:
+            with suppress(ServiceError):
                 return await host.client.job(job_id)
-            except ServiceError:
-                continue
         return None
 
     async def run(self, app: App, new: NewJob) -> ActualJob:
@@ -99,7 +94,8 @@ class Jobs:
     async def place(self, app: App, new: NewJob, *, name: str = "run") -> tuple[str, JobSpec]:
         """Return the host and the spec of a one-off job, with `name` in its id. Raises `NoRelease`, `NoHosts`."""
         admit.job(new)
-        release = await self._release(app, new)
+        release_id = new.release_id or app.release_id
+        release = await self._store.release(app.id, release_id) if release_id else None
         volumes = new.volumes or (_shared_volumes(release) if release and not new.artifact_ids else ())
         new = msgspec.structs.replace(new, volumes=await self._store.own_volumes(app.id, volumes))
         ids = new.artifact_ids or (release.artifact_ids if release else ())
@@ -139,10 +135,6 @@ class Jobs:
                     raise
                 await asyncio.sleep(_START_AGAIN_S)
 
-    async def _release(self, app: App, new: NewJob) -> Release | None:
-        release_id = new.release_id or app.release_id
-        return await self._store.release(app.id, release_id) if release_id else None
-
     async def stop(self, app: App, job_id: str) -> None:
         job = await self.find(app, job_id)
         try:
@@ -165,22 +157,21 @@ class Jobs:
             await self._hosts.bell.wait(seen, _LOOK_AGAIN_S)
             job = self._hosts.job(job_id) or await self._asked(job_id)
 
-    async def attach(self, app: App, job_id: str, client: Messages, *, has_logs: bool) -> None:
+    async def attach(self, app: App, job: Job, client: Messages, *, has_logs: bool) -> None:
         """Relay an attach connection to the job's host, both ways, until either side ends it.
 
         A one-off job whose client has gone is hung up and stopped, unless it is us who go.
         """
-        job = await self.find(app, job_id)
         host = self._hosts.all.get(job.host_id)
         if host is None:
             raise NotFound(f"host {job.host_id} is gone")
-        async with host.client.attach(job_id, has_logs=has_logs) as upstream:
+        async with host.client.attach(job.spec.id, has_logs=has_logs) as upstream:
             left_with = await _relay_both(client, upstream)
             if left_with in (None, _RESTARTING) or not job.spec.has_stdin:
                 return
             with suppress(OSError, ServiceError):  # it has just ended
                 await upstream.send_bytes(attach.encode(attach.Signal(signal.SIGHUP)))
-                await self.stop(app, job_id)
+                await self.stop(app, job.spec.id)
 
 
 def _shared_volumes(release: Release) -> tuple[VolumeMount, ...]:

@@ -37,8 +37,7 @@ VOLUME_BYTES = 10240 * MIB
 SWAP_TRIES = 20
 
 
-def encode(value: Any) -> bytes:
-    return msgspec.json.encode(value)
+encode = msgspec.json.encode
 
 
 def new_id() -> str:
@@ -116,6 +115,13 @@ class ControllerStore:
             raise AppNotFound(f"no app {shown!r}", hint="flynn apps lists them, flynn create NAME makes one")
         return found[0]
 
+    async def app_at(self, app_id: str) -> tuple[App, int]:
+        """Return an app that was there a moment ago, and the revision of its record. Raises `AppNotFound`."""
+        found = await self.get(keys.app(app_id), App)
+        if found is None:
+            raise AppNotFound("the app was deleted meanwhile")
+        return found
+
     async def create_app(self, app: App) -> App:
         """Add an app; the same id and name again is the same app. Raises `AppExists`, also for another app's id."""
         done = await self.raw.txn(
@@ -140,12 +146,10 @@ class ControllerStore:
         key = keys.app(app_id)
         guards = [compare_missing(keys.deploying(app_id))] if is_between_deployments else []
         for _ in range(SWAP_TRIES):
-            found = await self.get(key, App)
-            if found is None:
-                raise AppNotFound("the app was deleted meanwhile")
-            after = msgspec.structs.replace(change(found[0]), updated_at=clock.now_s())
+            before, revision = await self.app_at(app_id)
+            after = msgspec.structs.replace(change(before), updated_at=clock.now_s())
             writes = [Put(key, encode(after)), event_put("app", app_id, app_id, after)]
-            if (await self.raw.txn([compare_revision(key, found[1]), *guards], writes)).succeeded:
+            if (await self.raw.txn([compare_revision(key, revision), *guards], writes)).succeeded:
                 return after
             if guards:
                 await self.explain(app_id, "")
@@ -275,8 +279,7 @@ class ControllerStore:
                 return numbered
             if (known := await self.get(key, Release)) is not None:
                 return known[0]
-            if await self.raw.get(keys.app(release.app_id)) is None:
-                raise AppNotFound("the app was deleted meanwhile")
+            await self.app_at(release.app_id)
             for id in release.artifact_ids:
                 if await self.raw.get(keys.artifact(id)) is None:
                     raise ArtifactNotFound(f"artifact {id[:64]} was removed: no release had it", hint="push again")
@@ -285,13 +288,13 @@ class ControllerStore:
     async def remove_release(self, app: App, release_id: str) -> bool:
         """Remove a release, unless the app changed since, or runs or deploys it now; tell whether it is gone."""
         now = await self.get(keys.app(app.id), App)
-        formation = await self.get(keys.formation(app.id, release_id), Formation)
-        if now is None or now[0] != app or (formation and formation[0].processes):
+        formation, revision = await self.formation_at(app.id, release_id)
+        if now is None or now[0] != app or formation.processes:
             return False
         done = await self.raw.txn(
             [
                 compare_revision(keys.app(app.id), now[1]),
-                compare_revision(keys.formation(app.id, release_id), formation[1] if formation else 0),
+                compare_revision(keys.formation(app.id, release_id), revision),
                 compare_missing(keys.deploying(app.id)),
             ],
             [
@@ -310,8 +313,12 @@ class ControllerStore:
 
     async def formation(self, app_id: str, release_id: str) -> Formation:
         """Return the formation of a release; one that was never scaled is empty."""
+        return (await self.formation_at(app_id, release_id))[0]
+
+    async def formation_at(self, app_id: str, release_id: str) -> tuple[Formation, int]:
+        """Return it with the revision of its record, 0 if there is none."""
         found = await self.get(keys.formation(app_id, release_id), Formation)
-        return found[0] if found else Formation(app_id=app_id, release_id=release_id)
+        return found or (Formation(app_id=app_id, release_id=release_id), 0)
 
     async def set_formation(
         self,
@@ -325,18 +332,13 @@ class ControllerStore:
         key, lock = keys.formation(app_id, release_id), keys.deploying(app_id)
         guard = compare_value(lock, deployment_id.encode()) if deployment_id else compare_missing(lock)
         for _ in range(SWAP_TRIES):
-            found = await self.get(key, Formation)
-            before = found[0].processes if found else {}
-            after = {name: count for name, count in change(dict(before)).items() if count > 0}
-            formation = Formation(app_id=app_id, release_id=release_id, processes=after, updated_at=clock.now_s())
-            if found and before == after:
-                return found[0]
+            before, revision = await self.formation_at(app_id, release_id)
+            after = {name: count for name, count in change(dict(before.processes)).items() if count > 0}
+            if revision and before.processes == after:
+                return before
+            formation = msgspec.structs.replace(before, processes=after, updated_at=clock.now_s())
             done = await self.raw.txn(
-                [
-                    guard,
-                    compare_revision(key, found[1] if found else 0),
-                    compare_exists(keys.app(app_id)),
-                ],
+                [guard, compare_revision(key, revision), compare_exists(keys.app(app_id))],
                 [Put(key, encode(formation)), event_put("scale", app_id, release_id, {"processes": after})],
             )
             if done.succeeded:
@@ -363,8 +365,7 @@ class ControllerStore:
                 hint="flynn deployment shows it; try again when it is done",
                 deployment_id=holder,
             )
-        if await self.raw.get(keys.app(app_id)) is None:
-            raise AppNotFound("the app was deleted meanwhile")
+        await self.app_at(app_id)
 
     # SSH keys
 
@@ -456,19 +457,16 @@ class ControllerStore:
     async def events(self, *, app_id: str = "", since: int | None = None) -> AsyncIterator[Event]:
         """Yield the kept events after `since` (none if `None`), one of kind `current`, then every new one."""
 
-        def is_wanted(event: Event) -> bool:
-            return not app_id or event.app_id == app_id
-
         past = await self.raw.range(keys.EVENTS)
         if since is not None:
             for item in sorted(past.items, key=lambda item: item.mod_revision):
                 event = event_from(item.value, item.mod_revision)
-                if event.id > since and is_wanted(event):
+                if event.id > since and app_id in ("", event.app_id):
                     yield event
         async for change in self.raw.watch(keys.EVENTS, from_revision=past.revision + 1):
             if change.is_current:
                 yield Event(id=past.revision, at=clock.now_s(), kind="current")
             elif change.value is not None:
                 event = event_from(change.value, change.revision)
-                if is_wanted(event):
+                if app_id in ("", event.app_id):
                     yield event

@@ -15,6 +15,7 @@ import hashlib
 import logging
 import secrets as dice
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Self, TypeVar
 from urllib.parse import urlsplit
@@ -41,7 +42,7 @@ from controller.inception.steps import (
     Wait,
 )
 from controller.rootcommand import Sockets
-from controller.store import ControllerStore, new_id
+from controller.store import ControllerStore
 from controller.types import App, Artifact, NewApp, NewArtifact, NewDeployment, NewRelease, Release
 from discovery.types import Instance
 from discovery.wire import clock
@@ -118,9 +119,7 @@ class Inception:
             case CreateArtifact():
                 return {"id": (await self._create_artifact(step.image)).id}
             case AddRoute():
-                added = await self._add_route(step)
-                await Routes(self._store).change(added["id"], proxy_token=step.proxy_token)
-                return added
+                return {"id": await self._add_route(step)}
             case Wait():
                 await self._wait(step)
                 return {}
@@ -181,11 +180,7 @@ class Inception:
             running = []
         if not [job for job in running if job.status != "stopping"]:
             app, release, artifact = await self._known_or_new(new, plan)
-            place = translate.Place(
-                host_id=self.status.host_id,
-                host_ip=self.status.host_ip,
-                run_dir=translate.place_of(await self._instance()).run_dir,
-            )
+            place = replace(translate.place_of(await self._instance()), host_ip=self.status.host_ip)
             for type, count in plan.scale.items():
                 for _ in range(count):
                     spec = translate.job_spec(
@@ -348,7 +343,7 @@ class Inception:
         """Deploy a release; the controller that leads carries it out."""
         try:
             new = NewDeployment(release_id=release.id)
-            deployment = await deploy.begin(self._records, app, release, new, id=new_id())
+            deployment = await deploy.begin(self._records, app, release, new)
         except DeploymentInProgress as error:  # of a bootstrap that was cut short: it must end first
             deployment = await Deployments(self._records).get(error.detail["deployment_id"])
         while not deployment.finished_at:
@@ -385,13 +380,13 @@ class Inception:
                 )
             await asyncio.sleep(LOOK_S)
 
-    async def _add_route(self, step: AddRoute) -> dict[str, str]:
-        new, app = step.route, await self._records.app(step.app)
-        routes = Routes(self._store)
-        for route in await routes.list(app.id):
-            if (route.kind, route.domain, route.path, route.port) == (new.kind, new.domain, new.path, new.port):
-                return {"id": route.id}
-        return {"id": (await routes.add(admit.route(new, app, clock.now_s()))).id}
+    async def _add_route(self, step: AddRoute) -> str:
+        new, app, routes = step.route, await self._records.app(step.app), Routes(self._store)
+        wanted = (new.kind, new.domain, new.path, new.port)
+        there = [each for each in await routes.list(app.id) if (each.kind, each.domain, each.path, each.port) == wanted]
+        route = there[0] if there else await routes.add(admit.route(new, app, clock.now_s()))
+        await routes.change(route.id, proxy_token=step.proxy_token)
+        return route.id
 
     # waiting
 

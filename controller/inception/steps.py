@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any
 
 import msgspec
 
@@ -123,21 +122,11 @@ def read_manifest(raw: bytes) -> Manifest:
 
 def filled(step: AnyStep, outputs: Outputs) -> AnyStep:
     """Return the step with every reference replaced. Raises `Invalid` if a step has no such output."""
-    return msgspec.convert(_fill(msgspec.to_builtins(step), outputs, step.id), AnyStep)  # type: ignore[no-any-return]
 
+    def output(match: re.Match[str]) -> str:
+        try:
+            return msgspec.json.encode(outputs[match[1]][match[2]]).decode()[1:-1]  # as it is inside a JSON string
+        except KeyError as error:
+            raise Invalid(f"step {step.id}: there is no {match[1]}.{match[2]}") from error
 
-def _fill(value: Any, outputs: Outputs, step: str) -> Any:
-    if isinstance(value, str):
-
-        def output(match: re.Match[str]) -> str:
-            try:
-                return outputs[match[1]][match[2]]
-            except KeyError as error:
-                raise Invalid(f"step {step}: there is no {match[1]}.{match[2]}") from error
-
-        return _REFERENCE.sub(output, value)
-    if isinstance(value, dict):
-        return {key: _fill(item, outputs, step) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_fill(item, outputs, step) for item in value]
-    return value
+    return msgspec.json.decode(_REFERENCE.sub(output, msgspec.json.encode(step).decode()), type=type(step))
