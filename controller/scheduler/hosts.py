@@ -11,8 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from typing import Protocol
+from collections.abc import Callable, Iterator
 
 from controller.bell import Bell
 from controller.errors import JobNotFound
@@ -24,7 +23,7 @@ from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.errors import NotFound, ServiceError
 from hostd.client import HostClient, Nodes
-from hostd.types import ENDED, Job, JobEvent, JobSpec, Node
+from hostd.types import ENDED, Job, JobSpec, Node
 
 log = logging.getLogger(__name__)
 SERVICE = "hostd"
@@ -89,23 +88,10 @@ def seen(job: Job, host_id: str) -> SeenJob:
     )
 
 
-class Listener(Protocol):
-    """Told of every change of a job; `before` is `None` when it is new to us, `is_live` false in a snapshot."""
-
-    def __call__(self, before: Job | None, job: Job, *, is_live: bool) -> None: ...
-
-
 class Hosts:
     """All hosts of the cluster and their jobs."""
 
-    def __init__(
-        self,
-        services: Services,
-        nodes: Nodes,
-        *,
-        folder: str = "",
-        connect: Callable[[str], HostClient] = HostClient,
-    ) -> None:
+    def __init__(self, services: Services, nodes: Nodes, *, folder: str = "") -> None:
         """Begin nothing yet; `folder` has a socket for each host, named after it (else its own `url` is used)."""
         self.fleet = Fleet()
         self._services = services
@@ -113,19 +99,15 @@ class Hosts:
         self._records: dict[str, Node] = {}
         self._lost_at = clock.monotonic_s()
         self._folder = folder
-        self._connect = connect
-        self._hosts: dict[str, Host] = {}
+        self.all: dict[str, Host] = {}
         self._is_listed = False
         self._refused: deque[Job] = deque(maxlen=_REFUSED_MAX)
         self._told: set[str] = set()
         self.bell = Bell()
-        self.listeners: list[Listener] = []
+        self.listener: Callable[[Job | None, Job, bool], None] | None = None
+        """Told of every change of a job: what it was (`None`: new to us), what it is, and that this is no snapshot."""
 
     # what is known
-
-    @property
-    def all(self) -> Mapping[str, Host]:
-        return self._hosts
 
     def is_known(self, patience_s: float) -> bool:
         """Return whether every host was seen once, so that nothing would be started twice.
@@ -135,7 +117,7 @@ class Hosts:
         """
         now = clock.monotonic_s()
         return self._is_listed and all(
-            host.was_current or not host.is_awaited or now - host.since >= patience_s for host in self._hosts.values()
+            host.was_current or not host.is_awaited or now - host.since >= patience_s for host in self.all.values()
         )
 
     def unsettled_s(self) -> float:
@@ -144,19 +126,19 @@ class Hosts:
 
     def jobs(self) -> Iterator[Job]:
         """Yield every job that hosts remember, and the newest that they refused."""
-        for host in self._hosts.values():
+        for host in self.all.values():
             yield from host.jobs.values()
         yield from self._refused
 
     def job(self, job_id: str) -> Job | None:
-        for host in self._hosts.values():
+        for host in self.all.values():
             if (found := host.jobs.get(job_id)) is not None:
                 return found
         return next((job for job in self._refused if job.spec.id == job_id), None)
 
     def host_of(self, job_id: str) -> Host:
         """Return the host that has a job. Raises `JobNotFound`."""
-        for host in self._hosts.values():
+        for host in self.all.values():
             if job_id in host.jobs:
                 return host
         raise JobNotFound(f"no job {job_id[:80]!r}", hint="flynn ps lists the jobs of an app")
@@ -168,14 +150,14 @@ class Hosts:
     def forget_unseen(self) -> None:
         """Take the jobs out of the fleet that were asked for, and that no host has confirmed."""
         for job in list(self.fleet.jobs.values()):
-            if job.id not in self._hosts[job.host_id].jobs:
+            if job.id not in self.all[job.host_id].jobs:
                 self.fleet.remove(job.id)
 
     # acting
 
     async def start(self, host_id: str, spec: JobSpec) -> Job:
         """Start a job on a host and know of it at once. Raises what hostd raised."""
-        host = self._hosts.get(host_id)
+        host = self.all.get(host_id)
         if host is None:
             raise NotFound(f"host {host_id} is gone", retry=True)
         async with host.starts:
@@ -184,10 +166,10 @@ class Hosts:
             self._note(host, job)
         return self.job(spec.id) or job
 
-    async def stop(self, job_id: str, *, is_waiting: bool = False) -> None:
+    async def stop(self, job_id: str) -> None:
         """Stop a job. Raises `JobNotFound`, or what hostd raised."""
         host = self.host_of(job_id)
-        job = await host.client.stop(job_id, is_waiting=is_waiting)
+        job = await host.client.stop(job_id)
         known = host.jobs.get(job_id)
         if known is not None and known.status not in ENDED and known.status != "stopping":
             self._note(host, job)
@@ -221,7 +203,7 @@ class Hosts:
     async def _follow_nodes(self) -> None:
         async for nodes in self._nodes.watch():
             self._records = nodes
-            for host in self._hosts.values():
+            for host in self.all.values():
                 self._tell_facts(host)
 
     def _tell_facts(self, host: Host) -> None:
@@ -231,7 +213,7 @@ class Hosts:
     async def _host_changed(
         self, kind: str, instance: Instance, tasks: dict[str, asyncio.Task[None]], group: asyncio.TaskGroup
     ) -> None:
-        known = self._hosts.get(instance.id)
+        known = self.all.get(instance.id)
         url = f"unix://{self._folder}/{instance.id}.sock" if self._folder else instance.meta.get("url", "")
         if kind != "down" and known is not None and known.client.address == url:
             known.instance, known.place = instance, place_of(instance)
@@ -240,14 +222,15 @@ class Hosts:
         if known is not None:
             log.info("host %s is gone", instance.id)
             self._lost_at = clock.monotonic_s()
-            await _cancel(tasks.pop(instance.id))
-            del self._hosts[instance.id]
+            tasks[instance.id].cancel()
+            await asyncio.gather(tasks.pop(instance.id), return_exceptions=True)
+            del self.all[instance.id]
             self.fleet.remove_host(instance.id)
             await known.client.close()
         if kind != "down" and url:
             log.info("host %s at %s", instance.id, url)
-            host = Host(instance, self._connect(url), is_awaited=not self._is_listed or known is not None)
-            self._hosts[instance.id] = host
+            host = Host(instance, HostClient(url), is_awaited=not self._is_listed or known is not None)
+            self.all[instance.id] = host
             self._tell_facts(host)
             tasks[instance.id] = group.create_task(self._follow(host), name=f"host {instance.id}")
         self.bell.ring()
@@ -255,10 +238,20 @@ class Hosts:
     async def _follow(self, host: Host) -> None:
         attempt = 0
         while True:
+            missing = set(host.jobs)  # what the snapshot does not name was removed while we were away
             try:
-                async for event in self._events(host):
+                async for event in host.client.events():
                     attempt = 0
-                    self._apply(host, event)
+                    if event.kind == "current":
+                        while missing:
+                            self._forget(host, missing.pop())
+                        host.is_current = host.was_current = True
+                        self._tell_facts(host)
+                    elif event.job is not None and event.kind == "removed":
+                        self._forget(host, event.job.spec.id)
+                    elif event.job is not None:
+                        missing.discard(event.job.spec.id)
+                        self._note(host, event.job, is_live=host.was_current)
                 reason = "it ended the stream"
             except ServiceError as error:
                 reason = error.message
@@ -269,29 +262,11 @@ class Hosts:
             await asyncio.sleep(_RETRY_S[min(attempt, len(_RETRY_S) - 1)])
             attempt += 1
 
-    async def _events(self, host: Host) -> AsyncIterator[JobEvent]:
-        """Yield changes, the snapshot folded into them: a job that it lacks is `removed`."""
-        missing: set[str] | None = set(host.jobs)
-        async for event in host.client.events():
-            if missing is not None and event.job is not None:
-                missing.discard(event.job.spec.id)
-            if missing is not None and event.kind == "current":
-                for job_id in missing:
-                    yield JobEvent(sequence=event.sequence, kind="removed", at=event.at, job=host.jobs[job_id])
-                missing = None
-            yield event
-
-    def _apply(self, host: Host, event: JobEvent) -> None:
-        if event.kind == "current":
-            host.is_current = host.was_current = True
-            self._tell_facts(host)
-        elif event.job is not None and event.kind == "removed":
-            host.jobs.pop(event.job.spec.id, None)
-            self.fleet.remove(event.job.spec.id)
-            self._told.discard(event.job.spec.id)
-            self.bell.ring()
-        elif event.job is not None:
-            self._note(host, event.job, is_live=host.was_current)
+    def _forget(self, host: Host, job_id: str) -> None:
+        host.jobs.pop(job_id, None)
+        self.fleet.remove(job_id)
+        self._told.discard(job_id)
+        self.bell.ring()
 
     def _note(self, host: Host, job: Job, *, is_live: bool = True) -> None:
         before = host.jobs.get(job.spec.id)
@@ -307,11 +282,6 @@ class Hosts:
         self._tell(before, job, is_live=is_live)
 
     def _tell(self, before: Job | None, job: Job, *, is_live: bool) -> None:
-        for listener in self.listeners:
-            listener(before, job, is_live=is_live)
+        if self.listener:
+            self.listener(before, job, is_live)
         self.bell.ring()
-
-
-async def _cancel(task: asyncio.Task[None]) -> None:
-    task.cancel()
-    await asyncio.gather(task, return_exceptions=True)

@@ -87,44 +87,36 @@ class Scheduler:
         """Schedule until cancelled."""
         for job in self._hosts.jobs():
             self._note_end(None, job)
-        self._hosts.listeners.append(self._job_changed)
+        self._hosts.listener = self._job_changed
         try:
             async with self._tasks as group:
+                group.create_task(self._relay(), name="scheduler relay")
                 group.create_task(self._turns(), name="scheduler turns")
                 group.create_task(self._write_events(), name="scheduler events")
                 group.create_task(self._sweeps(), name="scheduler sweeps")
                 group.create_task(self._removal.run(), name="removal")
         finally:
-            self._hosts.listeners.remove(self._job_changed)
+            self._hosts.listener = None
             self._hosts.forget_unseen()  # whoever leads now does not wait for what we asked for
 
     async def _turns(self) -> None:
-        async with asyncio.TaskGroup() as group:
-            woken = asyncio.Event()
-            group.create_task(self._relay(self._wanted, woken))
-            group.create_task(self._relay(self._hosts, woken))
-            while True:
-                woken.clear()
-                try:
-                    pause = await self.turn()
-                except ServiceError as error:
-                    log.warning("a turn was cut short: %s", error.message)
-                    self._everything_at, pause = 0.0, AGAIN_S
-                except Exception:
-                    log.exception("a turn failed")
-                    self._everything_at, pause = 0.0, COMPARE_S
-                try:
-                    async with asyncio.timeout(pause):
-                        await woken.wait()
-                except TimeoutError:
-                    pass
-
-    async def _relay(self, source: Wanted | Hosts, woken: asyncio.Event) -> None:
-        seen = source.bell.count
         while True:
-            await source.bell.wait(seen, COMPARE_S)
-            seen = source.bell.count
-            woken.set()
+            seen = self._hosts.bell.count
+            try:
+                pause = await self.turn()
+            except ServiceError as error:
+                log.warning("a turn was cut short: %s", error.message)
+                self._everything_at, pause = 0.0, AGAIN_S
+            except Exception:
+                log.exception("a turn failed")
+                self._everything_at, pause = 0.0, COMPARE_S
+            await self._hosts.bell.wait(seen, pause)
+
+    async def _relay(self) -> None:
+        """Have a change of what is wanted wake the loop, as a change of what runs does."""
+        while True:
+            await self._wanted.bell.wait(self._wanted.bell.count, COMPARE_S)
+            self._hosts.bell.ring()
 
     # one turn
 
@@ -348,7 +340,7 @@ class Scheduler:
 
     # what happened
 
-    def _job_changed(self, before: Job | None, job: Job, *, is_live: bool) -> None:
+    def _job_changed(self, before: Job | None, job: Job, is_live: bool) -> None:
         self._note_end(before, job)
         if is_live and (before is None or translate.state_of(before) != translate.state_of(job)):
             actual = translate.actual_job(job)

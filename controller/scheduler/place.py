@@ -1,13 +1,13 @@
 """Picks the host for a job, or says why none will do; pure. Called by `loop`, and by `jobs` for one-off jobs.
 
-Each constraint looks at one host and returns why it refuses the job, or nothing. Of the hosts that are left, the one
-with the fewest jobs of that kind wins, then the least loaded, then the lowest id.
+`refusal` has the constraints. Of the hosts that meet them, the one with the fewest jobs of that kind wins,
+then the least loaded, then the lowest id.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from controller.scheduler.diff import Claim, SeenJob
@@ -29,56 +29,23 @@ class Need:
     is_global: bool = False
 
 
-def has_volumes(need: Need, host: Host) -> str:
+def refusal(need: Need, host: Host) -> str:
+    """Return why a host cannot take the job, empty if it can."""
+    facts, claim = host.facts, need.claim
     for volume, home in need.homes.items():
         if home != host.id:
             return f"volume {volume.removeprefix(need.kind[0] + '.')} is on {home}"
-    return ""
-
-
-def is_reachable(_: Need, host: Host) -> str:
-    return "" if host.facts.is_reachable else "does not answer"
-
-
-def takes_jobs(need: Need, host: Host) -> str:
-    """What runs on every host does so until that one goes."""
-    return "is being drained" if host.facts.is_draining and not need.is_global else ""
-
-
-def has_tags(need: Need, host: Host) -> str:
+    if not facts.is_reachable:
+        return "does not answer"
+    if facts.is_draining and not need.is_global:  # what runs on every host does so until that one goes
+        return "is being drained"
     for name, value in need.tags.items():
-        if host.facts.tags.get(name) != value:
+        if facts.tags.get(name) != value:
             return f"has no tag {name}={value}"
-    return ""
-
-
-def has_ports(need: Need, host: Host) -> str:
-    taken = need.claim.numbers & host.numbers.keys() if need.claim.numbers else ()
-    return f"port {min(taken)} is taken" if taken else ""
-
-
-def has_memory(need: Need, host: Host) -> str:
-    asked, there = need.claim.memory_bytes, host.facts.memory_bytes
-    if not asked or not there or host.memory_bytes + asked <= there:
-        return ""
-    return f"has no {asked // MIB} MiB of memory left"
-
-
-CONSTRAINTS: tuple[Callable[[Need, Host], str], ...] = (
-    has_volumes,
-    is_reachable,
-    takes_jobs,
-    has_tags,
-    has_ports,
-    has_memory,
-)
-
-
-def refusal(need: Need, host: Host) -> str:
-    """Return why a host cannot take the job, empty if it can."""
-    for constraint in CONSTRAINTS:
-        if why := constraint(need, host):
-            return why
+    if claim.numbers and (taken := claim.numbers & host.numbers.keys()):
+        return f"port {min(taken)} is taken"
+    if claim.memory_bytes and 0 < facts.memory_bytes < host.memory_bytes + claim.memory_bytes:
+        return f"has no {claim.memory_bytes // MIB} MiB of memory left"
     return ""
 
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
+from msgspec.json import Decoder
 
 from controller import keys
 from controller.bell import Bell
@@ -24,10 +25,6 @@ from discovery.wire.errors import ServiceError
 
 log = logging.getLogger(__name__)
 _RETRY_S = 0.5
-
-
-def _decoder(into: Any) -> Callable[[bytes], Any]:
-    return msgspec.json.Decoder(into).decode
 
 
 class Wanted:
@@ -47,11 +44,11 @@ class Wanted:
         self._formations_of: defaultdict[str, set[str]] = defaultdict(set)
         self.bell = Bell()
         self._tables: Mapping[str, tuple[dict[str, Any], Callable[[bytes], Any]]] = {
-            keys.APPS: (self.apps, _decoder(App)),
-            keys.FORMATIONS: (self.formations, _decoder(Formation)),
-            keys.DEPLOYMENTS: (self.deployments, _decoder(Deployment)),
-            keys.SCHEDULES: (self.schedules, _decoder(Schedule)),
-            keys.DELETED: (self.deleted_apps, _decoder(float)),
+            keys.APPS: (self.apps, Decoder(App).decode),
+            keys.FORMATIONS: (self.formations, Decoder(Formation).decode),
+            keys.DEPLOYMENTS: (self.deployments, Decoder(Deployment).decode),
+            keys.SCHEDULES: (self.schedules, Decoder(Schedule).decode),
+            keys.DELETED: (self.deleted_apps, Decoder(float).decode),
             keys.PINS: (self.pins, bytes.decode),
         }
 
@@ -99,15 +96,12 @@ class Wanted:
                 if prefix == keys.FORMATIONS:
                     names = self._formations_of[app_id]
                     (names.discard if event.value is None else names.add)(name)
-                if event.value is None:
-                    table.pop(name, None)
-                else:
-                    self._put(table, name, event, decode)
+                try:
+                    if event.value is None:
+                        table.pop(name, None)
+                    else:
+                        table[name] = decode(event.value)
+                except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+                    log.error("%s does not decode: %s", event.key, error)
         if self.is_current:
             self.bell.ring()
-
-    def _put(self, table: dict[str, Any], name: str, event: WatchEvent, decode: Callable[[bytes], Any]) -> None:
-        try:
-            table[name] = decode(event.value or b"")
-        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            log.error("%s does not decode: %s", event.key, error)
