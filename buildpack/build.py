@@ -288,7 +288,7 @@ class Builder:
 
         async def relay(*, is_follow: bool) -> None:
             nonlocal seen
-            async for line in self._controller.log(app.id, is_follow=is_follow, job=job.id):
+            async for line in self._controller.job_log(app.id, job.id, is_follow=is_follow):
                 if line.sequence > seen:
                     seen = line.sequence
                     await say(line.text)

@@ -60,17 +60,12 @@ class ControllerClient:
         self._callers: dict[str, Caller] = {}
         self._last = ""
 
-    async def close(self) -> None:
-        """Close all connections."""
-        for caller in self._callers.values():
-            await caller.close()
-        self._callers.clear()
-
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self.close()
+        for caller in self._callers.values():
+            await caller.close()
 
     async def _locate(self) -> str:
         """Return an address where the controller is: the last one, while an instance is there. Raises `Unavailable`."""
@@ -169,10 +164,6 @@ class ControllerClient:
         """List an app's living jobs, or with `is_all` also the ended ones that hosts remember."""
         return await self._ask("GET", f"/apps/{app}/jobs", list[ActualJob], **({"all": "1"} if is_all else {}))
 
-    async def waiting(self, app: str) -> dict[str, str]:
-        """Return the process types whose jobs no node can take now, and why."""
-        return await self._ask("GET", f"/apps/{app}/waiting", dict[str, str])
-
     async def run_job(self, app: str, new: NewJob) -> ActualJob:
         """Start a one-off job."""
         return await self._ask("POST", f"/apps/{app}/jobs", ActualJob, new)
@@ -186,13 +177,9 @@ class ControllerClient:
         """Yield the job now and after each change; ends once it has ended."""
         return self._follow(f"/apps/{app}/jobs/{job}/wait", ActualJob)
 
-    def log(
-        self, app: str, *, is_follow: bool = False, lines: int = 0, type: str = "", job: str = ""
-    ) -> AsyncIterator[LogLine]:
-        """Yield an app's log: the last `lines` (0 = all that is kept), then with `is_follow` what comes."""
-        query = {"follow": "1"} if is_follow else {}
-        query |= {name: value for name, value in (("type", type), ("job", job)) if value}
-        return self._follow(f"/apps/{app}/log", LogLine, **query, **({"lines": str(lines)} if lines else {}))
+    def job_log(self, app: str, job: str, *, is_follow: bool) -> AsyncIterator[LogLine]:
+        """Yield what is kept of a job's log, then with `is_follow` what comes."""
+        return self._follow(f"/apps/{app}/log", LogLine, job=job, **({"follow": "1"} if is_follow else {}))
 
     async def key(self, fingerprint: str) -> Key:
         """Return a key by fingerprint, MD5 (`15:2d:…`) or `SHA256:…`. Raises `KeyNotFound`."""

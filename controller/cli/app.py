@@ -6,7 +6,6 @@ import re
 import sys
 from argparse import Namespace
 from contextlib import suppress
-from typing import Any
 
 from controller.cli import git, output
 from controller.cli.command import YES, Failed, argument, command
@@ -67,21 +66,6 @@ def show_all(session: Session, arguments: Namespace) -> None:
         output.table(("ID", "NAME"), [(app.id, app.name) for app in sorted(apps, key=lambda app: app.name)])
 
 
-def _describe(session: Session) -> dict[str, Any]:
-    app = session.ask("GET", session.path(), App)
-    routes = session.ask("GET", session.path("routes"), list[RouteStatus])
-    formations = session.ask("GET", session.path("formations"), list[Formation])
-    number = session.ask("GET", session.path("releases", app.release_id), Release).number if app.release_id else 0
-    counts = next((f.processes for f in formations if f.release_id == app.release_id), {})
-    return {
-        "app": app,
-        "git_url": git.url_of(session.cluster.git_address, app.name),
-        "urls": [route_url(route, session.cluster.git_address) for route in routes],
-        "release": f"v{number}" if number else "",
-        "processes": counts,
-    }
-
-
 def route_url(route: Route, git_address: str) -> str:
     """Say a route as the URL that reaches it; git goes through the same router."""
     if route.kind == "tcp":
@@ -93,16 +77,22 @@ def route_url(route: Route, git_address: str) -> str:
 @command("info", "flynn -a example info", has_json=True, needs_app=True)
 def info(session: Session, arguments: Namespace) -> None:
     """Show an app's addresses and state."""
-    facts = _describe(session)
+    app = session.ask("GET", session.path(), App)
+    routes = session.ask("GET", session.path("routes"), list[RouteStatus])
+    formations = session.ask("GET", session.path("formations"), list[Formation])
+    name = f"v{session.ask('GET', session.path('releases', app.release_id), Release).number}" if app.release_id else ""
+    counts = next((f.processes for f in formations if f.release_id == app.release_id), {})
+    git_url = git.url_of(session.cluster.git_address, app.name)
+    urls = [route_url(route, session.cluster.git_address) for route in routes]
     if arguments.is_json:
-        output.print_json(facts)
+        output.print_json({"app": app, "git_url": git_url, "urls": urls, "release": name, "processes": counts})
         return
-    print(f"=== {facts['app'].name}")
-    print(f"Git URL:  {facts['git_url']}")
-    for url in facts["urls"]:
+    print(f"=== {app.name}")
+    print(f"Git URL:  {git_url}")
+    for url in urls:
         print(f"{'TCP' if url.startswith('tcp:') else 'Web'} URL:  {url}")
-    print(f"Release:  {facts['release'] or 'none yet: git push ' + REMOTE + ' main'}")
-    print("Scale:    " + (" ".join(f"{kind}={n}" for kind, n in sorted(facts["processes"].items())) or "nothing runs"))
+    print(f"Release:  {name or 'none yet: git push ' + REMOTE + ' main'}")
+    print("Scale:    " + (" ".join(f"{kind}={n}" for kind, n in sorted(counts.items())) or "nothing runs"))
 
 
 @command(

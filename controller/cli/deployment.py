@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from argparse import Namespace
 from typing import Any
+from urllib.parse import quote
 
 from msgspec import UNSET, UnsetType
 
@@ -120,7 +121,6 @@ def show_all(session: Session, arguments: Namespace) -> None:
 )
 def show(session: Session, arguments: Namespace) -> None:
     """Show one deployment."""
-    from urllib.parse import quote
 
     if not arguments.id.strip("./"):
         raise Invalid(f"deployment id {arguments.id!r}", hint="as `flynn deployment list` shows it")

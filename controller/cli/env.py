@@ -81,7 +81,8 @@ def set_(session: Session, arguments: Namespace) -> None:
 
     Makes a release and deploys it: new jobs come up before the old ones go.
     """
-    _change(session, arguments.type, parse_assignments(arguments.assignments), ())
+    added, current = parse_assignments(arguments.assignments), current_release(session)
+    _change(session, current, arguments.type, _env(current, arguments.type) | added)
 
 
 @command("env unset", "flynn env unset COLOUR", _TYPE, argument("keys", metavar="KEY", nargs="+"), needs_app=True)
@@ -91,20 +92,17 @@ def unset(session: Session, arguments: Namespace) -> None:
     Makes a release and deploys it: new jobs come up before the old ones go.
     """
     keys = tuple(parse_key(key) for key in arguments.keys)
-    present = _env(current_release(session), arguments.type)
+    current = current_release(session)
+    present = _env(current, arguments.type)
     if missing := [key for key in keys if key not in present]:
         raise NotFound(f"{missing[0]} is not set", hint="`flynn env` lists what is")
-    _change(session, arguments.type, {}, keys)
+    _change(session, current, arguments.type, {key: value for key, value in present.items() if key not in keys})
 
 
-def _change(session: Session, kind: str, added: dict[str, str], removed: tuple[str, ...]) -> None:
-    current = current_release(session)
-    before = _env(current, kind)
-    after = {key: value for key, value in (before | added).items() if key not in removed}
-    if after == before and current is not None:
+def _change(session: Session, current: Release | None, kind: str, after: dict[str, str]) -> None:
+    if current is not None and after == _env(current, kind):
         print("nothing to change")
-        return
-    if kind and current is not None:
+    elif kind and current is not None:
         process = msgspec.structs.replace(current.processes[kind], env=after)
         change(session, current, next_release(current, processes=current.processes | {kind: process}))
     else:

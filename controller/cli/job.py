@@ -16,6 +16,7 @@ from controller.cli.session import Session
 from controller.errors import AppNotFound
 from controller.types import ActualJob, NewJob, Release
 from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
+from hostd.types import parse_job_id
 
 
 @command(
@@ -86,14 +87,8 @@ def _row(job: ActualJob, releases: list[Release], arguments: Namespace) -> list[
 def kill(session: Session, arguments: Namespace) -> None:
     """Stop jobs; the scheduler replaces those of the formation."""
     for job in arguments.jobs:
-        session.ask("DELETE", session.path("jobs", _id(job)))
+        session.ask("DELETE", session.path("jobs", parse_job_id(job)))
         print(f"Job {job} killed")
-
-
-def _id(text: str) -> str:
-    from hostd.types import parse_job_id
-
-    return parse_job_id(text)
 
 
 @command(

@@ -7,6 +7,8 @@ import time
 from argparse import Namespace
 from typing import TextIO
 
+import msgspec
+
 from controller.cli import output
 from controller.cli.command import argument, command
 from controller.cli.session import Session
@@ -78,8 +80,6 @@ def log(session: Session, arguments: Namespace) -> None:
 def _print(line: LogLine, arguments: Namespace) -> None:
     stream: TextIO = sys.stderr if arguments.is_split and line.stream == STDERR else sys.stdout
     if arguments.is_json:
-        import msgspec
-
         text = msgspec.json.encode(line).decode()
     else:
         text = line.text if arguments.is_raw else f"{prefix(line)} {line.text}"

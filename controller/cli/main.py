@@ -11,14 +11,10 @@ import os
 import sys
 from contextlib import suppress
 from importlib import import_module
-from typing import TYPE_CHECKING
 
 from controller.cli.command import EXIT_CODES, Command, Failed
 from discovery.wire.errors import Invalid, ServiceError
 from discovery.wire.screen import guard
-
-if TYPE_CHECKING:
-    import argparse
 
 NOUNS: dict[str, tuple[str, str]] = {
     "cluster": ("cluster", "say which clusters there are: list, add, remove, default"),
@@ -106,7 +102,7 @@ def run(argv: list[str]) -> int:
     if command is None:
         print(group_help(ALIASES.get(words[0], words[0])))
         return 0
-    arguments = parse(command, rest)
+    arguments = command.parser().parse_args(rest)
     if app and "apps" in arguments:  # `flynn -a APP key add` is meant like `flynn key add -a APP`
         arguments.apps = [app, *arguments.apps]
     from controller.cli.session import Session
@@ -115,11 +111,6 @@ def run(argv: list[str]) -> int:
         app=getattr(arguments, "app", None) or app, cluster=getattr(arguments, "cluster", None) or cluster
     )
     return command.run(session, arguments) or 0
-
-
-def parse(command: Command, rest: list[str]) -> argparse.Namespace:
-    """Parse the arguments after the command's words."""
-    return command.parser().parse_args(rest)
 
 
 def _globals(argv: list[str]) -> tuple[str, str, list[str]]:

@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any, Self
 
+import msgspec
+
 from discovery.wire import clock
 from discovery.wire.errors import Invalid
 from discovery.wire.screen import steer
@@ -30,7 +32,6 @@ def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 def print_json(value: Any) -> None:
     """Print a value as indented JSON."""
-    import msgspec
 
     print(msgspec.json.format(msgspec.json.encode(value), indent=2).decode())
 

@@ -18,11 +18,11 @@ from discovery.wire.errors import Conflict, Invalid, NotFound
 _RELEASE = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]{0,62}")
 
 
-def parse_release(text: str) -> str:
-    """Return a release's id or `vN`. Raises `Invalid`."""
+def _named(session: Session, text: str) -> Release:
+    """Return the release with this id or `vN`. Raises `Invalid`, `NotFound`."""
     if not _RELEASE.fullmatch(text):
         raise Invalid(f"release {text!r}", hint="an id or vN, as `flynn release` lists them")
-    return text
+    return session.ask("GET", session.path("releases", text), Release)
 
 
 @command("release list", "flynn release", has_json=True, needs_app=True)
@@ -50,11 +50,8 @@ def show_all(session: Session, arguments: Namespace) -> None:
 )
 def show(session: Session, arguments: Namespace) -> None:
     """Show a release."""
-    if arguments.release:
-        release = session.ask("GET", session.path("releases", parse_release(arguments.release)), Release)
-    elif (found := current_release(session)) is not None:
-        release = found
-    else:
+    release = _named(session, arguments.release) if arguments.release else current_release(session)
+    if release is None:
         raise NotFound("the app has no release yet", hint="git push flynn main")
     if arguments.is_json:
         output.print_json(release)
@@ -83,10 +80,7 @@ def rollback(session: Session, arguments: Namespace) -> None:
     New jobs come up before the old ones go. At a terminal it asks first.
     """
     current = current_release(session)
-    if arguments.release:
-        target = session.ask("GET", session.path("releases", parse_release(arguments.release)), Release)
-    else:
-        target = _before(session, current)
+    target = _named(session, arguments.release) if arguments.release else _before(session, current)
     if current is not None and target.id == current.id:
         raise Conflict(f"v{target.number} is the current release", hint="`flynn release` lists the others")
     if not arguments.is_yes and sys.stdin.isatty():

@@ -5,6 +5,8 @@ from __future__ import annotations
 from argparse import BooleanOptionalAction, Namespace
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from controller.cli import output
 from controller.cli.app import route_url
 from controller.cli.command import argument, command
@@ -24,7 +26,7 @@ def show(session: Session, arguments: Namespace) -> None:
     """List an app's routes."""
     routes = session.ask("GET", session.path("routes"), list[RouteStatus])
     if arguments.is_json:
-        output.print_json([_public(route) for route in routes])
+        output.print_json([replace(route, private_key="") for route in routes])  # which is never printed
         return
     rows = [
         (
@@ -34,13 +36,6 @@ def show(session: Session, arguments: Namespace) -> None:
         for route in routes
     ]
     output.table(("ROUTE", "SERVICE", "ID", "STICKY", "TLS", "PROBLEM"), rows)
-
-
-def _public(route: Route) -> Route:
-    """Return a route without its private key, which is never printed."""
-    import msgspec
-
-    return msgspec.structs.replace(route, private_key="")
 
 
 def _name(route: Route) -> str:
@@ -150,13 +145,13 @@ def _find(session: Session, name: str) -> RouteStatus:
     """Return the route with this id, or that routes this domain or port."""
     wanted = name.removesuffix("/")
     routes = session.ask("GET", session.path("routes"), list[RouteStatus])
-    found = [
-        route
-        for route in routes
-        if wanted in (route.id, f"{route.kind}/{route.id}", _name(route), _name(route).removesuffix("/"))
-        or wanted == _name(route).removeprefix("http:").removesuffix("/")
-    ]
+    found = [route for route in routes if wanted in _spellings(route)]
     if len(found) != 1:
         problem = f"{len(found)} routes match {wanted!r}" if found else f"no route {wanted!r}"
         raise NotFound(problem, hint="`flynn route` lists the app's routes with their ids")
     return found[0]
+
+
+def _spellings(route: Route) -> tuple[str, ...]:
+    name = _name(route).removesuffix("/")
+    return route.id, f"{route.kind}/{route.id}", name, name.removeprefix("http:")

@@ -30,6 +30,7 @@ from router.types import Route, RouteStatus
 if TYPE_CHECKING:
     from discovery.wire.websocket import WebSocket
 from controller import client
+from hostd.types import LogLine
 
 
 class ControllerClient(client.ControllerClient):
@@ -91,6 +92,13 @@ class ControllerClient(client.ControllerClient):
         query = {"logs": "1"} if has_logs else {}
         async with self._reached() as caller, caller.websocket(f"/apps/{app}/jobs/{job}/attach", query) as websocket:
             yield websocket
+
+    async def waiting(self, app: str) -> dict[str, str]:
+        return await self._ask("GET", f"/apps/{app}/waiting", dict[str, str])
+
+    def log(self, app: str, *, is_follow: bool = False, **query: object) -> AsyncIterator[LogLine]:
+        asked = {name: str(value) for name, value in query.items()} | ({"follow": "1"} if is_follow else {})
+        return self._follow(f"/apps/{app}/log", LogLine, **asked)
 
     async def all_routes(self) -> list[RouteStatus]:
         return await self._ask("GET", "/routes", list[RouteStatus])

@@ -32,7 +32,7 @@ def test_every_help_has_its_sentence_an_example_that_parses_and_the_exit_codes(b
     found, arguments = cli.find(rest)
     assert found is not None
     assert found.words == command.words
-    cli.parse(found, arguments)
+    found.parser().parse_args(arguments)
 
 
 def test_reading_commands_take_json() -> None:
