@@ -42,7 +42,6 @@ class Floor:
             upper=Path("/@JOB@/upper"),
             work=Path("/@JOB@/work"),
             kernel=probe(),
-            has_init=True,
         )
         (folder / "plan").write_text(plan_text(steps).replace("/@JOB@", "@JOB@"))
         (folder / "floor-jobs").mkdir()

@@ -118,7 +118,6 @@ class Ours:
                 upper=job / "upper",
                 work=job / "work",
                 kernel=self._kernel,
-                has_init=True,
             ),
             root=str(job / "root"),
             cgroup_procs=self._cgroups.add(job_id),

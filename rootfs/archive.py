@@ -7,7 +7,6 @@ with tar. Refuses sparse members and anything but plain files. Called by `rootfs
 
 from __future__ import annotations
 
-import io
 import os
 import posixpath
 import stat
@@ -16,7 +15,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Any, Protocol
+from typing import IO, Any
 
 from netns import syscalls
 from netns.errors import KernelError
@@ -28,13 +27,6 @@ _LIMITS = Limits(bytes_max=64 * 1024**3)
 _ENTRIES_MAX = 20_000
 _LINKS_MAX = 8
 _CHUNK_BYTES = 1024 * 1024
-
-
-class Source(Protocol):
-    """Files by name."""
-
-    def has(self, name: str) -> bool: ...
-    def open(self, name: str) -> IO[bytes]: ...
 
 
 def read(source: Source, name: str) -> bytes:
@@ -115,16 +107,16 @@ class _Archive:
     """A plain tar; members are found once, their bytes are read where they lie."""
 
     def __init__(self, file: Any) -> None:
-        self._fd = file.fileno()
-        self._places: dict[str, tuple[int, int]] = {}
+        self._members: dict[str, tarfile.TarInfo] = {}
         self._links: dict[str, str] = {}
         try:
-            with tarfile.open(fileobj=file, mode="r:", tarinfo=BoundedTarInfo, encoding="utf-8") as tar:
-                for count, member in enumerate(tar, 1):
-                    if count > _ENTRIES_MAX:
-                        raise ImageInvalid(f"the archive has more than {_ENTRIES_MAX} entries")
-                    self._add(member)
-                    tar.members.clear()  # type: ignore[attr-defined]  # it would remember them all
+            self._tar = tarfile.open(fileobj=file, mode="r:", tarinfo=BoundedTarInfo, encoding="utf-8")
+            for count, member in enumerate(self._tar, 1):
+                if count > _ENTRIES_MAX:
+                    raise ImageInvalid(f"the archive has more than {_ENTRIES_MAX} entries")
+                member.pax_headers = {}  # tarfile has applied them, and each has a copy of the global ones
+                self._add(member)
+                self._tar.members.clear()  # type: ignore[attr-defined]  # it would remember them all
         except LayerInvalid as error:
             raise ImageInvalid(f"the archive has {error}") from error
 
@@ -134,7 +126,7 @@ class _Archive:
             return
         self._links.pop(name, None)
         if member.isreg():
-            self._places[name] = (member.offset_data, member.size)
+            self._members[name] = member
         elif member.issym():
             self._links[name] = posixpath.normpath(posixpath.join(posixpath.dirname(name), member.linkname))
         elif member.islnk():
@@ -142,36 +134,23 @@ class _Archive:
         else:
             raise ImageInvalid(f"{name[:200]!r} is not a plain file")
 
-    def _find(self, name: str) -> tuple[int, int] | None:
+    def _find(self, name: str) -> tarfile.TarInfo | None:
         name = posixpath.normpath(name)
         for _ in range(_LINKS_MAX):
             if name not in self._links:
                 break
             name = self._links[name]
-        return self._places.get(name)
+        return self._members.get(name)
 
     def has(self, name: str) -> bool:
         return self._find(name) is not None
 
     def open(self, name: str) -> IO[bytes]:
-        found = self._find(name)
-        if found is None:
+        member = self._find(name)
+        if member is None or (file := self._tar.extractfile(member)) is None:
             raise ImageInvalid(f"the archive has no {name[:200]!r}")
-        return io.BufferedReader(_Section(self._fd, *found), _CHUNK_BYTES)
+        return file
 
 
-class _Section(io.RawIOBase):
-    def __init__(self, fd: int, start: int, size_bytes: int) -> None:
-        self._fd, self._at, self._left = fd, start, size_bytes
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        chunk = os.pread(self._fd, min(len(buffer), self._left), self._at)
-        if self._left and buffer and not chunk:
-            raise EOFError("the archive ends too early")
-        self._at += len(chunk)
-        self._left -= len(chunk)
-        buffer[: len(chunk)] = chunk
-        return len(chunk)
+Source = _Directory | _Archive
+"""Files by name."""

@@ -22,6 +22,8 @@ Resolve = Callable[[str], Awaitable[list[tuple[str, int]]]]
 
 _SERVICE_SUFFIX = ".discoverd"
 _BATCH_BYTES = 1024 * 1024
+_CONNECT_S = 5.0
+_STALL_S = 30.0
 _ATTEMPTS = 3
 _PAUSE_S = 0.5
 
@@ -29,18 +31,9 @@ _PAUSE_S = 0.5
 class Artifacts:
     """Fetches into one store. `resolve` takes a service's name and returns addresses, best first."""
 
-    def __init__(
-        self,
-        store: Store,
-        *,
-        resolve: Resolve | None = None,
-        connect_timeout_s: float = 5.0,
-        stall_timeout_s: float = 30.0,
-    ) -> None:
+    def __init__(self, store: Store, *, resolve: Resolve | None = None) -> None:
         self._store = store
         self._resolve = resolve
-        self._connect_timeout_s = connect_timeout_s
-        self._stall_timeout_s = stall_timeout_s
 
     async def fetch(self, url: str, digest: str, size_bytes: int | None = None) -> Path:
         """Return the blob's path in the store, fetched first if it is not there.
@@ -81,14 +74,14 @@ class Artifacts:
             return [(host, url.port)]
         if self._resolve is None:
             raise FetchFailed(f"nothing here resolves {host}")
-        return [(address, port) for address, port in await self._resolve(host.removesuffix(_SERVICE_SUFFIX))]
+        return list(await self._resolve(host.removesuffix(_SERVICE_SUFFIX)))
 
     async def _fetch_from(
         self, url: SplitResult, host: str, port: int | None, digest: str, size_bytes: int | None
     ) -> None:
         """Fetch in a thread: the loop has jobs to look after. If we are cancelled, that ends at once."""
         kind = HTTPSConnection if url.scheme == "https" else HTTPConnection
-        download = _Download(kind(host, port, timeout=self._connect_timeout_s), url, self._stall_timeout_s)
+        download = _Download(kind(host, port, timeout=_CONNECT_S), url)
         try:
             await asyncio.to_thread(download.take, self._store, digest, size_bytes)
         finally:
@@ -98,10 +91,9 @@ class Artifacts:
 class _Download:
     """One blob from one server. Where it breaks off it is resumed, as long as each try brings more (RFC 9110, 14)."""
 
-    def __init__(self, connection: HTTPConnection, url: SplitResult, stall_timeout_s: float) -> None:
+    def __init__(self, connection: HTTPConnection, url: SplitResult) -> None:
         self._connection = connection
         self._url = url
-        self._stall_timeout_s = stall_timeout_s
         self._link: socket.socket | None = None
         self._is_cancelled = False
 
@@ -130,7 +122,7 @@ class _Download:
         self._link = connection.sock
         if self._is_cancelled:
             raise FetchFailed(f"{url.geturl()} is no longer wanted")
-        connection.sock.settimeout(self._stall_timeout_s)
+        connection.sock.settimeout(_STALL_S)
         headers = {"Range": f"bytes={offset_bytes}-"} if offset_bytes else {}
         connection.request("GET", (url.path or "/") + ("?" + url.query if url.query else ""), headers=headers)
         return connection.getresponse()

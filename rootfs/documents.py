@@ -9,14 +9,16 @@ Source: OCI image-spec `manifest.md`, `image-index.md`, `config.md`; distributio
 
 from __future__ import annotations
 
+import hashlib
 import os
 import posixpath
+from collections.abc import Iterable
 from typing import Any, TypeVar
 
 import msgspec
 
 from rootfs.errors import ImageInvalid, NameInvalid
-from rootfs.types import MEDIA_INDEX, MEDIA_MANIFEST, ImageConfig, Layer, hex_of
+from rootfs.types import MEDIA_CONFIG, MEDIA_INDEX, MEDIA_MANIFEST, ImageConfig, Layer, hex_of
 
 _DOCKER = "application/vnd.docker.distribution.manifest."
 MANIFEST_TYPES = (MEDIA_MANIFEST, _DOCKER + "v2+json")
@@ -29,8 +31,8 @@ _INDEX_ENTRIES_MAX = 1000
 _PARTS_MAX = 4096
 _TEXT_BYTES_MAX = 128 * 1024
 _LAYER_BYTES_MAX = 16 * 1024**3
-_CONFIG_BYTES_MAX = DOCUMENT_BYTES_MAX
-ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "riscv64": "riscv64", "ppc64le": "ppc64le", "s390x": "s390x"}
+ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(os.uname().machine, os.uname().machine)
+"""This machine's, as images name it."""
 
 T = TypeVar("T")
 
@@ -152,22 +154,20 @@ def check(part: Descriptor, bytes_max: int, what: str) -> None:
         raise ImageInvalid(f"{what} {part.digest} of {part.size} bytes, not 0 to {bytes_max}")
 
 
-def choose(index: Index, machine: str = "") -> Descriptor:
-    """Return the entry for this machine (or `machine`, as `uname -m` says it). Raises `ImageInvalid`."""
-    wanted = machine or os.uname().machine
-    architecture = ARCHITECTURES.get(wanted, wanted)
+def choose(index: Index) -> Descriptor:
+    """Return the entry for this machine. Raises `ImageInvalid`."""
     fitting = [
         entry
         for entry in index.manifests
         if entry.platform is not None
-        and (entry.platform.os, entry.platform.architecture) == ("linux", architecture)
+        and (entry.platform.os, entry.platform.architecture) == ("linux", ARCHITECTURE)
         and (entry.media_type in MANIFEST_TYPES + INDEX_TYPES or not entry.media_type)
     ]
     if not fitting and index.manifests and all(entry.platform is None for entry in index.manifests):
         return index.manifests[0]  # its config says for which machine it is
     if not fitting:
         found = sorted({f"{e.platform.os}/{e.platform.architecture}" for e in index.manifests if e.platform})
-        raise ImageInvalid(f"no image for linux/{architecture}, only {', '.join(found)[:200] or 'nameless ones'}")
+        raise ImageInvalid(f"no image for linux/{ARCHITECTURE}, only {', '.join(found)[:200] or 'nameless ones'}")
     # The plainest variant: one for newer processors would not start on an older one.
     return min(fitting, key=lambda entry: entry.platform.variant if entry.platform else "")
 
@@ -175,7 +175,7 @@ def choose(index: Index, machine: str = "") -> Descriptor:
 def manifest_of(content: bytes) -> Manifest:
     """Read a manifest. Raises `ImageInvalid`."""
     manifest = decode(content, Manifest, "the manifest")
-    check(manifest.config, _CONFIG_BYTES_MAX, "the config")
+    check(manifest.config, DOCUMENT_BYTES_MAX, "the config")
     if len(manifest.layers) > LAYERS_MAX:
         raise ImageInvalid(f"{len(manifest.layers)} layers, more than {LAYERS_MAX}")
     for layer in manifest.layers:
@@ -185,14 +185,27 @@ def manifest_of(content: bytes) -> Manifest:
     return manifest
 
 
-def config_of(content: bytes, layers: int, machine: str = "") -> Config:
+def new_manifest(config: bytes, layers: Iterable[Layer]) -> bytes:
+    """Write the manifest of a config and layers, bottom first; the same ones give the same bytes."""
+    document = {
+        "schemaVersion": 2,
+        "mediaType": MEDIA_MANIFEST,
+        "config": {"mediaType": MEDIA_CONFIG, "digest": digest_of(config), "size": len(config)},
+        "layers": [{"mediaType": each.media_type, "digest": each.digest, "size": each.size_bytes} for each in layers],
+    }
+    return msgspec.json.encode(document, order="deterministic")
+
+
+def digest_of(content: bytes) -> str:
+    return "sha256:" + hashlib.sha256(content).hexdigest()
+
+
+def config_of(content: bytes, layers: int) -> Config:
     """Read the config of a manifest with so many layers. Raises `ImageInvalid`, also if it is for another machine."""
     config = decode(content, Config, "the config")
-    wanted = machine or os.uname().machine
-    architecture = ARCHITECTURES.get(wanted, wanted)
-    if (config.os or "linux", config.architecture or architecture) != ("linux", architecture):
+    if (config.os or "linux", config.architecture or ARCHITECTURE) != ("linux", ARCHITECTURE):
         raise ImageInvalid(
-            f"an image for {config.os[:40]}/{config.architecture[:40]}, this host is linux/{architecture}"
+            f"an image for {config.os[:40]}/{config.architecture[:40]}, this host is linux/{ARCHITECTURE}"
         )
     if config.rootfs.type != "layers":
         raise ImageInvalid(f"a root file system of {config.rootfs.type[:40]!r}, not of layers")

@@ -13,12 +13,10 @@ from __future__ import annotations
 import hashlib
 import posixpath
 import re
+import shutil
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
-
-import msgspec
 
 from rootfs import archive, documents
 from rootfs.archive import Source
@@ -28,12 +26,11 @@ from rootfs.layerstream import Limits
 from rootfs.reference import local_name
 from rootfs.store import CHUNK_BYTES, Store
 from rootfs.types import (
-    MEDIA_CONFIG,
-    MEDIA_MANIFEST,
     MEDIA_TAR,
     MEDIA_TAR_GZIP,
     MEDIA_TAR_ZSTD,
     Image,
+    Layer,
     hex_of,
     parse_image_name,
 )
@@ -177,7 +174,7 @@ def resolve(content: bytes, read: Callable[[Descriptor], bytes], said: str = "")
 
 def checked(content: bytes, part: Descriptor) -> bytes:
     """Return the bytes if they are what the descriptor says. Raises `BlobMismatch`."""
-    digest = _digest(content)
+    digest = documents.digest_of(content)
     if digest != part.digest or len(content) != part.size:
         raise BlobMismatch(f"{part.digest} of {part.size} bytes is {digest} of {len(content)} bytes")
     return content
@@ -197,8 +194,7 @@ class _Found:
                 source.open(self.places.get(part.digest) or _blob_name(part.digest)) as file,
                 store.new_blob(part.digest, part.size, inspect=inspect) as writer,
             ):
-                while chunk := file.read(CHUNK_BYTES):
-                    writer.write(chunk)
+                shutil.copyfileobj(file, writer, CHUNK_BYTES)
 
         return fetch
 
@@ -208,7 +204,7 @@ def _find(source: Source) -> list[_Found]:
         return _of_layout(source)
     if source.has("manifest.json"):
         saved = documents.decode(archive.read(source, "manifest.json"), tuple[Saved, ...], "manifest.json")
-        return [_Found(said=said, **_of_saved(source, each)) for each in saved for said in each.repo_tags or ("",)]
+        return [_of_saved(source, each, said) for each in saved for said in each.repo_tags or ("",)]
     raise ImageInvalid("no image", hint="an OCI archive, an OCI layout directory, or what `docker save` wrote")
 
 
@@ -238,30 +234,21 @@ def _said_of(notes: dict[str, str]) -> str:
     return next((text for text in texts if "/" in text or ":" in text), texts[1])
 
 
-def _of_saved(source: Source, saved: Saved) -> dict[str, Any]:
+def _of_saved(source: Source, saved: Saved, said: str) -> _Found:
     """Make the manifest that `docker save` does not write; the config stays as it is."""
     config = archive.read(source, saved.config)
     stem = posixpath.basename(saved.config).removesuffix(".json")
-    digest = _digest(config)
+    digest = documents.digest_of(config)
     if _HEX.fullmatch(stem) and digest != f"sha256:{stem}":
         raise BlobMismatch(f"config {saved.config[:200]} has digest {digest}")
     if len(saved.layers or ()) > documents.LAYERS_MAX:
         raise ImageInvalid(f"{len(saved.layers or ())} layers, more than {documents.LAYERS_MAX}")
-    layers, places = [], {digest: saved.config}
-    for name in saved.layers or ():
-        layer = _measure(source, name)
-        layers.append(layer)
-        places[layer["digest"]] = name
-    document = {
-        "schemaVersion": 2,
-        "mediaType": MEDIA_MANIFEST,
-        "config": {"mediaType": MEDIA_CONFIG, "digest": digest, "size": len(config)},
-        "layers": layers,
-    }
-    return {"manifest": msgspec.json.encode(document, order="deterministic"), "places": places}
+    layers = [_measure(source, name) for name in saved.layers or ()]
+    places = {layer.digest: name for layer, name in zip(layers, saved.layers or (), strict=True)}
+    return _Found(said=said, manifest=documents.new_manifest(config, layers), places={digest: saved.config, **places})
 
 
-def _measure(source: Source, name: str) -> dict[str, Any]:
+def _measure(source: Source, name: str) -> Layer:
     hashing, size, media_type = hashlib.sha256(), 0, MEDIA_TAR
     with source.open(name) as file:
         while chunk := file.read(CHUNK_BYTES):
@@ -273,15 +260,11 @@ def _measure(source: Source, name: str) -> dict[str, Any]:
     stem = posixpath.basename(name)
     if _HEX.fullmatch(stem) and stem != hashing.hexdigest():
         raise BlobMismatch(f"layer {name[:200]} has digest sha256:{hashing.hexdigest()}")
-    return {"mediaType": media_type, "digest": f"sha256:{hashing.hexdigest()}", "size": size}
+    return Layer(digest=f"sha256:{hashing.hexdigest()}", size_bytes=size, media_type=media_type)
 
 
 def _blob_name(digest: str) -> str:
     return f"blobs/sha256/{hex_of(digest)}"
-
-
-def _digest(content: bytes) -> str:
-    return "sha256:" + hashlib.sha256(content).hexdigest()
 
 
 def _stem(path: Path) -> str:

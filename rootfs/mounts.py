@@ -125,14 +125,13 @@ def plan(
     work: Path,
     kernel: KernelPaths,
     binds: Iterable[Bind] = (),
-    has_init: bool = True,
     shm_bytes: int = 64 * 1024 * 1024,
     cgroups: Mapping[str, str] | None = None,
     uid_base: int = 0,
     idmaps: Sequence[str] = (),
     attached: Sequence[tuple[str, str, bool]] = (),
 ) -> list[Step]:
-    """Return the steps for one job. `lower` is bottom first; its last one is the host layer if `has_init`.
+    """Return the steps for one job. `lower` is bottom first; its last one is the host layer.
 
     `cgroups` are the job's own, read-only below /sys/fs/cgroup: directories of the host by controller, or the one of
     cgroup v2 by "". With a `uid_base` (what the host calls uid 0 of the job) `idmaps` are the host's paths
@@ -144,7 +143,7 @@ def plan(
     steps.extend(("attach", *each) for each in attached)
     steps.extend(_overlay(lower, upper, work))
     steps.append(("mount", "proc", "/proc", "proc", _SAFE, None))
-    steps.extend(_dev(has_init=has_init, has_mqueue=kernel.has_mqueue, shm_bytes=shm_bytes, uid_base=uid_base))
+    steps.extend(_dev(has_mqueue=kernel.has_mqueue, shm_bytes=shm_bytes, uid_base=uid_base))
     steps.append(("mount", "sysfs", "/sys", "sysfs", _SAFE | MS_RDONLY, None))
     steps.extend(_hidden(kernel))
     steps.extend(_cgroup_view(cgroups or {}))
@@ -200,14 +199,13 @@ def _cgroup_view(cgroups: Mapping[str, str]) -> list[Step]:
 
 
 @lru_cache(64)
-def _dev(*, has_init: bool, has_mqueue: bool, shm_bytes: int, uid_base: int) -> tuple[Step, ...]:
+def _dev(*, has_mqueue: bool, shm_bytes: int, uid_base: int) -> tuple[Step, ...]:
     steps: list[Step] = [
         ("mount", "tmpfs", "/dev", "tmpfs", MS_NOSUID | MS_NOEXEC | MS_STRICTATIME, "mode=755,size=65536k")
     ]
     steps += [("mknod", f"/dev/{name}", 0o666, major, minor) for name, major, minor in _DEVICES]
     steps += [("symlink", to, f"/dev/{name}") for to, name in _DEV_LINKS]
-    if has_init:
-        steps.append(("symlink", _HOST_LAYER_INIT, INIT_PATH))
+    steps.append(("symlink", _HOST_LAYER_INIT, INIT_PATH))
     steps.append(("mkdir", "/dev/pts", 0o755))
     pts_options = f"newinstance,ptmxmode=0666,mode=0620,gid={uid_base + _TTY_GID}"
     steps.append(("mount", "devpts", "/dev/pts", "devpts", MS_NOSUID | MS_NOEXEC, pts_options))

@@ -20,10 +20,10 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 from urllib.error import HTTPError, URLError
 from urllib.parse import urlencode, urljoin, urlsplit
 from urllib.request import HTTPRedirectHandler, HTTPSHandler, ProxyHandler, Request, build_opener
@@ -32,11 +32,12 @@ from rootfs import documents
 from rootfs.credentials import Credentials, challenge_of
 from rootfs.documents import DOCUMENT_BYTES_MAX, INDEX_TYPES, MANIFEST_TYPES, Descriptor
 from rootfs.errors import AccessDenied, BlobMismatch, BlobMissing, DiskFull, FetchFailed, ImageInvalid, ImageMissing
-from rootfs.intake import ImageLimits, Intake, Progress, checked, resolve
+from rootfs.intake import Intake, Progress, checked, resolve
 from rootfs.reference import Reference, is_loopback, local_name
 from rootfs.store import Store
 from rootfs.types import Image, parse_image_name
 
+T = TypeVar("T")
 _PARALLEL = 4
 _REDIRECTS_MAX = 5
 _CHUNK_BYTES = 256 * 1024
@@ -67,7 +68,6 @@ def pull(
     is_insecure: bool = False,
     is_replacing: bool = False,
     patience: Patience | None = None,
-    limits: ImageLimits | None = None,
     progress: Progress = lambda text: None,
 ) -> Image:
     """Pull an image, and call it `name` (default: its own last word and tag).
@@ -75,7 +75,8 @@ def pull(
     Raises `AccessDenied`, `ImageMissing`, `FetchFailed` (what arrived stays for the next try), and as `import_images`.
     """
     chosen = parse_image_name(name or local_name(str(reference)))
-    with store.busy(), _Registry(store, reference, credentials, is_insecure, patience or Patience()) as registry:
+    registry = _Registry(store, reference, credentials, is_insecure, patience or Patience())
+    with store.busy():
         progress(f"{reference}: asking {registry.base}")
         first = registry.manifest(reference.wanted)
 
@@ -83,18 +84,14 @@ def pull(
             return checked(registry.manifest(entry.digest)[0], entry)
 
         manifest = resolve(first[0], read, first[1])
-        intake = Intake(store, limits=limits, progress=progress)
-        intake.take(manifest, registry.fetch, registry.for_each)
+        Intake(store, progress=progress).take(manifest, registry.fetch, registry.for_each)
         return store.add_image(chosen, manifest, reference=str(reference), is_replacing=is_replacing)
 
 
-def check_login(
-    store: Store, registry: str, credentials: Credentials, *, is_insecure: bool, patience: Patience | None = None
-) -> None:
+def check_login(store: Store, registry: str, credentials: Credentials, *, is_insecure: bool) -> None:
     """Ask a registry whether it knows us. Raises `AccessDenied` or `FetchFailed`."""
     reference = Reference(registry=registry, name="")
-    with _Registry(store, reference, credentials, is_insecure, patience or Patience(attempts=2)) as asked:
-        asked.ping()
+    _Registry(store, reference, credentials, is_insecure, Patience(attempts=2)).ping()
 
 
 class _NoRedirects(HTTPRedirectHandler):
@@ -122,19 +119,12 @@ class _Registry:
         self._is_insecure = is_insecure
         self._patience = patience
         self._authorization = ""
-        self._lock = threading.Lock()
         self._stop = threading.Event()
         self._is_loopback = is_loopback(reference.registry)
         self.base = f"{'http' if is_insecure else 'https'}://{reference.registry}"
         # No proxy between this machine and itself.
         proxies = [ProxyHandler({})] if self._is_loopback else []
         self._open = build_opener(*proxies, _NoRedirects(), HTTPSHandler(context=ssl.create_default_context())).open
-
-    def __enter__(self) -> _Registry:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stop.set()
 
     def ping(self) -> None:
         def act() -> None:
@@ -147,21 +137,19 @@ class _Registry:
     def manifest(self, wanted: str) -> tuple[bytes, str]:
         """Return a manifest's or index's bytes, and what the registry says it is."""
         url = f"{self.base}/v2/{self._reference.name}/manifests/{wanted}"
-        found: list[tuple[bytes, str]] = []
 
-        def act() -> None:
+        def act() -> tuple[bytes, str]:
             with self._answer(url, {"Accept": ", ".join((*MANIFEST_TYPES, *INDEX_TYPES))}) as response:
                 if response.status != 200:
                     raise ImageMissing(f"{self._reference.registry} has no {self._reference.name} {wanted}")
                 content = self._read_all(response, DOCUMENT_BYTES_MAX)
                 said = response.headers.get("Docker-Content-Digest", "")
-                found.append((content, response.headers.get_content_type()))
             expected = wanted if wanted.startswith("sha256:") else said if said.startswith("sha256:") else ""
             if expected:
                 checked(content, Descriptor(digest=expected, size=len(content)))
+            return content, response.headers.get_content_type()
 
-        self._patiently(act)
-        return found[-1]
+        return self._patiently(act)
 
     def for_each(self, act: Callable[[Descriptor], None], parts: list[Descriptor]) -> None:
         """Run `act` for a few parts at a time; the first failure ends all."""
@@ -180,32 +168,29 @@ class _Registry:
     def fetch(self, part: Descriptor, inspect: Callable[[Path], None]) -> None:
         """Bring a blob into the store, and continue what was begun before."""
         with _partial(self._store, part) as (file, path):
-            begun = os.fstat(file.fileno()).st_size
-            try:
-                self._complete(file, part)
-                self._store.keep_file(path, part.digest, part.size, inspect=inspect)
-            except BlobMismatch:
-                file.truncate(0)
-                if not begun:
-                    path.unlink(missing_ok=True)
-                    raise
-                try:  # what lay here may have been the wrong part
+            while True:
+                begun = os.fstat(file.fileno()).st_size
+                try:
                     self._complete(file, part)
-                    self._store.keep_file(path, part.digest, part.size, inspect=inspect)
+                    return self._store.keep_file(path, part.digest, part.size, inspect=inspect)
                 except BlobMismatch:
-                    path.unlink(missing_ok=True)
-                    raise
+                    file.truncate(0)  # what lay here may have been the wrong part
+                    if not begun:
+                        path.unlink(missing_ok=True)
+                        raise
 
     def _complete(self, file: Any, part: Descriptor) -> None:
         url = f"{self.base}/v2/{self._reference.name}/blobs/{part.digest}"
+        gained = 0
 
-        def act() -> bool:
+        def act() -> None:
+            nonlocal gained
             before = os.fstat(file.fileno()).st_size
             if before > part.size:
                 file.truncate(0)
                 before = 0
             if before == part.size:
-                return True
+                return
             try:
                 self._continue(url, file, part, before)
             except OSError as error:
@@ -214,11 +199,9 @@ class _Registry:
                 raise
             finally:
                 file.flush()
-                gained[0] = os.fstat(file.fileno()).st_size - before
-            return True
+                gained = os.fstat(file.fileno()).st_size - before
 
-        gained = [0]
-        self._patiently(act, is_worth_it=lambda: gained[0] >= _PROGRESS_BYTES)
+        self._patiently(act, is_worth_it=lambda: gained >= _PROGRESS_BYTES)
 
     def _continue(self, url: str, file: Any, part: Descriptor, begun: int) -> None:
         with self._answer(url, {"Range": f"bytes={begun}-"} if begun else {}) as response:
@@ -249,7 +232,7 @@ class _Registry:
         """Send a request, log in if asked to, follow redirects, and yield the last answer."""
         proofs = 0
         for _ in range(_REDIRECTS_MAX + 3):
-            response = self._ask(url, headers)
+            response = self._ask(url, headers, self._authorization if self._is_ours(url) else "")
             try:
                 if response.status in _RETRIED:
                     wanted = response.headers.get("Retry-After", "")
@@ -271,11 +254,10 @@ class _Registry:
                 response.close()
         raise FetchFailed(f"{self.base} redirects without an end")
 
-    def _ask(self, url: str, headers: dict[str, str]) -> Any:
-        request = Request(url, headers={"User-Agent": "hostd", **headers})  # noqa: S310 — `_next` and `base` know the scheme
-        with self._lock:
-            if self._authorization and self._is_ours(url):
-                request.add_unredirected_header("Authorization", self._authorization)
+    def _ask(self, url: str, headers: dict[str, str], authorization: str) -> Any:
+        request = Request(url, headers={"User-Agent": "hostd", **headers})  # noqa: S310 — its callers check the scheme
+        if authorization:
+            request.add_unredirected_header("Authorization", authorization)
         try:
             return self._open(request, timeout=self._patience.stall_timeout_s)
         except HTTPError as answer:
@@ -300,13 +282,11 @@ class _Registry:
         if scheme == "basic":
             if self._credentials is None:
                 raise AccessDenied(f"{self._reference.registry} wants credentials", hint="hostd image login REGISTRY")
-            authorization = self._credentials.basic()
+            self._authorization = self._credentials.basic()
         elif scheme == "bearer":
-            authorization = "Bearer " + self._token(challenge)
+            self._authorization = "Bearer " + self._token(challenge)
         else:
             raise AccessDenied(f"{self._reference.registry} wants an unknown kind of login: {scheme[:40]!r}")
-        with self._lock:
-            self._authorization = authorization
 
     def _token(self, challenge: dict[str, str]) -> str:
         realm = challenge.get("realm", "")
@@ -318,19 +298,13 @@ class _Registry:
             raise AccessDenied(f"{self._reference.registry} sends us to {realm[:200]!r} for a token")
         scope = f"repository:{self._reference.name}:pull" if self._reference.name else ""
         query = {key: value for key, value in (("service", challenge.get("service")), ("scope", scope)) if value}
-        request = Request(realm + ("&" if parts.query else "?") + urlencode(query), headers={"User-Agent": "hostd"})  # noqa: S310
-        if self._credentials is not None:
-            request.add_unredirected_header("Authorization", self._credentials.basic())
-        try:
-            with self._open(request, timeout=self._patience.stall_timeout_s) as response:
-                content = self._read_all(response, _TOKEN_BYTES_MAX)
-        except HTTPError as answer:
-            answer.close()
-            if answer.status in _RETRIED:
-                raise _Broken(f"{parts.netloc} answers {answer.status}") from None
-            raise AccessDenied(f"{parts.netloc} gives no token: {answer.status}", hint="hostd image login") from None
-        except (URLError, OSError, http.client.HTTPException, ValueError) as error:
-            raise _Broken(str(getattr(error, "reason", error))) from error
+        url = realm + ("&" if parts.query else "?") + urlencode(query)
+        with closing(self._ask(url, {}, self._credentials.basic() if self._credentials else "")) as response:
+            if response.status in _RETRIED:
+                raise _Broken(f"{parts.netloc} answers {response.status}")
+            if not 200 <= response.status < 300:
+                raise AccessDenied(f"{parts.netloc} gives no token: {response.status}", hint="hostd image login")
+            content = self._read_all(response, _TOKEN_BYTES_MAX)
         found = documents.decode(content, dict[str, Any], "the token")
         token = found.get("token") or found.get("access_token")
         if not isinstance(token, str) or not token.isascii() or not token.isprintable() or " " in token:
@@ -366,13 +340,12 @@ class _Registry:
             raise _Broken(f"it broke off after {len(content)} of {promised} bytes")
         return content
 
-    def _patiently(self, act: Callable[[], object], is_worth_it: Callable[[], bool] = lambda: False) -> None:
+    def _patiently(self, act: Callable[[], T], is_worth_it: Callable[[], bool] = lambda: False) -> T:
         """Try again with growing pauses; an attempt that brought something does not count."""
         left, pause_s = self._patience.attempts, self._patience.pause_s
         while True:
             try:
-                act()
-                return
+                return act()
             except _Broken as error:
                 left = self._patience.attempts if is_worth_it() else left - 1
                 if left <= 0 or self._stop.is_set():

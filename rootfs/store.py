@@ -13,6 +13,7 @@ import errno
 import fcntl
 import hashlib
 import os
+import shutil
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -25,9 +26,7 @@ import msgspec
 from rootfs import documents
 from rootfs.errors import BlobMismatch, BlobMissing, DiskFull, ImageExists, ImageMissing, NameInvalid, StoreBusy
 from rootfs.types import (
-    MEDIA_CONFIG,
     MEDIA_INDEX,
-    MEDIA_MANIFEST,
     PLATFORM_IMAGES,
     Image,
     ImageConfig,
@@ -83,11 +82,7 @@ class Store:
             yield writer
             writer.check()
             file.flush()
-            if inspect is not None:
-                inspect(Path(file.name))
-            os.fsync(file.fileno())
-            os.fchmod(file.fileno(), 0o644)
-            self._keep(Path(file.name), self.blob(writer.digest))
+            self._keep(Path(file.name), writer.digest, inspect)
 
     def add_blob(self, source: Path | bytes, digest: str = "", size_bytes: int | None = None) -> str:
         """Copy bytes or a file in, and return the digest; a file of the same disk is linked. Raises `BlobMismatch`."""
@@ -117,8 +112,7 @@ class Store:
             if error.errno not in (errno.EXDEV, errno.EPERM, errno.EMLINK):
                 raise
             with self.new_blob(digest) as writer, source.open("rb") as file:
-                while chunk := file.read(CHUNK_BYTES):
-                    writer.write(chunk)
+                shutil.copyfileobj(file, writer, CHUNK_BYTES)
 
     def partial(self, digest: str) -> Path:
         """Return where the first bytes of a blob wait for the others."""
@@ -132,12 +126,7 @@ class Store:
         found, size = digest_of(source), source.stat().st_size
         if found != digest or size != size_bytes:
             raise BlobMismatch(f"blob {digest} of {size_bytes} bytes came as {found} of {size} bytes")
-        if inspect is not None:
-            inspect(source)
-        with source.open("rb") as file:
-            os.fsync(file.fileno())
-        source.chmod(0o644)
-        self._keep(source, self.blob(digest))
+        self._keep(source, digest, inspect)
 
     @contextmanager
     def busy(self) -> Iterator[None]:
@@ -182,9 +171,8 @@ class Store:
             if not self.has_blob(layer.digest):
                 raise BlobMissing(f"layer {layer.digest} of image {name} is not in {self.path}")
         config_bytes = _encode(_config_document(kept, config))
-        manifest = _encode(_manifest_document(kept, self.add_blob(config_bytes), len(config_bytes)))
-        digest = self.add_blob(manifest)
-        self._enter(name, digest, len(manifest), MEDIA_MANIFEST, "", is_replacing=True)
+        self.add_blob(config_bytes)
+        digest = self._enter(name, documents.new_manifest(config_bytes, kept), "", is_replacing=True)
         return Image(name=name, digest=digest, layers=kept, config=config)
 
     def add_image(self, name: str, manifest: bytes, *, reference: str = "", is_replacing: bool = False) -> Image:
@@ -199,15 +187,14 @@ class Store:
         for part in (found.config, *found.layers):
             if not self.has_blob(part.digest):
                 raise BlobMissing(f"blob {part.digest} of image {name} is not in {self.path}")
-        digest = self.add_blob(manifest)
-        self._enter(name, digest, len(manifest), documents.media_type_of(manifest), reference, is_replacing)
+        self._enter(name, manifest, reference, is_replacing)
         return self.image(name)
 
-    def _enter(
-        self, name: str, digest: str, size_bytes: int, media_type: str, reference: str, is_replacing: bool
-    ) -> None:
+    def _enter(self, name: str, manifest: bytes, reference: str, is_replacing: bool) -> str:
+        """Keep a manifest under a name, and return its digest."""
+        digest, media_type = self.add_blob(manifest), documents.media_type_of(manifest)
         annotations = {_REF_NAME: name} | ({_REFERENCE: reference} if reference else {})
-        entry = {"mediaType": media_type, "digest": digest, "size": size_bytes, "annotations": annotations}
+        entry = {"mediaType": media_type, "digest": digest, "size": len(manifest), "annotations": annotations}
         with self._locked():
             others = []
             for each in self._index():
@@ -221,6 +208,7 @@ class Store:
                         f"the name {name!r} stands for another image", hint="--name another, or --replace this one"
                     )
             self._write_index([*others, entry])
+        return digest
 
     def remove_image(self, name: str) -> None:
         """Forget a name; its blobs stay until `collect`. Raises `ImageMissing`."""
@@ -309,8 +297,13 @@ class Store:
                 raise DiskFull(f"no room in {self.path}", hint="free some disk space, then try again") from error
             raise
 
-    def _keep(self, temporary: Path, target: Path) -> None:
-        temporary.replace(target)
+    def _keep(self, source: Path, digest: str, inspect: Callable[[Path], None] | None) -> None:
+        if inspect is not None:
+            inspect(source)
+        with source.open("rb") as file:
+            os.fsync(file.fileno())
+        source.chmod(0o644)
+        source.replace(self.blob(digest))
         sync_dir(self.blobs)
 
 
@@ -403,9 +396,8 @@ def _encode(document: object) -> bytes:
 
 
 def _config_document(layers: tuple[Layer, ...], config: ImageConfig) -> dict[str, Any]:
-    machine = os.uname().machine
     return {
-        "architecture": documents.ARCHITECTURES.get(machine, machine),
+        "architecture": documents.ARCHITECTURE,
         "os": "linux",
         "config": {
             "Entrypoint": list(config.entrypoint),
@@ -415,15 +407,4 @@ def _config_document(layers: tuple[Layer, ...], config: ImageConfig) -> dict[str
             "User": config.user,
         },
         "rootfs": {"type": "layers", "diff_ids": [layer.diff_id or layer.digest for layer in layers]},
-    }
-
-
-def _manifest_document(layers: tuple[Layer, ...], config_digest: str, config_size: int) -> dict[str, Any]:
-    return {
-        "schemaVersion": 2,
-        "mediaType": MEDIA_MANIFEST,
-        "config": {"mediaType": MEDIA_CONFIG, "digest": config_digest, "size": config_size},
-        "layers": [
-            {"mediaType": layer.media_type, "digest": layer.digest, "size": layer.size_bytes} for layer in layers
-        ],
     }

@@ -162,7 +162,6 @@ class _Writer:
         made = _Folder(_join(parent, name))
         self._remove(parent, name)
         self._disk.make_dir(made.path)
-        self._disk.set_mode(made.path, 0o755)  # against the umask
         if found == stat.S_IFCHR:  # a whiteout of the name hides only what lower layers have there
             self._disk.make_opaque(made.path)
         parent[name] = made
@@ -302,9 +301,7 @@ class _Disk:
     def make_dir(self, name: str) -> None:
         self._expect()
         os.mkdir(self._path(name))  # noqa: PTH102 — 20 000 times in a row: no Path objects here
-
-    def set_mode(self, name: str, mode: int) -> None:
-        os.chmod(self._path(name), mode)  # noqa: PTH101
+        os.chmod(self._path(name), 0o755)  # noqa: PTH101, S103 — against the umask
 
     def make_opaque(self, name: str) -> None:
         os.setxattr(self._path(name), "trusted.overlay.opaque", b"y")
@@ -364,7 +361,6 @@ class _Nowhere:
 
     def check_room(self) -> None: ...
     def make_dir(self, name: str) -> None: ...
-    def set_mode(self, name: str, mode: int) -> None: ...
     def make_opaque(self, name: str) -> None: ...
     def make_whiteout(self, name: str) -> None: ...
     def make_symlink(self, name: str, target: str) -> None: ...

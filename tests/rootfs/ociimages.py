@@ -5,15 +5,13 @@ import gzip
 import hashlib
 import io
 import json
-import os
 import tarfile
 from pathlib import Path
 from typing import Any
 
-from rootfs.documents import ARCHITECTURES
+from rootfs.documents import ARCHITECTURE as ARCHITECTURE
 from tests.rootfs.tars import file, folder, packed, tar_of
 
-ARCHITECTURE = ARCHITECTURES[os.uname().machine]
 OTHER = "arm64" if ARCHITECTURE == "amd64" else "amd64"
 OCI = "application/vnd.oci.image."
 Files = dict[str, bytes]

@@ -13,14 +13,13 @@ KERNEL = KernelPaths(
 )
 
 
-def planned(*binds: Bind, lower: tuple[str, ...] = ("/l/base", "/l/top"), has_init: bool = True) -> list[Step]:
+def planned(*binds: Bind, lower: tuple[str, ...] = ("/l/base", "/l/top")) -> list[Step]:
     return plan(
         lower=[Path(path) for path in lower],
         upper=Path("/j/upper"),
         work=Path("/j/work"),
         kernel=KERNEL,
         binds=binds,
-        has_init=has_init,
     )
 
 
@@ -99,9 +98,8 @@ def test_names_that_only_begin_like_a_system_directory_are_fine() -> None:
     assert mounts.check_target("/devices") == "/devices"
 
 
-def test_plan_without_init_has_no_link_to_it() -> None:
+def test_plan_has_a_link_to_init() -> None:
     assert any(mounts.INIT_PATH in step for step in planned())
-    assert not any(mounts.INIT_PATH in step for step in planned(has_init=False))
 
 
 def test_probe_sees_this_kernel() -> None:
