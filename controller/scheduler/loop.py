@@ -15,13 +15,13 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from controller import translate
-from controller.removal import Removal
 from controller.scheduler import backoff
 from controller.scheduler.backoff import Ends
 from controller.scheduler.diff import Group, Plan, SeenJob, Start, Stop, diff
 from controller.scheduler.fleet import claim_of, kind_of
 from controller.scheduler.hosts import Hosts, group_of
 from controller.scheduler.place import Need, crowded, place, why_none
+from controller.scheduler.removal import Removal
 from controller.scheduler.wanted import Wanted
 from controller.store import ControllerStore, event_put
 from controller.types import App, Artifact, ProcessType, Release

@@ -34,7 +34,8 @@ from netns.addresses import AddressPool
 from netns.errors import Exhausted, KernelError
 from netns.firewalls import Firewalls
 from netns.links import Links, mac_of, open_links
-from netns.nat import Client, Nat, NatConfig, Publication, open_nat
+from netns.nat import Client, Nat, NatConfig, Publication
+from netns.nat_backends import open_nat
 from netns.redirect import Redirects, redirect
 
 _log = logging.getLogger(__name__)

@@ -8,9 +8,10 @@ import asyncssh
 import msgspec
 import pytest
 
-from controller import keys, removal
+from controller import keys
 from controller.daemon import Controller
 from controller.errors import AppHasVolumes, ArtifactNotFound
+from controller.scheduler import removal
 from controller.store import VOLUME_BYTES, encode
 from controller.types import (
     App,

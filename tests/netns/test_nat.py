@@ -15,7 +15,8 @@ import pytest
 from netns import nat_legacy, sysctls
 from netns.errors import KernelError, NatUnavailable
 from netns.links import configure_inside, mac_of, open_links
-from netns.nat import METADATA, Backend, Client, Nat, NatConfig, Publication, open_nat
+from netns.nat import METADATA, Backend, Client, Nat, NatConfig, Publication
+from netns.nat_backends import open_nat
 from tests.netns import lab, namespaces
 from tests.pace import SLOWNESS
 
