@@ -163,9 +163,9 @@ class Core(Consensus):
     def step(self) -> None:
         """Do what is due: stand for election, commit, apply, append what was proposed, send what is new."""
         commit = self.commit
-        self._gate_election()
         self._take_second_vote_back()
-        self.tick()
+        if self.is_leader or self._gate_election():
+            self.tick()
         self._apply_committed()
         if not self.is_leader:
             return
@@ -203,23 +203,27 @@ class Core(Consensus):
 
     # Elections
 
-    def _gate_election(self) -> None:
-        """Let the library begin an election only after this member has won a trial (pre-vote).
+    def _gate_election(self) -> bool:
+        """Return whether the library may begin an election: only after this member has won a trial (pre-vote).
 
-        Without it, a member that was cut off would raise its term, and depose a healthy leader on its return.
+        Without it, a member that was cut off would raise its term, and depose a healthy leader on its return. The
+        library reads the clock again, so it must not be ticked otherwise: the time may have run out meanwhile.
         """
         now = clock.monotonic_s()
-        if self.is_leader or self.election_due_s >= now:
-            return
+        if self.election_due_s >= now:
+            return False
         if self.is_sole_voter:
             self.cause = "the only member with a vote"
         if self.is_sole_voter or (self._may_stand and self.is_voter):
             self._may_stand = self._is_taking_over = False
             self._votes = set()
-            return
+            return True
         self._put_off_election()
-        if not self.is_voter:
-            return
+        if self.is_voter:
+            self._begin_trial(now)
+        return False
+
+    def _begin_trial(self, now: float) -> None:
         if self.leader_id:
             log.info("nothing from the leader %s for %.2f s", self.leader_id, now - self._heard_s)
             self.follow("")

@@ -6,6 +6,7 @@ Message by message, with a clock of the test's own and no network: `shipped` fai
 from __future__ import annotations
 
 import contextlib
+import itertools
 import pickle
 from collections.abc import Iterator
 from pathlib import Path
@@ -118,6 +119,18 @@ def test_ours_asks_before_it_stands(ours: Ours, clock: Clock) -> None:
         ours.step()
     assert ours.core.term == 1
     assert all(request.is_trial for request in ours.took(VoteRequest))
+
+
+def test_ours_asks_before_it_stands_also_if_its_time_runs_out_within_a_step(
+    ours: Ours, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ours.append("b", 1, (1, 0))
+    times = itertools.count(ours.core.election_due_s - 0.0005, 0.001)
+    monkeypatch.setattr(clocks, "monotonic_s", lambda: next(times))
+    for _ in range(2):
+        ours.step()
+    assert ours.core.term == 1
+    assert [request.is_trial for request in ours.took(VoteRequest)] == [True, True]
 
 
 def test_ours_gives_no_trial_vote_while_it_hears_a_leader(ours: Ours, clock: Clock) -> None:
