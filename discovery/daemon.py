@@ -121,7 +121,7 @@ class Daemon:
             revision=member.state.revision,
             compacted_revision=member.state.compacted,
             applied_index=seen.applied,
-            log_entries=len(member.core.journal),
+            log_entries=len(member.core.journal.entries),
             disk_bytes=member.disk_bytes(),
             keys=member.state.key_count,
             history_events=member.state.history_events,

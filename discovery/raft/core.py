@@ -78,10 +78,10 @@ class Core(Consensus):
         self._round_acks: set[Progress] = set()
         self._round_reads: list[ReadAt] = []
         self._reads: list[ReadAt] = []
-        # The journal begins at our snapshot, which is applied already; the library assumes 1.
+        # The journal begins with our snapshot, or with an empty entry of the library's: that counts as applied.
         self.applied = max(applied_index, 1)
         self._memberships = [] if base is None else [(0, base)]
-        for command, index, _ in journal[:]:
+        for command, index, _ in journal.entries:
             if command[0] == MEMBERSHIP and index > applied_index:
                 self._memberships.append((index, membership.decode(command[1:])))
         self.election_due_s = 0.0
@@ -91,7 +91,7 @@ class Core(Consensus):
 
     @property
     def last_index(self) -> int:
-        return self.journal[-1][1]
+        return self.journal.entries[-1][1]
 
     @property
     def is_caught_up(self) -> bool:
@@ -123,7 +123,7 @@ class Core(Consensus):
 
     def term_at(self, index: int) -> int:
         """Return the term of an entry that the log still has."""
-        return self.journal[index - self.journal[0][1]][2]
+        return self.journal.entries[index - self.journal.entries[0][1]][2]
 
     def next_s(self, now: float) -> float:
         """Return in how many seconds the next step is due, if no message comes before."""
@@ -191,8 +191,8 @@ class Core(Consensus):
         """Apply for a moment, and continue in the next turn: a leader that is silent for long is deposed."""
         until_s = clock.monotonic_s() + _APPLY_S
         while self.applied < self.commit:
-            at = self.applied + 1 - self.journal[0][1]
-            for command, index, _ in self.journal[at : at + min(_APPLY_ENTRIES, self.commit - self.applied)]:
+            at = self.applied + 1 - self.journal.entries[0][1]
+            for command, index, _ in self.journal.entries[at : at + min(_APPLY_ENTRIES, self.commit - self.applied)]:
                 if command[0] == REGULAR:
                     self._apply(command[1:], index)
                 elif command[0] not in (NO_OP, MEMBERSHIP):
@@ -363,7 +363,7 @@ class Core(Consensus):
 
     def _feed(self, other: Progress, *, must: bool) -> None:
         """Send a follower new entries if it keeps up; with `must`, at least a message without any."""
-        head, last = self.journal[0][1], self.last_index
+        head, last = self.journal.entries[0][1], self.last_index
         if not other.needs_snapshot and other.next <= head:
             other.needs_snapshot = must = True
             other.in_flight.clear()
@@ -385,10 +385,10 @@ class Core(Consensus):
             self._send_entries(other, [])
 
     def _entries_from(self, first: int) -> tuple[list[tuple[int, bytes]], int]:
-        at = first - self.journal[0][1]
+        at = first - self.journal.entries[0][1]
         entries: list[tuple[int, bytes]] = []
         size = 0
-        for command, _, term in self.journal[at : at + 2000]:
+        for command, _, term in self.journal.entries[at : at + 2000]:
             if entries and size + len(command) > peerwire.APPEND_BYTES_MAX:
                 break
             entries.append((term, command))
@@ -508,7 +508,7 @@ class Core(Consensus):
 
     def _match(self, message: Append) -> int:
         """Make the log agree with the leader's; return up to where it does, or minus the index to try next."""
-        head, last, previous = self.journal[0][1], self.last_index, message.prev_index
+        head, last, previous = self.journal.entries[0][1], self.last_index, message.prev_index
         entries = message.entries
         if previous > last:
             return -(last + 1)

@@ -36,7 +36,6 @@ import struct
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import overload
 
 from discovery.raft import frames
 from discovery.raft.disk import DISK, Disk
@@ -147,9 +146,10 @@ class Journal:
     def _open(self, content: _Content) -> None:
         snapshot_index, snapshot_term = content.snapshot_index, content.snapshot_term
         self._read_segments(content)
-        self._entries = content.entries
+        self.entries = content.entries
+        """What is in memory, oldest first; only the journal changes it."""
         if snapshot_index:
-            self._entries.insert(0, (_HEAD_COMMAND, snapshot_index, snapshot_term))
+            self.entries.insert(0, (_HEAD_COMMAND, snapshot_index, snapshot_term))
         self.term = max(content.term, snapshot_term)
         self.vote = content.vote if self.term == content.term else None
         if self._segments and self._segments[-1].path.suffix == _CLOSED:
@@ -166,24 +166,14 @@ class Journal:
 
     # Entries, term and vote
 
-    def __len__(self) -> int:
-        return len(self._entries)
-
-    @overload
-    def __getitem__(self, item: int) -> Entry: ...
-    @overload
-    def __getitem__(self, item: slice) -> list[Entry]: ...
-    def __getitem__(self, item: int | slice) -> Entry | list[Entry]:
-        return self._entries[item]
-
     def add(self, command: bytes, index: int, term: int) -> None:
         """Add an entry at the end; it is on disk after the next `sync`."""
-        self._entries.append((command, index, term))
+        self.entries.append((command, index, term))
         self._append(bytes((_ENTRY,)) + _PLACE.pack(index, term) + command)
 
     def cut(self, index: int) -> None:
         """Remove an entry and all after it."""
-        del self._entries[index - self._entries[0][1] :]
+        del self.entries[index - self.entries[0][1] :]
         self._append(bytes((_TRUNCATE,)) + struct.pack(">Q", index))
 
     def set_term(self, term: int, vote: str | None) -> None:
@@ -263,7 +253,7 @@ class Journal:
 
         The entry at `index` stays in memory as the log's head, and `keep` entries before it.
         """
-        del self._entries[: max(0, index - keep - self._entries[0][1])]
+        del self.entries[: max(0, index - keep - self.entries[0][1])]
         while len(self._segments) > 1 and self._segments[0].last_index <= index:
             self._disk.unlink(self._segments.pop(0).path)
         self.bytes_since_snapshot = 0
@@ -275,7 +265,7 @@ class Journal:
         Raises:
             OSError: the disk fails.
         """
-        self._entries = [(_HEAD_COMMAND, index, term)]
+        self.entries = [(_HEAD_COMMAND, index, term)]
         self._append(bytes((_RESTART,)) + _PLACE.pack(index, term))
         self.sync_now()
         self.rotate()
@@ -342,8 +332,8 @@ class Journal:
         self._pending.append(raw)
         self._size += len(raw)
         self.bytes_since_snapshot += len(raw)
-        if self._entries:
-            self._segments[-1].last_index = self._entries[-1][1]
+        if self.entries:
+            self._segments[-1].last_index = self.entries[-1][1]
 
     def _take_pending(self) -> tuple[bytes, int]:
         raw, self._pending = b"".join(self._pending), []
@@ -357,7 +347,7 @@ class Journal:
     def _begin_segment(self) -> None:
         number = int(self._segments[-1].path.name.removeprefix("journal-"), 16) + 1 if self._segments else 1
         path = self._directory / f"journal-{number:016x}"
-        last_index = self._entries[-1][1] if self._entries else 0
+        last_index = self.entries[-1][1] if self.entries else 0
         raw = frames.header(_KIND) + frames.encode(self._term_record())
         raw += frames.encode(bytes((_FOLLOWS,)) + struct.pack(">Q", last_index))
         self._fd = self._disk.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)

@@ -13,6 +13,7 @@ import socket
 import sys
 from collections.abc import Callable
 from operator import attrgetter
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from discovery.raft.journal import Journal
@@ -42,8 +43,6 @@ if TYPE_CHECKING:
 
     class SyncObj:
         """What is called of the untyped library; the type checker rejects everything else."""
-
-        raftCurrentTerm: int
 
         def __init__(self, selfNode: Node, otherNodes: list[Node], conf: SyncObjConf, *, transport: Transport) -> None:
             pass
@@ -77,10 +76,10 @@ class _Log:
         self.setCurrentTerm = journal.set_term
 
     def __len__(self) -> int:
-        return len(self._journal)
+        return len(self._journal.entries)
 
     def __getitem__(self, item: Any) -> Any:
-        return self._journal[item]
+        return self._journal.entries[item]
 
     def getCurrentTerm(self) -> int:
         return self._journal.term
@@ -90,7 +89,7 @@ class _Log:
 
     def getRaftCommitIndex(self) -> int:
         """Return what is certainly committed: the snapshot before the log. A leader tells the rest."""
-        return self._journal[0][1]
+        return self._journal.entries[0][1]
 
     def setRaftCommitIndex(self, index: int) -> None:
         """Store nothing: see `getRaftCommitIndex`."""
@@ -129,22 +128,22 @@ def _private(name: str) -> Any:
     return property(attrgetter(mangled), lambda self, value: setattr(self, mangled, value))
 
 
-def _nothing(self: object) -> None:
+def _nothing(_: object) -> None:
     pass
 
 
 class Consensus(SyncObj):
     """Who leads and what is committed, as one member knows it; `core.Core` extends it."""
 
-    # Read-only in the public API; `Core` sets them when it gets entries or a snapshot.
+    # Read-only in the public API; `Core` sets it when it gets entries or a snapshot.
     commit: int = _private("raftCommitIndex")
-    applied: int = _private("raftLastApplied")
+    # Changed by `set_term` only; the public property costs a call, and this is read for every entry.
+    term: int = _private("raftCurrentTerm")
     # The public API changes the voters by pickled log entries, and does not prevent two changes at once.
     voters: set[Progress] = _private("otherNodes")
     # Not in the public API: when this member stands for election unless it hears from a leader.
     election_due_s: float = _private("raftElectionDeadline")
-    # `_isLeader` does not tell a candidate from a follower, and `_getLeader` is read-only.
-    _state: int = _private("raftState")
+    # `_getLeader` is read-only.
     _leader: Any = _private("raftLeader")
 
     def __init__(self, id: str, journal: Journal, timing: Timing, post: Callable[[str, VoteRequest], object]) -> None:
@@ -152,6 +151,7 @@ class Consensus(SyncObj):
             assert message["type"] == "request_vote", message["type"]
             post(node.id, VoteRequest(message["term"], message["last_log_index"], message["last_log_term"]))
 
+        self.is_leader = self.is_candidate = False
         configuration = SyncObjConf(
             autoTick=False,
             journalFile=journal,
@@ -160,7 +160,7 @@ class Consensus(SyncObj):
             raftMaxTimeout=2 * timing.election_s,
             connectionTimeout=10 * timing.election_s,
             leaderFallbackTimeout=timing.election_s,
-            onStateChanged=lambda old, _: self.deposed() if old == _LEADER else None,
+            onStateChanged=self._state_changed,
         )
         transport = Transport(None, None, [])
         transport.send = send
@@ -169,22 +169,12 @@ class Consensus(SyncObj):
         self._SyncObj__raftMatchIndex = _Column("match")
         self._SyncObj__raftNextIndex = _Column("next")
         self._SyncObj__lastResponseTime = _Column("heard_s")
+        # Every tick would make a system call to poll the library's sockets, and it has none.
+        self._poller = SimpleNamespace(poll=_nothing)
 
     def __dir__(self) -> list[str]:
         """Return nothing: the constructor would read every property too early, in search of replicated methods."""
         return []
-
-    @property
-    def is_leader(self) -> bool:
-        return self._state == _LEADER
-
-    @property
-    def is_candidate(self) -> bool:
-        return self._state == _CANDIDATE
-
-    @property
-    def term(self) -> int:
-        return self.raftCurrentTerm
 
     @property
     def leader_id(self) -> str:
@@ -202,7 +192,8 @@ class Consensus(SyncObj):
     def follow(self, leader_id: str) -> None:
         """Follow a leader; empty: none is known yet. In public only the library's messages do it."""
         self._SyncObj__setState(_FOLLOWER)
-        self._leader = Node(leader_id) if leader_id else None
+        if leader_id != self.leader_id:
+            self._leader = Node(leader_id) if leader_id else None
 
     def lead(self) -> None:
         """Become the leader, with a first entry in the log. In public only the library's count of votes does it."""
@@ -212,6 +203,11 @@ class Consensus(SyncObj):
         """Called when this member leads no longer."""
 
     # What the library calls by itself
+
+    def _state_changed(self, old: int, new: int) -> None:
+        self.is_leader, self.is_candidate = new == _LEADER, new == _CANDIDATE
+        if old == _LEADER:
+            self.deposed()
 
     def _SyncObj__onBecomeLeader(self) -> None:
         """Let `Core` prepare for it: the only voter is elected within the tick."""
@@ -227,3 +223,5 @@ class Consensus(SyncObj):
     _SyncObj__applyLogEntries = _nothing
     # This one drops everything from the log that is newer than its snapshot.
     _SyncObj__tryLogCompaction = _nothing
+    # This one looks into the queue of the library's own commands, which is always empty.
+    _checkCommandsToApply = _nothing

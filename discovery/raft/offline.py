@@ -138,7 +138,7 @@ def load(directory: Path) -> tuple[Machine, int, int]:
     index, term = machine.place
     journal = Journal(directory, snapshot_index=index, snapshot_term=term)
     try:
-        for payload, at, in_term in [entry for entry in journal[:] if entry[1] > index]:
+        for payload, at, in_term in [entry for entry in journal.entries if entry[1] > index]:
             if payload[0] == MEMBERSHIP:
                 machine.membership = membership.decode(payload[1:])
             elif payload[0] == REGULAR:

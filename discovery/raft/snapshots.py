@@ -175,7 +175,7 @@ class Snapshots:
         """Return whether the log already has everything that is in a snapshot."""
         if index <= self._core.applied:
             return True
-        first, last = self._journal[0][1], self._journal[-1][1]
+        first, last = self._journal.entries[0][1], self._journal.entries[-1][1]
         return first <= index <= last and self._core.term_at(index) == term
 
     async def _install(self, id: str, size: int) -> None:

@@ -5,11 +5,8 @@ from __future__ import annotations
 import time as _time
 
 
-def now_s() -> float:
-    """Return the wall clock, in seconds since the epoch."""
-    return _time.time()  # noqa: TID251 — this is the place
+now_s = _time.time  # noqa: TID251 — this is the place
+"""Returns the wall clock, in seconds since the epoch."""
 
-
-def monotonic_s() -> float:
-    """Return a clock that never jumps, in seconds."""
-    return _time.monotonic()
+monotonic_s = _time.monotonic
+"""Returns a clock that never jumps, in seconds."""

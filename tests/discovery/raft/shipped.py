@@ -182,7 +182,7 @@ class Ours:
 
     @property
     def log(self) -> list[tuple[int, bytes]]:
-        return [(term, command[1:]) for command, _, term in self.journal[1:] if command[0] != 1]
+        return [(term, command[1:]) for command, _, term in self.journal.entries[1:] if command[0] != 1]
 
 
 __all__ = ["Append", "AppendReply", "Clock", "Ours", "Shipped", "VoteReply", "VoteRequest", "membership"]

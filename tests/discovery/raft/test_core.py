@@ -485,7 +485,7 @@ def test_a_new_leader_reads_only_after_an_entry_of_its_own(ours: Ours) -> None:
     ours.receive("b", AppendReply(ours.core.term, True, 0, ours.core._round))
     ours.step()
     assert told == []
-    assert cores.NO_OP == ours.journal[-1][0][0]
+    assert cores.NO_OP == ours.journal.entries[-1][0][0]
 
 
 # Votes

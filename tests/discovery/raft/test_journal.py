@@ -39,7 +39,7 @@ def fill(directory: Path, count: int, *, synced: bool = True) -> list[Entry]:
 def read(directory: Path, snapshot_index: int = 0, snapshot_term: int = 0) -> list[Entry]:
     journal = Journal(directory, snapshot_index=snapshot_index, snapshot_term=snapshot_term)
     try:
-        return journal[:]
+        return journal.entries
     finally:
         journal.close()
 
@@ -51,7 +51,7 @@ def segment(directory: Path) -> Path:
 def test_comes_back_as_written(tmp_path: Path) -> None:
     entries = fill(tmp_path, 50)
     journal = Journal(tmp_path)
-    assert journal[:] == entries
+    assert journal.entries == entries
     assert (journal.term, journal.vote) == (1, "me")
     journal.close()
 
@@ -64,7 +64,7 @@ def test_a_tail_torn_at_any_byte_is_cut_and_can_be_written_on(tmp_path: Path) ->
         segment(tmp_path).write_bytes(whole[:length])
         kept = sum(end <= length for end in ends)
         journal = Journal(tmp_path)
-        assert journal[:] == entries[:kept], length
+        assert journal.entries == entries[:kept], length
         journal.add(b"after", kept + 1, 1)
         journal.sync_now()
         journal.close()
@@ -183,7 +183,7 @@ def open_again(directory: Path) -> None:
 def test_a_missing_snapshot_is_seen_though_nothing_has_come_after_it(tmp_path: Path) -> None:
     fill(tmp_path, 3)
     journal = Journal(tmp_path)
-    last = journal[-1][1]
+    last = journal.entries[-1][1]
     journal.rotate()
     journal.forget_to(last)
     journal.close()
@@ -272,7 +272,7 @@ def test_forgetting_deletes_only_covered_segments(tmp_path: Path) -> None:
         if index % 3 == 0:
             journal.rotate()
     journal.forget_to(5)
-    assert [entry[1] for entry in journal[:]] == [5, 6, 7, 8, 9]
+    assert [entry[1] for entry in journal.entries] == [5, 6, 7, 8, 9]
     assert len(list(tmp_path.glob("journal-*"))) == 3
     journal.close()
     assert [entry[1] for entry in read(tmp_path, snapshot_index=5, snapshot_term=1)] == [5, 6, 7, 8, 9]

@@ -130,7 +130,7 @@ async def test_a_repeated_entry_is_applied_once(tmp_path: Path) -> None:
         leader = await made.all_voting()
         taken = leader.core.proposals
         await leader.propose(put("a"))
-        payloads = [entry[0] for entry in leader._journal[:] if entry[0][:1] == b"\x00"]
+        payloads = [entry[0] for entry in leader._journal.entries if entry[0][:1] == b"\x00"]
         taken += payloads * 3
         await leader.propose(put("b"))
         assert (await leader.read(RangeRequest(key=b"a"))).records[0].version == 1
@@ -188,7 +188,7 @@ async def test_a_follower_that_is_too_far_behind_gets_the_snapshot(tmp_path: Pat
         for round in range(5):
             await asyncio.gather(*(leader.propose(put(f"k{round}-{n}", big)) for n in range(100)))
         async with asyncio.timeout(DEADLINE_S):
-            while leader._journal[0][1] < 300:
+            while leader._journal.entries[0][1] < 300:
                 await leader.propose(put("poke"))
         member = made.start(behind)
         told: list[int] = []

@@ -224,7 +224,7 @@ async def test_the_log_is_compacted_and_nothing_is_lost(tmp_path: Path) -> None:
         for round in range(6):
             await asyncio.gather(*(member.propose(put(f"k{round}-{n}", b"%d" % n)) for n in range(100)))
             await compacted(member)
-        assert len(member.core.journal) < 400
+        assert len(member.core.journal.entries) < 400
         assert len(list(tmp_path.glob("snapshot-*"))) == 1
         assert len(list(tmp_path.glob("journal-*"))) <= 3
         before = member.state.image()
