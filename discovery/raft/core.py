@@ -125,15 +125,15 @@ class Core(Consensus):
         """Return the term of an entry that the log still has."""
         return self.journal.entries[index - self.journal.entries[0][1]][2]
 
-    def next_s(self, now: float) -> float:
-        """Return in how many seconds the next step is due, if no message comes before."""
+    def next_step_s(self) -> float:
+        """Return when the next step is due, if no message comes before."""
         if self.applied < self.commit:
             return 0.0
         if self.is_leader and self._others:
-            return max(0.0, min(self._heartbeat_due_s, self._commit_due_s or math.inf) - now)
+            return min(self._heartbeat_due_s, self._commit_due_s or math.inf)
         if self.is_leader or not self.is_voter:
-            return 1.0
-        return min(1.0, max(0.0, self.election_due_s - now))
+            return clock.monotonic_s() + 1.0
+        return min(clock.monotonic_s() + 1.0, self.election_due_s)
 
     def ready(self, behind_max: int) -> set[str]:
         """Return the others that answer this leader, and lack at most `behind_max` committed entries."""

@@ -21,6 +21,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from discovery.raft import journal, membership, snapshot
+from discovery.raft.alarm import Alarm
 from discovery.raft.core import Contradiction, Core
 from discovery.raft.disk import DISK, Disk, locked
 from discovery.raft.forming import Forming
@@ -104,6 +105,7 @@ class Member:
         self._seen_leader: tuple[int, str] = (0, "")
         self._seen_membership: object = None
         self._wakeup = asyncio.Event()
+        self._alarm = Alarm(self.wake)
         self._ready = asyncio.Event()
         self._failure: str = ""
         self.trouble = ""
@@ -271,9 +273,12 @@ class Member:
         self._check_usable()
         if self._decides_alone():
             return
+        due_s = clock.monotonic_s() + timeout_s
         try:
-            async with asyncio.timeout(timeout_s):
-                await self.wait_applied(await self._reads.index())
+            index = await self._reads.index(due_s)
+            if self.core.applied < index:
+                async with asyncio.timeout(due_s - clock.monotonic_s()):
+                    await self.wait_applied(index)
         except TimeoutError as error:
             self._check_usable()
             raise Unavailable("no majority of the members confirmed a leader in time", hint="try again") from error
@@ -421,11 +426,8 @@ class Member:
         if was_dirty and self.core.is_leader and self.core.is_sole_voter:
             return
         self.snapshots.take_if_due(tasks)
-        ending = asyncio.get_running_loop().call_later(self.core.next_s(clock.monotonic_s()), self._wakeup.set)
-        try:
-            await self._wakeup.wait()
-        finally:
-            ending.cancel()
+        self._alarm.set(self.core.next_step_s())
+        await self._wakeup.wait()
 
     def _send_confirmations(self) -> None:
         outbox, self.core.outbox = self.core.outbox, []

@@ -7,11 +7,12 @@ twice), and is answered when it is applied here. `member.Member` is the caller.
 from __future__ import annotations
 
 import asyncio
-import secrets
+import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from discovery.raft.alarm import GRAIN_S, Alarm
 from discovery.raft.core import REGULAR, Core
 from discovery.raft.disk import Disk
 from discovery.raft.machine import Machine, answer_lost
@@ -40,6 +41,8 @@ class _Proposal:
     payload: bytes
     future: asyncio.Future[Outcome]
     term: int
+    timeout_s: float
+    due_s: float
     doubts: int = 0
     refusal: Refusal | None = None
     asked: list[int] = field(default_factory=list)
@@ -69,6 +72,8 @@ class Proposals:
         self._disk_checked_s = 0.0
         self._has_space = True
         self._waiting: dict[int, _Proposal] = {}
+        self._alarm = Alarm(self._give_up_late)
+        self._dice = random.Random()  # noqa: S311 — ids have to differ, and are no secret
         machine.on_reset(self._reset)
 
     def __len__(self) -> int:
@@ -78,22 +83,21 @@ class Proposals:
         """Put a change into the log; see `Member.propose`."""
         self._check_space()
         command = Command(
-            id=secrets.randbits(63), time_ms=int(clock.now_s() * 1000), body=body, after=self._core.applied
+            id=self._dice.getrandbits(63), time_ms=int(clock.now_s() * 1000), body=body, after=self._core.applied
         )
         payload = _REGULAR + codec.encode_command(command)
         if len(payload) > COMMAND_BYTES_MAX:
             raise Refused(INVALID_ARGUMENT, "request is too large")
         if len(self._waiting) >= _WAITING_MAX:
             raise Unavailable("too many changes are under way", hint="try again in a moment")
-        loop = asyncio.get_running_loop()
-        proposal = self._waiting[command.id] = _Proposal(payload, loop.create_future(), as_leader_in)
+        future, due_s = asyncio.get_running_loop().create_future(), clock.monotonic_s() + timeout_s
+        proposal = self._waiting[command.id] = _Proposal(payload, future, as_leader_in, timeout_s, due_s)
         self.count += 1
         self._submit(proposal)
-        ending = loop.call_later(timeout_s, self._give_up, proposal, timeout_s)
+        self._alarm.set(due_s)
         try:
             return await proposal.future
         finally:
-            ending.cancel()
             del self._waiting[command.id]
             for number in proposal.asked:
                 self._questions.forget(number)  # only a refusal is answered
@@ -120,6 +124,14 @@ class Proposals:
             proposal.doubts -= answer.is_certain
             proposal.refusal = answer
             asyncio.get_running_loop().call_later(_RETRY_S, self._submit, proposal)
+
+    def _give_up_late(self) -> None:
+        now = clock.monotonic_s()
+        for proposal in self._waiting.values():
+            if proposal.due_s <= now:
+                self._give_up(proposal, proposal.timeout_s)
+            else:
+                self._alarm.set(max(proposal.due_s, now + GRAIN_S))
 
     def _give_up(self, proposal: _Proposal, timeout_s: float) -> None:
         """Answer a proposal whose time is over with what is known of it."""

@@ -9,13 +9,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from discovery.raft.alarm import GRAIN_S, Alarm
 from discovery.raft.core import Core
 from discovery.raft.peerwire import Answer, Done, ReadIndex
 from discovery.raft.questions import Questions
+from discovery.wire import clock
 
 _RETRY_S = 0.05
 
-Waiting = list["asyncio.Future[int]"]
+Waiting = dict["asyncio.Future[int]", float]
+"""Reads, each with the time at which it gives up."""
 
 
 class Reads:
@@ -25,37 +28,47 @@ class Reads:
         self._core = core
         self._questions = questions
         self._wake = wake
-        self._next: Waiting = []
-        self._asking: Waiting = []
+        self._next: Waiting = {}
+        self._asking: Waiting = {}
         self._number = 0
+        self._alarm = Alarm(self._give_up_late)
 
-    async def index(self) -> int:
-        """Return up to where the log must be applied for a read that begins now."""
+    def index(self, due_s: float) -> asyncio.Future[int]:
+        """Return up to where the log must be applied for a read that begins now; `TimeoutError` after `due_s`."""
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._next.append(future)
+        self._next[future] = due_s
+        self._alarm.set(due_s)
         if not self._asking:
             self._ask()
-        return await future
+        return future
 
     def again(self) -> None:
         """Ask again: the member that was asked may not answer any more."""
-        self._next, self._asking = self._asking + self._next, []
+        self._next, self._asking = self._asking | self._next, {}
         self._ask()
 
     def fail(self, error: Exception) -> None:
         """End all waiting reads with an error."""
-        waiting, self._next, self._asking = self._asking + self._next, [], []
+        waiting, self._next, self._asking = self._asking | self._next, {}, {}
         for future in waiting:
             if not future.done():
                 future.set_exception(error)
 
+    def _give_up_late(self) -> None:
+        now = clock.monotonic_s()
+        for future, due_s in (self._asking | self._next).items():
+            if due_s > now:
+                self._alarm.set(max(due_s, now + GRAIN_S))
+            elif not future.done():
+                future.set_exception(TimeoutError())
+
     def _ask(self) -> None:
-        self._next = [future for future in self._next if not future.done()]
+        self._next = {future: due_s for future, due_s in self._next.items() if not future.done()}
         if not self._next:
             return
         self._number += 1
         number = self._number
-        self._asking, self._next = self._next, []
+        self._asking, self._next = self._next, {}
         if self._core.is_leader:
             self._core.ask_read_index(lambda index: self._answered(number, index))
             self._wake()
@@ -68,9 +81,9 @@ class Reads:
     def _answered(self, number: int, index: int | None) -> None:
         if number != self._number:
             return
-        asking, self._asking = self._asking, []
+        asking, self._asking = self._asking, {}
         if index is None:
-            self._next = asking + self._next
+            self._next = asking | self._next
             asyncio.get_running_loop().call_later(_RETRY_S, self._retry, number)
             return
         for future in asking:
