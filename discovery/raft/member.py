@@ -55,7 +55,7 @@ from discovery.raft.proposals import Proposals, not_leader
 from discovery.raft.questions import Questions
 from discovery.raft.reads import Reads
 from discovery.raft.snapshots import Limits, Snapshots
-from discovery.raft.transport import Credentials, Peers
+from discovery.raft.transport import Batch, Credentials, Peers
 from discovery.store.operations import Body, Outcome, RangeRequest, RangeResult
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotLeader, ServiceError, Unavailable
@@ -145,6 +145,7 @@ class Member:
         self._peers: Peers | None = None
         if cluster is not None:
             self._peers = Peers(cluster.address, Credentials(cluster.ca, cluster.certificate, cluster.key), self)
+        self._batch = self._peers.batch if self._peers else Batch()
         self.forming = Forming(self, cluster) if cluster else None
         self.state, self.on_applied, self.on_reset, self.on_grant = (
             machine.state, machine.on_applied, machine.on_reset, machine.on_grant,
@@ -408,21 +409,22 @@ class Member:
 
     async def _turn(self, tasks: asyncio.TaskGroup) -> None:
         self._wakeup.clear()
-        waiting, self._between_turns = self._between_turns, []
-        for act in waiting:
-            act()
-        inbox, self._inbox = self._inbox, []
-        for id, hello, message in inbox:
-            self._take(id, hello, message)
-        self.core.step()
-        self.snapshots.send()
-        self._settle()
+        with self._batch:  # sent before the sync, so that the followers sync at the same time
+            waiting, self._between_turns = self._between_turns, []
+            for act in waiting:
+                act()
+            inbox, self._inbox = self._inbox, []
+            for id, hello, message in inbox:
+                self._take(id, hello, message)
+            self.core.step()
+            if self.core.is_leader:
+                self.snapshots.send()
+            self._settle()
         was_dirty = self._journal.is_dirty
         if was_dirty:
-            if self._peers is not None:
-                self._peers.flush()  # the followers sync at the same time
             await self._journal.sync()
-        self._send_confirmations()
+        if self.core.outbox:
+            self._send_confirmations()
         if was_dirty and self.core.is_leader and self.core.is_sole_voter:
             return
         self.snapshots.take_if_due(tasks)
@@ -431,8 +433,9 @@ class Member:
 
     def _send_confirmations(self) -> None:
         outbox, self.core.outbox = self.core.outbox, []
-        for id, message in outbox:
-            self.post(id, message)
+        with self._batch:
+            for id, message in outbox:
+                self.post(id, message)
 
     def between_turns(self, act: Callable[[], None]) -> None:
         """Call `act` before the next turn, when nothing else uses the log."""
@@ -537,7 +540,7 @@ class Member:
                 self._take_question(id, message)
             case Reply():
                 self.questions.replied(message)
-            case _ if hello.cluster_id != self.cluster_id or not self.cluster_id:
+            case _ if not hello.cluster_id or hello.cluster_id != self.cluster_id:
                 log.debug("%s is of another cluster: ignored", id)
             case Chunk():
                 self.snapshots.take_chunk(id, message, self._tasks)

@@ -205,7 +205,7 @@ def encode(message: Message) -> bytes:
     return LENGTH.pack(len(raw)) + raw
 
 
-def decode(raw: bytes | memoryview) -> Message:
+def decode(raw: bytes | bytearray) -> Message:
     """Read one message (without its length). Raises `Unreadable`."""
     try:
         return _decoder.decode(raw)  # type: ignore[no-any-return]

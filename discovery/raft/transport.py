@@ -107,11 +107,38 @@ class _Frames:
                 raise Unreadable(f"a frame of {length} bytes")
             if len(buffer) - at - 4 < length:
                 break
-            found.append(peerwire.decode(bytes(buffer[at + 4 : at + 4 + length])))
+            found.append(peerwire.decode(buffer[at + 4 : at + 4 + length]))
             at += 4 + length
         if at:
             del buffer[:at]
         return found
+
+
+class Batch:
+    """The connections that have messages to send: they do at the end of a `with`, else in the event loop's next turn.
+
+    Nothing may be awaited inside the `with`.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: list[_Connection] = []
+        self._is_open = False
+
+    def __enter__(self) -> None:
+        self._is_open = True
+
+    def __exit__(self, *_: object) -> None:
+        self._is_open = False
+        self._flush()
+
+    def add(self, connection: _Connection) -> None:
+        if not self._waiting and not self._is_open:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._waiting.append(connection)
+
+    def _flush(self) -> None:
+        while self._waiting:
+            self._waiting.pop(0).flush()
 
 
 class _Connection(asyncio.Protocol):
@@ -141,23 +168,21 @@ class _Connection(asyncio.Protocol):
         self.say(self.peers.listener.own_hello())
 
     def say(self, message: Message) -> bool:
-        """Send a message with the others of this turn of the event loop; return whether there was room for it."""
+        """Send a message with the others of its `Batch`; return whether there was room for it."""
         if self.transport is None or self.transport.is_closing():
             return False
         if self.transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
             return False
         if not self._unsent:
-            asyncio.get_running_loop().call_soon(self.flush)
+            self.peers.batch.add(self)
         self._unsent.append(peerwire.encode(message))
         return True
 
     def flush(self) -> None:
-        """Send what waits now, and not only at the end of this turn of the event loop."""
+        """Send what waits."""
         unsent, self._unsent = self._unsent, []
-        if not unsent:
-            return
         if self.transport is not None and not self.transport.is_closing():
-            self.transport.write(b"".join(unsent) if len(unsent) > 1 else unsent[0])
+            self.transport.write(b"".join(unsent))
             self.said_s = clock.monotonic_s()
 
     def data_received(self, data: bytes) -> None:
@@ -214,6 +239,7 @@ class Peers:
 
     def __init__(self, address: str, credentials: Credentials, listener: Listener) -> None:
         self.listener = listener
+        self.batch = Batch()
         self._address = split_address(address)
         self._credentials = credentials
         self._changed_ns = 0
@@ -232,11 +258,6 @@ class Peers:
         """Send a message if the member is connected; it may still be lost."""
         connection = self._outgoing.get(id)
         return connection is not None and connection.hello is not None and connection.say(message)
-
-    def flush(self) -> None:
-        """Send now what was given to `send`."""
-        for connection in self._outgoing.values():
-            connection.flush()
 
     def greet_again(self) -> None:
         """Send this member's `Hello` to all again: it has changed."""
