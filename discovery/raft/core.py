@@ -71,6 +71,7 @@ class Core(Consensus):
         self._leader_commit = math.inf
         self._incarnations: dict[str, int] = {}
         self._others: dict[str, Progress] = {}
+        self._connected: list[Progress] = []
         self._heartbeat_due_s = self._commit_due_s = 0.0
         self._first_of_term = 0
         self._round = 0
@@ -115,7 +116,7 @@ class Core(Consensus):
     @property
     def needs_snapshot(self) -> set[str]:
         """Return the followers that need entries which the log has no longer."""
-        return {each.id for each in self._connected() if each.needs_snapshot}
+        return {each.id for each in self._connected if each.needs_snapshot}
 
     def membership_at(self, index: int) -> Membership | None:
         """Return the membership as of a log index."""
@@ -138,7 +139,7 @@ class Core(Consensus):
     def ready(self, behind_max: int) -> set[str]:
         """Return the others that answer this leader, and lack at most `behind_max` committed entries."""
         least = max(1, self.commit - behind_max)
-        return {other.id for other in self._connected() if self._is_heard(other) and other.match >= least}
+        return {other.id for other in self._connected if self._is_heard(other) and other.match >= least}
 
     def lost(self) -> set[str]:
         """Return the others that this leader has not heard for so long that their votes may go to somebody else."""
@@ -166,7 +167,8 @@ class Core(Consensus):
         self._take_second_vote_back()
         if self.is_leader or self._gate_election():
             self.tick()
-        self._apply_committed()
+        if self.applied < self.commit:
+            self._apply_committed()
         if not self.is_leader:
             return
         self._leader_commit = self.commit
@@ -180,12 +182,16 @@ class Core(Consensus):
             self._commit_due_s = self._commit_due_s or now + _COMMIT_DELAY_S
         is_heartbeat_due = now >= self._heartbeat_due_s
         is_commit_due = bool(self._commit_due_s) and (self.is_hurried or now >= self._commit_due_s)
-        for other in self._connected():
+        is_commit_told = True
+        for other in self._connected:
             self._feed(other, must=is_heartbeat_due or (is_commit_due and other.told_commit < self.commit))
+            is_commit_told &= other.told_commit == self.commit
         if is_heartbeat_due:
             self._heartbeat_due_s = now + self._timing.heartbeat_s
         if is_commit_due:
-            self._commit_due_s, self.is_hurried = 0.0, False
+            self.is_hurried = False
+        if is_commit_due or is_commit_told:
+            self._commit_due_s = 0.0
 
     def _apply_committed(self) -> None:
         """Apply for a moment, and continue in the next turn: a leader that is silent for long is deposed."""
@@ -351,13 +357,11 @@ class Core(Consensus):
             was_connected, other.is_connected = other.is_connected, self._incarnations.get(id) == other.incarnation
             if other.is_connected and not was_connected:
                 self._begin_again(other)
+        self._connected = [other for other in self._others.values() if other.is_connected]
 
     def _begin_again(self, other: Progress) -> None:
         other.needs_snapshot = False
         other.probe(self.last_index + 1)
-
-    def _connected(self) -> list[Progress]:
-        return [other for other in self._others.values() if other.is_connected]
 
     # Sending
 
