@@ -12,13 +12,14 @@ Called by `wire.serve` and `discovery.names.dns`.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import socket
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 log = logging.getLogger(__name__)
 
@@ -30,16 +31,13 @@ class ConnectionLimit:
         self.count: Callable[[], int] = int
         self._connections_max = connections_max
         self._first_request_s = first_request_s
-        self._idle: WeakKeyDictionary[Any, _Link] = WeakKeyDictionary()
-        self._busy: WeakKeyDictionary[Any, _Link] = WeakKeyDictionary()
-        """Both: by transport, idle or busy longest first."""
-        self._silent: WeakSet[Any] = WeakSet()
+        self._links: WeakKeyDictionary[Any, _Link] = WeakKeyDictionary()
+        self._moments = itertools.count()
         self._is_full = False
 
     def opened(self, transport: Any) -> None:
         """Count in a new connection; it is closed unless it asks something within `first_request_s`."""
-        self._silent.add(transport)
-        self.set_idle(transport)
+        self._note(transport, is_busy=False).is_silent = True
         asyncio.get_running_loop().call_later(self._first_request_s, self._close_if_silent, transport)
         is_full = self.count() > self._connections_max
         if is_full:
@@ -50,39 +48,49 @@ class ConnectionLimit:
 
     def set_busy(self, transport: Any) -> None:
         """Take note that a request has come."""
-        self._silent.discard(transport)
-        self._busy[transport] = self._idle.pop(transport) if transport in self._idle else _Link(transport)
+        self._note(transport, is_busy=True).is_silent = False
 
     def set_idle(self, transport: Any) -> None:
         """Take note that nothing is being answered."""
-        self._idle[transport] = self._busy.pop(transport) if transport in self._busy else _Link(transport)
+        self._note(transport, is_busy=False)
+
+    def _note(self, transport: Any, *, is_busy: bool) -> _Link:
+        link = self._links.get(transport) or self._links.setdefault(transport, _Link(transport))
+        link.is_busy, link.since = is_busy, next(self._moments)
+        return link
 
     def _close_one(self) -> str:
-        idle, busy = _open(self._idle), _open(self._busy)
+        """Close one with an open socket, also if it is being closed: its client may not take the last bytes."""
+        links = sorted((link for link in self._links.values() if link.is_open()), key=lambda link: link.since)
+        idle, busy = [link for link in links if not link.is_busy], [link for link in links if link.is_busy]
         found = busy if busy and len(idle) <= 1 else idle  # the new one is idle, too: it has yet to ask
-        greediest = Counter(link.source for link in found.values()).most_common(1)[0][0] if found else ""
-        for transport, link in [pair for pair in found.items() if pair[1].source == greediest][:1]:
-            self._idle.pop(transport, None)
-            self._busy.pop(transport, None)
-            # not `abort`: a file that is being sent would wait for ever for a socket that is closed (asyncio)
-            with suppress(OSError):
-                link.socket.shutdown(socket.SHUT_RDWR)
+        if not found:
+            return ""
+        greediest = Counter(link.source for link in found).most_common(1)[0][0]
+        next(link for link in found if link.source == greediest).shut_down()
         return greediest
 
     def _close_if_silent(self, transport: Any) -> None:
-        if transport in self._silent:
+        if self._links[transport].is_silent:
             transport.abort()
 
 
 class _Link:
-    """What is below a transport, and who is at its other end."""
+    """What is below a transport, who is at its other end, and since which moment it is busy or idle."""
 
     def __init__(self, transport: Any) -> None:
         peer = transport.get_extra_info("peername")
         self.source = str(peer[0]) if peer else ""
-        self.socket = transport.get_extra_info("socket")
+        self.is_busy = self.is_silent = False
+        self.since = 0
+        self._socket = transport.get_extra_info("socket")
+        self._is_shut_down = False
 
+    def is_open(self) -> bool:
+        return not self._is_shut_down and self._socket.fileno() >= 0
 
-def _open(connections: WeakKeyDictionary[Any, _Link]) -> dict[Any, _Link]:
-    """Return those with an open socket, also if they are being closed: their clients may not take the last bytes."""
-    return {transport: link for transport, link in connections.items() if link.socket.fileno() >= 0}
+    def shut_down(self) -> None:
+        """End it; not by `abort`: a file that is being sent would wait for ever for a closed socket (asyncio)."""
+        self._is_shut_down = True
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
