@@ -49,6 +49,7 @@ INSTANCES = b"/discoverd/instances/"
 META = b"/discoverd/meta/"
 LEADERS = b"/discoverd/leaders/"
 
+_OURS = b"/discoverd/"
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _PROTOCOLS = ("tcp", "udp")
 
@@ -115,7 +116,7 @@ class Directory:
         known = {*self._services, *self._instances, *self._chosen}
         for table in (self._services, self._instances, self._chosen, self._ordered):
             table.clear()
-        everything = self._state.read(RangeRequest(key=b"/discoverd/", range_end=prefix_end(b"/discoverd/")))
+        everything = self._state.read(RangeRequest(key=_OURS, range_end=prefix_end(_OURS)))
         self.on_applied([Event(record, None) for record in everything.records])
         for service in known:
             self.on_changed.notify(service)
@@ -124,6 +125,8 @@ class Directory:
         """Follow the store."""
         for event in events:
             key = event.record.key
+            if not key.startswith(_OURS):
+                continue
             if key.startswith(INSTANCES):
                 self._follow_instance(event.record)
             elif key.startswith(SERVICES):

@@ -39,6 +39,9 @@ class Contradiction(Exception):
 class Core(Consensus):
     """One member, with its log and what it knows of the others."""
 
+    membership: Membership | None
+    """The newest membership in the log; `None`: this member is alone, or has not joined yet."""
+
     def __init__(
         self,
         member_id: str,
@@ -98,11 +101,6 @@ class Core(Consensus):
     def is_caught_up(self) -> bool:
         """Return whether everything is applied that the leader has called committed."""
         return self.applied >= self._leader_commit
-
-    @property
-    def membership(self) -> Membership | None:
-        """Return the newest membership in the log; `None`: this member is alone, or has not joined yet."""
-        return self._memberships[-1][1] if self._memberships else None
 
     @property
     def is_membership_settled(self) -> bool:
@@ -325,7 +323,7 @@ class Core(Consensus):
 
     def _adopt(self) -> None:
         """Follow the newest membership in the log; confirmations of other incarnations do not count."""
-        current = self.membership
+        current = self.membership = self._memberships[-1][1] if self._memberships else None
         peers = {peer.id: peer for peer in current.peers} if current else {}
         me = peers.pop(self.member_id, None)
         is_alone = current is None and self.incarnation == 0

@@ -47,7 +47,8 @@ log = logging.getLogger(__name__)
 
 _KIND = b"LOG"
 _ENTRY, _TERM, _TRUNCATE, _RESTART, _SYNCED, _FOLLOWS = 0, 1, 2, 3, 4, 5
-_PLACE = struct.Struct(">QQ")
+_NUMBER, _PLACE = struct.Struct(">BQ"), struct.Struct(">BQQ")
+"""How records begin: their kind, and an index or a term, or both."""
 RESERVE = "reserve"
 _RESERVE_BYTES = 1024 * 1024
 _AHEAD_BYTES = 1024 * 1024
@@ -169,12 +170,12 @@ class Journal:
     def add(self, command: bytes, index: int, term: int) -> None:
         """Add an entry at the end; it is on disk after the next `sync`."""
         self.entries.append((command, index, term))
-        self._append(bytes((_ENTRY,)) + _PLACE.pack(index, term) + command)
+        self._append(_PLACE.pack(_ENTRY, index, term) + command)
 
     def cut(self, index: int) -> None:
         """Remove an entry and all after it."""
         del self.entries[index - self.entries[0][1] :]
-        self._append(bytes((_TRUNCATE,)) + struct.pack(">Q", index))
+        self._append(_NUMBER.pack(_TRUNCATE, index))
 
     def set_term(self, term: int, vote: str | None) -> None:
         """Store the term, and who has this member's vote in it; both are on disk when this returns."""
@@ -266,7 +267,7 @@ class Journal:
             OSError: the disk fails.
         """
         self.entries = [(_HEAD_COMMAND, index, term)]
-        self._append(bytes((_RESTART,)) + _PLACE.pack(index, term))
+        self._append(_PLACE.pack(_RESTART, index, term))
         self.sync_now()
         self.rotate()
         self.forget_to(index)
@@ -342,14 +343,14 @@ class Journal:
         return raw, at
 
     def _term_record(self) -> bytes:
-        return bytes((_TERM,)) + struct.pack(">Q", self.term) + (self.vote or "").encode()
+        return _NUMBER.pack(_TERM, self.term) + (self.vote or "").encode()
 
     def _begin_segment(self) -> None:
         number = int(self._segments[-1].path.name.removeprefix("journal-"), 16) + 1 if self._segments else 1
         path = self._directory / f"journal-{number:016x}"
         last_index = self.entries[-1][1] if self.entries else 0
         raw = frames.header(_KIND) + frames.encode(self._term_record())
-        raw += frames.encode(bytes((_FOLLOWS,)) + struct.pack(">Q", last_index))
+        raw += frames.encode(_NUMBER.pack(_FOLLOWS, last_index))
         self._fd = self._disk.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         self._filled = 0
         try:
@@ -415,11 +416,11 @@ def _replay(payload: bytes, content: _Content, path: Path) -> int:
     """Apply a record to `content`; return the highest index in it (0: none)."""
     kind = payload[0] if payload else -1
     if kind == _TERM:
-        content.term = struct.unpack(">Q", payload[1:9])[0]
-        content.vote = payload[9:].decode() or None
+        content.term = _NUMBER.unpack_from(payload)[1]
+        content.vote = payload[_NUMBER.size :].decode() or None
         return 0
     if kind == _TRUNCATE:
-        first = struct.unpack(">Q", payload[1:9])[0]
+        first = _NUMBER.unpack_from(payload)[1]
         while content.entries and content.entries[-1][1] >= first:
             content.entries.pop()
         if first <= content.snapshot_index:
@@ -428,18 +429,18 @@ def _replay(payload: bytes, content: _Content, path: Path) -> int:
     if kind == _SYNCED:
         return 0
     if kind == _FOLLOWS:
-        content.check_has(struct.unpack(">Q", payload[1:9])[0], path)
+        content.check_has(_NUMBER.unpack_from(payload)[1], path)
         return 0
     if kind == _RESTART:
         content.forget()
-        return int(_PLACE.unpack(payload[1:17])[0])
+        return int(_PLACE.unpack_from(payload)[1])
     if kind != _ENTRY:
         raise Damaged(f"{path}: a record of unknown kind {kind}: written by a newer version?")
     return _replay_entry(payload, content, path)
 
 
 def _replay_entry(payload: bytes, content: _Content, path: Path) -> int:
-    index, term = _PLACE.unpack(payload[1:17])
+    _, index, term = _PLACE.unpack_from(payload)
     if index == content.snapshot_index and term != content.snapshot_term:
         # a snapshot came from the leader, and the power failed before the log could note it
         content.is_of_other_history = True
@@ -447,5 +448,5 @@ def _replay_entry(payload: bytes, content: _Content, path: Path) -> int:
         wanted = content.entries[-1][1] + 1 if content.entries else max(content.snapshot_index + 1, 1)
         if index != wanted:
             raise Damaged(f"{path}: entry {index} where {wanted} belongs: a part of the log is missing")
-        content.entries.append((payload[17:], index, term))
+        content.entries.append((payload[_PLACE.size :], index, term))
     return int(index)

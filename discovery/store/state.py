@@ -12,6 +12,7 @@ same later versions of all keys in the order in which they were made.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
@@ -166,7 +167,6 @@ class State:
                 result = None
         if events:
             self.revision += 1
-            self._note(events)
         return Outcome(result, self.revision, events)
 
     # Images: the whole state as data
@@ -210,19 +210,19 @@ class State:
         Raises:
             ValueError: a key is removed that does not exist: this is no copy of that store.
         """
+        gone = [record.key for record in records if record.version == 0]
+        for key, count in Counter(gone).items():  # first, so that watches never see a part of a revision
+            if count > 1 or self._current(key) is None:
+                raise ValueError(f"key {key[:80]!r} is removed and did not exist")
         events: list[Event] = []
         for record in records:
             previous = self._current(record.key)
             if record.version == 0:
-                if previous is None:
-                    raise ValueError(f"key {record.key[:80]!r} is removed and did not exist")
                 del self._live[bisect_left(self._live, record.key)]
             elif previous is None:
                 insort(self._live, record.key)
-            self._append(previous, record)
-            events.append(Event(record, previous))
+            events.append(self._append(previous, record))
         self.revision = records[-1].mod_revision
-        self._note(events)
         return events
 
     # How it reads
@@ -338,8 +338,7 @@ class State:
         )
         if previous is None:
             insort(self._live, put.key)
-        self._append(previous, record)
-        events.append(Event(record, previous))
+        events.append(self._append(previous, record))
         return PutResult(previous if put.prev_kv else None)
 
     def _delete(self, request: DeleteRequest, events: list[Event]) -> DeleteResult:
@@ -350,24 +349,24 @@ class State:
 
     def _bury(self, key: bytes, events: list[Event]) -> Record:
         previous = self._versions[key][-1]
-        tombstone = Record(key, b"", 0, self.revision + 1, 0)
-        self._append(previous, tombstone)
-        events.append(Event(tombstone, previous))
+        events.append(self._append(previous, Record(key, b"", 0, self.revision + 1, 0)))
         return previous
 
-    def _append(self, previous: Record | None, record: Record) -> None:
-        """Add a version of a key; a copy may not know the lease."""
+    def _append(self, previous: Record | None, record: Record) -> Event:
+        """Add a version of a key, and the change to the history; a copy may not know the lease."""
         if previous is not None and previous.lease:
             self._lease_keys[previous.lease].discard(record.key)
         if record.lease:
             self._lease_keys.setdefault(record.lease, set()).add(record.key)
-        if record.key not in self._versions:
+        if versions := self._versions.get(record.key):
+            versions.append(record)
+        else:
+            self._versions[record.key] = [record]
             insort(self._known, record.key)
-        self._versions.setdefault(record.key, []).append(record)
-
-    def _note(self, events: list[Event]) -> None:
-        self._events.extend(events)
-        self.history_bytes += sum(_size(event.record) for event in events)
+        event = Event(record, previous)
+        self._events.append(event)
+        self.history_bytes += _size(record)
+        return event
 
     def _grant(self, grant: LeaseGrant) -> LeaseResult:
         if grant.id in self._leases:
