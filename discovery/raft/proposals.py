@@ -129,12 +129,13 @@ class Proposals:
         now = clock.monotonic_s()
         for proposal in self._waiting.values():
             if proposal.due_s <= now:
-                self._give_up(proposal, proposal.timeout_s)
+                self._give_up(proposal)
             else:
                 self._alarm.set(max(proposal.due_s, now + GRAIN_S))
 
-    def _give_up(self, proposal: _Proposal, timeout_s: float) -> None:
+    def _give_up(self, proposal: _Proposal) -> None:
         """Answer a proposal whose time is over with what is known of it."""
+        timeout_s = proposal.timeout_s
         if proposal.doubts:
             hint = "the change may be done: read, then decide"
             proposal.answer(DeadlineExceeded(f"the store did not confirm within {timeout_s:g} s", hint=hint))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time as _time
 
-
 now_s = _time.time  # noqa: TID251 — this is the place
 """Returns the wall clock, in seconds since the epoch."""
 

@@ -85,7 +85,7 @@ def forgotten_ids() -> None:
 def certain_refusals() -> None:
     """Say "not done" where the truth is "unknown"."""
 
-    def late(self: Proposals, proposal: _Proposal, timeout_s: float) -> None:
+    def late(self: Proposals, proposal: _Proposal) -> None:
         proposal.answer(Unavailable("not done"))
 
     Proposals._give_up = late  # type: ignore[method-assign]
