@@ -132,7 +132,7 @@ class BlockingCaller:
         except (OSError, http.client.HTTPException) as error:
             # without a word: with TLS 1.3 that is how a server refuses a certificate
             is_silent = self.tls is not None and isinstance(error, http.client.RemoteDisconnected | ConnectionError)
-            message = f"{self.address}: the connection broke: {error or type(error).__name__}"
+            message = f"{self.address}: the connection broke: {str(error) or type(error).__name__}"
             raise Unavailable(message, hint=_TLS_HINT if is_silent else "") from error
         finally:
             connection.close()

@@ -353,7 +353,7 @@ class Caller:
                     tls = (self._tls or True) if is_tls else None
                     transport, _ = await loop.create_connection(lambda: protocol, url.hostname or "", port, ssl=tls)
         except (OSError, TimeoutError) as error:
-            raise Unavailable(f"{self.address} cannot be reached: {error or 'no answer'}") from error
+            raise Unavailable(f"{self.address} cannot be reached: {str(error) or 'no answer'}") from error
         notice_loss(transport.get_extra_info("socket"))
         connection = _Connection(reader, asyncio.StreamWriter(transport, protocol, reader, loop))
         self._open.add(connection)

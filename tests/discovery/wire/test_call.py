@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from pathlib import Path
 
+import pytest
+
 from discovery.wire.call import Caller
+from discovery.wire.errors import Unavailable
 
 
 async def test_the_client_hangs_up_when_the_server_does(tmp_path: Path) -> None:
@@ -25,3 +29,10 @@ async def test_the_client_hangs_up_when_the_server_does(tmp_path: Path) -> None:
             async with asyncio.timeout(5):
                 assert await said == b""
         server.close()
+
+
+async def test_a_connection_that_never_comes_about_is_said_to_have_no_answer() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:  # the kernel accepts, and nobody shakes hands
+        async with Caller(f"https://127.0.0.1:{silent.getsockname()[1]}", timeout_s=0.05) as caller:
+            with pytest.raises(Unavailable, match="cannot be reached: no answer"):
+                await caller.request("GET", "/", timeout_s=30)
