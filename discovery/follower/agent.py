@@ -13,7 +13,7 @@ from typing import Any
 
 from discovery.etcd import api, replies, shapes
 from discovery.etcd.access import Role, denied
-from discovery.etcd.gateway import PREFIXES, Gateway
+from discovery.etcd.gateway import Gateway
 from discovery.etcd.lane import fast_lane
 from discovery.etcd.operating import Operating, Sample
 from discovery.follower.mirror import OWN_WRITES_S, Mirror
@@ -48,7 +48,7 @@ class AgentGateway(Gateway):
             role.check_lease()
 
     def _pass_on(self, path: str, *, is_lease: bool, is_change: bool) -> None:
-        asked = "/v3/" + path.removeprefix(next(prefix for prefix in PREFIXES if path.startswith(prefix + "/")) + "/")
+        asked = "/v3/" + path.split("/", 2)[2]
 
         async def ask(raw: bytes, role: Role) -> bytes:
             if is_lease:
@@ -115,7 +115,7 @@ class Agent:
             watches=self.watches.count,
             services=services,
             instances=instances,
-            follows=self.mirror.upstream_address,
+            follows=self.upstream.address,
             is_connected=self.mirror.is_connected,
         )
 

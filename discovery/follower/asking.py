@@ -1,4 +1,4 @@
-"""The store's operations as requests to etcd's JSON gateway, and its answers as results: the reverse of `etcd.shapes`.
+"""Operations on keys as requests to etcd's JSON gateway, and its answers as results: the reverse of `etcd.shapes`.
 
 Called by `mirror`, which asks members. Deletions always ask for the deleted keys, so that a `DeleteResult` is complete.
 """
@@ -11,20 +11,15 @@ import msgspec
 
 from discovery.etcd.replies import Answer, Kv
 from discovery.store.operations import (
-    Body,
-    Compact,
     CompareClause,
     DeleteRequest,
     DeleteResult,
-    LeaseGrant,
-    LeaseResult,
-    LeaseRevoke,
     PutRequest,
     PutResult,
     RangeRequest,
     RangeResult,
     Record,
-    Result,
+    Step,
     TxnRequest,
     TxnResult,
 )
@@ -32,37 +27,34 @@ from discovery.types import COMPARED
 from discovery.wire.errors import Internal
 
 Json = dict[str, Any]
-Step = RangeRequest | PutRequest | DeleteRequest | TxnRequest
 
 
-def request(body: Body | RangeRequest) -> tuple[str, Json]:
+def request(step: Step) -> tuple[str, Json]:
     """Return the path and the JSON body of an operation."""
-    match body:
-        case LeaseGrant():
-            return "/v3/lease/grant", {"ID": body.id, "TTL": body.ttl_s}
-        case LeaseRevoke():
-            return "/v3/lease/revoke", {"ID": body.id}
-        case Compact():
-            return "/v3/kv/compaction", {"revision": body.revision}
-        case RangeRequest():
-            return "/v3/kv/range", _fields(body)
-        case PutRequest():
-            return "/v3/kv/put", _fields(body)
-        case DeleteRequest():
-            return "/v3/kv/deleterange", _step(body)["request_delete_range"]
-        case TxnRequest():
-            return "/v3/kv/txn", _txn(body)
+    verb, body = _written(step)
+    return "/v3/kv/" + verb.replace("_", ""), body
 
 
-def result(body: Body | RangeRequest, answer: Answer) -> Result:
+def result(step: Step, answer: Answer) -> RangeResult | PutResult | DeleteResult | TxnResult:
     """Return the result of an operation."""
-    match body:
-        case LeaseGrant():
-            return LeaseResult(answer.ID, answer.TTL)
-        case LeaseRevoke() | Compact():
-            return None
-        case _:
-            return _result(body, answer)
+    match step:
+        case RangeRequest():
+            return range_result(answer)
+        case PutRequest():
+            return PutResult(None if answer.prev_kv is None else record_of(answer.prev_kv))
+        case DeleteRequest():
+            return DeleteResult([record_of(kv) for kv in answer.prev_kvs], step.prev_kv)
+        case TxnRequest():
+            steps = step.success if answer.succeeded else step.failure
+            if len(steps) != len(answer.responses):
+                raise Internal("a member answered a different transaction")
+            pairs = zip(steps, answer.responses, strict=True)
+            return TxnResult(answer.succeeded, [result(one, response.inner()) for one, response in pairs])
+
+
+def range_result(answer: Answer) -> RangeResult:
+    """Return the result of a read."""
+    return RangeResult([record_of(kv) for kv in answer.kvs], answer.count, answer.more)
 
 
 def record_of(kv: Kv) -> Record:
@@ -79,24 +71,22 @@ def _fields(body: msgspec.Struct) -> Json:
     }
 
 
-def _txn(txn: TxnRequest) -> Json:
-    return {
-        "compare": [_compare(clause) for clause in txn.compare],
-        "success": [_step(step) for step in txn.success],
-        "failure": [_step(step) for step in txn.failure],
-    }
-
-
-def _step(step: Step) -> Json:
+def _written(step: Step) -> tuple[str, Json]:
+    """Return etcd's name of an operation, and its JSON."""
     match step:
         case RangeRequest():
-            return {"request_range": _fields(step)}
+            return "range", _fields(step)
         case PutRequest():
-            return {"request_put": _fields(step)}
+            return "put", _fields(step)
         case DeleteRequest():
-            return {"request_delete_range": _fields(step) | {"prev_kv": True}}
+            return "delete_range", _fields(step) | {"prev_kv": True}
         case TxnRequest():
-            return {"request_txn": _txn(step)}
+            compare = [_compare(clause) for clause in step.compare]
+            return "txn", {"compare": compare, "success": _branch(step.success), "failure": _branch(step.failure)}
+
+
+def _branch(steps: tuple[Step, ...]) -> list[Json]:
+    return [{"request_" + verb: body} for verb, body in map(_written, steps)]
 
 
 def _compare(clause: CompareClause) -> Json:
@@ -104,19 +94,3 @@ def _compare(clause: CompareClause) -> Json:
     if clause.range_end:
         shown["range_end"] = clause.range_end
     return shown | {COMPARED[clause.target]: clause.value}
-
-
-def _result(step: Step, answer: Answer) -> RangeResult | PutResult | DeleteResult | TxnResult:
-    match step:
-        case RangeRequest():
-            return RangeResult([record_of(kv) for kv in answer.kvs], answer.count, answer.more)
-        case PutRequest():
-            return PutResult(None if answer.prev_kv is None else record_of(answer.prev_kv))
-        case DeleteRequest():
-            return DeleteResult([record_of(kv) for kv in answer.prev_kvs], step.prev_kv)
-        case TxnRequest():
-            steps = step.success if answer.succeeded else step.failure
-            if len(steps) != len(answer.responses):
-                raise Internal("a member answered a different transaction")
-            pairs = zip(steps, answer.responses, strict=True)
-            return TxnResult(answer.succeeded, [_result(one, response.inner()) for one, response in pairs])

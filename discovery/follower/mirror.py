@@ -31,16 +31,19 @@ from discovery.store.operations import (
     OUT_OF_RANGE,
     Body,
     Compact,
+    DeleteRequest,
     Event,
     Image,
     Outcome,
+    PutRequest,
     RangeRequest,
     RangeResult,
     Record,
     Refused,
+    TxnRequest,
 )
 from discovery.store.state import State
-from discovery.wire.errors import Internal, Invalid, ServiceError, Unavailable
+from discovery.wire.errors import Invalid, ServiceError, Unavailable
 
 log = logging.getLogger(__name__)
 
@@ -70,7 +73,8 @@ class Mirror:
         self.failures = 0
         self._upstream = upstream
         self._head = Header()
-        self._is_connected = False
+        self.is_connected = False
+        """Whether the copy follows a member now."""
         self._ready = asyncio.Event()
         self._moved = asyncio.Event()
         self.on_applied = Listeners[list[Event]]()
@@ -84,16 +88,6 @@ class Mirror:
         return self._head.raft_term
 
     @property
-    def index(self) -> int:
-        """Return the revision of the copy: an agent has no log."""
-        return self.state.revision
-
-    @property
-    def is_leader(self) -> bool:
-        """An agent never leads."""
-        return False
-
-    @property
     def cluster_id(self) -> int:
         """Return the number of the members' cluster."""
         return self._head.cluster_id
@@ -101,22 +95,12 @@ class Mirror:
     def status(self) -> MemberStatus:
         """Return the cluster as clients see it; the member that is followed stands for the unknown leader."""
         at = self.state.revision
-        leads = self._upstream.address if self._is_connected else ""
-        return MemberStatus(self.member_id, False, True, self.term, at, at, leads, leads, self.cluster_id)
+        leads = self._upstream.address if self.is_connected else ""
+        return MemberStatus(False, True, self.term, at, at, leads, leads)
 
     async def change(self, change: Change) -> None:
         """Refuse: an agent changes no membership. Raises `Invalid`."""
         raise Invalid(f"an agent cannot {change.verb} members", hint="ask on the host of a member")
-
-    @property
-    def is_connected(self) -> bool:
-        """Return whether the copy follows a member now."""
-        return self._is_connected
-
-    @property
-    def upstream_address(self) -> str:
-        """Return the member that is followed, or tried next."""
-        return self._upstream.address
 
     def disk_bytes(self) -> int:
         """Return 0: the copy is only in memory."""
@@ -151,12 +135,9 @@ class Mirror:
             return self.state.read(request)
         path, body = asking.request(request)
         answer = replies.decode(await self._upstream.ask(path, body, is_change=False), Answer)
-        found = asking.result(request, answer)
-        if not isinstance(found, RangeResult):
-            raise Internal("a member did not answer a read with its result")
-        return found
+        return asking.range_result(answer)
 
-    async def propose(self, body: Body, timeout_s: float = 10.0) -> Outcome:
+    async def propose(self, body: Body) -> Outcome:
         """Have a member make a change; wait a moment until the copy has it. The outcome has no events.
 
         Raises:
@@ -164,8 +145,9 @@ class Mirror:
             Unavailable: no member took it; nothing was changed.
             DeadlineExceeded: it may or may not be done.
         """
+        assert isinstance(body, PutRequest | DeleteRequest | TxnRequest), "`agent` passes on all else as it is"
         path, asked = asking.request(body)
-        answer = replies.decode(await self._upstream.ask(path, asked, is_change=True, timeout_s=timeout_s), Answer)
+        answer = replies.decode(await self._upstream.ask(path, asked, is_change=True), Answer)
         revision = answer.header.revision
         await self.wait_revision(revision, OWN_WRITES_S)
         return Outcome(asking.result(body, answer), revision or self.state.revision, [])
@@ -199,16 +181,16 @@ class Mirror:
                 log.warning("a new snapshot is needed: %s", lost)
                 is_lost, pause_s = True, self._next_pause(pause_s)
             except (ServiceError, Refused) as error:
-                if self._is_connected or not self.failures:
+                if self.is_connected or not self.failures:
                     log.warning("member %s cannot be followed: %s; trying the others", member, error)
                 pause_s = self._next_pause(pause_s)
                 self.failures += 1
                 self._upstream.leave(member)
-            self._is_connected = False
+            self.is_connected = False
             await asyncio.sleep(pause_s * (0.5 + random.SystemRandom().random()))
 
     def _next_pause(self, pause_s: float) -> float:
-        return RETRY_FIRST_S if self._is_connected else min(pause_s * 2, RETRY_MAX_S)
+        return RETRY_FIRST_S if self.is_connected else min(pause_s * 2, RETRY_MAX_S)
 
     # Following
 
@@ -246,9 +228,9 @@ class Mirror:
         if answer.header.cluster_id != self._head.cluster_id:
             raise Lost("the members are of another cluster")
         self._head = answer.header
-        if answer.created and not self._is_connected:
+        if answer.created and not self.is_connected:
             log.info("following member %s from revision %d", self._upstream.address, self.state.revision)
-            self._is_connected = True
+            self.is_connected = True
         for _, group in itertools.groupby(answer.events, key=lambda event: event.kv.mod_revision):
             self._apply([asking.record_of(event.kv) for event in group])
 

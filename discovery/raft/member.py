@@ -204,7 +204,6 @@ class Member:
         core, current = self.core, self.core.membership
         leader = current.find(core.leader_id) if current else None
         return MemberStatus(
-            member_id=self.member_id,
             is_leader=self.is_leader,
             is_learner=not core.is_voter,
             term=core.term,
@@ -212,7 +211,6 @@ class Member:
             applied=core.applied,
             leader_id="" if self._failure else core.leader_id,
             leader_address=leader.address if leader else "",
-            cluster_id=self.cluster_id,
             members=list(current.peers) if current else [membership.Peer(self.member_id, "", 0, True, True)],
         )
 

@@ -247,7 +247,6 @@ def read_identity(directory: Path, disk: Disk = DISK) -> Identity:
 class MemberStatus:
     """The cluster as one member sees it."""
 
-    member_id: str
     is_leader: bool
     is_learner: bool
     term: int
@@ -255,5 +254,4 @@ class MemberStatus:
     applied: int
     leader_id: str
     leader_address: str
-    cluster_id: int
     members: list[Peer] = field(default_factory=list)

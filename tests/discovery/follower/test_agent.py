@@ -23,7 +23,7 @@ from discovery.etcd import remote, replies, shapes
 from discovery.follower import asking, mirror
 from discovery.follower.agent import Agent
 from discovery.follower.upstream import Upstream
-from discovery.store.operations import Body, Compact, PutRequest, RangeRequest, Refused
+from discovery.store.operations import Body, Compact, PutRequest, RangeRequest, Refused, Step
 from discovery.store.state import State
 from discovery.types import Delete, Instance, Put, Service, ServiceMeta
 from discovery.wire import serve
@@ -315,6 +315,7 @@ def test_a_result_survives_the_way_through_json(bodies: list[Body]) -> None:
     state, copy = State(), State()
     for body in bodies:
         asked = near(body, state.revision)
+        assert isinstance(asked, Step)
         path, json = asking.request(asked)
         kinds: dict[str, Any] = {"put": shapes.PutJson, "deleterange": shapes.DeleteJson, "txn": shapes.TxnJson}
         request: Any = shapes.decode(msgspec.json.encode(json), kinds[path.rpartition("/")[2]])
@@ -368,7 +369,7 @@ async def test_a_change_that_may_be_done_is_never_made_again(tmp_path: Path) -> 
         upstream.leave(upstream.address)
     copy = mirror.Mirror(upstream, "agent")
     with pytest.raises(DeadlineExceeded):
-        await copy.propose(PutRequest(key=b"a"), timeout_s=2.0)
+        await copy.propose(PutRequest(key=b"a"))
     assert asked == ["first", "first"]
     assert (await copy.read(RangeRequest(key=b"a"))).count == 0
     assert asked == ["first", "first", "first", "second"], "a read may be asked again"
