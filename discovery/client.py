@@ -10,7 +10,6 @@ Watches never end by themselves: they reconnect, and bring the consumer up to da
 from __future__ import annotations
 
 import asyncio
-import base64
 import contextlib
 import logging
 import random
@@ -98,12 +97,12 @@ class Store(_Asker):
 
     async def get(self, key: str) -> KeyValue | None:
         """Read one key."""
-        answer = await self._read({"key": _b64(key)})
+        answer = await self._read("/v3/kv/range", {"key": key.encode()}, Answer)
         return _key_value(answer.kvs[0]) if answer.kvs else None
 
     async def range(self, prefix: str) -> Range:
         """Read everything under a prefix, in key order, as of one revision."""
-        answer = await self._read(_span(prefix))
+        answer = await self._read("/v3/kv/range", _span(prefix), Answer)
         return Range(items=[_key_value(kv) for kv in answer.kvs], revision=answer.header.revision)
 
     async def put(self, key: str, value: bytes, *, lease: int = 0) -> int:
@@ -117,7 +116,7 @@ class Store(_Asker):
 
     async def delete(self, key: str) -> bool:
         """Remove a key; tell whether it existed."""
-        return (await self._write("/v3/kv/deleterange", {"key": _b64(key)})).deleted > 0
+        return (await self._write("/v3/kv/deleterange", {"key": key.encode()})).deleted > 0
 
     async def txn(self, compares: Sequence[Compare], then: Sequence[Operation]) -> TransactionResult:
         """Carry out `then`, all at once, if all `compares` hold; a failed compare is no error here."""
@@ -188,11 +187,7 @@ class Store(_Asker):
         Raises:
             LeaseNotFound: it is gone.
         """
-
-        async def ask() -> bytes:
-            return await self._caller.request("POST", "/v3/lease/keepalive", body={"ID": lease})
-
-        ttl_s = replies.decode(await _until_done(ask, "", self._timeout_s), KeepAlive).result.TTL
+        ttl_s = (await self._read("/v3/lease/keepalive", {"ID": lease}, KeepAlive)).result.TTL
         if ttl_s <= 0:
             raise LeaseNotFound(f"lease {lease} is gone", hint="get a new one and write its keys again")
         return ttl_s
@@ -205,13 +200,10 @@ class Store(_Asker):
         """
         await self._write("/v3/lease/revoke", {"ID": lease})
 
-    async def _read(self, body: dict[str, Any]) -> Answer:
+    async def _read(self, path: str, body: dict[str, Any], into: type[T]) -> T:
         """Ask, and ask again for as long as the deadline allows while the store is away."""
-
-        async def ask() -> bytes:
-            return await self._caller.request("POST", "/v3/kv/range", body=body)
-
-        return replies.decode(await _until_done(ask, "", self._timeout_s), Answer)
+        raw = await _until_done(lambda: self._caller.request("POST", path, body=body), "", self._timeout_s)
+        return replies.decode(raw, into)
 
     async def _write(self, path: str, body: dict[str, Any]) -> Answer:
         try:
@@ -245,8 +237,7 @@ class Store(_Asker):
                 raise
             except ServiceError as error:
                 log.debug("watch of %s from revision %d broke: %s", prefix, revision, error)
-            await asyncio.sleep(_jittered(pause_s))
-            pause_s = min(pause_s * 2, RETRY_MAX_S)
+            pause_s = await _pause(pause_s)
 
     async def _watch_once(self, prefix: str, revision: int) -> AsyncGenerator[WatchAnswer, None]:
         body = {"create_request": _span(prefix) | {"start_revision": revision, "progress_notify": True}}
@@ -279,7 +270,8 @@ class Services(_Asker):
 
     async def instances(self, service: str) -> list[Instance]:
         """List the instances, oldest first; an unknown service has none."""
-        return await self._get(_path(service, "instances"), list[Instance])
+        path = _path(service, "instances")
+        return await _until_done(lambda: self._caller.request("GET", path, into=list[Instance]), "", self._timeout_s)
 
     async def watch(self, service: str = "") -> AsyncGenerator[InstanceEvent, None]:
         """Yield instances of one service, or of all: snapshot (`up`), `current` once, then changes; never ends.
@@ -310,14 +302,7 @@ class Services(_Asker):
                 raise  # no such name can ever exist: waiting will not help
             except ServiceError as error:
                 log.debug("watch of %s broke: %s", service or "all services", error)
-            await asyncio.sleep(_jittered(pause_s))
-            pause_s = min(pause_s * 2, RETRY_MAX_S)
-
-    async def _get(self, path: str, into: type[T]) -> T:
-        async def ask() -> T:
-            return await self._caller.request("GET", path, into=into)
-
-        return await _until_done(ask, "", self._timeout_s)
+            pause_s = await _pause(pause_s)
 
 
 async def resolve(
@@ -373,13 +358,13 @@ async def _until_done(ask: Callable[[], Awaitable[T]], what: str, limit_s: float
                 raise
             if what:
                 log.debug("%s waits: %s", what, error)
-        await asyncio.sleep(_jittered(pause_s))
-        pause_s = min(pause_s * 2, RETRY_MAX_S)
+        pause_s = await _pause(pause_s)
 
 
-def _jittered(pause_s: float) -> float:
-    """Spread the return of many clients after a restart."""
-    return pause_s * random.uniform(0.5, 1.0)  # noqa: S311 — no secret
+async def _pause(pause_s: float) -> float:
+    """Sleep up to so long, which spreads the return of many clients after a restart; return the next pause."""
+    await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 — no secret
+    return min(pause_s * 2, RETRY_MAX_S)
 
 
 def _key_value(kv: Kv) -> KeyValue:
@@ -391,10 +376,6 @@ def _key_value(kv: Kv) -> KeyValue:
         version=kv.version,
         lease=kv.lease,
     )
-
-
-def _b64(text: str) -> str:
-    return base64.b64encode(text.encode()).decode()
 
 
 def _span(prefix: str) -> dict[str, Any]:
@@ -409,7 +390,7 @@ def _span(prefix: str) -> dict[str, Any]:
 def _put(put: Put) -> dict[str, Any]:
     if len(put.value) > VALUE_BYTES_MAX:
         raise Invalid(f"the value of {put.key} has {len(put.value)} bytes", hint=f"at most {VALUE_BYTES_MAX}")
-    return {"key": _b64(put.key), "value": put.value} | ({"lease": str(put.lease)} if put.lease else {})
+    return {"key": put.key.encode(), "value": put.value} | ({"lease": str(put.lease)} if put.lease else {})
 
 
 def _step(step: Operation) -> dict[str, Any]:
@@ -417,12 +398,12 @@ def _step(step: Operation) -> dict[str, Any]:
         case Put():
             return {"request_put": _put(step)}
         case Delete():
-            return {"request_delete_range": _span(step.key) if step.is_prefix else {"key": _b64(step.key)}}
+            return {"request_delete_range": _span(step.key) if step.is_prefix else {"key": step.key.encode()}}
 
 
 def _compare(compare: Compare) -> dict[str, Any]:
     return {
-        "key": _b64(compare.key),
+        "key": compare.key.encode(),
         "target": compare.target,
         "result": compare.result,
         COMPARED[compare.target]: compare.value,

@@ -26,6 +26,7 @@ from discovery.wire.silence import notice_loss
 
 T = TypeVar("T")
 _STREAM_BYTES = 256 * 1024
+_SILENCE_S = 60.0
 _TLS_HINT = "is the certificate one of that host's own authority, and still valid?"
 
 
@@ -157,11 +158,9 @@ class BlockingCaller:
             raw = response.read()
         return raw if into is None else msgspec.json.decode(raw, type=into)
 
-    def events(
-        self, path: str, into: type[T], query: dict[str, str] | None = None, silence_s: float = 60.0
-    ) -> Iterator[T]:
-        """Follow a Server-Sent Events endpoint; `silence_s` without even a keep-alive is a broken connection."""
-        with self._response("GET", path, None, query, silence_s) as response:
+    def events(self, path: str, into: type[T], query: dict[str, str] | None = None) -> Iterator[T]:
+        """Follow a Server-Sent Events endpoint; `_SILENCE_S` without even a keep-alive is a broken connection."""
+        with self._response("GET", path, None, query, _SILENCE_S) as response:
             is_error = False
             for line in response:
                 if line.startswith(b"event: error"):
@@ -171,8 +170,8 @@ class BlockingCaller:
                         raise error_of(500, line[6:], self.address)
                     yield msgspec.json.decode(line[6:], type=into)
 
-    def stream(self, path: str, query: dict[str, str] | None = None, silence_s: float = 60.0) -> Iterator[bytes]:
-        """Read a streaming answer as it comes; `silence_s` without a byte is a broken connection."""
-        with self._response("GET", path, None, query, silence_s) as response:
+    def stream(self, path: str, query: dict[str, str] | None = None) -> Iterator[bytes]:
+        """Read a streaming answer as it comes; `_SILENCE_S` without a byte is a broken connection."""
+        with self._response("GET", path, None, query, _SILENCE_S) as response:
             while part := response.read1(_STREAM_BYTES):
                 yield part

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from discovery import client
-from discovery.client import _b64, _compare, _key_value, _path, _span, compare_revision
+from discovery.client import _compare, _key_value, _path, _span, compare_revision
 from discovery.types import (
     Compare,
     Delete,
@@ -41,7 +41,7 @@ class Done:
 
 def _step(step: Operation | Get) -> dict[str, Any]:
     if isinstance(step, Get):
-        return {"request_range": _span(step.key) if step.is_prefix else {"key": _b64(step.key)}}
+        return {"request_range": _span(step.key) if step.is_prefix else {"key": step.key.encode()}}
     shown = client._step(step)
     if isinstance(step, Delete):
         shown["request_delete_range"]["prev_kv"] = True
@@ -79,7 +79,7 @@ class Store(client.Store):
 class Services(client.Services):
     async def all(self) -> list[Service]:
         """List the services by name."""
-        return await self._get("/services", list[Service])
+        return await self._caller.request("GET", "/services", into=list[Service])
 
     async def create(self, service: str, *, leader_type: str = "oldest") -> None:
         """Make a service; nothing happens if it exists so already (`register` also makes one).
@@ -111,7 +111,7 @@ class Services(client.Services):
     async def leader(self, service: str) -> Instance | None:
         """Return the instance that leads a service, if there is one."""
         try:
-            return await self._get(_path(service, "leader"), Instance)
+            return await self._caller.request("GET", _path(service, "leader"), into=Instance)
         except NotFound:
             return None
 
@@ -130,7 +130,7 @@ class Services(client.Services):
         Raises:
             ServiceNotFound: there is no such service.
         """
-        return await self._get(_path(service, "meta"), ServiceMeta)
+        return await self._caller.request("GET", _path(service, "meta"), into=ServiceMeta)
 
     async def set_meta(self, service: str, meta: ServiceMeta) -> ServiceMeta:
         """Write metadata by compare-and-swap on its index; return it with the new index.
