@@ -13,7 +13,6 @@ from starlette.requests import HTTPConnection, Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from discovery.errors import ServiceNotFound
 from discovery.etcd.access import Role, role_of
 from discovery.etcd.gateway import ETCD_CLUSTER, ETCD_VERSION, PREFIXES, Gateway, refusal
 from discovery.etcd.jsonstream import Messages
@@ -156,7 +155,7 @@ class ServicesApi:
         return await self._services.create(Service(name=name, leader_type=call.body.leader_type))
 
     async def get(self, call: Call) -> Service:
-        return self._service(call)
+        return self._services.get(call.path["service"])
 
     async def remove(self, call: Call) -> None:
         await self._services.remove(call.path["service"])
@@ -183,7 +182,7 @@ class ServicesApi:
         if _is_follow(call):
             check_label(call.path["service"], "service")
             return await send_events(call, self._services.follow_leader(call.path["service"]))
-        leader = self._directory.leader(self._service(call).name)
+        leader = self._directory.leader(self._services.get(call.path["service"]).name)
         if leader is None:
             raise NotFound(f"service {call.path['service']} has no leader", hint="it has no instance, or none is set")
         return leader
@@ -196,12 +195,6 @@ class ServicesApi:
 
     async def set_meta(self, call: Call) -> ServiceMeta:
         return await self._services.set_meta(call.path["service"], call.body)
-
-    def _service(self, call: Call) -> Service:
-        found = self._directory.service(call.path["service"])
-        if found is None:
-            raise ServiceNotFound(f"there is no service {call.path['service'][:80]}")
-        return found
 
 
 def _is_follow(call: Call) -> bool:

@@ -38,12 +38,14 @@ from discovery.store.operations import (
     PERMISSION_DENIED,
     UNAVAILABLE,
     UNIMPLEMENTED,
-    Body,
     Compact,
+    DeleteRequest,
     Image,
     Outcome,
+    PutRequest,
     PutResult,
     Refused,
+    TxnRequest,
 )
 from discovery.wire.errors import AlreadyExists, Conflict, DeadlineExceeded, Invalid, NotFound, ServiceError
 
@@ -131,9 +133,11 @@ class Gateway:
 
     def header(self, revision: int | None = None) -> Json:
         """Return what stands at the head of every message of a stream; revision 0 is left out, as etcd does."""
-        return {"header": msgspec.Raw(self._header_of(self._member.state.revision if revision is None else revision))}
+        return {"header": msgspec.Raw(self._header_of(revision))}
 
-    def _header_of(self, revision: int) -> bytes:
+    def _header_of(self, revision: int | None) -> bytes:
+        if revision is None:
+            revision = self._member.state.revision
         cluster, head = self._head
         if cluster != self._member.cluster_id or not head:  # it becomes known when the member has joined
             cluster = self._member.cluster_id
@@ -143,7 +147,7 @@ class Gateway:
         return head + shown + b'"raft_term":"%d"}' % self._member.term
 
     def _answer(self, body: Json, revision: int | None = None) -> bytes:
-        head = b'{"header":' + self._header_of(self._member.state.revision if revision is None else revision)
+        head = b'{"header":' + self._header_of(revision)
         return head + b"," + msgspec.json.encode(body)[1:] if body else head + b"}"
 
     # Keys
@@ -159,7 +163,7 @@ class Gateway:
     async def _put(self, raw: bytes, role: Role) -> bytes:
         done = await self._propose(shapes.decode(raw, shapes.PutJson).to_operation(), role)
         if isinstance(done.result, PutResult) and done.result.previous is None:
-            return b'{"header":' + self._header_of(done.revision) + b"}"
+            return self._answer({}, done.revision)
         return self._answer(shapes.outcome(done), done.revision)
 
     async def _delete_range(self, raw: bytes, role: Role) -> bytes:
@@ -177,9 +181,9 @@ class Gateway:
             await self._member.propose(Compact(revision=revision))
         return self._answer({})
 
-    async def _propose(self, operation: Body, role: Role) -> Outcome:
+    async def _propose(self, operation: PutRequest | DeleteRequest | TxnRequest, role: Role) -> Outcome:
         if role is not CONTROLLER:
-            role.check_step(operation)  # type: ignore[arg-type]  # the three that can be asked for here
+            role.check_step(operation)
         return await self._member.propose(operation)
 
     # Leases

@@ -64,13 +64,11 @@ async def _run(file: str, urls: str, ca: str, certificate: str) -> int:
             await upstream.close()
         return 0
     except Refused as refused:
-        error: ServiceError = Invalid(refused.message)
-    except OSError as failed:
-        error = Invalid(f"store_ca, store_cert: {failed}")
-    except ServiceError as failed:
-        error = failed
-    print(json.dumps({"message": error.message, "hint": error.hint, "code": error.code}), file=sys.stderr)
-    return error.exit_code
+        return offline.fail(Invalid(refused.message))
+    except OSError as error:
+        return offline.fail(Invalid(f"store_ca, store_cert: {error}"))
+    except ServiceError as error:
+        return offline.fail(error)
 
 
 if __name__ == "__main__":

@@ -206,6 +206,13 @@ class Services:
         self._directory = directory
         self._watches = watches
 
+    def get(self, name: str) -> Service:
+        """Return a service. Raises `ServiceNotFound`."""
+        service = self._directory.service(name)
+        if service is None:
+            raise ServiceNotFound(f"there is no service {name[:80]}")
+        return service
+
     async def create(self, service: Service) -> Service:
         """Make a service, or find it as it was asked for. Raises `Invalid` or `Conflict`."""
         check_label(service.name, "service")
@@ -214,7 +221,7 @@ class Services:
         key = SERVICES + service.name.encode()
         put = PutRequest(key=key, value=msgspec.json.encode(service))
         await self._propose(TxnRequest(compare=(_is_missing(key),), success=(put,)))
-        stored = self._known(service.name)
+        stored = self.get(service.name)
         if stored.leader_type != service.leader_type:
             raise Conflict(f"service {service.name} exists with leader type {stored.leader_type}")
         return stored
@@ -236,13 +243,12 @@ class Services:
         check_instance(instance)
         key = INSTANCES + f"{instance.service}/{instance.id}".encode()
         value = msgspec.json.encode(msgspec.structs.replace(instance, created_index=0))
-        if self._holds(key, value, lease):
-            return self._registered(instance)
-        service_key = SERVICES + instance.service.encode()
-        make = PutRequest(key=service_key, value=msgspec.json.encode(Service(name=instance.service)))
-        put = PutRequest(key=key, value=value, lease=lease)
-        await self._propose(TxnRequest(compare=(_is_missing(service_key),), success=(make, put), failure=(put,)))
-        return self._registered(instance)
+        if not self._holds(key, value, lease):
+            service_key = SERVICES + instance.service.encode()
+            make = PutRequest(key=service_key, value=msgspec.json.encode(Service(name=instance.service)))
+            put = PutRequest(key=key, value=value, lease=lease)
+            await self._propose(TxnRequest(compare=(_is_missing(service_key),), success=(make, put), failure=(put,)))
+        return self._directory.instance(instance.service, instance.id) or instance  # it may be gone again already
 
     async def deregister(self, service: str, id: str) -> None:
         """Remove an instance, if it is there."""
@@ -251,7 +257,7 @@ class Services:
 
     async def set_leader(self, service: str, id: str) -> None:
         """Say who leads a service whose leader is set by hand. Raises `ServiceNotFound`, `NotFound` or `Conflict`."""
-        if self._known(service).leader_type != "manual":
+        if self.get(service).leader_type != "manual":
             raise Conflict(f"the leader of {service} is its oldest instance", hint="create it with leader type manual")
         if self._directory.instance(service, id) is None:
             raise NotFound(f"service {service} has no instance {id}")
@@ -259,7 +265,7 @@ class Services:
 
     async def meta(self, service: str) -> ServiceMeta:
         """Return the metadata; empty with index 0 where there is none. Raises `ServiceNotFound`."""
-        self._known(service)
+        self.get(service)
         found = await self._member.read(RangeRequest(key=META + service.encode()))
         if not found.records:
             return ServiceMeta()
@@ -268,7 +274,7 @@ class Services:
 
     async def set_meta(self, service: str, meta: ServiceMeta) -> ServiceMeta:
         """Write the metadata if its index is still the given one. Raises `ServiceNotFound` or `Conflict`."""
-        self._known(service)
+        self.get(service)
         key = META + service.encode()
         compare = CompareClause(key=key, target="MOD", result="EQUAL", value=meta.index)
         put = PutRequest(key=key, value=msgspec.json.encode(meta.data))
@@ -325,16 +331,6 @@ class Services:
         finally:
             for watch in watches:
                 self._watches.remove(watch)
-
-    def _known(self, name: str) -> Service:
-        service = self._directory.service(name)
-        if service is None:
-            raise ServiceNotFound(f"there is no service {name[:80]}")
-        return service
-
-    def _registered(self, instance: Instance) -> Instance:
-        stored = self._directory.instance(instance.service, instance.id)
-        return stored if stored is not None else instance  # it may be gone again already
 
     def _holds(self, key: bytes, value: bytes, lease: int) -> bool:
         found = self._member.state.read(RangeRequest(key=key)).records

@@ -275,15 +275,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
             adopt_next(given.state_dir)
         print(json.dumps(shown))
     except ServiceError as error:
-        return _fail(error)
+        return fail(error)
     except (Damaged, Unreadable) as error:
-        return _fail(Internal(f"the store's files cannot be used: {error}"))
+        return fail(Internal(f"the store's files cannot be used: {error}"))
     except OSError as error:
-        return _fail(Internal(f"the disk fails: {error}"))
+        return fail(Internal(f"the disk fails: {error}"))
     return 0
 
 
-def _fail(error: ServiceError) -> int:
+def fail(error: ServiceError) -> int:
+    """Print an error as `hostd discovery` reads it; return the exit status."""
     print(json.dumps({"message": error.message, "hint": error.hint, "code": error.code}), file=sys.stderr)
     return error.exit_code
 

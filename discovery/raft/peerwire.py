@@ -182,18 +182,16 @@ class Ask(_Message, frozen=True, tag=30):
     """A question, and the number that its answer repeats."""
 
     id: int
-    question: Propose | ReadIndex | KeepAlive | TimeToLive | Probe | Join | Change
+    question: Question
 
 
 class Reply(_Message, frozen=True, tag=31):
     id: int
-    answer: Done | Numbers | Nature | Refusal
+    answer: Answer
 
 
 Raft = Append | AppendReply | VoteRequest | VoteReply | TimeoutNow | Chunk | ChunkReply
-Message = (
-    Hello | Ping | Append | AppendReply | VoteRequest | VoteReply | TimeoutNow | Chunk | ChunkReply | Ask | Reply
-)  # fmt: skip
+Message = Hello | Ping | Raft | Ask | Reply
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Message)

@@ -294,7 +294,7 @@ class Peers:
             try:
                 async with asyncio.TaskGroup() as self._tasks:
                     for id, address in self._wanted.items():
-                        self._dialling[id] = self._tasks.create_task(self._dial(id, address))
+                        self._start(id, address)
                     self._tasks.create_task(self._door(listening).serve())
                     await self._sweep()
             finally:

@@ -60,17 +60,6 @@ class Watch:
                 size += len(event.record.key) + len(event.record.value) + 100
         return taken
 
-    async def wait(self) -> None:
-        """Wait until there may be changes.
-
-        Raises:
-            Refused: the daemon is stopping.
-        """
-        await self._woken.wait()
-        if self.is_closed:
-            raise Refused(UNAVAILABLE, "server stopped")
-        self._woken.clear()
-
     def close(self) -> None:
         """End the watch; whoever waits for it gets `Refused`."""
         self.is_closed = True
@@ -83,7 +72,10 @@ class Watch:
             Refused: the consumer was too slow, and the next changes are compacted; or the daemon is stopping.
         """
         while True:
-            await self.wait()
+            await self._woken.wait()
+            if self.is_closed:
+                raise Refused(UNAVAILABLE, "server stopped")
+            self._woken.clear()
             if events := self.take():
                 yield events
 
@@ -99,7 +91,7 @@ class Watches:
     @property
     def count(self) -> int:
         """Return how many watches there are."""
-        return len(self._ranges) + sum(map(len, self._by_key.values()))
+        return len(self._all())
 
     @contextmanager
     def open(self, key: bytes, range_end: bytes, from_revision: int) -> Iterator[Watch]:
@@ -138,10 +130,13 @@ class Watches:
 
     def on_reset(self, revision: int) -> None:
         """Wake all watches after a revision: a snapshot has replaced the state, and changes were missed."""
-        for watch in [*self._ranges, *(watch for watches in self._by_key.values() for watch in watches)]:
+        for watch in self._all():
             watch.tell(revision + 1)
 
     def close(self) -> None:
         """End all watches, so that the daemon can stop."""
-        for watch in [*self._ranges, *(watch for watches in self._by_key.values() for watch in watches)]:
+        for watch in self._all():
             watch.close()
+
+    def _all(self) -> list[Watch]:
+        return [*self._ranges, *(watch for watches in self._by_key.values() for watch in watches)]

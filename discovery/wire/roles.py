@@ -53,9 +53,7 @@ def prefix_uri(prefix: str) -> str:
 
 def prefixes_of(certificate: Certificate) -> tuple[bytes, ...]:
     """Return the prefixes that a certificate grants; an empty one, which would be everything, does not count."""
-    names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
-    found = (unquote_to_bytes(name.removeprefix(_PREFIX_URI)) for name in names if name.startswith(_PREFIX_URI))
-    return tuple(prefix for prefix in found if prefix)
+    return tuple(unquote_to_bytes(prefix) for prefix in _uris(certificate, _PREFIX_URI) if prefix)
 
 
 def grant_uri(host_id: str, job_id: str) -> str:
@@ -68,12 +66,17 @@ def grant_of(certificate: Certificate) -> tuple[bytes, bytes] | None:
 
     One that names several grants, which ours never do, gets a key that nobody has.
     """
-    names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
-    found = [name.removeprefix(_GRANT_URI) for name in names if name.startswith(_GRANT_URI)]
+    found = _uris(certificate, _GRANT_URI)
     if not found:
         return None
     number = str(certificate.get("serialNumber", ""))
     return (GRANTS + " ".join(found)).encode(), number.encode()
+
+
+def _uris(certificate: Certificate, scheme: str) -> list[str]:
+    """Return what follows `scheme` in the alternative names that begin with it."""
+    names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
+    return [name.removeprefix(scheme) for name in names if name.startswith(scheme)]
 
 
 def _subject(certificate: Certificate, wanted: str) -> list[Any]:
