@@ -53,6 +53,7 @@ KEY_BYTES_MAX = 64 * 1024
 TXN_STEPS_MAX = 128
 TXN_DEPTH_MAX = 8
 LEASE_TTL_S_MAX = 9_000_000_000
+_REVISION, _EVENT_REVISION = attrgetter("mod_revision"), attrgetter("record.mod_revision")
 
 
 @dataclass(frozen=True)
@@ -112,7 +113,7 @@ class State:
         """
         if revision < self.compacted:
             raise Refused(OUT_OF_RANGE, "mvcc: required revision has been compacted")
-        start = bisect_left(self._events, revision, key=lambda event: event.record.mod_revision)
+        start = bisect_left(self._events, revision, key=_EVENT_REVISION)
         return self._events[start:]
 
     @property
@@ -259,7 +260,7 @@ class State:
             versions = self._versions[key]
             at = len(versions)
             if revision:
-                at = bisect_right(versions, revision, key=lambda record: record.mod_revision)
+                at = bisect_right(versions, revision, key=_REVISION)
             if at and versions[at - 1].version:
                 yield versions[at - 1]
 
@@ -392,14 +393,14 @@ class State:
             raise Refused(OUT_OF_RANGE, "mvcc: required revision has been compacted")
         if revision > self.revision:
             raise Refused(OUT_OF_RANGE, "mvcc: required revision is a future revision")
-        first = bisect_left(self._events, revision, key=lambda event: event.record.mod_revision)
+        first = bisect_left(self._events, revision, key=_EVENT_REVISION)
         forgotten, self._events = self._events[:first], self._events[first:]
         self.history_bytes -= sum(_size(event.record) for event in forgotten)
         self.compacted = revision
         has_gone = False
         for key in {event.record.key for event in forgotten}:
             versions = self._versions[key]
-            at = bisect_left(versions, revision, key=lambda record: record.mod_revision)
+            at = bisect_left(versions, revision, key=_REVISION)
             kept = versions[max(at - 1, 0) :]
             if at and not kept[0].version:
                 del kept[0]
