@@ -41,7 +41,7 @@ def opened(
         yield response
     except (OSError, http.client.HTTPException) as error:
         raise BuildRefused(
-            f"{what}: the blob store cannot be reached: {error or type(error).__name__}", "push again"
+            f"{what}: the blob store cannot be reached: {str(error) or type(error).__name__}", "push again"
         ) from error
     finally:
         connection.close()

@@ -294,7 +294,7 @@ class Haproxy:
                 finally:
                     writer.close()
         except (OSError, TimeoutError) as error:
-            raise Unavailable(f"HAProxy's socket: {error or 'no answer'}") from error
+            raise Unavailable(f"HAProxy's socket: {str(error) or 'no answer'}") from error
 
 
 async def _kill(process: Process) -> None:

@@ -208,7 +208,7 @@ class Cluster:
                 async with asyncio.timeout(_CONNECT_S):
                     there, to_there = await self._connect(node)
             except (OSError, TimeoutError) as error:
-                log.debug("node %s at %s: %s", node.id, node.address, error or "no answer")
+                log.debug("node %s at %s: %s", node.id, node.address, str(error) or "no answer")
                 writer.close()
                 return
             copying = [asyncio.ensure_future(_copy(reader, to_there)), asyncio.ensure_future(_copy(there, writer))]
