@@ -362,6 +362,7 @@ class Member:
             OSError: the disk fails; the outcome of waiting proposals is unknown.
             Contradiction: some member's disk has lost acknowledged entries.
             Conflict: this member has data of another cluster.
+            Unavailable: its address is taken.
         """
         try:
             async with asyncio.TaskGroup() as self._tasks:

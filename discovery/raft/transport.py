@@ -25,6 +25,7 @@ from discovery.raft import peerwire
 from discovery.raft.peerwire import LENGTH, Hello, Message, Ping, Unreadable
 from discovery.wire import clock, door, roles
 from discovery.wire.door import Door
+from discovery.wire.errors import Unavailable
 
 log = logging.getLogger(__name__)
 
@@ -285,11 +286,16 @@ class Peers:
         """Listen and keep the connections until cancelled.
 
         Raises:
-            OSError: the address is taken, or not this host's.
+            Unavailable: the address is taken, or not this host's.
         """
         host, port = self._address
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        with socket.create_server((host, port), family=family, backlog=_BACKLOG) as listening:
+        try:
+            listening = socket.create_server((host, port), family=family, backlog=_BACKLOG)
+        except OSError as error:  # `Member` takes an `OSError` for its disk's
+            hint = "free that port, or give raft_address an address of this host"
+            raise Unavailable(f"cannot listen for other members: {error.strerror}", hint=hint) from error
+        with listening:
             listening.setblocking(False)
             try:
                 async with asyncio.TaskGroup() as self._tasks:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import socket
 from pathlib import Path
 
 import pytest
@@ -52,6 +53,20 @@ async def test_any_member_writes_and_every_member_reads_it_at_once(tmp_path: Pat
         with pytest.raises(Refused, match="lease not found"):
             await followers(made)[0].propose(PutRequest(key=b"a", lease=99))
         await same_everywhere(made)
+
+
+async def test_a_taken_port_is_not_blamed_on_the_disk(tmp_path: Path) -> None:
+    async with members(tmp_path) as made:
+        await made.stop("a")
+        port = int(made.addresses["a"].rpartition(":")[2])
+        with socket.create_server(("127.0.0.1", port)):
+            made.start("a")
+            await asyncio.wait_for(made.running["a"], DEADLINE_S)
+        ended = made.ends.pop("a")
+        assert isinstance(ended, ExceptionGroup)
+        (error,) = ended.exceptions
+        assert isinstance(error, Unavailable)
+        assert f"{port}" in error.message
 
 
 async def test_all_restarted_know_everything(tmp_path: Path) -> None:
