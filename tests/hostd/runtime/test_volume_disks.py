@@ -73,10 +73,11 @@ def test_a_full_volume_is_its_jobs_own_trouble_and_deleting_gives_the_space_back
 
 def test_files_without_number_end_at_the_volumes_own(volumes: Volumes) -> None:
     disk = mounted(volumes, size_bytes=16 * MIB)
-    host_before = os.statvfs(volumes.path).f_ffree
     made = subprocess.run(["sh", "-c", "seq 10000 | xargs touch"], cwd=inside(disk), capture_output=True, text=True)
     assert "No space left" in made.stderr
-    assert host_before - os.statvfs(volumes.path).f_ffree < 1000
+    # Not by the host's count of free inodes, which other tests change meanwhile.
+    assert inside(disk).stat().st_dev != volumes.path.stat().st_dev
+    assert len(list(volumes.path.rglob("*"))) < 10
     disk.close()
 
 
