@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import subprocess
 import sys
 from pathlib import Path
@@ -25,3 +26,17 @@ BIN = Path(sys.executable).parent
 def test_gate(command: tuple[str, ...]) -> None:
     run = subprocess.run([BIN / command[0], *command[1:]], cwd=ROOT, capture_output=True, text=True)
     assert run.returncode == 0, run.stdout + run.stderr
+
+
+def test_files_and_functions_stay_short() -> None:
+    rooms = ("bench", "buildpack", "controller", "discovery", "hostd", "netns", "rootfs", "router")
+    texts = {path: path.read_text() for room in rooms for path in (ROOT / room).rglob("*.py")}
+    assert not [path for path, text in texts.items() if text.count("\n") > 600], "look for its second verb"
+    lengths = [
+        (f"{path.name}: {node.name}", (node.end_lineno or 0) - node.lineno + 1)
+        for path, text in texts.items()
+        for node in ast.walk(ast.parse(text))
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+    ]
+    long = [name for name, lines in lengths if lines > 50]
+    assert len(long) < 0.003 * len(lengths), long

@@ -378,24 +378,13 @@ class Core(Consensus):
             and other.next <= last
             and sum(size for _, size in other.in_flight) < _IN_FLIGHT_BYTES_MAX
         ):
-            entries, size = self._entries_from(other.next)
+            entries, size = self.journal.batch_from(other.next, peerwire.APPEND_BYTES_MAX)
             self._send_entries(other, entries)
             other.next += len(entries)
             other.in_flight.append((other.next - 1, size))
             must = False
         if must:
             self._send_entries(other, [])
-
-    def _entries_from(self, first: int) -> tuple[list[tuple[int, bytes]], int]:
-        at = first - self.journal.entries[0][1]
-        entries: list[tuple[int, bytes]] = []
-        size = 0
-        for command, _, term in self.journal.entries[at : at + 2000]:
-            if entries and size + len(command) > peerwire.APPEND_BYTES_MAX:
-                break
-            entries.append((term, command))
-            size += len(command) + 16
-        return entries, size
 
     def _send_entries(self, other: Progress, entries: list[tuple[int, bytes]]) -> None:
         other.told_commit = self.commit

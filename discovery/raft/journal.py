@@ -172,6 +172,18 @@ class Journal:
         self.entries.append((command, index, term))
         self._append(_PLACE.pack(_ENTRY, index, term) + command)
 
+    def batch_from(self, first: int, bytes_max: int) -> tuple[list[tuple[int, bytes]], int]:
+        """Return terms and commands from an index on, one at least, else within `bytes_max`; and their size."""
+        at = first - self.entries[0][1]
+        batch: list[tuple[int, bytes]] = []
+        size_bytes = 0
+        for command, _, term in self.entries[at : at + 2000]:
+            if batch and size_bytes + len(command) > bytes_max:
+                break
+            batch.append((term, command))
+            size_bytes += len(command) + 16
+        return batch, size_bytes
+
     def cut(self, index: int) -> None:
         """Remove an entry and all after it."""
         del self.entries[index - self.entries[0][1] :]
