@@ -31,13 +31,13 @@ test-fast: deps ## The tests that need no root
 images: deps # into the cache that nodes and tests share, so that no test has to wait for mmdebstrap
 	@HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build
 
-# Tests wait more than they compute, so three files run side by side. A file that has not passed runs again alone, and has to pass.
+# Tests wait more than they compute, so five files run side by side. A file that has not passed runs again alone, and has to pass.
 UNFINISHED := $(VENV)/unfinished
 FAILED = $(file <$(UNFINISHED))
 
 test: images ## All tests; installs what it needs; root for the kernel's part
 	@rm -f $(UNFINISHED)
-	@$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder -p tests.unfinished --unfinished=$(UNFINISHED) || $(MAKE) -s again
+	@$(PYTEST) -n 5 --dist loadfile --no-loadscope-reorder -p tests.unfinished --unfinished=$(UNFINISHED) || $(MAKE) -s again
 
 again: # alone, what failed beside others
 	@[ -n "$(FAILED)" ] && echo "----- Again, alone: $(FAILED)" && $(PYTEST) $(FAILED)
