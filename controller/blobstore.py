@@ -106,12 +106,17 @@ def access_of(given: argparse.Namespace) -> BucketAccess:
         authority = given.ca.read_text() if given.ca else ""
     except OSError as error:
         raise Invalid(f"{given.ca}: {error.strerror}") from error
+    try:
+        key_id = os.environ.get("AWS_ACCESS_KEY_ID") or input("Access key ID: ").strip()
+        secret = os.environ.get("AWS_SECRET_ACCESS_KEY") or getpass.getpass("Secret access key: ").strip()
+    except EOFError as error:
+        raise Invalid("no access key", hint="type it, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY") from error
     return BucketAccess(
         url=url.geturl(),
         folder=f"hostd-{secrets.token_hex(8)}",
         region=given.region,
-        access_key_id=os.environ.get("AWS_ACCESS_KEY_ID") or input("Access key ID: ").strip(),
-        secret_access_key=os.environ.get("AWS_SECRET_ACCESS_KEY") or getpass.getpass("Secret access key: ").strip(),
+        access_key_id=key_id,
+        secret_access_key=secret,
         authority=authority,
     )
 

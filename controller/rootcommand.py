@@ -30,7 +30,7 @@ class Sockets(NamedTuple):
 
 
 @asynccontextmanager
-async def opened(run_dir: Path, *, store_timeout_s: float = 5.0) -> AsyncIterator[Sockets]:
+async def opened(run_dir: Path, *, store_timeout_s: float = 10.0) -> AsyncIterator[Sockets]:
     discoverd = f"unix://{run_dir}/discovery/discovery.sock"
     async with (
         HostClient(f"unix://{run_dir}/api/hostd.sock") as host,
@@ -61,7 +61,7 @@ def status_of(name: str, act: Callable[[], object], *, again: str = "run it agai
     except ServiceError as error:
         print(f"hostd {name}: {error.message}" + (f" ({error.hint})" if error.hint else ""), file=sys.stderr)
         return error.exit_code
-    except (KeyboardInterrupt, EOFError):
+    except KeyboardInterrupt:
         print(f"hostd {name}: interrupted; {again}", file=sys.stderr)
         return 130
     return 0

@@ -9,15 +9,12 @@ import signal
 import socket
 import sys
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 
-from buildpack import standby
 from buildpack.build import COMPILE
-from hostd.jobs.health import probe
-from hostd.types import HealthCheck
 from tests.buildpack.conftest import BLOBSTORE_KEY, DEADLINE_S, Cluster, Server
 from tests.buildpack.fakes import REPOSITORY
 
@@ -74,20 +71,25 @@ class Daemons:
             "STACK_ARTIFACT": "stack",
             **more,
         }
-        with ExitStack() as stack:  # git-receive gets its socket as from its standby
-            fds = [stack.enter_context(standby.listen("", port)).fileno()] if name == "receive" else []
-            process = await asyncio.create_subprocess_exec(
-                *command, *map(str, fds), env=environment, cwd="/", start_new_session=True, pass_fds=fds
-            )
+        process = await asyncio.create_subprocess_exec(*command, env=environment, cwd="/", start_new_session=True)
         self._stack.push_async_callback(_stop, process)
         async with asyncio.timeout(DEADLINE_S):
-            while await probe("127.0.0.1", port, HealthCheck(kind="http", path="/ping")):
+            while not await _answers(port):
                 assert process.returncode is None, f"{name} ended with {process.returncode}"
                 await asyncio.sleep(0.05)
         return process
 
     async def close(self) -> None:
         await self._stack.aclose()
+
+
+async def _answers(port: int) -> bool:
+    try:
+        _, writer = await asyncio.open_connection("127.0.0.1", port)
+    except OSError:
+        return False
+    writer.close()
+    return True
 
 
 async def _stop(process: asyncio.subprocess.Process) -> None:
