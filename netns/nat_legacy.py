@@ -2,7 +2,7 @@
 
 python-iptables hides failed commits, takes no lock and is not thread safe. So one thread makes all changes: take the
 lock of the iptables program, read the table, change, commit (again on EAGAIN), read back. The kernel evaluates these
-rules one by one, which is slower than nft above some hundred ports. Called through `nat.open_nat`; the only importer of
+rules one by one, which is slower than nft above some hundred ports. Called through `nat_backends`; the only importer of
 iptc, and only when it is used.
 """
 

@@ -1,7 +1,7 @@
 """The nftables backend: a table of our own whose rules never change; publications are elements of its sets.
 
 A packet needs one lookup, however many publications there are. What another table drops, this one cannot accept:
-`netns.firewalls` sees to that. Called through `nat.open_nat`.
+`netns.firewalls` sees to that. Called through `nat_backends`.
 """
 
 from __future__ import annotations
