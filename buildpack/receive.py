@@ -4,7 +4,8 @@ The controller has the SSH keys of those who may push. A client may run `git-rec
 that its key may use, and nothing else: no shell, terminal, forwarding or files. Connections, commands, the time to log
 in, and the size and duration of a push are limited. Every node may have one: what they know of a repository is in
 `buildpack.history`. Reached through the router's TCP route 2222. `buildpack.standby` starts it as
-`python3 -m buildpack.receive LISTENING_FD [CLIENT_FD]`, and it ends when it is idle.
+`python3 -m buildpack.receive LISTENING_FD [CLIENT_FD]`, and it ends when it is idle. Without these it listens at
+`PORT`, and stays.
 
 Environment: `SSH_PRIVATE_KEYS` (PEM, one or more), `CONTROLLER_URL` (http://controller.discoverd),
 `CONTROLLER_KEY`, `BLOBSTORE_URL` (http://blobstore.discoverd), `BLOBSTORE_KEY`, `STORE_URL`, `STORE_CERT`, `STORE_KEY`
@@ -19,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import re
 import shlex
@@ -29,13 +31,13 @@ import sys
 import tempfile
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, cast
 
 import asyncssh
 
-from buildpack import lfs
+from buildpack import lfs, standby
 from buildpack.build import Builder, BuildSettings
 from buildpack.doorkeeper import CONNECTIONS_MAX, Doorkeeper, Login, Pusher
 from buildpack.errors import PushRefused
@@ -280,14 +282,14 @@ class GitServer:
         """Tidy now and then; return when no client is there, after `idle_s`, and `STAY_S` after the last command."""
         self._needed_until_s = max(self._needed_until_s, clock.monotonic_s() + idle_s)
         while True:
-            await self._tidy()
             next_s = clock.monotonic_s() + TIDY_EVERY_S
             while clock.monotonic_s() < next_s:
                 await asyncio.sleep(min(1.0, TIDY_EVERY_S))
                 if clock.monotonic_s() > self._needed_until_s and not has_clients():
                     return
+            await self.tidy()
 
-    async def _tidy(self) -> None:
+    async def tidy(self) -> None:
         """Remove what is of deleted apps, and keep anew the repositories whose bundles are missing."""
         try:
             recorded = await self._history.all()
@@ -414,7 +416,7 @@ async def running(
     keys = host_keys(settings.host_keys)
     with listening, tempfile.TemporaryDirectory(prefix="git-receive-") as scratch:
         repositories = Repositories(settings.data, Path(scratch, "hooks"), reserve_bytes=settings.reserve_bytes)
-        repositories.open()
+        repositories.open(may_have_crashed=not clients)  # after a crash the standby begins anew, without any
         shelf = Shelf(settings.blobstore_url, settings.blobstore_key)
         async with (
             ControllerClient(settings.controller_url, settings.controller_key) as controller,
@@ -442,14 +444,15 @@ async def running(
             )
             door = Door(listening, None, doorkeeper.connection, CONNECTIONS_MAX)
 
-            async def tidy(accepting: asyncio.Task[None]) -> None:
+            async def tidy() -> None:
+                if not clients:  # or any stranger could have the whole cluster looked through
+                    await server.tidy()
                 await server.tidy_until_idle(settings.idle_s, lambda: door.is_in_use or bool(doorkeeper.connections))
-                accepting.cancel()
+                door.stop_accepting()
                 signal.raise_signal(signal.SIGTERM)
 
             async with hooks.listening(), asyncio.TaskGroup() as tasks:
-                accepting = tasks.create_task(door.serve(clients))
-                background = [accepting, tasks.create_task(history.renew()), tasks.create_task(tidy(accepting))]
+                background = [tasks.create_task(work) for work in (door.serve(clients), history.renew(), tidy())]
                 try:
                     yield listening.getsockname()[1]
                 finally:
@@ -461,9 +464,13 @@ async def running(
 def main() -> None:
     """Start the daemon; it ends with the status 0 when it is idle, as when it is told to."""
     wire_logging.configure()
-    listening, *clients = (socket.socket(fileno=int(number)) for number in sys.argv[1:])
-    listening.setblocking(False)
-    asyncio.run(until_stopped(running(Settings.read(os.environ), listening, clients)))
+    settings = Settings.read(os.environ)
+    if sys.argv[1:]:
+        listening, *clients = (socket.socket(fileno=int(number)) for number in sys.argv[1:])
+        listening.setblocking(False)
+    else:  # as in older manifests, of which operators may have copies
+        settings, listening, clients = replace(settings, idle_s=math.inf), standby.listen(), []
+    asyncio.run(until_stopped(running(settings, listening, clients)))
 
 
 if __name__ == "__main__":

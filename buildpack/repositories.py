@@ -69,13 +69,15 @@ class Repositories:
         self.hooks = hooks
         self._reserve_bytes = reserve_bytes
 
-    def open(self) -> None:
+    def open(self, *, may_have_crashed: bool = True) -> None:
         """Make the folders, write the hook, and clean up after a crash."""
         self.folder.mkdir(parents=True, exist_ok=True)
         self.hooks.mkdir(parents=True, exist_ok=True)
         hook = self.hooks / "pre-receive"
         hook.write_text(f'#!/bin/sh\nexec "{sys.executable}" -SIE "{HOOK}"\n', encoding="utf-8")
         hook.chmod(0o755)
+        if not may_have_crashed:
+            return
         for repository in self.folder.iterdir():
             if not repository.name.endswith(".git"):
                 shutil.rmtree(repository, ignore_errors=True)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import select
+import signal
 import socket
 import sys
 import time
@@ -24,9 +25,9 @@ PONG = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
 _FIRST_BYTES_S = 0.5
 
 
-def listen(host: str, port: int) -> socket.socket:
-    """Return a listening socket that does not block. Raises `OSError`: the port is taken."""
-    listening = socket.create_server((host, port), backlog=BACKLOG)
+def listen(host: str = "", port: int | None = None) -> socket.socket:
+    """Return a listening socket that does not block, by default at `PORT`. Raises `OSError`: the port is taken."""
+    listening = socket.create_server((host, int(os.environ["PORT"]) if port is None else port), backlog=BACKLOG)
     listening.setblocking(False)
     listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return listening
@@ -67,18 +68,27 @@ def run_daemon(listening: socket.socket, clients: list[socket.socket]) -> int:
         each.set_inheritable(True)
     descriptors = [str(each.fileno()) for each in (listening, *clients)]
     pid = os.posix_spawn(sys.executable, [sys.executable, "-m", "buildpack.receive", *descriptors], os.environ)
-    for client in clients:
-        client.close()
-    status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    try:
+        for client in clients:
+            client.close()
+        status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    except SystemExit:  # SIGTERM: tini sends it to us alone, and kills the job when we end
+        os.kill(pid, signal.SIGTERM)
+        os.waitpid(pid, 0)
+        raise
     return status if status >= 0 else 128 - status
 
 
 def main() -> int:
     """Run git-receive at once, so that one that cannot start shows in its deployment; then whenever it is wanted."""
-    with listen("0.0.0.0", int(os.environ["PORT"])) as listening:  # noqa: S104
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    with listen() as listening:
         clients: list[socket.socket] = []
+        tidy_at_s = 0.0
         while not (status := run_daemon(listening, clients)):
-            clients = wait_for_client(listening, TIDY_EVERY_S)
+            if not clients:  # it has tidied; however often clients come, it does so again in time
+                tidy_at_s = time.monotonic() + TIDY_EVERY_S
+            clients = wait_for_client(listening, tidy_at_s - time.monotonic())
     return status
 
 

@@ -60,6 +60,10 @@ class Door:
         """Whether somebody is on the way in."""
         return bool(self._waiting)
 
+    def stop_accepting(self) -> None:
+        """Leave whoever comes from now on in the socket's backlog; cancelling `serve` alone may drop one."""
+        asyncio.get_running_loop().remove_reader(self._listening)
+
     async def serve(self, accepted: Iterable[socket.socket] = ()) -> None:
         """Let in those that are `accepted`, and accept until cancelled, which sends away who stands at the door."""
         loop = asyncio.get_running_loop()

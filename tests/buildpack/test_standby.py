@@ -7,7 +7,7 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -15,9 +15,11 @@ from pathlib import Path
 import pytest
 
 from buildpack import standby
+from discovery.wire.door import Door
 from hostd.jobs.health import probe
 from hostd.types import HealthCheck
 from tests.buildpack.conftest import BLOBSTORE_KEY, DEADLINE_S, Cluster, Server
+from tests.buildpack.test_faults import SLOW
 from tests.buildpack.test_receive import SITE, until
 
 IDLE_S = 5.0
@@ -88,14 +90,17 @@ async def test_it_ends_when_idle_and_is_back_for_a_push_and_then_stays(job: Stan
         await asyncio.wait_for(job.until_asleep(), IDLE_S + 2)
 
 
-async def test_a_stranger_is_greeted_and_keeps_it_only_while_he_is_there(job: Standby) -> None:
+async def test_a_stranger_is_greeted_and_keeps_it_only_while_he_is_there(job: Standby, tmp_path: Path) -> None:
     await job.until_asleep()
+    of_deleted_app = tmp_path / "standby" / "gone.git"
+    of_deleted_app.mkdir()
     reader, writer = await asyncio.open_connection("127.0.0.1", job.server.port)
     assert await asyncio.wait_for(reader.readline(), DEADLINE_S) == b"SSH-2.0-hostd\r\n"
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(job.until_asleep(), IDLE_S)
     writer.close()
     await job.until_asleep()
+    assert of_deleted_app.exists(), "a stranger cannot have it tidy"
 
 
 async def test_who_connects_while_it_ends_is_served_by_the_next(job: Standby) -> None:
@@ -122,3 +127,31 @@ async def test_one_that_hangs_fails_the_health_check_and_one_that_dies_ends_the_
 def test_with_no_client_the_wait_ends_in_time_for_tidying() -> None:
     with standby.listen("127.0.0.1", 0) as listening:
         assert standby.wait_for_client(listening, 0.05) == []
+
+
+@pytest.mark.parametrize("send", [os.kill, os.killpg], ids=["as tini does", "as our init does"])
+async def test_a_stop_in_the_middle_of_a_build_stops_the_build(job: Standby, send: Callable[[int, int], None]) -> None:
+    controller = job.server.controller
+    controller.add_app("example")
+    controller.command = lambda new: SLOW
+    git = job.server.git()
+    await git.commit(SITE)
+    pushing = await git.start("push", job.server.url("example"), "master")
+    await until(lambda: controller.jobs and controller.jobs["job-0"].lines, "the build runs")
+    send(job.process.pid, signal.SIGTERM)
+    assert await asyncio.wait_for(job.process.wait(), DEADLINE_S) == 0
+    assert controller.stopped == ["job-0"]
+    await asyncio.wait_for(pushing.communicate(), DEADLINE_S)
+
+
+async def test_who_comes_in_the_very_turn_in_which_it_goes_idle_stays_in_the_backlog() -> None:
+    with standby.listen("127.0.0.1", 0) as listening:
+        door = Door(listening, None, asyncio.Protocol, 1)
+        accepting = asyncio.ensure_future(door.serve())
+        await asyncio.sleep(0)
+        with socket.create_connection(listening.getsockname()):
+            await asyncio.sleep(0)  # the loop has seen the client, and would accept him after this task's turn
+            door.stop_accepting()
+            accepting.cancel()
+            await asyncio.wait([accepting])
+            listening.accept()[0].close()
