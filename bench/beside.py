@@ -1,7 +1,7 @@
 """Rows of this checkout beside the same rows of another: `python -m bench.beside CHECKOUT UNIT...` (root).
 
 Each checkout runs its own unit with the Python of its `.venv`, and the two take turns round by round, so that both
-meet the same moods of the machine. The peers' rounds are left out. `bench/run` has to have installed the peers.
+meet the same moods of the machine. `bench/run` has to have installed the peers.
 """
 
 from __future__ import annotations
@@ -16,10 +16,11 @@ from bench.measure import Row, row, show
 
 # Runs in either checkout, so it relies only on what every version of `bench.measure` has.
 _SIDE = """
-import importlib, json, os, sys
+import functools, importlib, json, os, sys
 from bench import measure
 
-parent, figures, row = os.fdopen(os.dup(1), "w", buffering=1), {}, measure.row
+interleave, row, figures = measure.interleave, measure.row, {}
+parent = os.fdopen(os.dup(1), "w", buffering=1)
 os.dup2(2, 1)
 
 def in_turn(arm):
@@ -27,14 +28,14 @@ def in_turn(arm):
     input()
     return arm()
 
-def interleave(arms, rounds):
-    return dict.fromkeys(arms, [in_turn(arms["ours"]) for _ in range(1 + rounds)][1:])
+def shared(arms, rounds):
+    return interleave({name: functools.partial(in_turn, arm) for name, arm in arms.items()}, rounds)
 
 def noted(name, ours, peer, peer_name, unit, *more):
     figures[name] = ours, unit
     return row(name, ours, peer, peer_name, unit, *more)
 
-measure.interleave, measure.row = interleave, noted
+measure.interleave, measure.row = shared, noted
 importlib.import_module("bench." + sys.argv[1]).measure(int(sys.argv[2]))
 print(json.dumps(figures), file=parent)
 """
