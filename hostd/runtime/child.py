@@ -137,7 +137,9 @@ def _fill(table: Table, request: Mapping[str, Any], ends: Ends, warm: Warm, prog
     execute, gone = Label(), Label()
     call("rt_sigprocmask", _SIG_SETMASK, bytes(8), 0, 8)
     _take_streams(table, request, ends)
-    places = _take_places(table, ends)
+    kept = {ends.channel, ends.netns, ends.job, ends.userns, ends.note}
+    _close_all_but(table, kept)  # a held-back child must not keep another job's stdin open
+    places = _take_places(table, kept) if request["mounts"] is not None else None
     call("setsid")
     call("umask", 0)
     if warm.has_lowered_oom_score:
@@ -157,7 +159,7 @@ def _fill(table: Table, request: Mapping[str, Any], ends: Ends, warm: Warm, prog
         call("prctl", syscalls.PR_SET_SECUREBITS, syscalls.SECBIT_NO_SETUID_FIXUP)
         call("setfsgid", request["uid_base"])
         call("setfsuid", request["uid_base"])
-    if request["mounts"] is not None:
+    if places is not None:
         table.step = "mount"
         root = Root(table, warm.root_dir, places, ends.userns)
         root.carry_out(request["mounts"])
@@ -219,10 +221,8 @@ def _close_all_but(table: Table, kept: set[int]) -> None:
     table.call("close_range", first, 0x7FFFFFFF, 0)
 
 
-def _take_places(table: Table, ends: Ends) -> Places:
-    """Close the spawner's other fds (a held-back child must not keep another job's stdin open), take some numbers."""
-    kept = {ends.channel, ends.netns, ends.job, ends.userns, ends.note}
-    _close_all_but(table, kept)
+def _take_places(table: Table, kept: set[int]) -> Places:
+    """Take some fd numbers beside those that are `kept`, for building the root."""
     free = [fd for fd in range(3, 32) if fd not in kept][: len(Places._fields)]
     for fd in free:  # so that no open gets one of them by chance
         table.call("dup3", 0, fd, os.O_CLOEXEC)
