@@ -47,6 +47,7 @@ def wait_until(what: str, probe: Callable[[], object], deadline_s: float = 30.0)
     begin = time.monotonic()
     last: object = None
     while time.monotonic() - begin < deadline_s:
+        asked = time.monotonic()
         try:
             last = probe()
         except AssertionError as error:
@@ -54,7 +55,8 @@ def wait_until(what: str, probe: Callable[[], object], deadline_s: float = 30.0)
         else:
             if last:
                 return time.monotonic() - begin
-        time.sleep(0.05)
+        # Most probes start Python: without a pause of their own size they take the core from what they wait for.
+        time.sleep(max(0.05, min(3 * (time.monotonic() - asked), deadline_s / 20, 1.0)))
     raise AssertionError(f"not within {deadline_s:g} s: {what}; last: {last}")
 
 
