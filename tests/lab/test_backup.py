@@ -33,6 +33,7 @@ deploy(session, session.ask("POST", session.path("releases"), Release, new))
 """
 INTERRUPTED = """
 hostd restore "$1" >log 2>&1 &
+renice -n -19 $$ >/dev/null # on a busy machine the kill came after the restore had ended
 until grep -q "$2" log; do kill -0 $! || { cat log; exit 1; }; sleep 0.02; done
 kill -9 $!
 """
