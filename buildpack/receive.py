@@ -4,7 +4,7 @@ The controller has the SSH keys of those who may push. A client may run `git-rec
 that its key may use, and nothing else: no shell, terminal, forwarding or files. Connections, commands, the time to log
 in, and the size and duration of a push are limited. Every node may have one: what they know of a repository is in
 `buildpack.history`. Reached through the router's TCP route 2222. `buildpack.standby` starts it as
-`python3 -m buildpack.receive LISTENING_FD [CLIENT_FD]`, and it ends when it is idle. Without these it listens at
+`python3 -m buildpack.receive LISTENING_FD [CLIENT_FD]`, and it ends when it is idle. Without arguments it listens at
 `PORT`, and stays.
 
 Environment: `SSH_PRIVATE_KEYS` (PEM, one or more), `CONTROLLER_URL` (http://controller.discoverd),
@@ -279,7 +279,7 @@ class GitServer:
         return status
 
     async def tidy_until_idle(self, idle_s: float, has_clients: Callable[[], bool]) -> None:
-        """Tidy now and then; return when no client is there, after `idle_s`, and `STAY_S` after the last command."""
+        """Tidy now and then until no client is connected; stay at least `idle_s`, and `STAY_S` after each command."""
         self._needed_until_s = max(self._needed_until_s, clock.monotonic_s() + idle_s)
         while True:
             next_s = clock.monotonic_s() + TIDY_EVERY_S
@@ -416,7 +416,7 @@ async def running(
     keys = host_keys(settings.host_keys)
     with listening, tempfile.TemporaryDirectory(prefix="git-receive-") as scratch:
         repositories = Repositories(settings.data, Path(scratch, "hooks"), reserve_bytes=settings.reserve_bytes)
-        repositories.open(may_have_crashed=not clients)  # after a crash the standby begins anew, without any
+        repositories.open(may_have_crashed=not clients)  # the first run after a crash never has a client
         shelf = Shelf(settings.blobstore_url, settings.blobstore_key)
         async with (
             ControllerClient(settings.controller_url, settings.controller_key) as controller,

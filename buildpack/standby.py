@@ -2,8 +2,8 @@
 
 Most nodes see no push for days, and git-receive is the largest of the platform's daemons. It is started for the first
 client and for its tidying, gets the listening socket, and ends by itself (`buildpack.receive`). In between this process
-answers hostd's health check; while git-receive runs, it answers, so one that hangs is noticed. If it fails, we end with
-its status. Started as `python3 -m buildpack.standby`, with `PORT`. It imports as little as it can.
+answers hostd's health check. A running git-receive answers it itself, so one that hangs is noticed. If git-receive
+fails, we end with its status. Started as `python3 -m buildpack.standby`, with `PORT`; imports as little as it can.
 
 Source: inetd(8).
 """

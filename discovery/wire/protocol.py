@@ -20,7 +20,7 @@ from discovery.wire import attach
 from discovery.wire.limit import ConnectionLimit
 
 # uvicorn imports what no daemon uses: its command line (1.5 MiB, a fifth of the time of our imports), and what reads
-# configurations of logging (0.6 MiB). Whoever else imports these later gets the real ones.
+# configurations of logging (0.6 MiB). The stand-ins are there only while uvicorn is imported.
 _UNUSED = {"uvicorn.main": SimpleNamespace(Server=None, main=None, run=None), "logging.config": SimpleNamespace()}
 _stand_ins = {name: module for name, module in _UNUSED.items() if name not in sys.modules}
 sys.modules.update(_stand_ins)  # type: ignore[arg-type]
