@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import secrets
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -44,6 +45,10 @@ REBUILD = "rebuild"
 """An option of `git push`: build although nothing changed, as for newer packages that no lock file names."""
 _NONE = "0" * 40
 _HEADS = "refs/heads/"
+_UPDATE = re.compile(r"[0-9a-f]{40} [0-9a-f]{40} (?P<ref>.+)", re.DOTALL)
+_FORBIDDEN_IN_REF = re.compile(r"[\x00-\x20\x7f~^:?*\[\\]|\.\.|@\{|//|/\.|\.lock(/|$)|[/.]$")
+"""The rules of git-check-ref-format(1)."""
+_OPTION = re.compile(r"[ -~]{0,255}")
 _HINT = "to deploy another branch: git push flynn BRANCH:main"
 
 
@@ -65,24 +70,41 @@ class Wanted:
 
 @dataclass(frozen=True, kw_only=True)
 class HookRequest:
-    """What the hook sends: git's lines `OLD NEW REF`, the options of the push, and what shows git the new objects."""
+    """A validated request of the pre-receive hook.
 
-    token: str
+    `updates` are lines of `OLD NEW REF` (githooks(5)), `options` are those of `git push -o`, and `quarantine` is the
+    environment that shows git the objects of the push.
+    """
+
     updates: list[str]
     options: list[str]
     quarantine: dict[str, str]
 
     @classmethod
-    def parse(cls, raw: bytes) -> HookRequest:
-        """Read what `buildpack.hook` has sent. Raises `ValueError`, `KeyError`."""
-        *pairs, updates = raw.removesuffix(hook.END).decode("utf-8", "replace").split("\0")
-        env = dict(pair.split("=", 1) for pair in pairs)
-        return cls(
-            token=env["HOSTD_PUSH_TOKEN"],
-            updates=updates.split("\n")[:-1],
-            options=[env[f"GIT_PUSH_OPTION_{n}"] for n in range(int(env.get("GIT_PUSH_OPTION_COUNT", 0)))],
-            quarantine={name: value for name, value in env.items() if name in QUARANTINE},
-        )
+    def parse(cls, env: Mapping[str, str], lines: str, repository: Path) -> HookRequest:
+        """Validate the hook's environment and standard input. Raises `PushRefused`.
+
+        git runs the hook before it checks ref names, and a name may contain newlines. A custom client therefore
+        controls whole lines, including their object IDs.
+        """
+        updates = lines.removesuffix("\n").split("\n") if lines else []
+        check_updates(updates)
+        options = [value for name, value in env.items() if re.fullmatch(r"GIT_PUSH_OPTION_[0-9]+", name)]
+        for option in options:
+            if not _OPTION.fullmatch(option):
+                raise PushRefused(f"invalid push option {option[:60]!r}", hint=f"the only option is -o {REBUILD}")
+        quarantine = {name: value for name, value in env.items() if name in QUARANTINE}
+        for name, value in quarantine.items():
+            # git splits a list of alternates at colons, and unquotes an entry that starts with a quote.
+            if set(value) & set(':"') or not (repository / value).resolve().is_relative_to(repository.resolve()):
+                raise PushRefused(f"{name} of the push is outside the app's repository")
+        return cls(updates=updates, options=options, quarantine=quarantine)
+
+
+def _decode(raw: bytes) -> tuple[dict[str, str], str]:
+    """Split what `buildpack.hook` sent into its environment and its standard input. Raises `ValueError`."""
+    *pairs, lines = raw.removesuffix(hook.END).decode("utf-8", "replace").split("\0")
+    return dict(pair.split("=", 1) for pair in pairs), lines
 
 
 @dataclass
@@ -97,25 +119,32 @@ class Push:
     has_hook_run: bool = False
 
 
-def branches(updates: Sequence[str]) -> dict[str, str]:
-    """Return the new commit of each branch of a push, zeros if it is deleted. Raises `PushRefused`."""
+def check_updates(updates: Sequence[str]) -> None:
+    """Raise `PushRefused` unless each line is two object IDs and a ref name, within the limits for one push."""
     if len(updates) > REFS_OF_PUSH_MAX:
         raise PushRefused(
             f"the push has {len(updates)} branches and tags, {REFS_OF_PUSH_MAX} are allowed",
             hint="to deploy, one is enough: git push flynn main",
         )
-    found: dict[str, str] = {}
     for update in updates:
-        _, new, ref = update.split(" ", 2)
+        if not (match := _UPDATE.fullmatch(update)):
+            raise PushRefused(f"invalid ref update {update[:60]!r}: expected two object IDs and a ref name")
+        ref = match["ref"]
         if "\N{REPLACEMENT CHARACTER}" in ref:
             raise PushRefused(f"the name of a branch or tag is not UTF-8: {ref[:60]}", hint="git branch -m OLD NEW")
         if len(ref) > REF_LETTERS_MAX:
             raise PushRefused(f"a branch or tag has a name of more than {REF_LETTERS_MAX} letters: {ref[:60]}...")
         if ref.count("/") >= REF_PARTS_MAX:
             raise PushRefused(f"a branch or tag has a name of more than {REF_PARTS_MAX} parts: {ref[:60]}")
-        if ref.startswith(_HEADS):
-            found[ref.removeprefix(_HEADS)] = new
-    return found
+        if not ref.startswith("refs/") or ref.count("/") < 2 or _FORBIDDEN_IN_REF.search(ref):
+            raise PushRefused(f"invalid ref name {ref[:60]!r}", hint="see git help check-ref-format")
+
+
+def branches(updates: Sequence[str]) -> dict[str, str]:
+    """Return the new commit of each branch of a push, zeros if it is deleted. Raises `PushRefused`."""
+    check_updates(updates)
+    fields = (update.split(" ") for update in updates)
+    return {ref.removeprefix(_HEADS): new for _, new, ref in fields if ref.startswith(_HEADS)}
 
 
 def decide(updates: Sequence[str], *, has_reviews: bool = False) -> Wanted | None:
@@ -190,8 +219,8 @@ class Hooks:
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            request = HookRequest.parse(await reader.readuntil(hook.END))
-            push = self._pushes[request.token]
+            env, lines = _decode(await reader.readuntil(hook.END))
+            push = self._pushes[env["HOSTD_PUSH_TOKEN"]]
         except (ValueError, KeyError, EOFError, asyncio.LimitOverrunError):
             writer.close()
             return
@@ -204,7 +233,7 @@ class Hooks:
         status = 1
         try:
             async with asyncio.TaskGroup() as tasks:
-                work = tasks.create_task(self._deploy(push, request, conversation))
+                work = tasks.create_task(self._deploy(push, env, lines, conversation))
                 watch = tasks.create_task(_cancel_at_end(reader, work))
                 status = await work
                 watch.cancel()
@@ -213,9 +242,9 @@ class Hooks:
         finally:
             conversation.end(status)
 
-    async def _deploy(self, push: Push, request: HookRequest, conversation: _Conversation) -> int:
+    async def _deploy(self, push: Push, env: Mapping[str, str], lines: str, conversation: _Conversation) -> int:
         try:
-            await self._take(push, request, conversation.say)
+            await self._take(push, HookRequest.parse(env, lines, push.repository), conversation.say)
         except ServiceError as error:
             log.info("push to %s by %s refused: %s", push.app.name, push.pusher, error.message)
             for text in f"{error.message}\n{error.hint}".strip().splitlines():

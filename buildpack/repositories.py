@@ -28,6 +28,8 @@ REFS_MAX = 5000
 RESERVED_INODES = 10_000
 SILENCE_S = 300
 CHUNK_BYTES = 256 * 1024
+END_OF_OPTIONS = "--end-of-options"
+"""Precedes every revision on a command line, so that git never reads one as an option (gitcli(7))."""
 HOOK = Path(__file__).with_name("hook.py")
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 HARMLESS = (
@@ -136,8 +138,9 @@ class Repositories:
         self, repository: Path, commit: str, updates: Sequence[str], quarantine: Mapping[str, str]
     ) -> None:
         """Raise `PushRefused` if the object to deploy is no commit, or the push comes from a clone without history."""
-        if (await self._git("cat-file", "-t", commit, cwd=repository, more=quarantine)).strip() == "tag":
-            tag = await self._git("cat-file", "tag", commit, cwd=repository, more=quarantine)
+        kind = await self._git("cat-file", "-t", END_OF_OPTIONS, commit, cwd=repository, more=quarantine)
+        if kind.strip() == "tag":
+            tag = await self._git("cat-file", END_OF_OPTIONS, "tag", commit, cwd=repository, more=quarantine)
             name = next(line.removeprefix("tag ") for line in tag.splitlines() if line.startswith("tag "))
             raise PushRefused(
                 f"{name} is a tag with a message, and a branch needs a commit",
@@ -145,7 +148,8 @@ class Repositories:
             )
         if cut := quarantine.get("GIT_SHALLOW_FILE"):
             ids = {update.split(" ")[1] for update in updates} - {"0" * 40}
-            new = await self._git("rev-list", *ids, "--not", "--all", cwd=repository, more=quarantine)
+            words = ("rev-list", "--stdin", "--not", "--all")
+            new = await self._git(*words, cwd=repository, given="".join(f"{id}\n" for id in ids), more=quarantine)
             if set(new.split()) & set((repository / cut).read_text("ascii").split()):
                 raise PushRefused(
                     "this clone lacks older commits (it is shallow)",
@@ -154,7 +158,7 @@ class Repositories:
 
     async def submodules(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> str:
         """Return the commits of other repositories that a commit has as folders, in lines of `git ls-tree`."""
-        folders = await self._git("ls-tree", "-r", "-d", commit, cwd=repository, more=quarantine)
+        folders = await self._git("ls-tree", "-r", "-d", END_OF_OPTIONS, commit, cwd=repository, more=quarantine)
         return "".join(line for line in folders.splitlines(keepends=True) if line.startswith("160000 "))
 
     async def pack_refs(self, repository: Path) -> None:
@@ -217,23 +221,25 @@ class Repositories:
     ) -> bool:
         """Tell whether two commits have the same files at some pathspecs, or everywhere; not if the old one is gone."""
         with suppress(Internal):
-            return not await self._git("diff-tree", "-r", old, new, "--", *paths, cwd=repository, more=quarantine)
+            words = ("diff-tree", "-r", END_OF_OPTIONS, old, new, "--", *paths)
+            return not await self._git(*words, cwd=repository, more=quarantine)
         return False
 
     async def has_same_large_files(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> bool:
         """Tell whether a commit has the pointers of Git LFS that the last push had, wherever they are."""
         with suppress(Internal):  # there was none
-            words = ("diff-tree", "-r", "--text", "-G^oid sha256:", "HEAD", commit)
+            words = ("diff-tree", "-r", "--text", "-G^oid sha256:", END_OF_OPTIONS, "HEAD", commit)
             return not await self._git(*words, cwd=repository, more=quarantine)
         return False
 
     def archive(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> AsyncIterator[bytes]:
         """Yield a tar of a commit's files, also of one that is not accepted yet."""
-        return self._stream("archive", "--format=tar", commit, cwd=repository, more=quarantine)
+        return self._stream("archive", "--format=tar", END_OF_OPTIONS, commit, cwd=repository, more=quarantine)
 
     async def has_dockerfile(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> bool:
         """Tell whether a commit has a Dockerfile in any folder, also one that is not accepted yet."""
-        names = await self._git("ls-tree", "-r", "-z", "--name-only", commit, cwd=repository, more=quarantine)
+        words = ("ls-tree", "-r", "-z", "--name-only", END_OF_OPTIONS, commit)
+        names = await self._git(*words, cwd=repository, more=quarantine)
         return any(name.rpartition("/")[2] == "Dockerfile" for name in names.split("\0"))
 
     async def bundle(
@@ -254,12 +260,12 @@ class Repositories:
 
     async def take(self, repository: Path, bundle: Path) -> None:
         """Make all branches and tags what a bundle says."""
-        words = ("--quiet", "--prune", "--no-write-fetch-head", str(bundle), "+refs/*:refs/*")
+        words = ("--quiet", "--prune", "--no-write-fetch-head", END_OF_OPTIONS, str(bundle), "+refs/*:refs/*")
         await self._git("fetch", *words, cwd=repository)
 
     async def point_head(self, repository: Path, ref: str) -> None:
         """Make the deployed branch the one that a clone checks out."""
-        await self._git("symbolic-ref", "HEAD", ref, cwd=repository)
+        await self._git("symbolic-ref", END_OF_OPTIONS, "HEAD", ref, cwd=repository)
 
     async def _stream(
         self, *arguments: str, cwd: Path, more: Mapping[str, str], given: str = ""

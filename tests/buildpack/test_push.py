@@ -1,9 +1,11 @@
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from buildpack.errors import PushRefused
-from buildpack.push import Wanted, decide
+from buildpack.push import HookRequest, Wanted, decide
 
 NONE, A, B = "0" * 40, "a" * 40, "b" * 40
 
@@ -42,3 +44,34 @@ def test_with_review_apps_one_other_branch_deploys_or_branches_are_deleted() -> 
         decide([new, f"{NONE} {A} refs/heads/other"], has_reviews=True)
     with pytest.raises(PushRefused, match="cannot be removed"):
         decide([f"{A} {NONE} refs/heads/main"], has_reviews=True)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        f"{NONE} --output=marker refs/heads/main",
+        f"-{A[1:]} {A} refs/heads/main",
+        f"{NONE} {A}0 refs/heads/main",
+        f"{NONE} {A}",
+        f"{NONE} {A} HEAD",
+        f"{NONE} {A} refs/main",
+        *(f"{NONE} {A} refs/heads/{name}" for name in ("../x", "a b", "a\rb", ".a", "a.lock", "a/", "a@{1}", "a:b")),
+    ],
+)
+def test_malformed_hook_line_is_refused(tmp_path: Path, line: str) -> None:
+    with pytest.raises(PushRefused, match="invalid ref"):
+        HookRequest.parse({}, f"{NONE} {A} refs/heads/main\n{line}\n", tmp_path)
+
+
+@pytest.mark.parametrize(
+    "env",
+    [
+        {"GIT_PUSH_OPTION_0": "a\nb"},
+        {"GIT_DIR": "../other.git"},
+        {"GIT_SHALLOW_FILE": "/etc/passwd"},
+        {"GIT_ALTERNATE_OBJECT_DIRECTORIES": "objects:/other.git/objects"},
+    ],
+)
+def test_malformed_hook_environment_is_refused(tmp_path: Path, env: dict[str, str]) -> None:
+    with pytest.raises(PushRefused):
+        HookRequest.parse(env, f"{NONE} {A} refs/heads/main\n", tmp_path)
