@@ -4,7 +4,7 @@ PROVISION := vagrant/provision.sh
 VENV := .venv
 PYTEST := $(VENV)/bin/python -m pytest
 
-.PHONY: help images up down purge deps check test again test-fast test-vm lab plug-test partition-test fuzz properties scale crash-rounds crash-test damage strangers bench failover completion apps
+.PHONY: help images up down purge deps check test again test-fast test-vm lab plug-test scenario-test partition-test fuzz properties scale crash-rounds crash-test damage strangers bench failover completion apps
 
 help: ## Show what there is
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -50,6 +50,9 @@ lab: images ## A cluster of machines on this one, to cut their power and pull th
 
 plug-test: images ## Cut the power of machines at random moments, and see all come back: make plug-test ROUNDS=20 SEED=1 NODES=3 STORE=etcd (root)
 	@$(VENV)/bin/python -m tests.lab.plug --rounds $(or $(ROUNDS),20) --seed $(or $(SEED),1) --nodes $(or $(NODES),3) --store $(or $(STORE),own)
+
+scenario-test: images ## Fault scenarios on multi-node labs: removal, rotation, updates, sick nodes (root, an hour; ONLY=PATTERN)
+	@$(PYTEST) -m scenario tests/lab $(if $(ONLY),-k '$(ONLY)')
 
 partition-test: images ## Three nodes, cut off from each other in every way (root, 10 minutes)
 	@PARTITIONS=all $(PYTEST) -rP tests/lab/test_partitions.py

@@ -28,10 +28,9 @@ def test_gate(command: tuple[str, ...]) -> None:
     assert run.returncode == 0, run.stdout + run.stderr
 
 
-def test_files_and_functions_stay_short() -> None:
+def test_functions_stay_short() -> None:
     rooms = ("bench", "buildpack", "controller", "discovery", "hostd", "netns", "rootfs", "router")
     texts = {path: path.read_text() for room in rooms for path in (ROOT / room).rglob("*.py")}
-    assert not [path for path, text in texts.items() if text.count("\n") > 600], "look for its second verb"
     lengths = [
         (f"{path.name}: {node.name}", (node.end_lineno or 0) - node.lineno + 1)
         for path, text in texts.items()

@@ -20,6 +20,12 @@ COMMANDS = """
   power-off A...|all      cut the power: everything dies at once, the disks stay
   power-on A...|all       boot again
   cut A B                 drop all packets between two machines; with `one-way` only those from a to b
+  cut-store A             drop only the store's packets to and from a machine
+  freeze A, thaw A        stop and resume every process of a machine
+  fill-disk A, free-disk A
+  clock A SECONDS         shift a machine's wall clock; 0 corrects it (the first use reboots the machine)
+  change-address A        reboot with another IP address
+  rebuild A               replace a machine with a fresh one of the same name
   heal                    let all packets pass again
   down                    leave nothing
 """
@@ -82,6 +88,14 @@ def main() -> int:
             lab.cut(sender, receiver)
         case "cut", [sender, receiver, "one-way"]:
             lab.cut(sender, receiver, is_one_way=True)
+        case "cut-store", [name]:
+            lab.cut_store(name)
+        case (("freeze" | "thaw" | "fill-disk" | "free-disk" | "change-address") as fault, [name]):
+            getattr(lab[name], fault.replace("-", "_"))()
+        case "clock", [name, offset_s]:
+            lab[name].set_clock_offset(int(offset_s))
+        case "rebuild", [name]:
+            lab.rebuild(name)
         case "heal", []:
             lab.heal()
         case "down", []:

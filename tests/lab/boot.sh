@@ -19,6 +19,7 @@ mkdir -p disk/images disk/work-of-images
 mount -t overlay -o lowerdir=begin/images,upperdir=disk/images,workdir=disk/work-of-images "$name" root/var/lib/hostd/images
 for layer in begin/layers/*.ready; do # a job's files are an overlay on them, and no overlay can be below its upper part
     [ -e "$layer" ] || break
+    [ ! -d "${layer%.ready}/opt/hostd/code" ] || continue # hostd unpacks this one, so `install_clock` can write to it
     cp "$layer" disk/state/layers
     layer=$(basename "$layer" .ready)
     mkdir -p "disk/state/layers/$layer"

@@ -17,6 +17,7 @@ OWN = ("etc/hostd", "opt/hostd", "root", "usr/local/bin", "var/lib/hostd")
 """Folders of which a machine sees nothing that is in ours."""
 CACHE = "var/cache/hostd"
 """Ours has images, which only a machine that is as empty as a new server must not see."""
+RAFT_PORT = 4001
 PIP_SETTINGS = "root/.config/pip/pip.conf"
 COPY = """
 mount -o loop "$1" /mnt
@@ -85,9 +86,9 @@ class Lab:
         """Change what the switch does to packets: chain `cut` of table `bridge lab` sees all between machines."""
         sh("ip", "netns", "exec", self.switch, "nft", command)
 
-    def add(self, *, is_empty: bool = False) -> Machine:
+    def add(self, *, is_empty: bool = False, name: str = "") -> Machine:
         """Make and boot one more machine; an empty one has no program and no images, as a new server."""
-        name = next(name for name in NAMES if not (self.folder / name).exists())
+        name = name or next(name for name in NAMES if not (self.folder / name).exists())
         machine = Machine(name, self.folder / name, self.number, self.switch)
         known = Path("/", CACHE, "lab.img")
         if not known.exists() or is_empty:
@@ -107,6 +108,18 @@ class Lab:
             line = json.loads(first.run("hostd", "token", "--json"))["line"]
             assert machine.shell("sh", "-c", line) == 0, f"{machine.name} has not joined"
         return machine
+
+    def rebuild(self, name: str) -> Machine:
+        """Replace a machine with a fresh one that has its host name and its first address, and is not a node."""
+        cut_power([self[name]])
+        shutil.rmtree(self[name].folder)
+        return self.add(name=name)
+
+    def cut_store(self, name: str) -> None:
+        """Drop the Raft traffic to and from a machine, and nothing else, until `heal`."""
+        for direction in ("iifname", "oifname"):
+            for end in ("sport", "dport"):
+                self.nft(f"add rule bridge lab cut {direction} {self[name].link} tcp {end} {RAFT_PORT} drop")
 
     def cut(self, sender: str, receiver: str, *, is_one_way: bool = False) -> None:
         """Drop every packet between two machines, or those from the first to the second alone."""

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shutil
 import signal
 import struct
 import subprocess
 import uuid
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
@@ -21,6 +23,9 @@ from discovery.wire.blocking import BlockingCaller
 from tests.e2e.lab import ROOT, Done, cgroups, sh, wait_until, way_to_packages
 
 BOOT = Path(__file__).with_name("boot.sh")
+CLOCK_SOURCE = Path(__file__).with_name("clock_offset.c")
+CLOCK_LIBRARY, CLOCK_OFFSET = "etc/lab-clock-offset.so", "etc/lab-clock-offset"
+FILLER = "/var/lib/hostd/lab-filler"
 NAMES = "abcdefghi"
 EXT4_IOC_SHUTDOWN, WITHOUT_FLUSH = 0x8004587D, struct.pack("I", 2)
 T = TypeVar("T")
@@ -43,7 +48,17 @@ class Machine:
 
     @property
     def address(self) -> str:
-        return f"198.18.{self.lab_number}.{11 + NAMES.index(self.name)}"
+        return f"198.18.{self.lab_number}.{11 + NAMES.index(self.name) + 10 * (self._address_changes % 24)}"
+
+    @property
+    def _address_changes(self) -> int:
+        file = self.folder / "address_changes"
+        return file.stat().st_size if file.exists() else 0
+
+    @property
+    def root(self) -> Path:
+        """Return the machine's root directory as seen from outside, while it is on."""
+        return Path(f"/proc/{self.pid}/root")
 
     def make(self, begin: Path) -> None:
         """Make its disk, empty; what `begin` has is below it."""
@@ -85,6 +100,60 @@ class Machine:
             return pid if pid and Path(f"/proc/{pid}/ns/net").samefile(f"/run/netns/{self.link}") else 0
         except OSError:
             return 0
+
+    def change_address(self) -> None:
+        """Cut the power and boot with another IP address."""
+        cut_power([self])
+        with (self.folder / "address_changes").open("a") as file:
+            file.write(".")
+        self.power_on()
+
+    def freeze(self) -> None:
+        """Stop every process with SIGSTOP. The kernel still accepts TCP connections."""
+        self.run("sh", "-c", "kill -STOP -1")  # -1 reaches only the machine's PID namespace
+
+    def thaw(self) -> None:
+        """Resume after `freeze`."""
+        self.run("sh", "-c", "kill -CONT -1")
+        prefix = f"nsenter\0--target={self.pid}\0".encode()
+        for process in Path("/proc").glob("[0-9]*"):  # nsenter stops itself when its child is stopped
+            with suppress(OSError):
+                if (process / "cmdline").read_bytes().startswith(prefix):
+                    os.kill(int(process.name), signal.SIGCONT)
+
+    def fill_disk(self) -> None:
+        """Allocate every free block. The disk image is sparse, so this takes no space outside the machine."""
+        self.try_run("fallocate", "--length", "32G", FILLER)
+        self.try_run("dd", "if=/dev/zero", f"of={FILLER}-rest", "bs=4k", "count=16384", "conv=fsync")
+        assert shutil.disk_usage(self.root / "var/lib/hostd").free == 0
+
+    def free_disk(self) -> None:
+        """Undo `fill_disk`."""
+        self.run("sh", "-c", f"rm -f {FILLER} {FILLER}-rest; sync -f /var/lib/hostd")
+
+    def install_clock(self) -> None:
+        """Make the wall clock of the daemons and the platform's jobs adjustable. The first call reboots the machine."""
+        if not (missing := [root for root in self._clock_roots() if not (root / CLOCK_OFFSET).exists()]):
+            return
+        for root in missing:
+            (root / "etc").mkdir(exist_ok=True)
+            sh("gcc", "-O2", "-Wall", "-shared", "-fPIC", "-o", str(root / CLOCK_LIBRARY), str(CLOCK_SOURCE))
+            (root / CLOCK_OFFSET).write_bytes(struct.pack("q", 0))
+            (root / "etc/ld.so.preload").write_text(f"/{CLOCK_LIBRARY}\n")
+        self.run("sync", "-f", "/var/lib/hostd")
+        self.power_on()
+
+    def set_clock_offset(self, offset_s: int) -> None:
+        """Shift the machine's wall clock; 0 corrects it. The offset survives a reboot. Calls `install_clock`."""
+        self.install_clock()
+        for root in self._clock_roots():
+            with (root / CLOCK_OFFSET).open("r+b", buffering=0) as file:  # in place: processes have it mapped
+                file.write(struct.pack("q", offset_s))
+                os.fsync(file.fileno())
+
+    def _clock_roots(self) -> list[Path]:
+        """Return the machine's root, and the unpacked image layers that hold the platform's code."""
+        return [self.root, *(code.parents[2] for code in self.root.glob("var/lib/hostd/layers/*/opt/hostd/code"))]
 
     def is_dead(self) -> bool:
         """Tell whether nothing of it uses its disk any more."""

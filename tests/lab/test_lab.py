@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import time
+from contextlib import suppress
+
 import pytest
 
-from hostd.types import HostStatus
+from discovery.wire.errors import ServiceError
+from hostd.types import HostStatus, Job
 from tests.e2e.lab import wait_until
 from tests.lab.conftest import is_serving
 from tests.lab.lab import Lab
@@ -45,3 +49,35 @@ def test_a_cut_cable_lets_nothing_pass_until_it_is_healed(lab: Lab, node: Machin
     assert not reaches(other, node.address)
     lab.heal()
     assert reaches(other, node.address)
+
+
+@pytest.mark.scenario
+def test_faults_take_effect_and_can_be_undone(node: Machine) -> None:
+    wait_until("the app serves", lambda: is_serving(node), 60)
+    node.freeze()
+    with pytest.raises(ServiceError):
+        node.ask("api/hostd.sock", "/status", HostStatus)
+    node.thaw()
+    node.ask("api/hostd.sock", "/status", HostStatus)
+
+    node.fill_disk()
+    assert node.try_run("dd", "if=/dev/zero", "of=probe", "bs=1M", "count=8", "conv=fsync").status != 0
+    node.free_disk()
+    node.run("dd", "if=/dev/zero", "of=probe", "bs=1M", "count=8", "conv=fsync")
+
+    def controller_offset_s() -> float:
+        jobs = node.ask("api/hostd.sock", "/jobs", list[Job])
+        id = next((job.spec.id for job in jobs if job.is_up and job.spec.id.startswith("controller")), "none")
+        return float(node.run("hostd", "exec", id, "--", "date", "+%s")) - time.time()
+
+    node.install_clock()
+    for offset_s in (7200, 0):
+        node.set_clock_offset(offset_s)
+        assert abs(float(node.run("date", "+%s")) - time.time() - offset_s) < 60
+
+        def is_shifted(offset_s: int = offset_s) -> bool:
+            with suppress(ServiceError):
+                return abs(controller_offset_s() - offset_s) < 60
+            return False
+
+        wait_until("the controller has the same clock", is_shifted, 90)
