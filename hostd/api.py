@@ -34,6 +34,7 @@ from hostd.types import (
     ENDED,
     VOLUME_BYTES_MAX,
     VOLUME_BYTES_MIN,
+    Condition,
     DiskUse,
     ExecSpec,
     ExecStarted,
@@ -172,6 +173,9 @@ class Api:
 
     # the host
 
+    async def conditions(self, _: Call) -> list[Condition]:
+        return list(self._host.conditions.current())
+
     async def image_user(self, call: Call) -> ImageUser:
         return await self._host.images.user(call.path["name"], call.query.get("user", ""))
 
@@ -285,6 +289,7 @@ class Api:
                 "Watch jobs: snapshot, current, changes", JobEvent, kind="sse", query=label,
             ),
             Endpoint("GET", "/status", lambda _: host.status(), "Show the host", HostStatus),
+            Endpoint("GET", "/conditions", self.conditions, "List what is wrong with this node", list[Condition]),
             Endpoint(
                 "GET", "/stats", self.stats, "Measure the machine and every living job", Stats,
                 query={

@@ -28,6 +28,7 @@ from discovery.wire.errors import Unauthorized
 from discovery.wire.version import VERSION
 from hostd import config as settings_of
 from hostd.api import Api
+from hostd.conditions import Conditions
 from hostd.config import Config
 from hostd.jobs.execs import Execs
 from hostd.jobs.host import Host
@@ -133,6 +134,7 @@ class Node:
 async def open_parts(config: Config) -> AsyncIterator[Parts]:
     """Open the parts; closing them leaves the jobs running."""
     async with contextlib.AsyncExitStack() as stack:
+        conditions = Conditions(config.host_id)
         store = Store(config.database)
         await store.open()
         stack.push_async_callback(store.close)
@@ -181,6 +183,7 @@ async def open_parts(config: Config) -> AsyncIterator[Parts]:
         )
         yield Parts(
             config=config,
+            conditions=conditions,
             store=store,
             records=records,
             logs=logs,

@@ -22,6 +22,8 @@ NODES = "/discoverd/nodes/"
 """Below it the store has each `Node` under its id."""
 ROUTED_PORTS = "/discoverd/routed_ports/"
 """Below it, by a host's address: the TCP ports of routes that the router there listens on, as a JSON list."""
+PROBLEMS = "/problems/"
+"""Key prefix under which each platform component publishes its problems, as a JSON list of `Condition`."""
 MIB = 1024 * 1024
 TEMP_DISK_BYTES_MIN, TEMP_DISK_BYTES_MAX = 8 * MIB, 2**20 * MIB
 VOLUME_BYTES_MIN, VOLUME_BYTES_MAX = 16 * MIB, 2**24 * MIB
@@ -431,6 +433,22 @@ class SignalRequest(Strict, frozen=True, kw_only=True):
     number: int
 
 
+class Condition(msgspec.Struct, frozen=True):
+    """Something that is wrong with a node, an app or the cluster.
+
+    `kind` is a stable name for programs, such as `disk` or `clock`. `message` names the object and the reason, and
+    `hint` gives the next step. The scheduler avoids a node that has a condition with `blocks_placement`.
+    `node` and `app` are names, and are empty if the condition concerns no single node or app.
+    """
+
+    kind: str
+    message: str
+    hint: str = ""
+    blocks_placement: bool = False
+    node: str = ""
+    app: str = ""
+
+
 class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     """What `hostd status` shows. `obstacles` are what on the machine is in the jobs' way, each with what helps.
 
@@ -455,6 +473,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     features: dict[str, str] = {}
     sysctls: dict[str, str] = {}
     obstacles: tuple[str, ...] = ()
+    conditions: tuple[Condition, ...] = ()
 
 
 class Node(msgspec.Struct, frozen=True, kw_only=True):

@@ -26,6 +26,7 @@ class Host:
         self.volumes = Volumes(parts.files, parts.cgroups)
         self.space = Space(parts.config, parts.files, jobs)
         self.counts = metrics.Counts()
+        self.conditions = parts.conditions
         self.is_ready = False
         self.ending: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self.config = parts.config
@@ -89,6 +90,7 @@ class Host:
             features=self._features(),
             sysctls=parts.network.sysctls(),
             obstacles=await parts.network.obstacles(),
+            conditions=self.conditions.current(),
         )
 
     def _features(self) -> dict[str, str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
+from hostd.conditions import Conditions
 from hostd.config import Config
 from hostd.jobs.records import Records
 from hostd.jobs.store import Store
@@ -25,6 +26,7 @@ class Parts:
     """`starts` bounds how many jobs are launched at once. A host without discovery lacks the last three."""
 
     config: Config
+    conditions: Conditions
     store: Store
     records: Records
     logs: Logs
