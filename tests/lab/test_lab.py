@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import suppress
 
 import pytest
 
+from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from hostd.types import HostStatus, Job
 from tests.e2e.lab import wait_until
@@ -68,12 +68,12 @@ def test_faults_take_effect_and_can_be_undone(node: Machine) -> None:
     def controller_offset_s() -> float:
         jobs = node.ask("api/hostd.sock", "/jobs", list[Job])
         id = next((job.spec.id for job in jobs if job.is_up and job.spec.id.startswith("controller")), "none")
-        return float(node.run("hostd", "exec", id, "--", "date", "+%s")) - time.time()
+        return float(node.run("hostd", "exec", id, "--", "date", "+%s")) - clock.now_s()
 
     node.install_clock()
     for offset_s in (7200, 0):
         node.set_clock_offset(offset_s)
-        assert abs(float(node.run("date", "+%s")) - time.time() - offset_s) < 60
+        assert abs(float(node.run("date", "+%s")) - clock.now_s() - offset_s) < 60
 
         def is_shifted(offset_s: int = offset_s) -> bool:
             with suppress(ServiceError):
