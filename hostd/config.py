@@ -224,6 +224,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """This node's private key for the mesh."""
     mesh_file = _Below("state_dir", _MESH)
     """This node's address on the mesh; without a mesh there is no such file."""
+    uuid_file = _Below("state_dir", "uuid")
+    """This node's random ID."""
     nodes_file = _Below("state_dir", "nodes.json")
     """The cluster's nodes as they were last seen: a cold start needs them."""
     registry_credentials = _Below("state_dir", "registries.json")

@@ -455,9 +455,15 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     Nodes reach the host at `host_ip`, others at `outside_ip`; the two differ on a mesh.
 
     `program` tells builds of one version apart; empty where hostd runs from a checkout.
+
+    `uuid` is the node's random ID. `cluster_id` never changes. `generation` is an opaque string that changes when the
+    cluster is forced or restored. Both are empty until a new cluster's store has started.
     """
 
     host_id: str
+    uuid: str = ""
+    cluster_id: str = ""
+    generation: str = ""
     version: str
     program: str = ""
     host_ip: str
@@ -481,9 +487,12 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
 
     A node that is `is_draining` gets no new jobs, and the controller moves those that it has. On a mesh, `mesh_key` is
     its public key, and `endpoint` the ADDRESS:PORT where others reach it by UDP.
+
+    `id` is the readable name, which a later machine may reuse. `uuid` is the random identity, which is never reused.
     """
 
     id: str
+    uuid: str = ""
     address: str
     joined_at: float = 0.0
     is_draining: bool = False

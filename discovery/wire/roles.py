@@ -21,6 +21,8 @@ MEMBER = "discovery-member"
 GRANTS = "/discoverd/grants/"
 """Below it the store has a key for each grant that is in force, HOST/JOB; its value is the certificate's number."""
 _PREFIX_URI, _GRANT_URI = "hostd:prefix:", "hostd:grant:"
+NODE_DOMAIN = ".node.hostd"
+"""A node's certificates have the DNS name UUID.node.hostd, so that TLS itself can verify which node a peer is."""
 
 Certificate = Mapping[str, Any]
 
@@ -44,6 +46,13 @@ def units_of(certificate: Certificate) -> tuple[str, ...]:
 def unit_of(certificate: Certificate) -> str:
     """Return the organizational unit; empty: there is not exactly one."""
     return _only(certificate, "organizationalUnitName")
+
+
+def node_uuid_of(certificate: Certificate) -> str:
+    """Return the ID of the node that a certificate was issued to; empty unless it names exactly one."""
+    names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS"]
+    found = [name.removesuffix(NODE_DOMAIN) for name in names if name.endswith(NODE_DOMAIN)]
+    return found[0] if len(found) == 1 else ""
 
 
 def prefix_uri(prefix: str) -> str:

@@ -12,7 +12,7 @@ from hostd.jobs.jobs import Jobs
 from hostd.jobs.parts import Parts
 from hostd.jobs.space import Space
 from hostd.jobs.volumes import Volumes
-from hostd.node import mesh, program
+from hostd.node import identity, mesh, program
 from hostd.node.cluster import Cluster
 from hostd.node.joining import Joining
 from hostd.types import HostStatus, Stats
@@ -75,6 +75,9 @@ class Host:
         config, parts = self.config, self._parts
         return HostStatus(
             host_id=config.host_id,
+            uuid=identity.node_uuid(config),
+            cluster_id=parts.cluster.cluster_id if parts.cluster else "",
+            generation=parts.cluster.generation if parts.cluster else "",
             version=VERSION,
             program=program.fingerprint(),
             host_ip=config.host_ip,

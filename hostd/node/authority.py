@@ -187,15 +187,17 @@ class Authority:
         made = self._issue(subject, purposes, granted, AUTHORITY_DAYS, None, serial)
         return made + self.certificate.public_bytes(Encoding.PEM)
 
-    def member(self, id: str, *, days: float = SERVER_DAYS, begin: datetime | None = None) -> bytes:
+    def member(
+        self, id: str, *, names: Sequence[str] = (), days: float = SERVER_DAYS, begin: datetime | None = None
+    ) -> bytes:
         """Return a certificate for a member of discovery, which is a server and a client, and its key, as PEM.
 
-        Raises `Invalid`: the id is not possible.
+        `names` has the node's name under `roles.NODE_DOMAIN`. Raises `Invalid`: the id is not possible.
         """
         if not _MEMBER_ID.fullmatch(id):
             raise Invalid(f"member id {id[:80]!r}", hint="1 to 63 letters, digits and :._@[]-")
         purposes = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
-        return self._issue(_name(id, roles.MEMBER), purposes, (), days, begin)
+        return self._issue(_name(id, roles.MEMBER), purposes, [x509.DNSName(name) for name in names], days, begin)
 
     def _issue(
         self,
@@ -263,8 +265,9 @@ def ensure_node(folder: Path, host_id: str, names: Sequence[str]) -> bool:
         is_server_old = not _is_good(server, authority, names=names)
         if is_server_old:
             write_durably(server, authority.server(names), mode=0o600)
-        if is_member_old := not _is_good(member, authority, common=host_id):
-            write_durably(member, authority.member(host_id), mode=0o600)
+        node_names = [name for name in names if name.endswith(roles.NODE_DOMAIN)]
+        if is_member_old := not _is_good(member, authority, names=node_names, common=host_id):
+            write_durably(member, authority.member(host_id, names=node_names), mode=0o600)
     return is_server_old or is_member_old
 
 
@@ -272,11 +275,12 @@ def _is_good(path: Path, authority: Authority, *, names: Sequence[str] = (), com
     try:
         certificate = x509.load_pem_x509_certificate(path.read_bytes())
         certificate.verify_directly_issued_by(authority.certificate)
+        is_as_wanted = True
         if names:
             found = set(certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
             is_as_wanted = found == {_general_name(name) for name in names}
-        else:
-            is_as_wanted = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value == common
+        if common:
+            is_as_wanted &= certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value == common
     except Exception:  # noqa: BLE001 — missing, torn, or another authority's: whatever it is, make a new one
         return False
     begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc

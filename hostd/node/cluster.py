@@ -22,14 +22,14 @@ import msgspec
 
 from discovery.client import Services, Store
 from discovery.types import StoreStatus
-from discovery.wire import clock
+from discovery.wire import clock, roles
 from discovery.wire.call import Caller
 from discovery.wire.contexts import client_context
 from discovery.wire.errors import Conflict, NotFound, ServiceError
 from discovery.wire.silence import SILENCE_S, notice_loss
 from hostd.client import Nodes
 from hostd.config import Config
-from hostd.node import mesh
+from hostd.node import identity, mesh
 from hostd.types import ROUTED_PORTS, Node, NodeStatus
 from rootfs.store import write_durably
 
@@ -67,6 +67,9 @@ class Cluster:
         self._servers: dict[str, tuple[Node, asyncio.Server]] = {}
         self.records = Nodes(self._store)
         self.nodes: dict[str, Node] = {}
+        self.uuid = identity.node_uuid(config)
+        self.cluster_id = ""
+        self.generation = ""
         self._has_changed = asyncio.Event()
 
     async def open(self) -> None:
@@ -88,9 +91,9 @@ class Cluster:
         """Return the addresses of the other nodes' APIs, for `HostClient`."""
         return [f"unix://{self._socket(id)}" for id in self._servers]
 
-    def is_node(self, name: str) -> bool:
-        """Tell whether the cluster has a node of this name."""
-        return name in self.nodes
+    def is_node(self, transport: asyncio.Transport) -> bool:
+        """Return whether a connection's client certificate belongs to a node of this cluster."""
+        return roles.name_of(roles.certificate_of(transport) or {}) in self.nodes
 
     async def statuses(self) -> list[NodeStatus]:
         """Return all nodes by id, with what the store says of them. Raises `Unavailable`: it does not answer."""
@@ -160,7 +163,7 @@ class Cluster:
         """Return this node's record with where it is now; `key` is its public one, if it is on a mesh."""
         config = self._config
         endpoint = mesh.endpoint(f"{config.outside_ip}:{config.mesh_port}", node.endpoint) if key else ""
-        return msgspec.structs.replace(node, address=config.host_ip, mesh_key=key, endpoint=endpoint)
+        return msgspec.structs.replace(node, uuid=self.uuid, address=config.host_ip, mesh_key=key, endpoint=endpoint)
 
     async def _keep_mesh(self) -> None:
         """Have all nodes as peers, and the device back if its process was killed, for ever."""

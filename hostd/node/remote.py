@@ -23,6 +23,7 @@ from discovery.wire.contexts import server_context
 from discovery.wire.errors import ServiceError, Unauthorized, Unavailable
 from discovery.wire.serve import Application, Authorize, listen_tcp, transport_of
 from hostd.config import ANY_ADDRESS, Config
+from hostd.node import identity
 
 log = logging.getLogger(__name__)
 
@@ -37,16 +38,17 @@ def address_of(listen: str) -> tuple[str, int]:
 
 
 def names_of(config: Config) -> list[str]:
-    """Return what the host's certificate has to say: its addresses and its name."""
+    """Return what the host's certificate has to say: its addresses, its name and its ID."""
     listens = (config.at_host(config.api_listen), config.discovery_api)
     hosts = [address_of(listen)[0] for listen in listens if listen]
     own = [host for host in hosts if host not in (ANY_ADDRESS, "::")]
     jobs = [config.gateway] if config.discovery_api else []
-    return list(dict.fromkeys([config.host_ip, config.outside_ip or config.host_ip, *own, *jobs, socket.gethostname()]))
+    names = [socket.gethostname(), identity.node_uuid(config) + roles.NODE_DOMAIN]
+    return list(dict.fromkeys([config.host_ip, config.outside_ip or config.host_ip, *own, *jobs, *names]))
 
 
-def authorize_with(is_node: Callable[[str], bool]) -> Authorize:
-    """Return what looks at a caller's certificate; `is_node` tells whether the cluster has a node of that name."""
+def authorize_with(is_node: Callable[[asyncio.Transport], bool]) -> Authorize:
+    """Return what looks at a caller's certificate; `is_node` tells whether a connection is from a current node."""
 
     async def authorize(request: HTTPConnection) -> str:
         """Return the name in the caller's certificate.
@@ -58,7 +60,7 @@ def authorize_with(is_node: Callable[[str], bool]) -> Authorize:
         certificate = roles.certificate_of(transport_of(request)) or {}
         name, units = roles.name_of(certificate), roles.units_of(certificate)
         is_looking = request.scope.get("method") in ("GET", "HEAD")  # a WebSocket has none
-        if units == (roles.MEMBER,) and not is_node(name):
+        if units == (roles.MEMBER,) and not is_node(transport_of(request)):
             raise Unauthorized(f"{name or '?'} is no node of this cluster", hint="hostd nodes lists them")
         if units not in ((), (roles.CONTROLLER,), (roles.READ_ONLY,), (roles.MEMBER,)):
             raise Unauthorized(
@@ -149,7 +151,7 @@ async def open_certificates(config: Config) -> ssl.SSLContext:
 
 @contextlib.asynccontextmanager
 async def listen(
-    config: Config, make_app: Callable[[Authorize], Application], is_node: Callable[[str], bool]
+    config: Config, make_app: Callable[[Authorize], Application], is_node: Callable[[asyncio.Transport], bool]
 ) -> AsyncIterator[int]:
     """Serve if the settings say where, and yield the port (0: nowhere).
 

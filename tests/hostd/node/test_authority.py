@@ -115,3 +115,13 @@ def test_the_daemons_own_way_is_a_program(tmp_path: Path) -> None:
     ]
     assert "192.0.2.1, ::1, host" in subprocess.run(command, check=True, capture_output=True, text=True).stdout
     assert subprocess.run(command, check=True, capture_output=True, text=True).stdout == ""
+
+
+def test_member_certificate_is_reissued_for_another_node_id(tmp_path: Path) -> None:
+    ensure_node(tmp_path, "a", ["192.0.2.1", "1111.node.hostd"])
+    assert not ensure_node(tmp_path, "a", ["192.0.2.1", "1111.node.hostd"])
+    assert ensure_node(tmp_path, "a", ["192.0.2.1", "2222.node.hostd"])
+    extensions = x509.load_pem_x509_certificate(member_file(tmp_path).read_bytes()).extensions
+    assert list(extensions.get_extension_for_class(x509.SubjectAlternativeName).value) == [
+        x509.DNSName("2222.node.hostd")
+    ]
