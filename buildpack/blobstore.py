@@ -8,7 +8,8 @@ disk. Started as `python3 -m buildpack.blobstore`; called by hosts (layers), by 
 inside build jobs.
 
 Environment: `PORT`, `BLOBSTORE_KEY` (comma list: new keys first), `BLOBSTORE_DATA` (/data/blobs), `BLOBSTORE_URL`
-(where all instances are: http://blobstore.discoverd; empty: there is one), `BLOBSTORE_BUCKET` (a `BucketAccess`),
+(where all instances are: https://blobstore.discoverd; empty: there is one), `BLOBSTORE_BUCKET` (a `BucketAccess`),
+`TLS_DIR` (with it the store is served over TLS only),
 `BLOBSTORE_RESERVE_MIB` (how much of the disk stays free; by default 5 %, at most 2 GiB).
 """
 
@@ -48,6 +49,7 @@ from discovery.wire.serve import (
     parts_of,
     password_of,
 )
+from discovery.wire.service_tls import Peer, TlsFiles
 from hostd.types import MIB
 
 if TYPE_CHECKING:
@@ -252,7 +254,8 @@ async def running(environment: Mapping[str, str], host: str = "0.0.0.0") -> Asyn
     reserve_mib = environment.get("BLOBSTORE_RESERVE_MIB")
     reserve_bytes = int(reserve_mib) * MIB if reserve_mib else None
     folder = blobs.Blobs(Path(environment.get("BLOBSTORE_DATA", "/data/blobs")), reserve_bytes=reserve_bytes)
-    shelf, access = Shelf(environment.get("BLOBSTORE_URL", ""), keys[0]), environment.get("BLOBSTORE_BUCKET")
+    shelf = Shelf(environment.get("BLOBSTORE_URL", ""), keys[0], peer=Peer.of_job("blobstore", environment))
+    access, tls = environment.get("BLOBSTORE_BUCKET"), TlsFiles.of_job(environment, is_server=True)
     copies, bucket = Copies(folder, shelf), None
     if access:
         from buildpack.bucket import Bucket, Returns, Uploads
@@ -264,7 +267,8 @@ async def running(environment: Mapping[str, str], host: str = "0.0.0.0") -> Asyn
     async with asyncio.TaskGroup() as tasks:
         background = [tasks.create_task(store.sweep()), tasks.create_task(copies.restore())]
         try:
-            async with listen_tcp(store.application(), host, int(environment.get("PORT", "0"))) as port:
+            port, context = int(environment.get("PORT", "0")), tls.server_context if tls else None
+            async with listen_tcp(store.application(), host, port, context=context) as port:
                 log.info("blob store listens on %d", port)
                 yield port
         finally:

@@ -263,6 +263,7 @@ class Builder:
                 "APP_ENV": app_environment,
                 "SOURCE_VERSION": source.commit,
                 "SUBMODULES": source.submodules,
+                "BLOBSTORE_CA": shelf.ca_pem(),
                 "BLOBSTORES": " ".join(places),
                 "SLUG_UNPACKED_BYTES_MAX": str(settings.slug_unpacked_bytes_max),
                 "SOURCE_URL": ticket(blobs.place, "GET", blobs.source, for_s=lasts_s),

@@ -1,7 +1,8 @@
 """Reads the header with which a proxy passes the client's address on (PROXY protocol, version 2); pure.
 
 Anybody who reaches our port could send one, and a router on another host has the same address as that host's jobs. So
-the router's header has a token, as its unique id, and other headers are refused.
+the router signs the client's address with a token, and other headers are refused. The signature is the header's unique
+id. The header is sent in clear, so it never has the token itself; whoever sees it can claim only that one address.
 Source: HAProxy's doc/proxy-protocol.txt, section 2.2. Called by `doorkeeper`.
 """
 
@@ -25,8 +26,16 @@ _PORTS_BYTES = 4
 _UNIQUE_ID = 0x05
 
 
-def read(data: bytes, token: str) -> tuple[str, bytes] | None:
-    """Return the client's address and what followed the header; `None` while it is incomplete."""
+def signature_of(address: bytes, token: str) -> bytes:
+    """Return the HMAC-SHA256 of a packed address in uppercase hexadecimal, as HAProxy's `hmac` and `hex` write it."""
+    return hmac.digest(token.encode(), address, "sha256").hex().upper().encode()
+
+
+def read(data: bytes, tokens: str) -> tuple[str, bytes] | None:
+    """Return the client's address and what followed the header; `None` while it is incomplete.
+
+    `tokens` is a comma-separated list. Raises `HeaderRefused`.
+    """
     if len(data) < _FIXED.size:
         return None
     signature, command, family, size = _FIXED.unpack_from(data)
@@ -41,9 +50,10 @@ def read(data: bytes, token: str) -> tuple[str, bytes] | None:
         return None
     body = data[_FIXED.size : end]
     unique_id = dict(_fields(body[fields_at:])).get(_UNIQUE_ID, b"")
-    if not token or not hmac.compare_digest(unique_id, token.encode()):
-        raise HeaderRefused("the header does not have the router's token")
-    return str(ip_address(body[:address_bytes])), data[end:]
+    address = body[:address_bytes]
+    if not any(hmac.compare_digest(unique_id, signature_of(address, token)) for token in tokens.split(",") if token):
+        raise HeaderRefused("the header is not signed with the router's token")
+    return str(ip_address(address)), data[end:]
 
 
 def _fields(data: bytes) -> Iterator[tuple[int, bytes]]:

@@ -7,12 +7,13 @@ in, and the size and duration of a push are limited. Every node may have one: wh
 `python3 -m buildpack.receive LISTENING_FD [CLIENT_FD]`, and it ends when it is idle. Without arguments it listens at
 `PORT`, and stays.
 
-Environment: `SSH_PRIVATE_KEYS` (PEM, one or more), `CONTROLLER_URL` (http://controller.discoverd),
-`CONTROLLER_KEY`, `BLOBSTORE_URL` (http://blobstore.discoverd), `BLOBSTORE_KEY`, `STORE_URL`, `STORE_CERT`, `STORE_KEY`
+Environment: `SSH_PRIVATE_KEYS` (PEM, one or more), `CONTROLLER_URL` (https://controller.discoverd),
+`CONTROLLER_KEY`, `BLOBSTORE_URL` (https://blobstore.discoverd), `BLOBSTORE_KEY`, `STORE_URL`, `STORE_CERT`, `STORE_KEY`
 and `STORE_CA` (discovery's store, of which it needs `/buildpack/`), `BUILD_ARTIFACT` and `STACK_ARTIFACT`
 (ids of the images' artifacts), `GIT_DATA` (/data/repos), `BUILD_MEMORY_MIB` (2048), `BUILD_DISK_MIB` (16384),
 `BUILD_CACHE_MIB` (4096, of each app), `SLUG_UNPACKED_MIB` (4096, at most), `GIT_RESERVE_MIB` (256),
-`BUILDS_MAX` (how many builds at a time; by default what fits the machine), `ROUTER_TOKEN` (the route's `proxy_token`).
+`BUILDS_MAX` (how many builds at a time; by default what fits the machine), `ROUTER_TOKEN` (the route's `proxy_token`),
+`TLS_DIR` (the CA bundle that verifies the controller and the blob store).
 """
 
 from __future__ import annotations
@@ -57,6 +58,7 @@ from discovery.wire import logging as wire_logging
 from discovery.wire.contexts import client_context
 from discovery.wire.door import Door, until_stopped
 from discovery.wire.errors import Invalid, NotFound, ServiceError
+from discovery.wire.service_tls import Peer
 from hostd.types import MIB
 
 log = logging.getLogger("buildpack.receive")  # it is started as __main__
@@ -91,6 +93,8 @@ class Settings:
     blobstore_key: str
     store_url: str
     store_tls: ssl.SSLContext | None = None
+    controller_peer: Peer | None = None
+    blobstore_peer: Peer | None = None
     data: Path
     reserve_bytes: int
     builds_max: int
@@ -107,12 +111,14 @@ class Settings:
             build_memory_bytes = int(get("BUILD_MEMORY_MIB", "2048")) * MIB
             return cls(
                 host_keys=environment["SSH_PRIVATE_KEYS"],
-                controller_url=get("CONTROLLER_URL", "http://controller.discoverd"),
+                controller_url=get("CONTROLLER_URL", "https://controller.discoverd"),
                 controller_key=environment["CONTROLLER_KEY"].split(",")[0],
-                blobstore_url=get("BLOBSTORE_URL", "http://blobstore.discoverd"),
+                blobstore_url=get("BLOBSTORE_URL", "https://blobstore.discoverd"),
                 blobstore_key=environment["BLOBSTORE_KEY"],
                 store_url=environment["STORE_URL"],
                 store_tls=_store_tls(environment),
+                controller_peer=Peer.of_job("controller", environment),
+                blobstore_peer=Peer.of_job("blobstore", environment),
                 data=Path(get("GIT_DATA", "/data/repos")),
                 reserve_bytes=int(get("GIT_RESERVE_MIB", "256")) * MIB,
                 builds_max=int(get("BUILDS_MAX", "0")) or builds_that_fit(build_memory_bytes),
@@ -417,9 +423,11 @@ async def running(
     with listening, tempfile.TemporaryDirectory(prefix="git-receive-") as scratch:
         repositories = Repositories(settings.data, Path(scratch, "hooks"), reserve_bytes=settings.reserve_bytes)
         repositories.open(may_have_crashed=not clients)  # the first run after a crash never has a client
-        shelf = Shelf(settings.blobstore_url, settings.blobstore_key)
+        shelf = Shelf(settings.blobstore_url, settings.blobstore_key, peer=settings.blobstore_peer)
         async with (
-            ControllerClient(settings.controller_url, settings.controller_key) as controller,
+            ControllerClient(
+                settings.controller_url, settings.controller_key, peer=settings.controller_peer
+            ) as controller,
             Store(settings.store_url, tls=settings.store_tls) as store,
         ):
             history = History(store, shelf, repositories)

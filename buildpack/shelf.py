@@ -1,6 +1,6 @@
 """The client of the blob store: temporary blobs, tickets for build jobs, and keeping a slug.
 
-`address` may be `http://NAME.discoverd`; then its instances are looked up (SRV) when needed. A kept blob lies at two of
+`address` may be `https://NAME.discoverd`; then its instances are looked up (SRV). A kept blob lies at two of
 them, a temporary one at the instance that took it. Tickets contain the instance's own address, because build jobs do
 not look services up. Called by `build`, `receive`, and by the instances among themselves (`copies`).
 """
@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import urlsplit
 
 from buildpack import tickets
 from buildpack.errors import BlobNotFound, DiskFull
@@ -23,6 +24,7 @@ from discovery.client import resolve
 from discovery.wire import clock
 from discovery.wire.call import Caller
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
+from discovery.wire.service_tls import Peer
 
 T = TypeVar("T")
 UPLOAD_TIMEOUT_S = 600.0
@@ -33,14 +35,15 @@ STALL_S = 30.0
 class Shelf:
     """Speaks to the blob store at `address`; the first key of the comma list `keys` signs."""
 
-    def __init__(self, address: str, keys: str) -> None:
+    def __init__(self, address: str, keys: str, *, peer: Peer | None = None) -> None:
+        self._peer = peer
         self.address = address.rstrip("/")
         self._key = keys.split(",")[0]
 
     async def places(self) -> list[str]:
         """Return the base URLs of all instances, in random order."""
         if service := service_of(self.address):
-            return [f"http://{host}:{port}" for host, port in await resolve(service)]
+            return [f"{urlsplit(self.address).scheme}://{host}:{port}" for host, port in await resolve(service)]
         return [self.address] if self.address else []
 
     async def place(self) -> str:
@@ -63,12 +66,16 @@ class Shelf:
         """Open a connection with the key, if the instance is still registered: another job may have its port by now."""
         if place not in await self.places():
             raise Unavailable(f"the blob store is no longer at {place}", hint="push again")
-        async with Caller(place, key=self._key) as caller:
+        async with Caller(place, key=self._key, peer=self._peer) as caller:
             yield caller
 
     async def _ask(self, place: str, method: str, path: str, **details: Any) -> Any:
         async with self._caller(place) as caller:
             return await caller.request(method, path, **details)
+
+    def ca_pem(self) -> str:
+        """Return the CA bundle with which a build job verifies the blob store; empty without TLS."""
+        return self._peer.files.ca_file.read_text(encoding="ascii") if self._peer else ""
 
     def layer_url(self, digest: str) -> str:
         """Return where hosts fetch a kept blob from, true as long as the store exists."""

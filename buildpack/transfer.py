@@ -1,9 +1,14 @@
-"""Moves files between the build job and the blob store, by one-time URLs; standard library only."""
+"""Moves files between the build job and the blob store, by one-time URLs; standard library only.
+
+For `https` URLs the server's certificate must name the blob store and come from a CA in `BLOBSTORE_CA` (PEM).
+"""
 
 from __future__ import annotations
 
 import http.client
 import json
+import os
+import ssl
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import IO
@@ -13,6 +18,17 @@ from buildpack.refusals import BuildRefused
 
 TIMEOUT_S = 60.0
 CHUNK_BYTES = 256 * 1024
+SERVER_NAME = "blobstore.discoverd"
+
+
+class _TlsConnection(http.client.HTTPConnection):
+    """HTTPS to an address whose certificate must have the blob store's name."""
+
+    def connect(self) -> None:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.load_verify_locations(cadata=os.environ["BLOBSTORE_CA"])
+        super().connect()
+        self.sock = context.wrap_socket(self.sock, server_hostname=SERVER_NAME)
 
 
 def store(url: str, what: str, content: IO[bytes], size_bytes: int) -> None:
@@ -28,12 +44,14 @@ def opened(
 ) -> Iterator[http.client.HTTPResponse]:
     """Yield what `url` answers, as a stream. Raises `BuildRefused`; `what` names the thing for the pusher."""
     parts = urlsplit(url)
-    connection = http.client.HTTPConnection(parts.hostname or "", parts.port or 80, timeout=TIMEOUT_S)
+    kind = _TlsConnection if parts.scheme == "https" else http.client.HTTPConnection
+    connection = kind(parts.hostname or "", parts.port or 80, timeout=TIMEOUT_S)
     connection.blocksize = CHUNK_BYTES
     try:
+        connection.connect()
         try:
             connection.request(method, f"{parts.path}?{parts.query}", content, headers)
-        except (BrokenPipeError, ConnectionResetError):
+        except (BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
             pass  # a server that refuses an upload answers before it disconnects
         response = connection.getresponse()
         if response.status >= 400:

@@ -46,7 +46,7 @@ HIDDEN = "(hidden)"
 _ID = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,62}[a-z0-9])?")
 _ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,254}")
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
-_LAYER_URL = re.compile(r"(http://[a-z0-9-]+\.discoverd/[!-~]*)?")
+_LAYER_URL = re.compile(r"(https?://[a-z0-9-]+\.discoverd/[!-~]*)?")
 KEY_TYPES = frozenset(
     {
         "ssh-ed25519",
@@ -140,8 +140,8 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
             f"process type {name}: grants, store prefixes, added capabilities, and the host's network and users are "
             "for the platform's own apps"
         )
-    if unknown := sorted(set(process.grants) - {"discovery", "hostd"}):
-        raise Invalid(f"process type {name}: unknown grant {unknown[0]!r}", hint="discovery, hostd")
+    if unknown := sorted(set(process.grants) - {"discovery", "hostd", "tls"}):
+        raise Invalid(f"process type {name}: unknown grant {unknown[0]!r}", hint="discovery, hostd, tls")
     if process.is_singleton and (process.is_global or process.restart != "never"):
         raise Invalid(f"process type {name}: a singleton runs once, and only the scheduler starts it again")
     for port in process.ports:

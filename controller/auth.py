@@ -1,7 +1,7 @@
 """Authenticates callers of the controller's API: HTTP Basic, with one of the cluster's keys as password.
 
 Several keys may be valid, so that one can be replaced without a gap. A key that reached the router without TLS is
-refused. Jobs of the platform reach the controller without the router, inside the cluster's network.
+refused. Jobs of the platform reach the controller without the router, over TLS (`discovery.wire.service_tls`).
 """
 
 from __future__ import annotations

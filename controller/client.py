@@ -1,8 +1,8 @@
 """Asks the controller: a method for each endpoint of its HTTP API that git-receive or bootstrap needs.
 
 Refuses nothing itself: whatever the controller raises is raised here. Commands use `wire.blocking`
-on the same paths instead, because they must start fast. `address` may be `http://NAME.discoverd`:
-then an instance is looked up (SRV) for each request: where one was that has ended, another job may get to see our key.
+on the same paths instead, because they must start fast. `address` may be `https://NAME.discoverd`:
+then an instance is looked up (SRV) for each request, and gets the key only if its certificate names the service.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from discovery.client import resolve
 from discovery.wire import clock
 from discovery.wire.call import Caller
 from discovery.wire.errors import Unavailable
+from discovery.wire.service_tls import Peer
 from hostd.types import LogLine
 
 T = TypeVar("T")
@@ -44,7 +45,7 @@ RETRY_S = 0.1
 
 
 def service_of(address: str) -> str:
-    """Return the service that an address such as `http://controller.discoverd` names, or ``""``."""
+    """Return the service that an address such as `https://controller.discoverd` names, or ``""``."""
     parts = urlsplit(address)
     host = parts.hostname or ""
     return host.removesuffix(SERVICE_DOMAIN) if host.endswith(SERVICE_DOMAIN) and not parts.port else ""
@@ -53,7 +54,8 @@ def service_of(address: str) -> str:
 class ControllerClient:
     """Speaks to the controller at `address` with one of its keys; safe for many tasks."""
 
-    def __init__(self, address: str, key: str) -> None:
+    def __init__(self, address: str, key: str, *, peer: Peer | None = None) -> None:
+        self._peer = peer
         self.address = address
         self._key = key
         self._service = service_of(address)
@@ -71,7 +73,7 @@ class ControllerClient:
         """Return an address where the controller is: the last one, while an instance is there. Raises `Unavailable`."""
         if not self._service:
             return self.address
-        places = [f"http://{host}:{port}" for host, port in await resolve(self._service)]
+        places = [f"{urlsplit(self.address).scheme}://{host}:{port}" for host, port in await resolve(self._service)]
         if not places:
             raise Unavailable(f"service {self._service} has no instance", hint="the controller may be starting")
         return self._last if self._last in places else random.choice(places)  # noqa: S311 — spreads load
@@ -91,7 +93,7 @@ class ControllerClient:
         deadline_s = clock.monotonic_s() + PATIENCE_S
         while True:
             address = self._last = await self._locate()
-            caller = self._callers.setdefault(address, Caller(address, key=self._key))
+            caller = self._callers.setdefault(address, Caller(address, key=self._key, peer=self._peer))
             try:
                 if self._service:
                     await caller.exchange("GET", "/ping", timeout_s=PING_S)

@@ -2,7 +2,8 @@
 
 Everything comes from the environment: CONTROLLER_KEY (comma list of keys), DISCOVERD (discovery's socket), HOSTD_NODES
 (the folder with a socket for each host), PORT, CLUSTER_DOMAIN, GIT_ADDRESS, APP_VOLUME_MIB (10240: the size of an app's
-volume). Any number may run: each answers the API, and the elected one schedules and deploys.
+volume), TLS_DIR (with it the API is served over TLS only). Any number may run: each answers the API, and the elected
+one schedules and deploys.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from discovery.client import Services, Store
 from discovery.wire.errors import Invalid
 from discovery.wire.logging import configure
 from discovery.wire.serve import listen_tcp
+from discovery.wire.service_tls import TlsFiles
 from hostd.client import Nodes
 from hostd.types import ENDED, MIB, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN
 from router.client import Routes
@@ -50,6 +52,7 @@ class Settings:
     holder: str = ""
     volume_bytes: int = VOLUME_BYTES
     hosts_dir: str = ""
+    tls: TlsFiles | None = None
 
 
 def read_settings(environment: Mapping[str, str]) -> Settings:
@@ -71,6 +74,7 @@ def read_settings(environment: Mapping[str, str]) -> Settings:
         holder=environment.get("CONTROLLER_ID") or socket.gethostname(),
         volume_bytes=int(volume_mib) * MIB,
         hosts_dir=environment.get("HOSTD_NODES", ""),
+        tls=TlsFiles.of_job(environment, is_server=True),
     )
 
 
@@ -104,7 +108,8 @@ class Controller:
         async with asyncio.TaskGroup() as group:
             group.create_task(self.hosts.run(), name="hosts")
             group.create_task(self.wanted.run(), name="wanted")
-            async with listen_tcp(application, self._settings.bind_address, self._settings.port) as port:
+            context = self._settings.tls.server_context if self._settings.tls else None
+            async with listen_tcp(application, self._settings.bind_address, self._settings.port, None, context) as port:
                 log.info("controller answers on port %d", port)
                 self.port = port
                 gc.collect()

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from controller.translate import DEFAULT_RUN_DIR
 from discovery.client import Services, Store
 from discovery.wire.errors import ServiceError
+from discovery.wire.service_tls import CA_FILE, Peer, TlsFiles
 from hostd.client import HostClient
 
 
@@ -27,6 +28,10 @@ class Sockets(NamedTuple):
     def node(self, id: str) -> HostClient:
         """Return a client of any node's hostd."""
         return HostClient(f"unix://{self.run_dir}/api/nodes/{id}.sock")
+
+    def peer(self, service: str) -> Peer:
+        """Return what verifies a platform service, such as `controller`, against this node's CA bundle."""
+        return Peer(service, TlsFiles(self.run_dir / "tls" / CA_FILE))
 
 
 @asynccontextmanager

@@ -28,6 +28,7 @@ from controller.types import (
     service_name,
 )
 from discovery.types import Instance
+from discovery.wire.service_tls import SERVICES_DIR
 from hostd.types import BindMount, HealthCheck, ImageConfig, Job, JobSpec, Layer, Port
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -35,7 +36,7 @@ DEFAULT_RUN_DIR = "/run/hostd"
 ORIGIN_BOOTSTRAP = "bootstrap"
 SLUG_RUNNER = ("/bin/sh", "/app/.hostd/start")
 """What buildpack puts into every slug: `… TYPE` becomes that process, `… -- COMMAND` any command, in the app's env."""
-_GRANTED = {"discovery": "discovery", "hostd": "api"}
+_GRANTED = {"discovery": "discovery", "hostd": "api", "tls": f"tls/{SERVICES_DIR}/{{app}}"}
 _RESERVED = frozenset({"app", "app_name", "release", "type", "origin"})
 _STATES: Mapping[str, JobState] = {
     "pending": "pending",
@@ -151,13 +152,19 @@ def _platform_env(app: App, release_id: str, type: str, place: Place, process: P
         env["DISCOVERD"] = f"unix://{place.run_dir}/discovery/discovery.sock"
     if "hostd" in process.grants:
         env["HOSTD_NODES"] = f"{place.run_dir}/api/nodes"
+    if "tls" in process.grants:
+        env["TLS_DIR"] = _granted_path("tls", app, place)
     if process.has_host_network:
         env["HOST_IP"] = place.host_ip
     return env
 
 
-def _mounts(process: ProcessType, place: Place) -> tuple[BindMount, ...]:
-    paths = [f"{place.run_dir}/{_GRANTED[grant]}" for grant in process.grants]
+def _granted_path(grant: str, app: App, place: Place) -> str:
+    return f"{place.run_dir}/{_GRANTED[grant].format(app=app.name)}"
+
+
+def _mounts(app: App, process: ProcessType, place: Place) -> tuple[BindMount, ...]:
+    paths = [_granted_path(grant, app, place) for grant in process.grants]
     return tuple(BindMount(source=path, path=path) for path in paths)
 
 
@@ -187,7 +194,7 @@ def job_spec(
         user=process.user if process.user != "0" else config.user or "0",
         ports=ports if process.has_host_network else _with_target(ports, env.get("PORT", "")),
         volumes=process.volumes,
-        mounts=_mounts(process, place),
+        mounts=_mounts(app, process, place),
         store_prefixes=process.store_prefixes,
         resources=process.resources,
         capabilities_add=process.capabilities_add,

@@ -118,7 +118,8 @@ class Artifact(NewArtifact, frozen=True, kw_only=True):
 class ProcessType(Strict, frozen=True, kw_only=True):
     """How one type of process of a release runs. Fields as in `hostd.types.JobSpec`.
 
-    `grants` names host interfaces that the platform's own jobs may use: `discovery`, `hostd`; others get none, and no
+    `grants` names host interfaces that the platform's own jobs may use: `discovery`, `hostd`, and `tls` (the
+    certificate of the service with the app's name, see `discovery.wire.service_tls`); others get none, and no
     `store_prefixes`. Only nodes that have all `tags` get its jobs. `is_global`: scaled to 1, it runs once on each of
     these nodes, also on those that come later, with volumes of its own.
     """

@@ -296,7 +296,9 @@ def _check_port(port: Port, *, has_host_network: bool) -> None:
         raise _refuse("ports.number", port.number, "0 (any) to 65535")
     if isinstance(port.target, int) and (has_host_network or not 1 <= port.target <= 65535):
         raise _refuse("ports.target", port.target, "1 to 65535, and only in a network of the job's own")
-    if isinstance(port.check.status, int) and (port.check.kind != "http" or not 200 <= port.check.status <= 599):
+    if isinstance(port.check.status, int) and (
+        port.check.kind not in ("http", "https") or not 200 <= port.check.status <= 599
+    ):
         raise _refuse("ports.check.status", port.check.status, "200 to 599, and only for the check http")
     if port.service and not _SERVICE.fullmatch(port.service):
         raise _refuse("ports.service", port.service, "1 to 63 of a-z 0-9 -, no dash at either end")

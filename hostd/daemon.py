@@ -25,6 +25,7 @@ from discovery.types import Instance
 from discovery.wire import clock, serve
 from discovery.wire import logging as wire_logging
 from discovery.wire.errors import Unauthorized
+from discovery.wire.service_tls import CA_FILE, TlsFiles
 from discovery.wire.version import VERSION
 from hostd import config as settings_of
 from hostd.api import Api
@@ -165,6 +166,7 @@ async def open_parts(config: Config) -> AsyncIterator[Parts]:
         files = FilesStep(
             config.state_dir,
             resolve=_resolver(services),
+            service_tls=TlsFiles(config.tls_dir / CA_FILE, config.member_pem).client_context,
             others=cluster.others if cluster else tuple,
             disk_pool=config.temp_disk_pool,
         )

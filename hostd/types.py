@@ -47,13 +47,14 @@ class HealthCheck(Strict, frozen=True, kw_only=True):
     """How to see that a port serves: `tcp` connects, `http` wants a status below 400 from `path`, `none` trusts.
 
     With `status`, `http` wants exactly that one; `host` is the name that it asks for, else the job's address.
+    `https` is `http` over TLS; it sends no secret, so it does not verify the certificate.
     `answer` wants any answer to an HTTP request for `path` within `start_timeout_s` to come up; then it connects.
     `command` runs inside the job, as the job's user, and has to end with 0 within `timeout_s`.
     A job whose port does not serve `start_timeout_s` after its start is complained about; with `has_to_start_in_time`
     it is killed, and its restart policy decides. So is one whose port was down for `down_timeout_s`; 0: never.
     """
 
-    kind: Literal["tcp", "http", "answer", "command", "none"] = "tcp"
+    kind: Literal["tcp", "http", "https", "answer", "command", "none"] = "tcp"
     path: str = "/"
     command: tuple[str, ...] = ()
     interval_s: float = 2.0
@@ -113,8 +114,8 @@ class Port(Strict, frozen=True, kw_only=True):
 class Layer(Strict, frozen=True, kw_only=True):
     """One image layer. `url` may be empty when the layer lies in the host's own image store.
 
-    `url` is `http://HOST:PORT/PATH` or `http://SERVICE.discoverd/PATH`, resolved when fetched. `unpacked_bytes_max` is
-    how much it may unpack to, with a file or folder for each 16 KiB of that; 0: what an image of the operator's may.
+    `url` is `http://HOST:PORT/PATH` or `http[s]://SERVICE.discoverd/PATH`, resolved when fetched. `unpacked_bytes_max`
+    is how much it may unpack to, with a file or folder for each 16 KiB of that; 0: what an image of the operator's may.
     """
 
     digest: str

@@ -1,6 +1,7 @@
 """Fetches a blob by URL into the store, checking size and digest while it streams.
 
-`http://SERVICE.discoverd/PATH` is resolved by an injected function, since this floor knows no discovery. Refuses
+`http[s]://SERVICE.discoverd/PATH` is resolved by an injected function, since this floor knows no discovery. With
+`https` the server's certificate must name that service. Refuses
 other schemes, redirects, answers that are longer than promised or that stall. A failed fetch leaves nothing.
 Called by `hostd.runtime.files`.
 """
@@ -9,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
@@ -19,6 +21,7 @@ from rootfs.errors import BlobMismatch, BlobMissing, FetchFailed, NameInvalid, R
 from rootfs.store import BlobWriter, Store
 
 Resolve = Callable[[str], Awaitable[list[tuple[str, int]]]]
+ServiceTls = Callable[[], ssl.SSLContext]
 
 _SERVICE_SUFFIX = ".discoverd"
 _BATCH_BYTES = 1024 * 1024
@@ -29,9 +32,13 @@ _PAUSE_S = 0.5
 
 
 class Artifacts:
-    """Fetches into one store. `resolve` takes a service's name and returns addresses, best first."""
+    """Fetches into one store. `resolve` takes a service's name and returns addresses, best first.
 
-    def __init__(self, store: Store, *, resolve: Resolve | None = None) -> None:
+    `service_tls` returns the client context for the cluster's services.
+    """
+
+    def __init__(self, store: Store, *, resolve: Resolve | None = None, service_tls: ServiceTls | None = None) -> None:
+        self._service_tls = service_tls
         self._store = store
         self._resolve = resolve
 
@@ -80,12 +87,34 @@ class Artifacts:
         self, url: SplitResult, host: str, port: int | None, digest: str, size_bytes: int | None
     ) -> None:
         """Fetch in a thread: the loop has jobs to look after. If we are cancelled, that ends at once."""
-        kind = HTTPSConnection if url.scheme == "https" else HTTPConnection
-        download = _Download(kind(host, port, timeout=_CONNECT_S), url)
+        download = _Download(self._connection(url, host, port), url)
         try:
             await asyncio.to_thread(download.take, self._store, digest, size_bytes)
         finally:
             download.cancel()
+
+    def _connection(self, url: SplitResult, host: str, port: int | None) -> HTTPConnection:
+        name = url.hostname or ""
+        if url.scheme == "http":
+            return HTTPConnection(host, port, timeout=_CONNECT_S)
+        if not name.endswith(_SERVICE_SUFFIX):
+            return HTTPSConnection(host, port, timeout=_CONNECT_S)
+        if self._service_tls is None:
+            raise FetchFailed(f"this host has no CA certificate to verify {name} with")
+        return _ServiceConnection(host, port, name, self._service_tls())
+
+
+class _ServiceConnection(HTTPConnection):
+    """HTTPS to an address whose certificate must have the service's name."""
+
+    def __init__(self, host: str, port: int | None, name: str, context: ssl.SSLContext) -> None:
+        super().__init__(host, port, timeout=_CONNECT_S)
+        self._service_name = name
+        self._service_context = context
+
+    def connect(self) -> None:
+        super().connect()
+        self.sock = self._service_context.wrap_socket(self.sock, server_hostname=self._service_name)
 
 
 class _Download:
@@ -102,7 +131,8 @@ class _Download:
         self._is_cancelled = True
         if self._link is not None:
             with suppress(OSError):
-                self._link.shutdown(socket.SHUT_RDWR)
+                # not `SSLSocket.shutdown`, which drops the TLS state that the other thread is reading with
+                socket.socket.shutdown(self._link, socket.SHUT_RDWR)
 
     def take(self, store: Store, digest: str, size_bytes: int | None) -> None:
         with store.new_blob(digest, size_bytes) as writer:
@@ -142,7 +172,7 @@ def _copy(response: HTTPResponse, writer: BlobWriter) -> str:
     try:
         while part := response.read1(_BATCH_BYTES):
             writer.write(part)
-    except (ConnectionError, TimeoutError) as error:
+    except (ConnectionError, TimeoutError, ssl.SSLError) as error:
         return f"broke off: {error}"
     return "broke off" if response.length else ""
 

@@ -6,6 +6,7 @@ TLS is Mozilla's intermediate profile, guideline 6.0 of April 2026.
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -94,6 +95,10 @@ class Settings:
     @property
     def crt_list(self) -> Path:
         return self.directory / "crt-list.txt"
+
+    @property
+    def ca_file(self) -> Path:
+        return self.directory / "cluster-ca.crt"
 
     @property
     def unavailable_file(self) -> Path:
@@ -240,13 +245,25 @@ def _frontend(table: Table, settings: Settings, descriptors: Mapping[int, int]) 
     ]
 
 
-def options_of(server: Server) -> str:
+def options_of(server: Server, settings: Settings) -> str:
     """Return what HAProxy has to know of a server beside its address, in its configuration or at run time."""
     proxy = " send-proxy-v2 proxy-v2-options unique-id" if server.has_proxy_header else ""
-    return SERVER_OPTIONS + proxy
+    tls = f" ssl verify required ca-file {settings.ca_file} verifyhost {server.tls_name}" if server.tls_name else ""
+    return SERVER_OPTIONS + proxy + tls
 
 
-def _backend(backend: Backend) -> list[str]:
+def _signed_source(token: str) -> str:
+    """Return the log format of the client's address signed with `token`; the token itself is never sent."""
+    return f"%[src,hmac(sha256,{base64.b64encode(token.encode()).decode()}),hex]"
+
+
+def _cluster_ca(settings: Settings) -> list[str]:
+    """Load the CA bundle at the start: a server that is added at run time can only use files that are loaded."""
+    server = f"    server unused 127.0.0.1:1 disabled ssl verify required ca-file {settings.ca_file}"
+    return ["backend cluster-ca", server, ""]
+
+
+def _backend(backend: Backend, settings: Settings) -> list[str]:
     lines = [f"backend {backend.name}", f"    mode {backend.mode}", "    balance roundrobin"]
     if backend.mode == "http":
         lines.append("    http-reuse safe")
@@ -258,7 +275,7 @@ def _backend(backend: Backend) -> list[str]:
             f"    dynamic-cookie-key {backend.name}",
             "    cookie _backend insert indirect nocache httponly dynamic",
         ]
-    lines += [f"    server {s.name} {s.host}:{s.port} {options_of(s)}" for s in backend.servers]
+    lines += [f"    server {s.name} {s.host}:{s.port} {options_of(s, settings)}" for s in backend.servers]
     return [*lines, ""]
 
 
@@ -272,10 +289,12 @@ def render(table: Table, settings: Settings, descriptors: Mapping[int, int]) -> 
             "    mode tcp",
             *_admission(settings, settings.connections_max // 8),
             "    timeout client 1h",
-            *([f"    unique-id-format {rule.proxy_token}"] if rule.proxy_token else []),
+            *([f"    unique-id-format {_signed_source(rule.proxy_token)}"] if rule.proxy_token else []),
             f"    default_backend {rule.backend}",
             "",
         ]
     for backend in (*table.backends, *(Backend(name, "", "http", False, ()) for name in SPARES)):
-        lines += _backend(backend)
+        lines += _backend(backend, settings)
+    if table.ca_pem:
+        lines += _cluster_ca(settings)
     return "\n".join(lines)

@@ -2,7 +2,7 @@
 
 Run as `python3 -m router.daemon` on the host's network; everything comes from the environment:
 `DISCOVERD` (the store's address), `ROUTER_USER`, `SOURCE_CONNECTIONS_MAX` (how many one client address may have open;
-without it a quarter of all).
+without it a quarter of all), `TLS_DIR` (has the CA bundle that verifies the platform's services).
 When discovery is away the last table goes on; when HAProxy dies it is started again at once.
 """
 
@@ -24,6 +24,7 @@ from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire import logging as wire_logging
 from discovery.wire.errors import ServiceError
+from discovery.wire.service_tls import TlsFiles
 from hostd.types import ROUTED_PORTS
 from router.client import PROBLEMS, Routes, check, decode
 from router.config import Settings
@@ -38,6 +39,7 @@ RETRY_S = 1.0
 TELL_S = 20
 SWEEP_S = 10.0
 PROBE_S = 1.0
+CA_POLL_S = 1.0
 ANSWER_S = 1.5
 """How long a host may take to answer: TCP repeats a lost packet after a second."""
 LATE = "not served yet: it waits, 15 minutes at most, for connections from before earlier changes to end"
@@ -52,7 +54,11 @@ DRAIN_S = 25.0
 class Router:
     """What is wanted (routes, instances) and the loop that makes HAProxy follow it."""
 
-    def __init__(self, settings: Settings, store: Store, services: Services, host_ip: str = "") -> None:
+    def __init__(
+        self, settings: Settings, store: Store, services: Services, host_ip: str = "", ca_file: Path | None = None
+    ) -> None:
+        self._ca_file = ca_file
+        self._ca_pem = ca_file.read_text(encoding="ascii") if ca_file else ""
         self._host_ip = host_ip
         self._ports: list[int] = []
         self._has_ports = asyncio.Event()
@@ -74,7 +80,7 @@ class Router:
         by_service: dict[str, list[Instance]] = {}
         for instance in self._instances.values():
             by_service.setdefault(instance.service, []).append(instance)
-        return build(self._routes.values(), by_service, self._silent)
+        return build(self._routes.values(), by_service, self._silent, ca_pem=self._ca_pem)
 
     async def run(self) -> None:
         """Follow and serve until cancelled."""
@@ -88,6 +94,8 @@ class Router:
                 group.create_task(self._sweep())
                 group.create_task(self._probe_hosts())
                 group.create_task(self._tell_problems())
+                if self._ca_file:
+                    group.create_task(self._follow_ca(self._ca_file))
                 if self._host_ip:
                     group.create_task(self._tell_ports())
         finally:
@@ -95,6 +103,19 @@ class Router:
                 await self._haproxy.drain(DRAIN_S)
             finally:
                 await self._haproxy.stop()
+
+    async def _follow_ca(self, path: Path) -> None:
+        """Reload HAProxy when hostd has replaced the CA bundle."""
+        while True:
+            await asyncio.sleep(CA_POLL_S)
+            try:
+                ca_pem = path.read_text(encoding="ascii")
+            except OSError as error:
+                log.warning("failed to read the CA bundle, keeping the previous one: %s", error)
+                continue
+            if ca_pem != self._ca_pem:
+                self._ca_pem = ca_pem
+                self._changed.set()
 
     async def _follow_routes(self) -> None:
         async for event in Routes(self._store).watch():
@@ -257,7 +278,9 @@ async def main() -> None:
             asyncio.get_running_loop().add_signal_handler(number, task.cancel)
         with contextlib.suppress(asyncio.CancelledError):
             async with Store(address) as store, Services(address) as services:
-                await Router(settings, store, services, os.environ.get("HOST_IP", "")).run()
+                tls = TlsFiles.of_job(os.environ)
+                ca_file = tls.ca_file if tls else None
+                await Router(settings, store, services, os.environ.get("HOST_IP", ""), ca_file).run()
 
 
 if __name__ == "__main__":

@@ -209,6 +209,7 @@ class Haproxy:
     def _write(self, table: Table) -> None:
         settings = self.settings
         certs.write_all(settings.directory, settings.crt_list, table.certificates)
+        certs.write_private(settings.ca_file, table.ca_pem)
         certs.write_private(settings.map_file, config.render_map(table))
         certs.write_private(settings.unavailable_file, config.UNAVAILABLE)
         certs.write_private(settings.config_file, config.render(table, settings, self._ports.descriptors()))
@@ -267,7 +268,7 @@ class Haproxy:
             await self._expect(f"set server {name} state ready", "")
         else:
             # the address afterwards: HAProxy 2.6 makes a server's cookie only then
-            await self._expect(f"add server {name} 0.0.0.0:1 {config.options_of(server)}", "registered")
+            await self._expect(f"add server {name} 0.0.0.0:1 {config.options_of(server, self.settings)}", "registered")
             await self._expect(f"set server {name} addr {server.host} port {server.port}", "changed")
             await self._expect(f"enable server {name}", "")
 

@@ -12,6 +12,7 @@ from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from discovery.types import Instance
+from discovery.wire.service_tls import HTTPS_SERVICES, server_name
 from router.types import Route
 
 WILDCARD_LABELS_MAX = 5
@@ -25,6 +26,8 @@ class Server:
     host: str
     port: int
     has_proxy_header: bool = False
+    tls_name: str = ""
+    """If set, the connection is TLS, and the server's certificate must have this name and be the cluster CA's."""
 
 
 @dataclass(frozen=True)
@@ -67,11 +70,13 @@ class Table:
     tcp: tuple[TcpRule, ...] = ()
     certificates: tuple[Certificate, ...] = ()
     backends: tuple[Backend, ...] = ()
+    ca_pem: str = ""
+    """The cluster's CA bundle. Without it, servers with a `tls_name` are left out."""
 
     @property
     def shape(self) -> object:
         """What cannot change at run time, beside that not every new backend can come then."""
-        return has_wildcards(self), self.tcp, self.certificates
+        return has_wildcards(self), self.tcp, self.certificates, self.ca_pem
 
 
 def backend_name(service: str, mode: str, is_sticky: bool) -> str:
@@ -81,14 +86,18 @@ def backend_name(service: str, mode: str, is_sticky: bool) -> str:
     return f"{mode}-{clean}-{mark}" + ("-sticky" if is_sticky else "")
 
 
-def server_of(instance: Instance, has_proxy_header: bool = False) -> Server:
+def server_of(instance: Instance, has_proxy_header: bool = False, tls_name: str = "") -> Server:
     """Name a server by where it is, so that the same instance keeps its name."""
     name = f"s-{instance.host.replace(':', '_')}-{instance.port}"
-    return Server(name, instance.host, instance.port, has_proxy_header)
+    return Server(name, instance.host, instance.port, has_proxy_header, tls_name)
 
 
 def build(
-    routes: Iterable[Route], instances: Mapping[str, Iterable[Instance]], silent: Container[str] = frozenset()
+    routes: Iterable[Route],
+    instances: Mapping[str, Iterable[Instance]],
+    silent: Container[str] = frozenset(),
+    *,
+    ca_pem: str = "",
 ) -> Table:
     """Make the table. Routes that clash (same domain and path, same port): the older one wins.
 
@@ -111,13 +120,17 @@ def build(
                 certificates.setdefault(route.domain.lower(), Certificate(route.domain.lower(), route.pem))
         listening = [i for i in instances.get(route.service, ()) if i.protocol == "tcp"]
         reachable = [i for i in listening if i.host not in silent] or listening
-        servers = tuple(sorted({server_of(i, bool(route.proxy_token)) for i in reachable}))
+        tls_name = server_name(route.service) if route.service in HTTPS_SERVICES else ""
+        if tls_name and not ca_pem:
+            reachable = []
+        servers = tuple(sorted({server_of(i, bool(route.proxy_token), tls_name) for i in reachable}))
         backends[name] = Backend(name, route.service, route.kind, is_sticky, servers)
     return Table(
         tuple(sorted(http.values())),
         tuple(sorted(tcp.values())),
         tuple(sorted(certificates.values())),
         tuple(backends[name] for name in sorted(backends)),
+        ca_pem=ca_pem,
     )
 
 

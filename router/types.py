@@ -13,7 +13,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     A path starts and ends with `/`.
     A `tcp` route has `port` and no domain. `certificate` and `private_key` are PEM; empty = the default certificate.
     With a `proxy_token` (hex) a TCP connection begins with a PROXY header, version 2, which tells the client's address
-    and has the token as its unique id.
+    and has as its unique id the HMAC-SHA256 of that address, keyed with the token.
     """
 
     id: str

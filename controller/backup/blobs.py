@@ -14,6 +14,7 @@ from controller.rootcommand import Sockets
 from controller.types import BucketAccess
 from discovery.wire.call import Caller
 from discovery.wire.errors import NotFound, Unavailable
+from discovery.wire.service_tls import Peer
 
 SERVICE = "blobstore"
 _UPLOAD_S = 3600.0
@@ -31,37 +32,41 @@ def _path(digest: str) -> str:
 class Blobs:
     """What the blob stores at `places` keep."""
 
-    def __init__(self, places: Sequence[str], key: str) -> None:
+    def __init__(self, places: Sequence[str], key: str, peer: Peer | None = None) -> None:
         self._places = places
         self._key = key
+        self._peer = peer
+
+    def _caller(self, place: str) -> Caller:
+        return Caller(place, key=self._key, peer=self._peer)
 
     @classmethod
     async def open(cls, sockets: Sockets) -> Self:
         """Find the blob stores and their key. Raises `Unavailable`."""
         kept = await sockets.store.get(f"{PREFIX}blobstore-key")
-        places = [f"http://{each.host}:{each.port}" for each in await sockets.services.instances(SERVICE)]
+        places = [f"https://{each.host}:{each.port}" for each in await sockets.services.instances(SERVICE)]
         if kept is None or not places:
             raise Unavailable("the blob store does not run", hint="hostd doctor")
-        return cls(places, msgspec.json.decode(kept.value, type=dict[str, str])["value"])
+        return cls(places, msgspec.json.decode(kept.value, type=dict[str, str])["value"], sockets.peer(SERVICE))
 
     async def list(self) -> dict[str, list[str]]:
         """Return all digests, and where each is."""
         found = defaultdict(list)
         for place in self._places:
-            async with Caller(place, key=self._key) as caller:
+            async with self._caller(place) as caller:
                 for blob in await caller.request("GET", "/sha256", into=list[_Blob]):
                     found[blob.digest].append(place)
         return dict(sorted(found.items()))
 
     async def in_bucket(self) -> dict[str, int]:
         """Return digest and size of those in the S3 store, if there is one."""
-        async with Caller(self._places[0], key=self._key) as caller:
+        async with self._caller(self._places[0]) as caller:
             return {blob.digest: blob.size_bytes for blob in await caller.request("GET", "/bucket", into=list[_Blob])}
 
     async def try_bucket(self, access: BucketAccess) -> None:
         """Have every blob store see whether it can use a bucket. Raises `Unavailable`: one cannot."""
         for place in self._places:
-            async with Caller(place, key=self._key) as caller:
+            async with self._caller(place) as caller:
                 await caller.request("POST", "/bucket", body=access, timeout_s=60.0)
 
     async def bring_back(self, digest: str) -> None:
@@ -75,7 +80,7 @@ class Blobs:
         """Open a blob at the first of the places that has it. Raises `NotFound`; `Unavailable` if it is damaged."""
         for place in places:
             async with AsyncExitStack() as stack:
-                caller = await stack.enter_async_context(Caller(place, key=self._key))
+                caller = await stack.enter_async_context(self._caller(place))
                 try:
                     parts = await stack.enter_async_context(caller.stream("GET", _path(digest)))
                 except NotFound:
@@ -86,5 +91,5 @@ class Blobs:
 
     async def keep(self, digest: str, content: AsyncIterator[bytes]) -> None:
         """Store a blob, on two nodes if there are two."""
-        async with Caller(self._places[0], key=self._key) as caller:
+        async with self._caller(self._places[0]) as caller:
             await caller.request("PUT", _path(digest), data=content, timeout_s=_UPLOAD_S)

@@ -13,6 +13,7 @@ import re
 import socket
 import time
 from functools import cached_property
+from pathlib import Path
 from typing import Any, TypeVar, overload
 from urllib.parse import quote, urlsplit
 
@@ -21,6 +22,7 @@ from controller.cli.output import Waiting
 from discovery.wire import clock
 from discovery.wire.blocking import BlockingCaller
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unavailable
+from discovery.wire.service_tls import CA_FILE, TlsFiles, server_name
 
 T = TypeVar("T")
 REMOTE = "flynn"
@@ -126,7 +128,7 @@ def is_clear(cluster: Cluster) -> bool:
 class ControllerCaller(BlockingCaller):
     """Speaks to a cluster's controller; on the node where it runs directly, so that `flynn` needs no router there.
 
-    The direct way has no TLS: a job's own address is on the host's bridge, so the key does not leave the machine. It is
+    On the direct way the controller is verified with the node's CA bundle, which is beside hostd's socket. That way is
     open to those who may ask hostd (root); everybody else goes through the router.
     """
 
@@ -138,7 +140,9 @@ class ControllerCaller(BlockingCaller):
     def connect(self) -> socket.socket:
         for address in self._addresses_here() if self._host_socket else []:
             with contextlib.suppress(OSError):
-                connection = socket.create_connection(address, HERE_TIMEOUT_S)
+                context = TlsFiles(Path(self._host_socket).parent.parent / "tls" / CA_FILE).client_context()
+                plain = socket.create_connection(address, HERE_TIMEOUT_S)
+                connection = context.wrap_socket(plain, server_hostname=server_name("controller"))
                 connection.settimeout(self.timeout_s)
                 return connection
         return super().connect()

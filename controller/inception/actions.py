@@ -48,6 +48,7 @@ from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.call import Caller
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
+from discovery.wire.service_tls import HTTPS_SERVICES
 from hostd.client import HostClient
 from hostd.types import ENDED, HostStatus, Job
 from router.client import Routes
@@ -79,6 +80,7 @@ class Inception:
 
     def __init__(self, sockets: Sockets, status: HostStatus) -> None:
         _, self._host, self._store, self._services = sockets
+        self._peer = sockets.peer
         self._records = ControllerStore(self._store)
         self.status = status
         self._plans: dict[str, AppPlan] = {}
@@ -305,7 +307,8 @@ class Inception:
         last = Unavailable("the controller has no instance", hint="hostd ps, hostd log JOB")
         while clock.monotonic_s() < deadline:
             for instance in await self._services.instances("controller"):
-                async with ControllerClient(f"http://{instance.host}:{instance.port}", key) as client:
+                address = f"https://{instance.host}:{instance.port}"
+                async with ControllerClient(address, key, peer=self._peer("controller")) as client:
                     try:
                         return await act(client)
                     except Unavailable as error:
@@ -416,9 +419,10 @@ class Inception:
             instances = await self._services.instances(step.service)
             if not instances:
                 return f"service {step.service} has no instance"
-            address, target = f"http://{instances[0].host}:{instances[0].port}", step.path
+            scheme = "https" if step.service in HTTPS_SERVICES else "http"
+            address, target = f"{scheme}://{instances[0].host}:{instances[0].port}", step.path
         headers = {"Host": step.host} if step.host else {}
-        async with Caller(address, timeout_s=5) as caller:
+        async with Caller(address, timeout_s=5, peer=self._peer(step.service) if step.service else None) as caller:
             status, _ = await caller.exchange("GET", target or "/", headers=headers, timeout_s=5)
         return str(status)
 

@@ -20,6 +20,7 @@ import msgspec
 
 from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, Internal, Unavailable, error_of
+from discovery.wire.service_tls import Peer
 from discovery.wire.silence import notice_loss
 
 if TYPE_CHECKING:
@@ -132,6 +133,7 @@ class Caller:
     """Speaks to one server: a base URL, or a unix socket with any host name in the URL.
 
     `address` may be `http://host:port`, `https://…` or `unix:///path/to.sock`. `prefix` comes before every path.
+    With a `peer`, an `https://` server must have that service's certificate, whatever the host in `address` is.
     """
 
     def __init__(
@@ -142,10 +144,12 @@ class Caller:
         tls: ssl.SSLContext | None = None,
         timeout_s: float = 30.0,
         prefix: str = "",
+        peer: Peer | None = None,
     ) -> None:
         self.address = address
         self.timeout_s = timeout_s
         self._tls = tls
+        self._peer = peer
         self._url = urlsplit(address)
         self._prefix = self._url.path.rstrip("/") + prefix if self._url.scheme != "unix" else prefix
         self._headers = {"Host": self._url.netloc.rpartition("@")[2] or "unix"}
@@ -351,7 +355,12 @@ class Caller:
                     is_tls = url.scheme == "https"
                     port = url.port or (443 if is_tls else 80)
                     tls = (self._tls or True) if is_tls else None
-                    transport, _ = await loop.create_connection(lambda: protocol, url.hostname or "", port, ssl=tls)
+                    name = None
+                    if is_tls and self._peer:
+                        tls, name = self._peer.files.client_context(), self._peer.name
+                    transport, _ = await loop.create_connection(
+                        lambda: protocol, url.hostname or "", port, ssl=tls, server_hostname=name
+                    )
         except (OSError, TimeoutError) as error:
             raise Unavailable(f"{self.address} cannot be reached: {str(error) or 'no answer'}") from error
         notice_loss(transport.get_extra_info("socket"))

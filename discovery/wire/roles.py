@@ -18,6 +18,8 @@ CONTROLLER, HOST, READ_ONLY, JOB = "controller", "host", "read-only", "job"
 ROLES = (CONTROLLER, HOST, READ_ONLY, JOB)
 MEMBER = "discovery-member"
 """The unit of the members of discovery, towards each other; at hostd it is a node's, in discovery's API no role."""
+SERVICE = "service"
+"""The unit of a platform service's server certificate. It grants nothing: such a certificate is no client's."""
 GRANTS = "/discoverd/grants/"
 """Below it the store has a key for each grant that is in force, HOST/JOB; its value is the certificate's number."""
 _PREFIX_URI, _GRANT_URI = "hostd:prefix:", "hostd:grant:"

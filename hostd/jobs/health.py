@@ -15,8 +15,10 @@ import asyncio
 import contextlib
 import logging
 import re
+import ssl
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import cache
 
 import msgspec
 
@@ -51,7 +53,7 @@ async def probe(host: str, port: int, check: HealthCheck) -> str:
     timeout_s = check.start_timeout_s if check.kind == "answer" else check.timeout_s
     try:
         async with asyncio.timeout(timeout_s):
-            if check.kind in ("http", "answer"):
+            if check.kind in ("http", "https", "answer"):
                 return await _ask(host, port, check)
             if check.kind == "tcp":
                 _, writer = await asyncio.open_connection(host, port)
@@ -65,18 +67,26 @@ async def probe(host: str, port: int, check: HealthCheck) -> str:
         return str(error) or type(error).__name__
 
 
+@cache
+def _any_tls() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
 async def _ask(host: str, port: int, check: HealthCheck) -> str:
     """Ask over HTTP, on a connection of its own, as a client does that has never been here.
 
     With GET, because some WebSocket servers hang up on HEAD. The kind `answer` takes anything, also another protocol:
     HTTP/2 servers speak first. What follows is read, too: many programs complain of clients that leave in the middle.
     """
-    reader, writer = await asyncio.open_connection(host, port)
+    reader, writer = await asyncio.open_connection(host, port, ssl=_any_tls() if check.kind == "https" else None)
     try:
         name = check.host or ("localhost" if check.kind == "answer" else f"{host}:{port}")
         request = f"GET {check.path} HTTP/1.1\r\nHost: {name}\r\nUser-Agent: hostd\r\nConnection: close\r\n\r\n"
         writer.write(request.encode())
-        if check.kind == "http":
+        if check.kind in ("http", "https"):
             words = (await reader.readline()).split(maxsplit=2)
             if len(words) < 2 or not words[0].startswith(b"HTTP/") or not words[1].isdigit():
                 return "the answer is not HTTP" if words else _SILENT

@@ -26,18 +26,20 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from discovery.wire import clock, roles
+from discovery.wire import clock, roles, service_tls
 from discovery.wire.errors import Invalid, NotFound
 from rootfs.store import write_durably
 
 AUTHORITY_DAYS, SERVER_DAYS, CLIENT_DAYS = 3650, 90, 365
 _SKEW = timedelta(minutes=5)
 """Certificates count from a little earlier on, for clients whose clock is behind."""
+_SERVICE_BEGIN, _SERVICE_DAYS = datetime(2000, 1, 1, tzinfo=UTC), 1000 * 365
 _MEMBER_ID = re.compile(r"[A-Za-z0-9\[][A-Za-z0-9:._@\[\]-]{0,62}")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9 ._@-]{0,62}")
 
@@ -199,6 +201,16 @@ class Authority:
         purposes = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
         return self._issue(_name(id, roles.MEMBER), purposes, [x509.DNSName(name) for name in names], days, begin)
 
+    def service(self, service: str) -> bytes:
+        """Return the server certificate of a platform service, and its key, as PEM.
+
+        Its dates do not depend on this node's clock: it is valid for as long as the CA is. A shorter life would protect
+        nothing, because the CA's key is on the same disk.
+        """
+        name = service_tls.server_name(service)
+        purposes = [ExtendedKeyUsageOID.SERVER_AUTH]
+        return self._issue(_name(name, roles.SERVICE), purposes, [x509.DNSName(name)], _SERVICE_DAYS, _SERVICE_BEGIN)
+
     def _issue(
         self,
         subject: x509.Name,
@@ -268,7 +280,24 @@ def ensure_node(folder: Path, host_id: str, names: Sequence[str]) -> bool:
         node_names = [name for name in names if name.endswith(roles.NODE_DOMAIN)]
         if is_member_old := not _is_good(member, authority, names=node_names, common=host_id):
             write_durably(member, authority.member(host_id, names=node_names), mode=0o600)
+        _ensure_services(folder, authority)
     return is_server_old or is_member_old
+
+
+def _ensure_services(folder: Path, authority: Authority) -> None:
+    """Bring each platform service's directory up to date. Jobs mount these, so only the files are ever replaced."""
+    bundle = authority_file(folder).read_bytes()
+    for service in service_tls.PLATFORM_SERVICES:
+        directory = folder / service_tls.SERVICES_DIR / service
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        ca_file, certificate_file = directory / service_tls.CA_FILE, directory / service_tls.CERTIFICATE_FILE
+        if not ca_file.exists() or ca_file.read_bytes() != bundle:
+            write_durably(ca_file, bundle, mode=0o600)
+        try:
+            certificate = x509.load_pem_x509_certificate(certificate_file.read_bytes())
+            certificate.verify_directly_issued_by(authority.certificate)
+        except (OSError, ValueError, InvalidSignature):
+            write_durably(certificate_file, authority.service(service), mode=0o600)
 
 
 def _is_good(path: Path, authority: Authority, *, names: Sequence[str] = (), common: str = "") -> bool:

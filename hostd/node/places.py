@@ -41,6 +41,10 @@ def make_dirs(config: Config) -> None:
             link.unlink()
         with contextlib.suppress(FileExistsError):
             link.symlink_to(place)
+    tls_link = config.run_dir / "tls"
+    if tls_link != config.tls_dir and not (tls_link.is_symlink() and tls_link.readlink() == config.tls_dir):
+        tls_link.unlink(missing_ok=True)
+        tls_link.symlink_to(config.tls_dir)
 
 
 def granted_dirs(config: Config) -> Path:

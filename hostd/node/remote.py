@@ -22,6 +22,7 @@ from discovery.wire import roles
 from discovery.wire.contexts import server_context
 from discovery.wire.errors import ServiceError, Unauthorized, Unavailable
 from discovery.wire.serve import Application, Authorize, listen_tcp, transport_of
+from discovery.wire.service_tls import CERTIFICATE_FILE, PLATFORM_SERVICES, SERVICES_DIR
 from hostd.config import ANY_ADDRESS, Config
 from hostd.node import identity
 
@@ -142,7 +143,8 @@ async def open_certificates(config: Config) -> ssl.SSLContext:
         Unavailable: the certificates cannot be made.
     """
     authority = config.tls_dir / "ca.pem"
-    if config.member_pem.exists():
+    services = (config.tls_dir / SERVICES_DIR / name / CERTIFICATE_FILE for name in PLATFORM_SERVICES)
+    if all(path.exists() for path in (config.member_pem, *services)):
         with contextlib.suppress(OSError):  # torn by a power cut
             return server_context(authority, server_pem(config))
     await ensure_certificate(config)

@@ -42,7 +42,7 @@ from hostd.runtime.volumes import Volumes
 from hostd.types import ImageUser, JobSpec, Layer, Resources, parse_job_id
 from netns.syscalls import closing
 from rootfs import mounts
-from rootfs.artifacts import Artifacts, Resolve
+from rootfs.artifacts import Artifacts, Resolve, ServiceTls
 from rootfs.errors import (
     BlobMismatch,
     BlobMissing,
@@ -89,6 +89,7 @@ class FilesStep:
         state_dir: Path,
         *,
         resolve: Resolve | None = None,
+        service_tls: ServiceTls | None = None,
         others: Callable[[], Iterable[str]] = tuple,
         disk_pool: int = POOL_SIZE,
     ) -> None:
@@ -96,7 +97,7 @@ class FilesStep:
         self.images = Store(state_dir / "images")
         self.layers = Layers(state_dir / "layers")
         self._downloads = Store(state_dir / "downloads")
-        self._artifacts = Artifacts(self._downloads, resolve=resolve)
+        self._artifacts = Artifacts(self._downloads, resolve=resolve, service_tls=service_tls)
         self._others = others
         self._fetching: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._state_dir = state_dir

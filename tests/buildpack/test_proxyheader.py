@@ -16,7 +16,8 @@ def header(address: str, token: str = ROUTER_TOKEN) -> bytes:
     """What HAProxy sends with `send-proxy-v2 proxy-v2-options unique-id` (tests/router compares)."""
     family, code = (socket.AF_INET6, 0x21) if ":" in address else (socket.AF_INET, 0x11)
     body = 2 * socket.inet_pton(family, address) + struct.pack("!HH", 40000, 2222)
-    body += b"\x05" + struct.pack("!H", len(token)) + token.encode()
+    unique_id = proxyheader.signature_of(socket.inet_pton(family, address), token)
+    body += b"\x05" + struct.pack("!H", len(unique_id)) + unique_id
     return proxyheader.SIGNATURE + struct.pack("!BBH", 0x21, code, len(body)) + body
 
 
@@ -31,6 +32,7 @@ GOOD = header("203.0.113.7")
 REFUSED = {
     "another token": header("203.0.113.7", "x" * 32),
     "no token": header("203.0.113.7", ""),
+    "the signature of another address": GOOD[:16] + b"\x0a" + GOOD[17:],
     "no field at all": GOOD[:14] + b"\0\x0c" + GOOD[16:28],
     "a proxy's own connection": GOOD[:12] + b"\x20\0" + GOOD[14:],
     "version 1 behind the signature": GOOD[:12] + b"\x11" + GOOD[13:],

@@ -26,6 +26,7 @@ from discovery.wire import attach, clock
 from discovery.wire.errors import ErrorBody, NotFound, Unavailable
 from discovery.wire.serve import SENT, Call, Endpoint, application, frames, listen_unix, open_websocket, send_events
 from hostd.errors import InvalidSpec, JobNotFound, PortTaken, VolumeInUse
+from hostd.node.authority import ensure_node
 from hostd.types import API_VERSION, ENDED, HostStatus, Image, Job, JobEvent, JobSpec, Layer, LogLine
 
 DIGEST = "sha256:" + "a" * 64
@@ -52,6 +53,8 @@ class FakeHost:
         self.starting_up = 0
         self.history: list[tuple[str, str, str]] = []
         self._programs = programs
+        if programs:  # real daemons need their certificates
+            ensure_node(run_dir / "tls", id, ["127.0.0.1"])
         self._group = asyncio.TaskGroup()
         self._tasks: list[asyncio.Task[None]] = []
         self._queues: set[asyncio.Queue[JobEvent]] = set()

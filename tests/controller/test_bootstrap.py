@@ -20,6 +20,7 @@ from controller.inception import actions, ports, secrets
 from controller.inception.steps import DeployApp, Manifest, RunApp, Wait, filled, read_manifest
 from discovery.client import Services, Store
 from discovery.wire.errors import Invalid
+from discovery.wire.service_tls import Peer, TlsFiles
 from router.client import Routes
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import Discovery, eventually
@@ -47,7 +48,7 @@ def test_every_part_of_the_system_is_replaced_when_it_serves_no_more() -> None:
     ports = [port for plan in plans for process in plan.processes.values() for port in process.ports if port.service]
     assert {port.service for port in ports} == {"controller", "blobstore", "router", "gitreceive"}
     assert all(port.check.down_timeout_s == (30 if port.service == "router" else 120) for port in ports)
-    assert {port.check.kind for port in ports} == {"http"}  # the kernel takes connections for a process that hangs
+    assert {port.check.kind for port in ports} == {"http", "https"}  # the kernel accepts for a process that hangs
 
 
 async def run(discovery: Discovery, manifest: Manifest, domain: str = "lab.test") -> None:
@@ -57,7 +58,8 @@ async def run(discovery: Discovery, manifest: Manifest, domain: str = "lab.test"
 async def controller_of(discovery: Discovery, key: str) -> ControllerClient:
     async with Services(discovery.address) as services:
         (instance,) = await services.instances("controller")
-        return ControllerClient(f"http://{instance.host}:{instance.port}", key)
+        peer = Peer("controller", TlsFiles(discovery.folder / "tls" / "ca.pem"))
+        return ControllerClient(f"https://{instance.host}:{instance.port}", key, peer=peer)
 
 
 def live(host: FakeHost) -> dict[str, str]:

@@ -443,6 +443,7 @@ async def test_a_tcp_route_tells_the_clients_address_to_who_knows_its_token(hapr
                     while not received.endswith(b"SSH-"):
                         received += await asyncio.to_thread(connection.recv, 1000)
             assert proxyheader.read(received, token) == ("127.0.0.3", b"SSH-")
+            assert token.encode() not in received
         assert haproxy.pid == pid
 
 

@@ -9,10 +9,13 @@ import pytest
 
 from controller.cli import config
 from controller.cli.config import Cluster, Config
+from discovery.wire.serve import listen_tcp
+from discovery.wire.service_tls import TlsFiles
 from hostd.types import Job, JobSpec
 from tests.controller.cli.conftest import Shell
 from tests.controller.cli.fake import KEY, Controller
 from tests.controller.fake_host import FakeHost
+from tests.discovery.wire.test_service_tls import node_tls
 
 PIN = "Hey8twCAAZtTJBc8QO7zyOhh+EOMRU6MHdAv5Sb32og="
 
@@ -171,14 +174,16 @@ def test_trouble_in_between_is_ridden_out(flynn: Shell, controller: Controller) 
     assert flynn("-a", "example", "ps").code == 0
 
 
-async def test_on_its_node_the_controller_is_reached_without_the_router(bare: Shell, url: str, short_dir: Path) -> None:
+async def test_on_its_node_the_controller_is_reached_without_the_router(
+    bare: Shell, controller: Controller, short_dir: Path
+) -> None:
     host = FakeHost("one", short_dir, "")
     spec = JobSpec(id="c", layers=(), args=("controller",), labels={"app_name": "controller"})
-    port = int(url.rpartition(":")[2])
-    host.jobs["c"] = Job(spec=spec, host_id="one", status="running", is_up=True, ip="127.0.0.1", ports=(port,))
+    tls = TlsFiles(node_tls(short_dir / "tls") / "ca.pem", short_dir / "tls/services/controller/cert.pem")
     add = ("cluster", "add", "-f", "--host-socket", str(host.socket), "default", "http://127.0.0.1:1", KEY)
     assert "added unchecked" in (await asyncio.to_thread(bare, *add)).err
-    async with host.served():
+    async with host.served(), listen_tcp(controller.application(), "127.0.0.1", 0, context=tls.server_context) as port:
+        host.jobs["c"] = Job(spec=spec, host_id="one", status="running", is_up=True, ip="127.0.0.1", ports=(port,))
         assert "added unchecked" not in (await asyncio.to_thread(bare, *add)).err
         assert (await asyncio.to_thread(bare, "apps")).code == 0
     assert (await asyncio.to_thread(bare, "apps")).code == 69

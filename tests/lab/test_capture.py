@@ -1,0 +1,113 @@
+"""A packet capture between two nodes without a mesh shows no platform key and no app variable."""
+
+from __future__ import annotations
+
+import base64
+import re
+import secrets
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from hostd.types import Job
+from tests.e2e.lab import wait_until
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1500)]
+PUSH = """
+set -e
+export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'
+cd hello
+echo "$2" >>source-marker.txt
+git add .
+git commit -q -m Marker
+git push "ssh://git@$1:2222/hello.git" main
+"""
+PLATFORM = ("controller", "blobstore", "gitreceive", "router")
+
+
+@contextmanager
+def capturing(lab: Lab, file: Path) -> Iterator[None]:
+    """Write every packet between nodes a and b to `file`. Fails if tcpdump drops any."""
+    between = f"host {lab['a'].address} and host {lab['b'].address}"
+    tcpdump = ["tcpdump", "-i", "bridge", "-Z", "root", "-B", "262144", "-U", "-w", str(file), between]
+    with subprocess.Popen(["ip", "netns", "exec", lab.switch, *tcpdump], stderr=subprocess.PIPE, text=True) as process:
+        assert process.stderr is not None
+        try:
+            assert "listening on bridge" in process.stderr.readline()
+            yield
+        finally:
+            process.send_signal(signal.SIGINT)
+        summary = process.stderr.read()
+    assert "\n0 packets dropped by kernel" in summary, summary
+
+
+def encodings(secret: str) -> list[bytes]:
+    """Return a secret as it is, and the part of its base64 form that is the same at each of the three alignments."""
+    raw = secret.encode()
+    return [raw, *(base64.b64encode(raw[skip : skip + (len(raw) - skip) // 3 * 3]) for skip in range(3))]
+
+
+def platform_jobs(machine: Machine) -> list[Job]:
+    jobs = machine.ask("api/hostd.sock", "/jobs", list[Job])
+    return [job for job in jobs if job.spec.labels.get("app_name") in PLATFORM]
+
+
+def platform_keys(machine: Machine) -> dict[str, str]:
+    """Return every random key in the platform jobs' environment, with the name of its variable."""
+    variables = [item for job in platform_jobs(machine) for item in job.spec.env.items()]
+    keys = [(name, value) for name, value in variables if re.search("_(KEY|TOKEN)", name)]
+    return {key: name for name, value in keys for key in re.findall("[0-9a-f]{32,}", value)}
+
+
+def is_served_by_both(machine: Machine, other: Machine) -> bool:
+    def names(each: Machine) -> set[str]:
+        return {job.spec.labels["app_name"] for job in platform_jobs(each) if job.is_up}
+
+    return names(machine) == names(other) == set(PLATFORM)
+
+
+@pytest.fixture
+def other(lab: Lab, node: Machine) -> Iterator[Machine]:
+    """A second node. The platform's logs are printed afterwards, which pytest shows if the test fails."""
+    machine = lab.add_node()
+    wait_until("the platform runs on both nodes", lambda: is_served_by_both(node, machine), 240)
+    yield machine
+    for each in (node, machine):
+        for job in platform_jobs(each):
+            print(each.name, job.spec.id, each.try_run("hostd", "log", job.spec.id).text[-2000:])
+
+
+def test_no_key_or_variable_crosses_between_nodes_in_clear(
+    lab: Lab, node: Machine, other: Machine, tmp_path: Path
+) -> None:
+    variable, source, cookie = (f"marker-{name}-{secrets.token_hex(12)}" for name in ("variable", "source", "cookie"))
+    keys, file = platform_keys(node), tmp_path / "between.pcap"
+    assert {"CONTROLLER_KEY", "BLOBSTORE_KEY", "ROUTER_TOKEN"} <= set(keys.values())
+
+    with capturing(lab, file):
+        # Routers alternate between the nodes' instances, so one of two requests crosses to the other node.
+        for machine in (node, other):
+            machine.run("flynn", "-a", "hello", "env", "set", f"MARKER_{machine.name.upper()}={variable}")
+            for _ in range(2):
+                assert variable in machine.run("flynn", "-a", "hello", "env")
+        for _ in range(2):
+            node.run("bash", "-c", PUSH, "bash", other.address, source)
+        other.run("hostd", "backup", "/root/backup.tar.zst")
+        for machine in (node, other) * 2:
+            machine.run("curl", "-fsS", "-H", "Host: hello.flynn.test", "-b", f"control={cookie}", "http://127.0.0.1")
+        # The positive control: requests from a router to an app on the other node do cross in clear.
+        wait_until("the capture has the app's cookie", lambda: cookie.encode() in file.read_bytes(), 30)
+
+    packets = file.read_bytes()
+    print(f"captured {len(packets)} bytes, searched for {len(keys)} keys")
+    planted = keys | {variable: "the app's variable", source: "the app's source"}
+    assert [name for secret, name in planted.items() if any(form in packets for form in encodings(secret))] == []
+    # Slugs and bundles are compressed, so no marker would show. Their requests would.
+    assert set(re.findall(rb"(?:GET|HEAD|PUT|POST|DELETE) /\S* HTTP/1\.1", packets)) == {b"GET / HTTP/1.1"}
+    assert b"\r\n\r\n\0\r\nQUIT\n" in packets, "no push crossed from a router to the other node's git-receive"
