@@ -23,6 +23,7 @@ from controller.cron import Cron
 from controller.deploy import Deployer
 from controller.jobs import Jobs
 from controller.leader import Leadership
+from controller.missing_blobs import MissingBlobs
 from controller.scheduler.hosts import Hosts
 from controller.scheduler.loop import Scheduler
 from controller.scheduler.wanted import Wanted
@@ -83,6 +84,7 @@ class Controller:
 
     def __init__(self, settings: Settings, store: Store, services: Services) -> None:
         self._settings = settings
+        self._missing_blobs = MissingBlobs(store, services, settings.tls) if settings.tls else None
         self.store = ControllerStore(store, volume_bytes=settings.volume_bytes)
         self.routes = Routes(store)
         self.hosts = Hosts(services, Nodes(store), folder=settings.hosts_dir)
@@ -129,6 +131,8 @@ class Controller:
                 group.create_task(deployer.run(), name="deployer"),
                 group.create_task(Cron(self.store, self.wanted, self.hosts, self.jobs).run(), name="cron"),
             ]
+            if self._missing_blobs:
+                acting.append(group.create_task(self._missing_blobs.run(), name="missing blobs"))
             await lost.wait()
             for task in acting:
                 task.cancel()

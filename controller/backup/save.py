@@ -25,6 +25,7 @@ from controller.backup.archive import Index, Writer
 from controller.backup.blobs import Blobs
 from controller.bootstrap import BUCKET
 from controller.inception.actions import PREFIX
+from controller.missing_blobs import find_missing
 from controller.rootcommand import say
 from controller.types import Release
 from discovery.types import KeyValue
@@ -107,10 +108,14 @@ async def save(run_dir: Path, file: IO[bytes]) -> Index:
                     continue
                 await archive.add(f"volumes/{home}/{name}", content)
         blobs = await Blobs.open(sockets)
+        saved = set()
         for digest, places in (await blobs.list()).items():
             with contextlib.suppress(NotFound):  # it was removed meanwhile
                 async with blobs.read(digest, places) as content:
                     await archive.add(f"blobs/{digest.removeprefix('sha256:')}", content)
+                saved.add(digest)
+        for lost in find_missing({record.key: record.value for record in records}, saved):
+            archive.miss(f"{lost.message}. {lost.hint}")
     return archive.finish()
 
 
@@ -153,7 +158,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         "backup",
         "Write all apps with their volumes, slugs and repositories, and the cluster's keys, into one file.",
         example="/root/cluster.tar.zst",
-        statuses="64 bad input, 69 volumes of a node that is away are missing,\n70 the disk fails, 75 the file exists",
+        statuses="64 bad input, 69 volumes or blobs are missing,\n70 the disk fails, 75 the file exists",
     )
     made.add_argument("file", metavar="FILE", help="a new file, or - for the standard output")
     given = made.parse_args(argv)
