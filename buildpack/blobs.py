@@ -33,7 +33,7 @@ _HEX = re.compile(r"[0-9a-f]{64}")
 _NAME = re.compile(r"[a-z0-9][a-z0-9-]{7,62}")
 RESERVE_BYTES = 2048 * MIB
 """How much of the disk stays free for others by default; of a small one 5 %."""
-CHUNK_BYTES = 1024 * 1024
+CHUNK_BYTES = 256 * 1024
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _SPACE_CHECK_BYTES = 8 * 1024 * 1024
 
@@ -158,11 +158,12 @@ class Blobs:
             raise
 
     def keep(self, incoming: Incoming, expected_hex: str, *, kept_at: float | None = None) -> Blob:
-        """Keep `incoming` as a blob for ever, from now or `kept_at` on. Raises `DigestMismatch`."""
+        """Keep `incoming` as a blob for ever, from now or an earlier `kept_at` on. Raises `DigestMismatch`."""
         blob = incoming.finish(is_lasting=True)
         if blob.digest != f"sha256:{expected_hex}":
             raise DigestMismatch(f"expected sha256:{expected_hex}, got {blob.digest}")
-        self._enshrine(incoming.path, expected_hex, clock.now_s() if kept_at is None else kept_at)
+        now_s = clock.now_s()
+        self._enshrine(incoming.path, expected_hex, now_s if kept_at is None else min(kept_at, now_s))
         return blob
 
     def hold(self, incoming: Incoming, name: str, *, ends_at: float) -> Blob:
@@ -243,6 +244,8 @@ class Blobs:
             path = self.find(hexadecimal)
             if path.stat().st_mtime < kept_before:
                 path.unlink()
+            elif path.stat().st_mtime > (now_s := clock.now_s()):  # stored while the clock was ahead: let it age
+                os.utime(path, (now_s, now_s))
 
     def list(self) -> list[Blob]:
         """Return every kept blob."""
@@ -251,7 +254,8 @@ class Blobs:
 
     def sweep(self, now_s: float, incoming_age_s: float) -> int:
         """Remove temporary blobs whose time is over and uploads that nobody continues; return how many."""
-        ended = [path for path in (self.folder / "temp").iterdir() if path.stat().st_mtime < now_s]
+        latest_s = now_s + 2 * incoming_age_s  # a later end was set while the clock was ahead
+        ended = [path for path in (self.folder / "temp").iterdir() if not now_s <= path.stat().st_mtime <= latest_s]
         ended += [p for p in (self.folder / "incoming").iterdir() if p.stat().st_mtime < now_s - incoming_age_s]
         for path in ended:
             path.unlink(missing_ok=True)

@@ -1,16 +1,16 @@
 """The blob store ("shelf"): puts and gets blobs by hash over HTTP, as a job of the platform on each node.
 
-Whoever knows a blob's SHA-256 may read it; storing, listing and removing need the key, or a ticket (a signed URL)
-for one temporary blob. A temporary blob that was read by ticket is gone. What is kept lies on two disks, where there
-are two, or in a bucket of an S3 store, before that is answered (`buildpack.copies`, `buildpack.bucket`); who does not
-find it at one instance asks the next. Refuses content that is not what its name says, and anything that would fill the
-disk. Started as `python3 -m buildpack.blobstore`; called by hosts (layers), by `buildpack.shelf`, and by `compile`
-inside build jobs.
+Every request needs authorization. The key permits everything. A node's certificate permits reading stored blobs. A
+ticket (`buildpack.tickets`) permits one transfer of a temporary blob, or reading the stored blobs that it lists.
+A blob is acknowledged once it is on two disks, where there are two, or in an S3 bucket (`buildpack.copies`,
+`buildpack.bucket`). A client that does not find it at one instance asks the next. The store refuses content that does
+not match its digest, and anything that would fill the disk. Started as `python3 -m buildpack.blobstore`.
 
 Environment: `PORT`, `BLOBSTORE_KEY` (comma list: new keys first), `BLOBSTORE_DATA` (/data/blobs), `BLOBSTORE_URL`
 (where all instances are: https://blobstore.discoverd; empty: there is one), `BLOBSTORE_BUCKET` (a `BucketAccess`),
 `TLS_DIR` (with it the store is served over TLS only),
-`BLOBSTORE_RESERVE_MIB` (how much of the disk stays free; by default 5 %, at most 2 GiB).
+`BLOBSTORE_RESERVE_MIB` (how much of the disk stays free; by default 5 %, at most 2 GiB),
+`BLOBSTORE_APP_MIB` (10240: the slugs and bundles that one app may store through an instance in three hours).
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ import logging
 import math
 import os
 import re
-from collections.abc import AsyncIterator, Mapping, Sequence
+import socket
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -31,16 +32,20 @@ from starlette.requests import HTTPConnection
 from starlette.responses import FileResponse, Response, StreamingResponse
 from starlette.types import Message, Receive, Scope, Send
 
-from buildpack import blobs, tickets
+from buildpack import blobs
 from buildpack.copies import Copies
+from buildpack.errors import QuotaExceeded, TooManyTransfers
 from buildpack.shelf import Shelf
-from buildpack.types import Blob, Disk
+from buildpack.tickets import Ticket, Tickets
+from buildpack.transfer_limits import AppBudgets, TransferPool
+from buildpack.types import Blob, Disk, NewTicket
 from controller.types import BucketAccess
-from discovery.wire import clock
+from discovery.wire import clock, roles
 from discovery.wire import logging as wire_logging
 from discovery.wire.door import until_stopped
-from discovery.wire.errors import Invalid, Unauthorized
+from discovery.wire.errors import Invalid, ServiceError, Unauthorized
 from discovery.wire.serve import (
+    SENT,
     Application,
     Call,
     Endpoint,
@@ -60,6 +65,14 @@ log = logging.getLogger("buildpack.blobstore")  # it is started as __main__
 VERSION = "1"
 HELD_S = 3600
 SWEEP_S = 60.0
+APP_BYTES = 10240 * MIB
+TRANSFERS_MAX = 32
+"""For each of three pools: downloads and uploads by the platform, and transfers by build jobs."""
+TRANSFERS_PER_TICKET = 2
+STALL_S = 30.0
+UPLOAD_STALL_S = 300.0
+"""For uploads with the key: git sends nothing while it compresses a bundle."""
+_SEND_BUFFER_BYTES = 128 * 1024
 _OCTETS = "application/octet-stream"
 
 
@@ -89,35 +102,50 @@ class _ReadOnce(_File):
 class BlobStore:
     """The HTTP face of a folder of blobs, of which `copies` makes the second ones, and of a bucket, if there is one."""
 
-    def __init__(self, folder: blobs.Blobs, copies: Copies, keys: Sequence[str], bucket: Bucket | None = None) -> None:
+    def __init__(
+        self,
+        folder: blobs.Blobs,
+        copies: Copies,
+        keys: Sequence[str],
+        bucket: Bucket | None = None,
+        *,
+        app_bytes: int = APP_BYTES,
+    ) -> None:
         self._blobs = folder
         self._copies = copies
         self._keys = tuple(keys)
         self._bucket = bucket
+        self._tickets = Tickets()
+        self._budgets = AppBudgets(app_bytes)
+        self._downloads = TransferPool(TRANSFERS_MAX, STALL_S)
+        self._uploads = TransferPool(TRANSFERS_MAX, UPLOAD_STALL_S)
+        self._ticket_transfers = TransferPool(TRANSFERS_MAX, STALL_S)
 
     def application(self) -> Application:
         """Make the application that serves it."""
         return application("hostd blob store", VERSION, self._endpoints(), self.authorize)
 
     def _endpoints(self) -> list[Endpoint]:
-        """Return the table; who has a ticket has no key, so the handlers of temporary blobs look at both."""
+        """Return the table. The endpoints marked public accept more than the key, and authorize requests themselves."""
         kept, held = "/sha256/{hex}", "/temp/{name}"
         before = {"kept_before": "a time: one that was kept later stays"}
         copy = {"kept_at": "when another instance has kept it: this is the second copy"}
-        ticket = {"ends": "ticket", "max": "ticket", "signature": "ticket"}
+        ticket = {"ticket": "the token of a ticket, instead of the key"}
+        app = {"app": "the ID of the app whose budget the blob counts against"}
         read = "Read a temporary blob, by ticket once"
         return [
             Endpoint("GET", "/disk", self._disk, "Say where blobs are written", Disk),
             Endpoint("GET", "/sha256", self._list, "List kept blobs", list[Blob]),
-            Endpoint("GET", kept, self._read, "Read a blob, or look at it (HEAD)", bytes, kind="bytes", is_public=True),
+            Endpoint("GET", kept, self._read, "Read a blob", bytes, kind="bytes", is_public=True, query=ticket),
             Endpoint("PUT", kept, self._store, "Store a blob", Blob, request=bytes, query=copy),
             Endpoint("DELETE", kept, self._remove, "Remove a blob", query=before),
             Endpoint("GET", "/bucket", self._list_bucket, "List what lies in the S3 store", list[Blob]),
             Endpoint("POST", "/bucket", self._try_bucket, "See whether an S3 store can be used", request=BucketAccess),
             Endpoint("GET", held, self._read_held, read, bytes, kind="bytes", is_public=True, query=ticket),
             Endpoint("PUT", held, self._hold, "Store it", Blob, request=bytes, is_public=True, query=ticket),
-            Endpoint("DELETE", held, self._drop, "Remove it"),
-            Endpoint("POST", f"{held}/keep", self._keep, "Keep it by its hash", Blob),
+            Endpoint("DELETE", held, self._drop, "Remove it, and revoke its tickets"),
+            Endpoint("POST", f"{held}/tickets", self._add_ticket, "Register a ticket", request=NewTicket),
+            Endpoint("POST", f"{held}/keep", self._keep, "Keep it by its hash", Blob, query=app),
         ]
 
     async def authorize(self, request: HTTPConnection) -> str:
@@ -132,12 +160,49 @@ class BlobStore:
             raise Unauthorized("the blob store's key is needed")
         return "key"
 
-    async def _permit(self, call: Call) -> tuple[int, bool]:
-        """Return the size limit of a request (0 = none) and whether it came by ticket."""
-        if "signature" not in call.query:
+    async def _permit_temporary(self, call: Call, name: str) -> Ticket | None:
+        """Spend and return the request's ticket; `None` if it has the key instead. Raises `Unauthorized`."""
+        if "ticket" in call.query:
+            return self._tickets.use(call.query["ticket"], call.method, name)
+        await self.authorize(call.raw)
+        return None
+
+    async def _permit_read(self, call: Call, hexadecimal: str) -> Ticket | None:
+        """Return the request's ticket; `None` if it comes from a node or has the key. Raises `Unauthorized`."""
+        if "ticket" in call.query:
+            return self._tickets.permit_read(call.query["ticket"], f"sha256:{hexadecimal}")
+        if roles.unit_of(roles.certificate_of(call.transport) or {}) != roles.MEMBER:
             await self.authorize(call.raw)
-            return 0, False
-        return tickets.check(self._keys, call.method, call.target, call.query, now_s=clock.now_s()), True
+        return None
+
+    @asynccontextmanager
+    async def _transfer(self, call: Call, ticket: Ticket | None) -> AsyncIterator[Callable[[], None]]:
+        """Hold a slot for a transfer, and yield the function to call after each chunk.
+
+        Build jobs run tenants' code, so they have a pool of their own, and one ticket cannot fill it.
+        """
+        if ticket is None:
+            async with (self._uploads if call.method == "PUT" else self._downloads).slot(call.transport) as progress:
+                yield progress
+            return
+        if ticket.transfers >= TRANSFERS_PER_TICKET:
+            raise TooManyTransfers(f"the ticket already has {TRANSFERS_PER_TICKET} downloads in progress")
+        # The kernel would otherwise buffer megabytes for each client that does not read, and charge them to this job.
+        call.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
+        ticket.transfers += 1
+        try:
+            async with self._ticket_transfers.slot(call.transport) as progress:
+
+                def checked_progress() -> None:
+                    ticket.check_valid()
+                    progress()
+
+                yield checked_progress
+        finally:
+            ticket.transfers -= 1
+
+    async def _add_ticket(self, call: Call) -> None:
+        self._tickets.add(blobs.parse_name(call.path["name"]), call.body)
 
     async def _disk(self, _: Call) -> Disk:
         return self._blobs.disk()
@@ -156,7 +221,11 @@ class BlobStore:
 
     async def _read(self, call: Call) -> Response:
         hexadecimal = blobs.parse_hex(call.path["hex"])
-        headers = {"Cache-Control": "public, max-age=31536000, immutable", "Accept-Ranges": "bytes"}
+        async with self._transfer(call, await self._permit_read(call, hexadecimal)) as progress:
+            return await _send(call, await self._content(call, hexadecimal), progress)
+
+    async def _content(self, call: Call, hexadecimal: str) -> Response:
+        headers = {"Cache-Control": "private, max-age=31536000, immutable", "Accept-Ranges": "bytes"}
         if self._bucket and not self._blobs.has(hexadecimal):
             resumed = re.fullmatch(r"bytes=([0-9]{1,15})-", call.raw.headers.get("Range", ""))
             offset_bytes = int(resumed[1]) if resumed and call.method == "GET" else 0
@@ -175,7 +244,7 @@ class BlobStore:
 
     async def _store(self, call: Call) -> Blob:
         hexadecimal, kept_at = blobs.parse_hex(call.path["hex"]), call.number("kept_at", 0) or None
-        async with self._received(call, 0) as incoming:
+        async with self._received(call, None) as incoming:
             blob = await asyncio.to_thread(self._blobs.keep, incoming, hexadecimal, kept_at=kept_at)
         if kept_at is None:
             await self._copies.make(blob.digest)
@@ -190,39 +259,55 @@ class BlobStore:
             self._blobs.drop_kept(hexadecimal, kept_before=kept_before)
 
     async def _read_held(self, call: Call) -> Response:
-        _, is_ticket = await self._permit(call)
-        path = self._blobs.find_held(blobs.parse_name(call.path["name"]))
-        kind = _ReadOnce if is_ticket else _File
-        return kind(path, headers={"Cache-Control": "no-store"}, media_type=_OCTETS)
+        name = blobs.parse_name(call.path["name"])
+        ticket = await self._permit_temporary(call, name)
+        async with self._transfer(call, ticket) as progress:
+            kind = _ReadOnce if ticket else _File
+            response = kind(self._blobs.find_held(name), headers={"Cache-Control": "no-store"}, media_type=_OCTETS)
+            return await _send(call, response, progress)
 
     async def _hold(self, call: Call) -> Blob:
-        bytes_max, _ = await self._permit(call)
         name = blobs.parse_name(call.path["name"])
-        ends_at = clock.now_s() + call.number("ttl_s", HELD_S, low=1, high=24 * 3600)
-        async with self._received(call, bytes_max) as incoming:
-            return await asyncio.to_thread(self._blobs.hold, incoming, name, ends_at=ends_at)
+        async with self._received(call, await self._permit_temporary(call, name)) as incoming:
+            # Not in a thread: a removal of the name must not come between the ticket's last check and the rename.
+            return self._blobs.hold(incoming, name, ends_at=clock.now_s() + HELD_S)
 
     async def _drop(self, call: Call) -> None:
-        self._blobs.find_held(blobs.parse_name(call.path["name"])).unlink(missing_ok=True)
+        name = blobs.parse_name(call.path["name"])
+        self._tickets.revoke(name)
+        self._blobs.find_held(name).unlink(missing_ok=True)
 
     async def _keep(self, call: Call) -> Blob:
-        blob = await asyncio.to_thread(self._blobs.keep_held, blobs.parse_name(call.path["name"]))
+        name = blobs.parse_name(call.path["name"])
+        if app_id := call.query.get("app"):
+            path = self._blobs.find_held(name)
+            try:
+                self._budgets.charge(app_id, path.stat().st_size)
+            except QuotaExceeded:
+                path.unlink()
+                raise
+        blob = await asyncio.to_thread(self._blobs.keep_held, name)
         await self._copies.make(blob.digest)
         return blob
 
     @asynccontextmanager
-    async def _received(self, call: Call, bytes_max: int) -> AsyncIterator[blobs.Incoming]:
+    async def _received(self, call: Call, ticket: Ticket | None) -> AsyncIterator[blobs.Incoming]:
         """Write the request's body to disk and yield it whole."""
         size_bytes = int(call.raw.headers.get("Content-Length", 0))
-        with self._blobs.receive(size_bytes=size_bytes, bytes_max=bytes_max) as incoming:
-            buffer = bytearray()
-            async for chunk in parts_of(call):
-                buffer += chunk
-                if len(buffer) >= blobs.CHUNK_BYTES:
-                    await asyncio.to_thread(incoming.write, bytes(buffer))
-                    buffer.clear()
-            await asyncio.to_thread(incoming.write, bytes(buffer))
-            yield incoming
+        async with self._transfer(call, ticket) as progress:
+            with self._blobs.receive(
+                size_bytes=size_bytes, bytes_max=ticket.terms.bytes_max if ticket else 0
+            ) as incoming:
+                buffer = bytearray()
+                async for chunk in parts_of(call):
+                    progress()
+                    buffer += chunk
+                    if len(buffer) >= blobs.CHUNK_BYTES:
+                        await asyncio.to_thread(incoming.write, bytes(buffer))
+                        buffer.clear()
+                await asyncio.to_thread(incoming.write, bytes(buffer))
+                progress()
+                yield incoming
 
     async def sweep(self) -> None:
         """Remove for ever what has ended."""
@@ -234,6 +319,28 @@ class BlobStore:
             except OSError:
                 log.exception("temporary blobs cannot be removed")
             await asyncio.sleep(SWEEP_S)
+
+
+async def _send(call: Call, response: Response, progress: Callable[[], None]) -> Response:
+    """Send a response now, so that the caller's slot is held until the last chunk has left the write buffer."""
+    has_started = False
+
+    async def send(message: Message) -> None:
+        nonlocal has_started
+        has_started = True
+        if message["type"] == "http.response.body" and not message.get("more_body"):
+            await call.send({**message, "more_body": True})
+            message = {"type": "http.response.body"}  # the server drains its buffer before a message, not after it
+        await call.send(message)
+        progress()
+
+    try:
+        await response(call.raw.scope, call.raw.receive, send)
+    except ServiceError:
+        if not has_started:
+            raise
+        call.transport.abort()  # too late for an error response: the client sees a truncated body
+    return SENT
 
 
 def _given_key(header: str) -> str:
@@ -263,7 +370,8 @@ async def running(environment: Mapping[str, str], host: str = "0.0.0.0") -> Asyn
         known = msgspec.json.decode(access, type=BucketAccess)
         bucket = Bucket(known)
         copies = (Returns if known.is_left else Uploads)(folder, shelf, bucket)
-    store = BlobStore(folder, copies, keys, bucket)
+    app_bytes = int(environment.get("BLOBSTORE_APP_MIB", APP_BYTES // MIB)) * MIB
+    store = BlobStore(folder, copies, keys, bucket, app_bytes=app_bytes)
     async with asyncio.TaskGroup() as tasks:
         background = [tasks.create_task(store.sweep()), tasks.create_task(copies.restore())]
         try:

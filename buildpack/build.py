@@ -85,6 +85,8 @@ class Source:
 
     `submodules` are those of the commit, as `Repositories.submodules` says them.
     Only a build of one that `has_dockerfile` may make mounts.
+    `repository_id` is the app whose repository has the commit; for a review app that is its parent.
+    `lfs_objects` are the digests of that repository's Git LFS objects, the only stored blobs that the build may read.
     """
 
     app: App
@@ -94,16 +96,23 @@ class Source:
     content: AsyncIterator[bytes]
     submodules: str = ""
     has_dockerfile: bool = False
+    repository_id: str = ""
+    lfs_objects: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
 class _Blobs:
-    """The temporary blobs of one build, on one instance of the blob store."""
+    """The temporary blobs of one build, on one instance of the blob store.
+
+    `lfs` names the build's ticket for Git LFS objects, which is registered at each of `lfs_places`.
+    """
 
     place: str
     source: str
     slug: str
     result: str
+    lfs: str
+    lfs_places: Sequence[str]
 
 
 @dataclass(frozen=True)
@@ -129,11 +138,12 @@ class Builder:
         current = await self._current(source.app)
         env = current.env if current else {}
         stem = secrets.token_hex(16)
-        blobs = _Blobs(await self._shelf.place(), f"{stem}-source", f"{stem}-slug", f"{stem}-result")
+        place, lfs_places = await self._shelf.place(), await self._shelf.places() if source.lfs_objects else []
+        blobs = _Blobs(place, f"{stem}-source", f"{stem}-slug", f"{stem}-result", f"{stem}-lfs", lfs_places)
         try:
             await self._shelf.put(blobs.place, blobs.source, source.content)
             await self._stop_orphans(source.app)
-            _judge(await self._watched(source.app, self._job(source, env, blobs, await self._shelf.places()), say))
+            _judge(await self._watched(source.app, await self._job(source, env, blobs), say))
             return Built(*await self._take_result(source, blobs), env)
         finally:
             await self._tidy(blobs)
@@ -213,11 +223,13 @@ class Builder:
     # the build job
 
     async def _tidy(self, blobs: _Blobs) -> None:
-        """Remove the temporary blobs; if that fails, they end by themselves."""
+        """Remove the temporary blobs and revoke the tickets; if that fails, they end by themselves."""
         with contextlib.suppress(ServiceError, TimeoutError):
             async with asyncio.timeout(TIDY_S):
                 await asyncio.gather(
-                    *(self._shelf.drop(blobs.place, name) for name in (blobs.source, blobs.slug, blobs.result))
+                    *(self._shelf.drop(blobs.place, name) for name in (blobs.source, blobs.slug, blobs.result)),
+                    *(self._shelf.drop(place, blobs.lfs) for place in blobs.lfs_places),
+                    return_exceptions=True,
                 )
 
     async def _watched(self, app: App, new: NewJob, say: Say) -> ActualJob:
@@ -241,7 +253,7 @@ class Builder:
                 log.warning("stopping the build job %s that nobody waits for", job.id)
                 await self._stop(app, job)
 
-    def _job(self, source: Source, env: Mapping[str, str], blobs: _Blobs, places: Sequence[str]) -> NewJob:
+    async def _job(self, source: Source, env: Mapping[str, str], blobs: _Blobs) -> NewJob:
         settings, shelf = self._settings, self._shelf
         app_environment = json.dumps(env)
         if len(app_environment.encode()) > ENVIRONMENT_BYTES_MAX:
@@ -264,11 +276,12 @@ class Builder:
                 "SOURCE_VERSION": source.commit,
                 "SUBMODULES": source.submodules,
                 "BLOBSTORE_CA": shelf.ca_pem(),
-                "BLOBSTORES": " ".join(places),
+                "BLOBSTORES": " ".join(blobs.lfs_places),
+                "LFS_TICKET": await shelf.read_ticket(blobs.lfs_places, blobs.lfs, source.lfs_objects, for_s=lasts_s),
                 "SLUG_UNPACKED_BYTES_MAX": str(settings.slug_unpacked_bytes_max),
-                "SOURCE_URL": ticket(blobs.place, "GET", blobs.source, for_s=lasts_s),
-                "SLUG_URL": ticket(blobs.place, "PUT", blobs.slug, for_s=lasts_s, bytes_max=SLUG_BYTES_MAX),
-                "RESULT_URL": ticket(blobs.place, "PUT", blobs.result, for_s=lasts_s, bytes_max=RESULT_BYTES_MAX),
+                "SOURCE_URL": await ticket(blobs.place, "GET", blobs.source, for_s=lasts_s),
+                "SLUG_URL": await ticket(blobs.place, "PUT", blobs.slug, for_s=lasts_s, bytes_max=SLUG_BYTES_MAX),
+                "RESULT_URL": await ticket(blobs.place, "PUT", blobs.result, for_s=lasts_s, bytes_max=RESULT_BYTES_MAX),
             },
             volumes=(VolumeMount(name="build-cache", path="/cache", size_bytes=settings.cache_bytes),),
             resources=Resources(
@@ -334,7 +347,7 @@ class Builder:
     async def _take_result(self, source: Source, blobs: _Blobs) -> tuple[BuildResult, Artifact]:
         try:
             result: BuildResult = await self._shelf.read(blobs.place, blobs.result, BuildResult)
-            blob = await self._shelf.keep(blobs.place, blobs.slug)
+            blob = await self._shelf.keep(blobs.place, blobs.slug, app_id=source.repository_id or source.app.id)
         except BlobNotFound as error:
             raise BuildFailed("the build ended without a slug", hint="push again") from error
         except msgspec.MsgspecError as error:  # the job ran the app's code, so its result is untrusted
@@ -356,7 +369,8 @@ class Builder:
                 meta={"git.commit": source.commit, "buildpack": result.buildpack[:100]},
             )
         )
-        return result, artifact
+        files = tuple(sorted(source.lfs_objects.intersection(result.files)))  # or it could claim another app's objects
+        return msgspec.structs.replace(result, files=files), artifact
 
     # the release
 

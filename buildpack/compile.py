@@ -1,12 +1,13 @@
 """Runs inside the build job: source in, slug out.
 
 Fetches the source, runs the buildpack, packs the slug, and sends it with a description to the blob store. Of the
-cluster it knows only three one-time URLs. What cannot be built ends with exit status 1 and a message for the pusher.
+cluster it knows only the blob store. What cannot be built ends with exit status 1 and a message for the pusher.
 Started by `build` as `python3 -P -m buildpack.compile` with its task in the environment; standard library only.
 
 Environment: `APP_NAME`, `SOURCE_URL`, `SLUG_URL`, `RESULT_URL`, `APP_ENV` (JSON, the app's own environment),
 `SOURCE_VERSION` (the commit), `SUBMODULES` (of the commit, in lines of `git ls-tree`), `BLOBSTORES` (where Git LFS's
-files are), `SLUG_UNPACKED_BYTES_MAX`, `BUILD_DIR` (/app), `CACHE_DIR` (/cache), `WORK_DIR` (/tmp).
+files are), `LFS_TICKET` (permits reading them), `BLOBSTORE_CA` (see `buildpack.transfer`),
+`SLUG_UNPACKED_BYTES_MAX`, `BUILD_DIR` (/app), `CACHE_DIR` (/cache), `WORK_DIR` (/tmp).
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ class Task:
     app_environment: Mapping[str, str]
     submodules: str
     blobstores: tuple[str, ...]
+    lfs_ticket: str
     root: Path
     folder: str
     cache: Path
@@ -74,6 +76,7 @@ class Task:
             app_environment=app_environment,
             submodules=environment.get("SUBMODULES", ""),
             blobstores=tuple(environment.get("BLOBSTORES", "").split()),
+            lfs_ticket=environment.get("LFS_TICKET", ""),
             root=Path(environment.get("BUILD_DIR", "/app")),
             folder=source.app_folder(app_environment),
             cache=Path(environment.get("CACHE_DIR", "/cache")),
@@ -142,7 +145,7 @@ def bring_source(task: Task, environment: Mapping[str, str]) -> dict[str, list[s
     if task.folder:
         paths = source.choose_folder(task.root, task.folder)
         source.drop_ignored(task.build)
-    source.add_large_files(pointers, task.blobstores)
+    source.add_large_files(pointers, task.blobstores, task.lfs_ticket)
     return {"files": sorted({f"sha256:{sha256}" for sha256, _ in pointers.values()}), "paths": paths}
 
 

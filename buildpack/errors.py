@@ -10,7 +10,7 @@ class BlobNotFound(NotFound):
 
 
 class BlobExists(AlreadyExists):
-    """A ticket was used already."""
+    """A temporary blob of this name exists."""
 
     code = "blob_exists"
 
@@ -33,9 +33,23 @@ class BlobDamaged(Unavailable):
 
 
 class TicketRefused(Unauthorized):
-    """A signed URL has expired, was changed, or is for something else."""
+    """A ticket is unknown, has expired, was already used, or is for something else."""
 
     code = "ticket_refused"
+
+
+class TooManyTransfers(Unavailable):
+    """A ticket has as many downloads in progress as it may."""
+
+    code = "too_many_transfers"
+    http_status = 429
+
+
+class QuotaExceeded(Invalid):
+    """An app has stored as much as it may."""
+
+    code = "quota_exceeded"
+    http_status = 413
 
 
 class DiskFull(Unavailable):

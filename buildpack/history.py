@@ -17,7 +17,7 @@ import logging
 import secrets
 import tempfile
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -37,6 +37,8 @@ log = logging.getLogger(__name__)
 
 REPOSITORIES = "/buildpack/repositories/"
 PUSHES = "/buildpack/pushes/"
+UPLOADS = "/buildpack/uploads/"
+"""Below it, APP/DIGEST for each Git LFS object that was uploaded recently."""
 BUNDLES_MAX = 50
 LEASE_S = 10
 RENEW_S = 3.0
@@ -79,6 +81,23 @@ class History:
         """Return the digests of what Git LFS keeps of an app."""
         kept = await self._store.get(REPOSITORIES + app_id)
         return msgspec.json.decode(kept.value, type=Recorded).files if kept else ()
+
+    async def lfs_objects(self, app_id: str) -> set[str]:
+        """Return the digests of the Git LFS objects that belong to an app: recorded, or uploaded recently."""
+        prefix = f"{UPLOADS}{app_id}/"
+        uploads = (await self._store.range(prefix)).items
+        return {*await self.files(app_id), *(item.key.removeprefix(prefix) for item in uploads)}
+
+    def upload_recorder(self, app_id: str, for_s: float) -> Callable[[str], Awaitable[None]]:
+        """Return a function that makes an uploaded digest one of the app's `lfs_objects` for `for_s` seconds."""
+        lease = 0
+
+        async def record(digest: str) -> None:
+            nonlocal lease
+            lease = lease or await self._store.lease_grant(int(for_s))
+            await self._store.put(f"{UPLOADS}{app_id}/{digest}", b"", lease=lease)
+
+        return record
 
     async def forget(self, app_id: str) -> None:
         """Remove what is recorded of a deleted app; its bundles go with the next look at what nobody names."""
@@ -187,7 +206,7 @@ class History:
         name = f"bundle-{secrets.token_hex(16)}"
         place = await self._shelf.place()
         await self._shelf.put(place, name, self._repositories.bundle(repository, refs, known, quarantine))
-        blob = await self._shelf.keep(place, name)
+        blob = await self._shelf.keep(place, name, app_id=repository.stem)
         added = Bundle(digest=blob.digest, size_bytes=blob.size_bytes, state=state_of(refs))
         return Recorded(bundles=(*before, added), head=refs["HEAD"], files=recorded.files if recorded else ())
 

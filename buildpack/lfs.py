@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import tempfile
 from asyncio import IncompleteReadError
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from pathlib import Path
 
 import asyncssh
@@ -32,6 +32,7 @@ class Transfer:
     """One client's session for an `operation`, `upload` or `download`.
 
     `kept` are the digests of the files that the app's last push has, `scratch` is a folder for files on their way out.
+    `on_stored` is called with the digest of each uploaded file.
     """
 
     def __init__(
@@ -41,12 +42,14 @@ class Transfer:
         shelf: Shelf,
         kept: Collection[str],
         scratch: Path,
+        on_stored: Callable[[str], Awaitable[None]],
     ) -> None:
         self._in, self._out = process.stdin, process.stdout
         self._operation = operation
         self._shelf = shelf
         self._kept = kept
         self._scratch = scratch
+        self._on_stored = on_stored
         self._is_complete = True
         """Whether the client's request was read to its end."""
 
@@ -78,6 +81,7 @@ class Transfer:
             async for _ in self._part():
                 pass  # the size, which the blob store counts itself
             await self._shelf.store(digest, self._content(), timeout_s=PUSH_TIMEOUT_S)
+            await self._on_stored(digest)
             self._say(200)
         elif verb == "get-object":
             await self._skip()

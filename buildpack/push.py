@@ -319,6 +319,8 @@ class Hooks:
                 content=self._repositories.archive(push.repository, wanted.commit, quarantine),
                 submodules=await self._repositories.submodules(push.repository, wanted.commit, quarantine),
                 has_dockerfile=await self._repositories.has_dockerfile(push.repository, wanted.commit, quarantine),
+                repository_id=push.app.id,
+                lfs_objects=frozenset(await self._history.lfs_objects(push.app.id)),
             )
             built = await self._builder.build(source, say)
             recorded = await self._history.keep(push.repository, refs, push.seen.recorded, quarantine)

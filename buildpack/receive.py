@@ -265,7 +265,8 @@ class GitServer:
             files, folder = set(await self._history.files(app.id)), self._repositories.folder
             if request.operation == "upload":  # a push may leave out what the app does not need
                 files &= await self._shelf.all_kept()
-            return await lfs.Transfer(process, request.operation, self._shelf, files, folder).serve()
+            on_stored = self._history.upload_recorder(app.id, UNNAMED_KEEP_S)
+            return await lfs.Transfer(process, request.operation, self._shelf, files, folder, on_stored).serve()
         self._repositories.check_space()
         log.info("push to %s by %s", app.name, pusher)
         push = Push(app, self._repositories.path(app.id), pusher, deadline)

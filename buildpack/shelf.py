@@ -10,18 +10,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-from collections.abc import AsyncIterator, Callable
+import secrets
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 from urllib.parse import urlsplit
 
-from buildpack import tickets
 from buildpack.errors import BlobNotFound, DiskFull
-from buildpack.types import Blob, Disk
+from buildpack.types import Blob, Disk, NewTicket
 from controller.client import service_of
 from discovery.client import resolve
-from discovery.wire import clock
 from discovery.wire.call import Caller
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
 from discovery.wire.service_tls import Peer
@@ -33,7 +32,7 @@ STALL_S = 30.0
 
 
 class Shelf:
-    """Speaks to the blob store at `address`; the first key of the comma list `keys` signs."""
+    """Speaks to the blob store at `address`; it sends the first key of the comma list `keys`."""
 
     def __init__(self, address: str, keys: str, *, peer: Peer | None = None) -> None:
         self._peer = peer
@@ -81,11 +80,27 @@ class Shelf:
         """Return where hosts fetch a kept blob from, true as long as the store exists."""
         return f"{self.address}/sha256/{digest.removeprefix('sha256:')}"
 
-    def ticket(self, place: str, method: str, name: str, *, for_s: float, bytes_max: int = 0) -> str:
-        """Return a URL at `place` that permits `method` on one temporary blob."""
-        path = f"/temp/{name}"
-        ends_at = int(clock.now_s() + for_s)
-        return f"{place}{path}?{tickets.sign(self._key, method, path, ends_at=ends_at, bytes_max=bytes_max)}"
+    async def ticket(
+        self, place: str, method: Literal["GET", "PUT"], name: str, *, for_s: float, bytes_max: int = 0
+    ) -> str:
+        """Return a URL at `place` that permits one request on a temporary blob. `drop` revokes it."""
+        new = NewTicket(token=secrets.token_hex(32), method=method, ttl_s=for_s, bytes_max=bytes_max)
+        await self._ask(place, "POST", f"/temp/{name}/tickets", body=new)
+        return f"{place}/temp/{name}?ticket={new.token}"
+
+    async def read_ticket(self, places: Sequence[str], name: str, digests: Collection[str], *, for_s: float) -> str:
+        """Return a token that permits reading the stored blobs `digests` at those of `places` that answer.
+
+        `drop` of `name` revokes it at one place.
+        """
+        new = NewTicket(token=secrets.token_hex(32), method="GET", ttl_s=for_s, digests=frozenset(digests))
+
+        async def register(place: str) -> None:
+            with contextlib.suppress(Unavailable):  # each blob has a second copy
+                await self._ask(place, "POST", f"/temp/{name}/tickets", body=new, timeout_s=LOOK_TIMEOUT_S)
+
+        await asyncio.gather(*map(register, places))
+        return new.token
 
     async def put(self, place: str, name: str, content: AsyncIterator[bytes]) -> None:
         """Store a temporary blob from a stream."""
@@ -96,9 +111,10 @@ class Shelf:
         found: T = await self._ask(place, "GET", f"/temp/{name}", into=into)
         return found
 
-    async def keep(self, place: str, name: str) -> Blob:
-        """Keep a temporary blob by its hash. Raises `BlobNotFound`."""
-        kept: Blob = await self._ask(place, "POST", f"/temp/{name}/keep", into=Blob, timeout_s=UPLOAD_TIMEOUT_S)
+    async def keep(self, place: str, name: str, *, app_id: str = "") -> Blob:
+        """Keep a temporary blob by its hash, and count it against an app. Raises `BlobNotFound`, `QuotaExceeded`."""
+        path, query = f"/temp/{name}/keep", {"app": app_id}
+        kept: Blob = await self._ask(place, "POST", path, into=Blob, query=query, timeout_s=UPLOAD_TIMEOUT_S)
         return kept
 
     async def disk(self, place: str) -> Disk:
@@ -185,6 +201,6 @@ class Shelf:
             await self._ask(place, "DELETE", path, query={"kept_before": str(int(kept_before))})
 
     async def drop(self, place: str, name: str) -> None:
-        """Remove a temporary blob; gone already is fine."""
+        """Remove a temporary blob and revoke its tickets; gone already is fine."""
         with contextlib.suppress(NotFound):
             await self._ask(place, "DELETE", f"/temp/{name}")

@@ -86,12 +86,12 @@ def large_files(app: Path) -> dict[Path, tuple[str, int]]:
     return found
 
 
-def add_large_files(pointers: Mapping[Path, tuple[str, int]], blobstores: Sequence[str]) -> None:
+def add_large_files(pointers: Mapping[Path, tuple[str, int]], blobstores: Sequence[str], ticket: str) -> None:
     """Put the content in the place of the pointers that are still there. Raises `BuildRefused`."""
     wanted = {path: pointer for path, pointer in pointers.items() if path.exists()}
     if wanted:
         output.step(f"Fetching {len(wanted)} files from Git LFS")
-    missing = [path.name for path, pointer in wanted.items() if not _fetch(path, *pointer, blobstores)]
+    missing = [path.name for path, pointer in wanted.items() if not _fetch(path, *pointer, blobstores, ticket)]
     if missing:
         more = f" and {len(missing) - 3} more" if len(missing) > 3 else ""
         raise BuildRefused(
@@ -100,11 +100,12 @@ def add_large_files(pointers: Mapping[Path, tuple[str, int]], blobstores: Sequen
         )
 
 
-def _fetch(path: Path, sha256: str, size_bytes: int, blobstores: Sequence[str]) -> bool:
+def _fetch(path: Path, sha256: str, size_bytes: int, blobstores: Sequence[str], ticket: str) -> bool:
     """Write a file's content from the first blob store that has it; return whether one did."""
     for place in blobstores:
+        url = f"{place}/sha256/{sha256}?ticket={ticket}"
         try:
-            with transfer.opened(f"{place}/sha256/{sha256}", path.name) as content, path.open("wb") as file:
+            with transfer.opened(url, path.name) as content, path.open("wb") as file:
                 shutil.copyfileobj(content, file, transfer.CHUNK_BYTES)
         except BuildRefused:
             continue

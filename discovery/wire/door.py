@@ -107,7 +107,8 @@ class Door:
             connection.close()
             raise
         else:
-            self._entered(transport)
+            if not transport.is_closing():  # a request that came with the TLS handshake may have been refused already
+                self._entered(transport)
 
 
 async def until_stopped(running: AbstractAsyncContextManager[object]) -> None:

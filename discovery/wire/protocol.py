@@ -34,6 +34,10 @@ for _name in _stand_ins:
 
 KEEP_ALIVE_S = 75
 HEAD_BYTES_MAX = 16 * 1024
+PIPELINE_MAX = 64
+"""How many requests may wait behind the one being answered. One read can hold thousands, each costing kilobytes."""
+WRITE_BUFFER_BYTES = 64 * 1024
+"""asyncio's limit for plain TCP. With TLS it would buffer 512 KiB for each client that does not read."""
 PING_S = 30.0
 STOP_S = 2.0
 """How long requests may take to end when we stop."""
@@ -75,6 +79,7 @@ class _Connection(HttpToolsProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
+        transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)
         self.app_state = {"transport": transport}  # it comes to handlers as `scope["state"]`
 
     def data_received(self, data: bytes) -> None:
@@ -86,6 +91,8 @@ class _Connection(HttpToolsProtocol):
     def on_headers_complete(self) -> None:
         if len(self.url) + sum(len(name) + len(value) for name, value in self.headers) > HEAD_BYTES_MAX:
             raise ValueError("the head is too large")  # the parser makes a refusal of it
+        if len(self.pipeline) >= PIPELINE_MAX:
+            raise ValueError("too many pipelined requests")
         super().on_headers_complete()
 
     def on_body(self, body: bytes) -> None:

@@ -46,6 +46,12 @@ class Stores:
         for name in list(self._running):
             await self.stop(name)
 
+    async def readable_path(self, digest: str) -> str:
+        """Return a blob's path with a ticket for every instance: without TLS, a host has no certificate to show."""
+        shelf = Shelf(ADDRESS, "key")
+        token = await shelf.read_ticket(await shelf.places(), "some-host", [digest], for_s=600)
+        return f"/sha256/{digest[7:]}?ticket={token}"
+
     def place(self, name: str) -> str:
         return f"http://127.0.0.1:{self.registered[name]}"
 

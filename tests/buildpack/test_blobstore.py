@@ -13,7 +13,7 @@ from starlette.types import Message
 
 from buildpack import blobstore
 from buildpack.blobs import CHUNK_BYTES
-from buildpack.errors import BlobExists, BlobNotFound, BlobTooLarge, DigestMismatch, DiskFull, TicketRefused
+from buildpack.errors import BlobNotFound, BlobTooLarge, DigestMismatch, DiskFull, TicketRefused
 from buildpack.shelf import Shelf
 from buildpack.types import Blob
 from discovery.wire.call import Caller
@@ -36,15 +36,17 @@ async def _body(raw: bytes) -> AsyncIterator[bytes]:
         yield raw[start : start + 100_000]
 
 
-async def test_who_knows_the_hash_reads_and_who_has_a_key_stores(place: str) -> None:
+async def test_the_key_is_needed_to_store_read_list_and_remove(place: str) -> None:
     async with Caller(place, key="old") as keyed, Caller(place) as stranger:
         with pytest.raises(Unauthorized):
             await stranger.request("PUT", f"/sha256/{HEX}", data=_body(TEXT))
         with pytest.raises(BlobNotFound):
-            await stranger.request("GET", f"/sha256/{HEX}")
+            await keyed.request("GET", f"/sha256/{HEX}")
         blob = await keyed.request("PUT", f"/sha256/{HEX}", into=Blob, data=_body(TEXT))
         assert blob == Blob(digest=f"sha256:{HEX}", size_bytes=len(TEXT))
-        assert await stranger.request("GET", f"/sha256/{HEX}") == TEXT
+        assert await keyed.request("GET", f"/sha256/{HEX}") == TEXT
+        with pytest.raises(Unauthorized):
+            await stranger.request("GET", f"/sha256/{HEX}")
         with pytest.raises(Unauthorized):
             await stranger.request("GET", "/sha256")
         with pytest.raises(Unauthorized):
@@ -58,10 +60,10 @@ async def test_head_ranges_and_bearer_keys_work(place: str) -> None:
     session, url = Session(), f"{place}/sha256/{HEX}"
     async with session.request("PUT", url, TEXT, headers={"Authorization": "Bearer new"}) as answer:
         assert answer.status == 200
-    async with session.request("HEAD", url) as answer:
+    async with session.request("HEAD", url, headers={"Authorization": "Bearer new"}) as answer:
         assert (answer.status, answer.headers["content-length"]) == (200, str(len(TEXT)))
         assert "immutable" in answer.headers["cache-control"]
-    async with session.get(url, headers={"Range": "bytes=10-19"}) as answer:
+    async with session.get(url, headers={"Range": "bytes=10-19", "Authorization": "Bearer new"}) as answer:
         assert (answer.status, len(await answer.read())) == (206, 10)
     async with session.get(f"{place}/openapi.json") as answer:
         assert "/temp/{name}" in await answer.text()
@@ -84,11 +86,11 @@ async def _by_ticket(method: str, url: str, data: bytes | None = None) -> tuple[
 async def test_a_ticket_reads_once(place: str) -> None:
     shelf = Shelf(place, "new,old")
     await shelf.put(place, "some-source", _body(TEXT))
-    url = shelf.ticket(place, "GET", "some-source", for_s=60)
+    url = await shelf.ticket(place, "GET", "some-source", for_s=60)
     assert await _by_ticket("GET", url) == (200, TEXT)
     status, body = await _by_ticket("GET", url)
-    assert status == BlobNotFound.http_status
-    assert b"it was read already" in body
+    assert status == TicketRefused.http_status
+    assert b"already used" in body
 
 
 @pytest.mark.parametrize("size_bytes", [10, 2 * CHUNK_BYTES, 2 * CHUNK_BYTES + 1])
@@ -107,17 +109,18 @@ async def test_what_is_read_once_is_gone_before_its_last_byte_leaves(tmp_path: P
 
 async def test_a_ticket_stores_once_within_its_limit_and_the_slug_is_kept(place: str) -> None:
     shelf = Shelf(place, "new,old")
-    url = shelf.ticket(place, "PUT", "some-slug", for_s=60, bytes_max=len(TEXT))
+    url = await shelf.ticket(place, "PUT", "some-slug", for_s=60, bytes_max=len(TEXT))
     assert (await _by_ticket("PUT", url, TEXT + b"x"))[0] == BlobTooLarge.http_status
+    url = await shelf.ticket(place, "PUT", "some-slug", for_s=60, bytes_max=len(TEXT))
     assert (await _by_ticket("PUT", url, TEXT))[0] == 200
-    assert (await _by_ticket("PUT", url, TEXT))[0] == BlobExists.http_status
+    assert (await _by_ticket("PUT", url, TEXT))[0] == TicketRefused.http_status
     assert (await _by_ticket("GET", url))[0] == TicketRefused.http_status
     assert (await _by_ticket("PUT", url.replace("some-slug", "other-slug"), TEXT))[0] == TicketRefused.http_status
     assert (await _by_ticket("DELETE", url))[0] == TicketRefused.http_status
     assert (await shelf.keep(place, "some-slug")).digest == f"sha256:{HEX}"
     assert shelf.layer_url(f"sha256:{HEX}") == f"{place}/sha256/{HEX}"
-    async with Caller(place) as stranger:
-        assert await stranger.request("GET", f"/sha256/{HEX}") == TEXT
+    async with Caller(place, key="new") as keyed:
+        assert await keyed.request("GET", f"/sha256/{HEX}") == TEXT
     await shelf.drop(place, "some-slug")
     with pytest.raises(BlobNotFound):
         await shelf.keep(place, "some-slug")

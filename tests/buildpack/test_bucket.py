@@ -54,7 +54,7 @@ async def test_blobs_are_in_the_bucket_alone_and_every_instance_serves_them(
         await shelf.fetch(DIGEST, tmp_path / "blob")
         assert (tmp_path / "blob").read_bytes() == CONTENT
         assert {blob.digest for blob in await shelf.kept(shelf.address)} == {DIGEST, SMALL_DIGEST}
-        url = f"{ADDRESS}/sha256/{DIGEST[7:]}"
+        url = ADDRESS + await stores.readable_path(DIGEST)
         path = await Artifacts(Store(tmp_path / name / "host"), resolve=stores.resolve).fetch(url, DIGEST, len(CONTENT))
         assert path.read_bytes() == CONTENT
     kept_at = int(next(name.rpartition("/")[2] for name in s3.objects() if DIGEST[7:] in name))
@@ -142,5 +142,7 @@ async def test_a_download_from_the_bucket_is_resumed(stores: Stores, s3: S3Serve
     await keep(stores.place("one"), CONTENT)
     async with breaking_link(stores.place("one"), len(CONTENT) // 2) as link:
         await Shelf(link, "key").fetch(DIGEST, tmp_path / "blob")
-        path = await Artifacts(Store(tmp_path / "host")).fetch(f"{link}/sha256/{DIGEST[7:]}", DIGEST, len(CONTENT))
+        path = await Artifacts(Store(tmp_path / "host")).fetch(
+            link + await stores.readable_path(DIGEST), DIGEST, len(CONTENT)
+        )
     assert (tmp_path / "blob").read_bytes() == path.read_bytes() == CONTENT

@@ -38,7 +38,7 @@ async def test_a_blob_lies_at_two_of_three_and_hosts_find_it_at_any(stores: Stor
         await stores.stop(name)
         images = Store(tmp_path / f"without-{name}")
         path = await Artifacts(images, resolve=stores.resolve).fetch(
-            f"{ADDRESS}/sha256/{SMALL_DIGEST[7:]}", SMALL_DIGEST
+            ADDRESS + await stores.readable_path(SMALL_DIGEST), SMALL_DIGEST
         )
         assert path.read_bytes() == SMALL
         await stores.start(name)
@@ -151,7 +151,7 @@ async def test_a_damaged_blob_is_not_served_and_made_good_from_the_other(
         file.seek(20_000_000)
         file.write(b"damage")
     images = Store(tmp_path / "images")
-    path = await Artifacts(images, resolve=stores.resolve).fetch(f"{ADDRESS}/sha256/{DIGEST[7:]}", DIGEST)
+    path = await Artifacts(images, resolve=stores.resolve).fetch(ADDRESS + await stores.readable_path(DIGEST), DIGEST)
     assert path.read_bytes() == CONTENT
     assert (tmp_path / "one" / "damaged" / DIGEST[7:]).exists()
     await eventually(lambda: stores.having(DIGEST) == {"one", "two"})

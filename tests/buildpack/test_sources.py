@@ -168,6 +168,14 @@ async def test_large_files_beside_the_apps_folder_are_cloned(server: Server, lar
     await _check_clone(server, "design/logo.bin", BRAND[1:])
 
 
+async def test_pointer_to_another_apps_large_file_does_not_yield_its_content(server: Server, large: Git) -> None:
+    assert (await large("push", server.url("example"), "master")).status == 0
+    server.controller.add_app("thief")
+    pushed = await large("push", "--no-verify", server.url("thief"), "master")
+    assert pushed.status != 0
+    assert "Git LFS has not brought the content of brand.bin" in pushed.text
+
+
 async def test_pointers_of_git_lfs_are_never_deployed(server: Server, large: Git) -> None:
     await large.commit({".slugignore": "*.bin"})
     pushed = await large("push", "--no-verify", server.url("example"), "master")

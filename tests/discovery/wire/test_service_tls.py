@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -101,3 +103,24 @@ async def test_https_health_check_sees_the_status(tmp_path: Path) -> None:
     async with serving(node_tls(tmp_path), "controller") as port:
         assert await probe("127.0.0.1", port, HealthCheck(kind="https", path="/ping")) == ""
         assert "404" in await probe("127.0.0.1", port, HealthCheck(kind="https", path="/nothing"))
+
+
+@pytest.mark.parametrize("data", [b"\0" * 100, b"GET /ping HTTP/1.1\r\n\r\n" * 5000], ids=["garbage", "pipeline"])
+async def test_server_survives_a_refused_request_that_arrives_with_the_handshake(tmp_path: Path, data: bytes) -> None:
+    peer = Peer("controller", TlsFiles(node_tls(tmp_path) / "ca.pem"))
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    tls = peer.files.client_context().wrap_bio(incoming, outgoing, server_hostname=peer.name)
+    async with serving(tmp_path, "controller") as port, asyncio.timeout(30):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        while not tls.version():
+            try:
+                tls.do_handshake()
+            except ssl.SSLWantReadError:
+                writer.write(outgoing.read())
+                incoming.write(await reader.read(65536))
+        tls.write(data)
+        writer.write(outgoing.read())  # the last handshake message and the request in one segment
+        with suppress(ConnectionError):
+            await reader.read(1)
+        writer.close()
+        assert await ask(port, peer) == "controller"

@@ -1,0 +1,222 @@
+"""The blob store over TLS, as it runs in a cluster: who may read, what a ticket permits, and its memory."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+import resource
+import socket
+import ssl
+import sys
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from buildpack import blobstore, tickets
+from buildpack.errors import BlobNotFound, QuotaExceeded, TicketRefused
+from buildpack.shelf import Shelf
+from discovery.wire import clock
+from discovery.wire.call import Caller
+from discovery.wire.errors import Unauthorized, Unavailable
+from discovery.wire.service_tls import Peer, TlsFiles
+from hostd.types import MIB
+from rootfs.artifacts import Artifacts
+from rootfs.store import Store
+from tests.buildpack.stores import Stores, eventually, keep
+from tests.buildpack.test_faults import _free_port
+from tests.discovery.wire.test_service_tls import job_environment, node_tls
+
+CONTENT = bytes(10 * MIB)
+DIGEST = f"sha256:{hashlib.sha256(CONTENT).hexdigest()}"
+PATH = f"/sha256/{DIGEST[7:]}"
+
+
+async def body(content: bytes) -> AsyncIterator[bytes]:
+    yield content
+
+
+@dataclass
+class Daemon:
+    """A blob store in its own process, which has `CONTENT`."""
+
+    pid: int
+    port: int
+    tls: Path
+
+    @property
+    def place(self) -> str:
+        return f"https://127.0.0.1:{self.port}"
+
+    @property
+    def peer(self) -> Peer:
+        return Peer("blobstore", TlsFiles(self.tls / "ca.pem"))
+
+    @property
+    def shelf(self) -> Shelf:
+        return Shelf(self.place, "key", peer=self.peer)
+
+    def peak_bytes(self) -> int:
+        return int(re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{self.pid}/status").read_text())[0]) * 1024
+
+
+@pytest.fixture
+async def daemon(tmp_path: Path) -> AsyncIterator[Daemon]:
+    tls, port = node_tls(tmp_path / "tls"), _free_port()
+    environment = {"BLOBSTORE_KEY": "key", "BLOBSTORE_DATA": str(tmp_path / "blobs"), "BLOBSTORE_RESERVE_MIB": "0"}
+    environment |= {"PORT": str(port), **job_environment(tls, "blobstore")}
+    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "buildpack.blobstore", env=environment)
+    try:
+        made = Daemon(process.pid, port, tls)
+        async with asyncio.timeout(60):
+            while True:
+                with suppress(Unavailable):
+                    await made.shelf.store(DIGEST, body(CONTENT), timeout_s=60)
+                    break
+                await asyncio.sleep(0.05)
+        yield made
+    finally:
+        process.kill()
+        await process.wait()
+
+
+async def test_reading_needs_the_key_a_node_certificate_or_a_ticket_for_that_blob(
+    daemon: Daemon, tmp_path: Path
+) -> None:
+    right = await daemon.shelf.read_ticket([daemon.place], "some-lfs", [DIGEST], for_s=60)
+    wrong = await daemon.shelf.read_ticket([daemon.place], "other-lfs", [f"sha256:{'0' * 64}"], for_s=60)
+    async with Caller(daemon.place, peer=daemon.peer) as job:
+        for query in ({}, {"ticket": ""}, {"ticket": wrong}):
+            with pytest.raises(Unauthorized):
+                await job.request("GET", PATH, query=query)
+        assert await job.request("GET", PATH, query={"ticket": right}) == CONTENT
+        await daemon.shelf.drop(daemon.place, "some-lfs")
+        with pytest.raises(TicketRefused):
+            await job.request("GET", PATH, query={"ticket": right})
+
+    async def resolve(_: str) -> list[tuple[str, int]]:
+        return [("127.0.0.1", daemon.port)]
+
+    node = TlsFiles(daemon.tls / "ca.pem", daemon.tls / "member.pem")
+    artifacts = Artifacts(Store(tmp_path / "host"), resolve=resolve, service_tls=node.client_context)
+    assert (await artifacts.fetch(f"https://blobstore.discoverd{PATH}", DIGEST)).read_bytes() == CONTENT
+    async with Caller(daemon.place, peer=Peer("blobstore", node)) as host:
+        with pytest.raises(Unauthorized):
+            await host.request("DELETE", PATH)
+
+
+@pytest.mark.parametrize("attack", ["ticket", "key", "pipeline"])
+async def test_1024_stalled_readers_stay_within_the_memory_limit(daemon: Daemon, attack: str) -> None:
+    token = await daemon.shelf.read_ticket([daemon.place], "some-lfs", [DIGEST], for_s=600)
+    request = {
+        "ticket": f"GET {PATH}?ticket={token} HTTP/1.1\r\n\r\n",
+        "key": f"GET {PATH} HTTP/1.1\r\nAuthorization: Bearer key\r\n\r\n",
+        "pipeline": "GET /openapi.json HTTP/1.1\r\n\r\n" * 500,
+    }[attack]
+    context = daemon.peer.files.client_context()
+
+    def stall(stack: ExitStack) -> None:
+        for _ in range(1024):
+            plain = socket.socket()
+            plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            plain.settimeout(30)
+            plain.connect(("127.0.0.1", daemon.port))
+            reader = stack.enter_context(context.wrap_socket(plain, server_hostname=daemon.peer.name))
+            with suppress(ConnectionError, ssl.SSLError):
+                reader.sendall(request.encode())
+
+    with ExitStack() as stack:
+        await asyncio.to_thread(stall, stack)
+        await daemon.shelf.put(daemon.place, "some-source", body(b"x"))
+        if attack != "key":  # only the platform has the key, and its downloads share one pool
+            async with Caller(daemon.place, key="key", peer=daemon.peer) as caller:
+                assert await caller.request("GET", PATH, timeout_s=20) == CONTENT
+        print(f"peak memory: {daemon.peak_bytes() // MIB} MiB")
+        assert daemon.peak_bytes() < 400 * MIB  # the job's limit is 1 GiB
+
+
+async def test_stalled_readers_and_writers_are_disconnected(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in (("STALL_S", 1.0), ("UPLOAD_STALL_S", 1.0), ("TRANSFERS_MAX", 1)):
+        monkeypatch.setattr(blobstore, name, value)
+    await stores.start("one")
+    await keep(stores.place("one"), CONTENT)
+    incoming = stores.scratch / "one" / "incoming"
+    with ExitStack() as stack:
+        reader, writer = (
+            stack.enter_context(socket.create_connection(("127.0.0.1", stores.registered["one"]))) for _ in range(2)
+        )
+        reader.sendall(f"GET {PATH} HTTP/1.1\r\nAuthorization: Bearer key\r\n\r\n".encode())
+        writer.sendall(b"PUT /temp/some-name HTTP/1.1\r\nAuthorization: Bearer key\r\nContent-Length: 9\r\n\r\nx")
+        await eventually(lambda: any(incoming.iterdir()))
+        await eventually(lambda: not any(incoming.iterdir()))
+        await keep(stores.place("one"), b"other")  # these need the slots that the stalled clients had
+        await Shelf(stores.place("one"), "key").fetch(DIGEST, stores.scratch / "fetched")
+
+
+async def upload(url: str, content: bytes | AsyncIterator[bytes]) -> None:
+    place, _, path = url.partition("/temp/")
+    async with Caller(place) as job:
+        await job.request("PUT", f"/temp/{path}", data=content)
+
+
+async def test_ticket_permits_one_upload_at_one_instance(stores: Stores) -> None:
+    await stores.start("one")
+    await stores.start("two")
+    place = stores.place("one")
+    shelf = Shelf(place, "key")
+    url = await shelf.ticket(place, "PUT", "some-slug", for_s=60, bytes_max=10)
+    with pytest.raises(TicketRefused):
+        await upload(url.replace(place, stores.place("two")), b"x")
+    results = await asyncio.gather(*(upload(url, b"x") for _ in range(8)), return_exceptions=True)
+    assert sorted(type(result).__name__ for result in results) == ["NoneType", *["TicketRefused"] * 7]
+    await shelf.keep(place, "some-slug")
+    with pytest.raises(TicketRefused):  # although the name is free again
+        await upload(url, b"x")
+
+
+async def test_ticket_ends_with_its_build_even_during_an_upload(stores: Stores) -> None:
+    await stores.start("one")
+    shelf = Shelf(place := stores.place("one"), "key")
+
+    async def slow() -> AsyncIterator[bytes]:
+        yield b"x"
+        await eventually(lambda: any((stores.scratch / "one" / "incoming").iterdir()))
+        await shelf.drop(place, "some-slug")
+
+    with pytest.raises(TicketRefused):
+        await upload(await shelf.ticket(place, "PUT", "some-slug", for_s=60, bytes_max=10), slow())
+    with pytest.raises(BlobNotFound):
+        await shelf.keep(place, "some-slug")
+
+
+async def test_server_caps_lifetimes_and_dates(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
+    await stores.start("one")
+    shelf = Shelf(place := stores.place("one"), "key")
+    await upload(await shelf.ticket(place, "PUT", "some-slug", for_s=60, bytes_max=10) + "&ttl_s=86400", b"x")
+    (held,) = (stores.scratch / "one" / "temp").iterdir()
+    assert held.stat().st_mtime <= clock.now_s() + blobstore.HELD_S
+    await shelf.copy(place, DIGEST, body(CONTENT), kept_at=4e9)
+    assert stores.file("one", DIGEST).stat().st_mtime <= clock.now_s()
+    monkeypatch.setattr(tickets, "TTL_S_MAX", 0.0)
+    with pytest.raises(TicketRefused, match="expired"):
+        await upload(await shelf.ticket(place, "PUT", "other-slug", for_s=86400, bytes_max=10), b"x")
+
+
+async def test_one_app_cannot_store_more_than_its_budget(tmp_path: Path) -> None:
+    environment = {"BLOBSTORE_KEY": "key", "BLOBSTORE_DATA": str(tmp_path), "BLOBSTORE_RESERVE_MIB": "0"}
+    async with blobstore.running(environment | {"BLOBSTORE_APP_MIB": "15"}, "127.0.0.1") as port:
+        shelf = Shelf(place := f"http://127.0.0.1:{port}", "key")
+
+        async def push(app_id: str) -> None:
+            await shelf.put(place, "some-slug", body(CONTENT))
+            await shelf.keep(place, "some-slug", app_id=app_id)
+
+        await push("greedy")
+        with pytest.raises(QuotaExceeded, match="limit of 15 MiB"):
+            await push("greedy")
+        await push("other")
