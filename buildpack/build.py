@@ -24,6 +24,9 @@ from buildpack.types import BuildResult
 from controller.client import ControllerClient
 from controller.errors import DeploymentInProgress, NoRelease, ReleaseOutdated
 from controller.types import (
+    BUILD_COMMAND,
+    RELEASE_COMMAND,
+    RELEASE_PROCESS,
     ActualJob,
     App,
     Artifact,
@@ -46,7 +49,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 Say = Callable[[str], Awaitable[None]]
 
-COMPILE = ("/usr/bin/python3", "-P", "-m", "buildpack.compile")
+COMPILE = BUILD_COMMAND
 SHELL = ("/bin/sh", "-c")
 RUNNER = ("/bin/sh", "/app/.hostd/start")
 SLUG_BYTES_MAX = 1024**3
@@ -57,7 +60,7 @@ PATIENCE_S = 60.0
 RETRY_S = 0.5
 SILENCE_S = 2.0
 TIDY_S = 10.0
-PREPARING = "release"
+PREPARING = RELEASE_PROCESS
 """The process type that is a command to run once, before a release serves."""
 _ENV, _PATHS = "build.env", "build.paths"
 """In a release's meta: a digest of the variables and images of its build, and what mattered to it; nothing is all."""
@@ -198,9 +201,7 @@ class Builder:
         await say("-----> Running the release command...")
         process = release.processes[PREPARING]
         new = NewJob(
-            args=(*SHELL, result.processes[PREPARING])
-            if result.image
-            else ("/bin/bash", f"/app/.hostd/processes/{PREPARING}"),
+            args=(*SHELL, result.processes[PREPARING]) if result.image else RELEASE_COMMAND,
             release_id=release.id,
             is_detached=True,
             env=process.env,

@@ -18,6 +18,7 @@ from controller.cron import Schedules
 from controller.deployments import Deployments
 from controller.errors import AppHasVolumes, AppNotFound, NoRelease
 from controller.jobs import Jobs
+from controller.push_access import PushAccess
 from controller.reviews import Reviews
 from controller.scheduler.hosts import Hosts
 from controller.store import ControllerStore, event_put
@@ -92,7 +93,8 @@ class Api:
         self.git_address = git_address
 
     def application(self, authorize: Authorize) -> Application:
-        return application("controller", VERSION, self.endpoints(), authorize)
+        access = PushAccess(self.store, self.jobs)
+        return application("controller", VERSION, [access.guard(each) for each in self.endpoints()], authorize)
 
     async def _app(self, call: Call) -> App:
         return await self.store.app(call.path["app"])

@@ -17,13 +17,14 @@ from discovery.wire.errors import Invalid, Unauthorized
 from discovery.wire.serve import password_of
 
 KEY_LENGTH_MIN = 16
+_PUSH_PREFIX = "push-"
 
 
-def parse_keys(text: str) -> tuple[str, ...]:
+def parse_keys(text: str, name: str = "CONTROLLER_KEY") -> tuple[str, ...]:
     """Read the keys, separated by commas. Raises `Invalid` if there is none, or one is too short."""
     found = tuple(key for key in (part.strip() for part in text.split(",")) if key)
     if not found or any(len(key) < KEY_LENGTH_MIN for key in found):
-        raise Invalid("CONTROLLER_KEY is missing or too short", hint=f"one or more keys of {KEY_LENGTH_MIN}+ letters")
+        raise Invalid(f"{name} is missing or too short", hint=f"one or more keys of {KEY_LENGTH_MIN}+ letters")
     return found
 
 
@@ -32,11 +33,17 @@ def identity(key: str) -> str:
     return "key-" + hashlib.sha256(key.encode()).hexdigest()[:8]
 
 
+def is_push_identity(identity: str) -> bool:
+    """Return whether the caller used git-receive's key, which `controller.push_access` restricts."""
+    return identity.startswith(_PUSH_PREFIX)
+
+
 class Doorkeeper:
     """Lets holders of a key in; given to `wire.serve.application`."""
 
-    def __init__(self, keys: Sequence[str]) -> None:
-        self._keys = tuple(key.encode() for key in keys)
+    def __init__(self, keys: Sequence[str], push_keys: Sequence[str] = ()) -> None:
+        self._keys = tuple(key.encode() for key in (*keys, *push_keys))
+        self._push_identities = frozenset(identity(key) for key in push_keys)
 
     def identify(self, header: str) -> str:
         """Return who sends this `Authorization` header. Raises `Unauthorized`."""
@@ -48,7 +55,8 @@ class Doorkeeper:
                 "the controller does not know this key",
                 hint="send the key as the password of HTTP Basic auth; flynn cluster add … takes it from bootstrap",
             )
-        return identity(given.decode())
+        name = identity(given.decode())
+        return _PUSH_PREFIX + name if name in self._push_identities else name
 
     async def __call__(self, request: HTTPConnection) -> str:
         if request.headers.get("X-Forwarded-Proto") == "http":  # from the router, which removes the client's

@@ -3,7 +3,7 @@
 Everything comes from the environment: CONTROLLER_KEY (comma list of keys), DISCOVERD (discovery's socket), HOSTD_NODES
 (the folder with a socket for each host), PORT, CLUSTER_DOMAIN, GIT_ADDRESS, APP_VOLUME_MIB (10240: the size of an app's
 volume), TLS_DIR (with it the API is served over TLS only). Any number may run: each answers the API, and the elected
-one schedules and deploys.
+one schedules and deploys. PUSH_KEY is a comma-separated list of the restricted keys that git-receive uses.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ class Settings:
     """What a controller is told by its environment."""
 
     keys: tuple[str, ...]
+    push_keys: tuple[str, ...] = ()
     discoverd: str
     port: int
     domain: str = ""
@@ -67,6 +68,7 @@ def read_settings(environment: Mapping[str, str]) -> Settings:
         raise Invalid(f"APP_VOLUME_MIB={volume_mib!r}", hint="how much an app's volume can hold, in MiB")
     return Settings(
         keys=parse_keys(environment["CONTROLLER_KEY"]),
+        push_keys=parse_keys(environment["PUSH_KEY"], "PUSH_KEY") if "PUSH_KEY" in environment else (),
         discoverd=environment["DISCOVERD"],
         port=int(environment["PORT"]),
         domain=environment.get("CLUSTER_DOMAIN", ""),
@@ -106,7 +108,7 @@ class Controller:
 
     async def run(self, *, started: asyncio.Event | None = None) -> None:
         """Serve and, when elected, act; until cancelled."""
-        application = self.api.application(Doorkeeper(self._settings.keys))
+        application = self.api.application(Doorkeeper(self._settings.keys, self._settings.push_keys))
         async with asyncio.TaskGroup() as group:
             group.create_task(self.hosts.run(), name="hosts")
             group.create_task(self.wanted.run(), name="wanted")

@@ -67,6 +67,13 @@ class NoRelease(Conflict):
     code = "no_release"
 
 
+class Forbidden(Unauthorized):
+    """The key is valid but may not make this request."""
+
+    code = "forbidden"
+    http_status = 403
+
+
 class AppProtected(Conflict):
     """A system app cannot be deleted or scaled to nothing."""
 

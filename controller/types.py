@@ -16,6 +16,11 @@ REVIEW_TEMPLATE = "review.template"
 """In the meta of an app whose branches get review apps: the id of the app whose variables they copy, or nothing."""
 REVIEW_OF, REVIEW_BRANCH = "review.of", "review.branch"
 """In the meta of a review app: its parent's id, and its branch."""
+BUILD_COMMAND = ("/usr/bin/python3", "-P", "-m", "buildpack.compile")
+RELEASE_PROCESS = "release"
+"""The process type that runs once before a release serves."""
+RELEASE_COMMAND = ("/bin/bash", f"/app/.hostd/processes/{RELEASE_PROCESS}")
+"""How that process runs in a slug."""
 _APP_NAME = re.compile(r"(?!.*--)[a-z](?:[a-z0-9-]{0,38}[a-z0-9])?")
 _PROCESS_TYPE = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,30}[a-z0-9])?", re.IGNORECASE)
 

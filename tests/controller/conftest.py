@@ -25,6 +25,7 @@ from tests.controller.client import ControllerClient
 from tests.controller.fake_host import DIGEST, FakeHost
 
 KEY = "0123456789abcdef0123456789abcdef"
+PUSH_KEY = "fedcba9876543210fedcba9876543210"
 DOMAIN = "cluster.test"
 
 
@@ -115,6 +116,7 @@ async def running_controller(discovery: Discovery, holder: str = "test") -> Asyn
     """Run a controller until the block ends."""
     settings = Settings(
         keys=(KEY,),
+        push_keys=(PUSH_KEY,),
         discoverd=discovery.address,
         port=0,
         domain=DOMAIN,

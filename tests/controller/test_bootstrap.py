@@ -15,7 +15,7 @@ import pytest
 
 from controller import bootstrap
 from controller.bootstrap import MANIFEST, Printer, check_domain, router_ports
-from controller.errors import DomainFixed, HostPortTaken, StepFailed
+from controller.errors import DomainFixed, Forbidden, HostPortTaken, StepFailed
 from controller.inception import actions, ports, secrets
 from controller.inception.steps import DeployApp, Manifest, RunApp, Wait, filled, read_manifest
 from discovery.client import Services, Store
@@ -96,6 +96,13 @@ async def test_a_bare_host_becomes_a_cluster_and_again_changes_nothing(
         }
         (job,) = await client.jobs("controller")
         assert job.id == live(bare_host)["controller"]
+
+    (receive,) = [job.spec.env for job in bare_host.up() if job.spec.labels["app_name"] == "gitreceive"]
+    assert key[1] not in str(receive)
+    async with await controller_of(discovery, receive["CONTROLLER_KEY"]) as client:
+        await client.cluster()
+        with pytest.raises(Forbidden):
+            await client.apps()
 
     before, starts = live(bare_host), len(bare_host.starts)
     await run(discovery, manifest)
