@@ -50,11 +50,14 @@ class Pusher:
     def name(self) -> str:
         return f"{self.key.sha256} {self.key.comment}".rstrip()
 
-    def check(self, app: App) -> None:
-        """Raise `KeyNotAllowed` unless the key may use the app."""
-        if self.key.apps and app.id not in self.key.apps:
+    def check(self, name: str, app: App | None) -> None:
+        """Raise `KeyNotAllowed` unless the key may use the app; `None` means that no app has this name.
+
+        A limited key gets one answer for both cases, so that it cannot find out which apps exist.
+        """
+        if self.key.apps and (app is None or app.id not in self.key.apps):
             raise KeyNotAllowed(
-                f"the key {self.key.sha256} may not use the app {app.name}",
+                f"the key {self.key.sha256} may not use the app {name}",
                 hint="it is limited to other apps; `flynn key` shows them",
             )
 

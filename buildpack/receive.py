@@ -250,8 +250,7 @@ class GitServer:
     async def _serve(self, process: asyncssh.SSHServerProcess[bytes], pusher: Pusher, deadline: asyncio.Timeout) -> int:
         command: Any = process.command  # bytes when the session has no encoding
         request = parse_command(command.decode("utf-8", "replace") if isinstance(command, bytes) else command)
-        app = await self._app(request.app)
-        pusher.check(app)
+        app = await self._app(request.app, pusher)
         if request.service == "upload-pack":
             if not self._hooks.is_taking(app.id):
                 await self._history.update(app.id)
@@ -333,11 +332,14 @@ class GitServer:
         except ServiceError as error:
             log.info("the repository of app %s cannot be looked after: %s", id, error)
 
-    async def _app(self, name: str) -> App:
+    async def _app(self, name: str, pusher: Pusher) -> App:
         try:
-            return await self._controller.app(name)
+            app = await self._controller.app(name)
         except (AppNotFound, NotFound) as error:
+            pusher.check(name, None)
             raise AppNotFound(f"there is no app named {name!r}", hint=f"to make it: flynn create {name}") from error
+        pusher.check(name, app)
+        return app
 
 
 def _refuse(process: asyncssh.SSHServerProcess[bytes], error: ServiceError) -> None:

@@ -15,7 +15,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from controller.admit import is_system
 from controller.types import (
+    BUILD_COMMAND,
     ActualJob,
     App,
     Artifact,
@@ -37,6 +39,7 @@ ORIGIN_BOOTSTRAP = "bootstrap"
 SLUG_RUNNER = ("/bin/sh", "/app/.hostd/start")
 """What buildpack puts into every slug: `… TYPE` becomes that process, `… -- COMMAND` any command, in the app's env."""
 _GRANTED = {"discovery": "discovery", "hostd": "api", "tls": f"tls/{SERVICES_DIR}/{{app}}"}
+PLATFORM_CODE = "/opt/hostd"
 _RESERVED = frozenset({"app", "app_name", "release", "type", "origin"})
 _STATES: Mapping[str, JobState] = {
     "pending": "pending",
@@ -195,6 +198,7 @@ def job_spec(
         ports=ports if process.has_host_network else _with_target(ports, env.get("PORT", "")),
         volumes=process.volumes,
         mounts=_mounts(app, process, place),
+        read_only_paths=("/",) if is_system(app) else (),
         store_prefixes=process.store_prefixes,
         resources=process.resources,
         capabilities_add=process.capabilities_add,
@@ -235,6 +239,7 @@ def one_off_spec(
         has_log=new.has_log,
         volumes=new.volumes,
         resources=new.resources,
+        read_only_paths=(PLATFORM_CODE,) if new.args == BUILD_COMMAND else (),  # builds install packages elsewhere
         has_own_mounts=new.has_own_mounts,
         inherits_proxy=new.inherits_proxy,
         labels=labels | {"app": app.id, "app_name": app.name, "release": release_id, "type": ""},

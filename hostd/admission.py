@@ -130,7 +130,7 @@ def check_files(spec: JobSpec) -> None:
             hex_of(layer.digest)
         paths = [*(volume.path for volume in spec.volumes), *(mount.path for mount in spec.mounts)]
         targets = [check_target(path) for path in paths]
-        for path in spec.folders or ():
+        for path in {*(spec.folders or ()), *(path for path in spec.read_only_paths if path != "/")}:
             check_target(path)
     except NameInvalid as error:
         raise InvalidSpec(str(error), hint=error.hint) from error

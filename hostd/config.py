@@ -143,6 +143,12 @@ SETTINGS: tuple[Setting, ...] = (
     ),
     Setting("has_discovery", True, config.to_bool, "start discovery on this host (tests without it turn it off)"),
     Setting("is_kept", True, config.to_bool, "a daemon that `hostd up` started is started again when it is killed"),
+    Setting(
+        "shares_proxy_credentials",
+        False,
+        config.to_bool,
+        "builds and `hostd run` get the user and password in the host's proxy variables; every pusher can read them",
+    ),
     Setting("netns_pool", 4, _COUNT, "network namespaces kept ready for the next jobs"),
     Setting("temp_disk_pool", 4, _COUNT, "temp disks kept ready for the next jobs; 0: no disks, jobs write unbounded"),
     Setting("starts_max", 4, _COUNT, "jobs that may be starting at the same time"),
@@ -192,6 +198,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     discovery_listen: str
     has_discovery: bool
     is_kept: bool
+    shares_proxy_credentials: bool
     netns_pool: int
     temp_disk_pool: int
     starts_max: int

@@ -48,7 +48,7 @@ from hostd.node.registry import DiscoveryRegistry, Registry
 from hostd.runtime import subnet
 from hostd.runtime.cgroup import find_disk, open_cgroups
 from hostd.runtime.files import FilesStep
-from hostd.runtime.launch import Launcher, NoStore
+from hostd.runtime.launch import Launcher, NoStore, proxy_variables
 from hostd.runtime.network import NetworkStep
 from hostd.runtime.process import ProcessStep, Spawner
 from hostd.runtime.seccomp import SeccompCache
@@ -61,7 +61,6 @@ HOST_SERVICE = "hostd"
 HOST_PORT = 1113
 """Where hostd answers other hosts, if the settings say nothing else."""
 _REOPEN_FIRST_S, _REOPEN_MAX_S = 1.0, 30.0
-_PROXY_NAMES = ("http_proxy", "https_proxy", "no_proxy", "all_proxy")
 
 
 class Node:
@@ -180,7 +179,7 @@ async def open_parts(config: Config) -> AsyncIterator[Parts]:
             users=Ranges(start=crc32(str(config.state_dir).encode())),
             seccomp=SeccompCache(config.state_dir / "seccomp"),
             nameserver=config.gateway if config.has_discovery else "",
-            proxy_env={name: value for name, value in os.environ.items() if name.lower() in _PROXY_NAMES},
+            proxy_env=proxy_variables(os.environ, has_credentials=config.shares_proxy_credentials),
             grants=grants,
         )
         yield Parts(

@@ -261,6 +261,7 @@ class JobSpec(Strict, frozen=True, kw_only=True):
     `reaches_metadata`: it may ask the cloud's metadata addresses (with the host's network it can anyway).
     `user_namespace="host"` is privileged: root of the job is the host's, held only by its capabilities and seccomp.
     `folders` are made, as root's, where the image has none.
+    `read_only_paths` are directories of the image that the job cannot change; `/` leaves `/tmp` and mounts writable.
     `has_own_mounts`: it may make mount namespaces, and bind mounts of its own files in them, as builders of images do.
     `is_singleton`: it must never run twice in the cluster. It is killed when this host loses its place there, before
     another host may start it, and never started again by hostd.
@@ -284,6 +285,7 @@ class JobSpec(Strict, frozen=True, kw_only=True):
     mounts: tuple[BindMount, ...] = ()
     secrets: tuple[SecretFile, ...] = ()
     folders: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # left out, so that an older controller can read it
+    read_only_paths: tuple[str, ...] = ()
     resources: Resources = Resources()
     capabilities_add: tuple[str, ...] = ()
     has_own_mounts: bool | msgspec.UnsetType = msgspec.UNSET  # as `folders`

@@ -153,6 +153,20 @@ def plan(
     return steps
 
 
+def read_only(paths: Iterable[str]) -> list[Step]:
+    """Return the steps that make directories of the image read-only; they must be the last steps of a plan.
+
+    With `/`, `/tmp` and the existing mounts stay writable. Raises `NameInvalid`.
+    """
+    steps: list[Step] = []
+    for path in sorted(set(paths), reverse=True):  # children first, while their parents are still writable
+        bound, mode = ("/tmp", 0o1777) if path == "/" else (check_target(path), 0o755)
+        steps.append(("mkdir", bound, mode))
+        steps.append(("mount", None, bound, None, MS_BIND | MS_REC, None))
+        steps.append(("mount", None, path, None, _REMOUNT_READ_ONLY | MS_NOSUID | MS_NODEV, None))
+    return steps
+
+
 def check_target(path: str) -> str:
     """Return where a bind or volume may go: absolute, in normal form, none of the plan's own. Raises `NameInvalid`."""
     is_plain = path.startswith("/") and not path.startswith("//") and posixpath.normpath(path) == path

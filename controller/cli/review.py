@@ -43,6 +43,11 @@ def enable(session: Session, arguments: Namespace) -> None:
     app = session.ask("GET", session.path(), App)
     session.ask("POST", session.path(), App, AppChange(meta={**app.meta, REVIEW_TEMPLATE: template}))
     print(f"Branches of {app.name} get review apps: git push flynn BRANCH")
+    if template:
+        output.note(
+            f"Warning: every SSH key that can push to {app.name} can now read all variables of {arguments.template}, "
+            "including keys that are limited with --app"
+        )
 
 
 @command("review disable", "flynn review disable", needs_app=True)

@@ -261,6 +261,7 @@ class FilesStep:
         )
         folders = [*(spec.folders or ()), *([spec.working_dir] if spec.working_dir != "/" else ())]
         steps += [("mkdir", path, 0o755) for path in folders]
+        steps += mounts.read_only(spec.read_only_paths)
         writable = job if disk is None else disk.path
         try:
             job.mkdir(mode=0o700)  # nobody inside the job passes through this, nor through `work` and `root`

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -299,6 +300,16 @@ def rlimits_of(spec: JobSpec) -> dict[str, int]:
     if spec.user_namespace != "host":
         limits["NPROC"] = spec.resources.pids_max + FORKS_AT_THE_LIMIT
     return limits
+
+
+def proxy_variables(host_env: Mapping[str, str], *, has_credentials: bool) -> dict[str, str]:
+    """Return the host's proxy variables for jobs, without `USER:PASSWORD@` unless `has_credentials` is set."""
+    names = ("http_proxy", "https_proxy", "no_proxy", "all_proxy")
+    found = {name: value for name, value in host_env.items() if name.lower() in names}
+    if has_credentials:
+        return found
+    # Not `urlsplit`: the scheme is optional here, and passwords often contain an unescaped `/`, `#` or `@`.
+    return {name: re.sub(r"(?s)^([A-Za-z0-9+]+://)?.*@", r"\1", value) for name, value in found.items()}
 
 
 def environment(

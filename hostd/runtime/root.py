@@ -327,7 +327,8 @@ class Root:
     def _file(self, target: str, mode: int = 0o644) -> None:
         """Create an empty file unless there is one; a dangling link in its place gives way."""
         table, missing, done = self._table, Label(), Label()
-        flags = os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC
+        # The fd stays open for a while, and one that is open for writing would make a read-only remount fail.
+        flags = os.O_CREAT | os.O_EXCL | os.O_RDONLY | os.O_CLOEXEC
         ours = self._go_where_ours(target)
         if ours is not None:
             table.call("openat", AT_FDCWD, ours, flags, mode, target=target, accept=-errno.EEXIST)

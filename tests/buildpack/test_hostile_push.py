@@ -47,3 +47,11 @@ async def test_object_id_that_starts_with_a_dash_never_reaches_git(server: Serve
     assert not marker.exists()
     assert "invalid ref" in answer
     assert not server.controller.releases
+
+
+async def test_limited_key_cannot_tell_which_apps_exist(server: Server) -> None:
+    server.hold("key", server.controller.add_app("own").id)
+    before = await send(server, "git-upload-pack other", b"0000")
+    server.controller.add_app("other")
+    assert await send(server, "git-upload-pack other", b"0000") == before
+    assert "may not use the app other" in before

@@ -120,3 +120,33 @@ def test_jobs_reach_a_tcp_route_but_no_program_of_the_host_that_has_its_port(lab
         finally:
             other.kill()
     wait_until("its port is closed again", lambda: "3402" not in lab.run("nft", "list", "ruleset").out)
+
+
+WRITE_PROBE = """
+for path in "$@"; do
+    if touch "$path" 2>/dev/null; then echo "writable $path"; else echo "read-only $path"; fi
+done
+"""
+
+
+def test_platform_jobs_cannot_change_their_code(lab: Lab) -> None:
+    paths = ("/opt/hostd/code/buildpack/hook.py", "/opt/hostd/deps/marker", "/usr/bin/git", "/marker")
+    for name in ("controller", "router", "gitreceive", "blobstore"):
+        id = next(str(job["spec"]["id"]) for job in jobs(lab) if label(job, "app_name") == name)  # type: ignore[index]
+        lines = lab.run("hostd", "exec", id, "sh", "-c", WRITE_PROBE, "sh", *paths, "/tmp/marker").out.splitlines()
+        assert lines == [*(f"read-only {path}" for path in paths), "writable /tmp/marker"], name
+
+
+@pytest.mark.usefixtures("registered_key")
+def test_build_cannot_change_the_platforms_code(lab: Lab) -> None:
+    paths = ("/opt/hostd/code/buildpack/slug.py", "/usr/local/marker")
+    with tried(lab, "static") as app:
+        (app.folder / "pack/bin").mkdir(parents=True)
+        for name, script in (("detect", "echo Probe"), ("compile", f"set -- {' '.join(paths)}{WRITE_PROBE}exit 1")):
+            (app.folder / "pack/bin" / name).write_text(f"#!/bin/sh\n{script}\n")
+            (app.folder / "pack/bin" / name).chmod(0o755)
+        commit(lab, app.folder, "Probe")
+        app.flynn("env set BUILDPACK_URL=./pack")
+        output = lab.try_run("git", "push", "flynn", "main", cwd=app.folder).text
+    assert f"read-only {paths[0]}" in output
+    assert f"writable {paths[1]}" in output

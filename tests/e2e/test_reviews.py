@@ -25,6 +25,8 @@ def test_a_branch_has_an_app_of_its_own_until_it_is_deleted(lab: Lab) -> None:
         commit(lab, app.folder, "Better")
         push = ("git", "push", "flynn", "HEAD:refs/heads/fix/title")
         assert "flynn review enable" in lab.try_run(*push, cwd=app.folder).text
+        warned = lab.run("flynn", "review", "enable", "--from", "static", cwd=app.folder).text
+        assert "can now read all variables of static" in warned
         app.flynn("review enable")
         assert f"http://{REVIEW}.flynn.test" in lab.run(*push, cwd=app.folder).text
         wait_until("the branch is served", lambda: lab.curl(f"{REVIEW}.flynn.test").out == "A better title")

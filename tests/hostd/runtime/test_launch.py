@@ -20,7 +20,7 @@ from hostd.errors import InvalidSpec, LaunchFailed, PortTaken, SpawnerUnavailabl
 from hostd.runtime.cgroup import open_cgroups
 from hostd.runtime.cgroup_tree import CgroupState
 from hostd.runtime.files import FilesState, FilesStep
-from hostd.runtime.launch import Launcher, environment
+from hostd.runtime.launch import Launcher, environment, proxy_variables
 from hostd.runtime.messages import Spawned, SpawnRequest
 from hostd.runtime.network import NetworkState, NetworkStep
 from hostd.runtime.process import ProcessStep, Spawner
@@ -372,3 +372,12 @@ async def test_a_real_failure_leaves_nothing(real: Real) -> None:
     os.close(again.fds.stderr_fd)
     await exit_of(real.spawner, "job")
     await real.launcher.undo("job")
+
+
+@pytest.mark.parametrize("credentials", ["", "user@", "user:marker@", "user:m/a#r@ker@"])
+@pytest.mark.parametrize("scheme", ["", "http://", "socks5h://"])
+def test_jobs_get_proxy_credentials_only_if_the_operator_shares_them(scheme: str, credentials: str) -> None:
+    proxies = {"HTTPS_PROXY": f"{scheme}{credentials}proxy.test:3128", "no_proxy": "a.test,b.test"}
+    host_env = proxies | {"OTHER": "x"}
+    assert proxy_variables(host_env, has_credentials=False) == proxies | {"HTTPS_PROXY": f"{scheme}proxy.test:3128"}
+    assert proxy_variables(host_env, has_credentials=True) == proxies
