@@ -100,3 +100,9 @@ class HeaderRefused(Unauthorized):
     """A header with the client's address did not come from our router."""
 
     code = "header_refused"
+
+
+class RepositoryMissing(Unavailable):
+    """No blob store instance that answers has one of a repository's bundles."""
+
+    code = "repository_missing"

@@ -4,6 +4,7 @@ What is pushed becomes a git bundle in the blob store, and a key of discovery's 
 
     /buildpack/repositories/APP     a `Recorded`; changed only by who has seen what it says (compare-and-swap)
     /buildpack/pushes/APP           there is a push, whose git-receive lives: bound to a lease
+    /buildpack/lfs/APP/DIGEST       the size in bytes of an LFS object that was uploaded to the app
 
 The repository on a node (`repositories`) is a copy, brought up to date before it is used. Called by `receive` and
 `push`.
@@ -17,17 +18,20 @@ import logging
 import secrets
 import tempfile
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from weakref import WeakValueDictionary
 
 import msgspec
 
-from buildpack.errors import BlobNotFound, PushInProgress, PushOvertaken
+from buildpack.errors import BlobNotFound, PushInProgress, PushOvertaken, RepositoryMissing
+from buildpack.lfs_quota import LfsQuota
 from buildpack.repositories import Repositories
 from buildpack.shelf import Shelf
 from buildpack.types import Bundle, Recorded
+from controller.types import PUSH_KEYS, REPOSITORY_KEYS
 from discovery.client import Store
 from discovery.errors import TransactionFailed
 from discovery.wire import clock
@@ -35,10 +39,9 @@ from discovery.wire.errors import Internal, ServiceError, Unavailable
 
 log = logging.getLogger(__name__)
 
-REPOSITORIES = "/buildpack/repositories/"
-PUSHES = "/buildpack/pushes/"
-UPLOADS = "/buildpack/uploads/"
-"""Below it, APP/DIGEST for each Git LFS object that was uploaded recently."""
+REPOSITORIES = REPOSITORY_KEYS
+PUSHES = PUSH_KEYS
+LFS_UPLOADS = "/buildpack/lfs/"
 BUNDLES_MAX = 50
 LEASE_S = 10
 RENEW_S = 3.0
@@ -69,6 +72,7 @@ class History:
         self._store = store
         self._shelf = shelf
         self._repositories = repositories
+        self._quotas: WeakValueDictionary[str, LfsQuota] = WeakValueDictionary()
         self._leases: set[int] = set()
         self._updating: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
@@ -83,21 +87,24 @@ class History:
         return msgspec.json.decode(kept.value, type=Recorded).files if kept else ()
 
     async def lfs_objects(self, app_id: str) -> set[str]:
-        """Return the digests of the Git LFS objects that belong to an app: recorded, or uploaded recently."""
-        prefix = f"{UPLOADS}{app_id}/"
-        uploads = (await self._store.range(prefix)).items
-        return {*await self.files(app_id), *(item.key.removeprefix(prefix) for item in uploads)}
+        """Return the digests of an app's LFS objects: those of its last push, and those uploaded for the next."""
+        return {*await self.files(app_id), *(await self.lfs_quota(app_id)).uploaded}
 
-    def upload_recorder(self, app_id: str, for_s: float) -> Callable[[str], Awaitable[None]]:
-        """Return a function that makes an uploaded digest one of the app's `lfs_objects` for `for_s` seconds."""
-        lease = 0
+    async def lfs_quota(self, app_id: str) -> LfsQuota:
+        """Return an app's current LFS quota; concurrent sessions on this node share one object."""
+        quota = self._quotas.setdefault(app_id, LfsQuota(self._store, f"{LFS_UPLOADS}{app_id}/"))
+        await quota.load()
+        return quota
 
-        async def record(digest: str) -> None:
-            nonlocal lease
-            lease = lease or await self._store.lease_grant(int(for_s))
-            await self._store.put(f"{UPLOADS}{app_id}/{digest}", b"", lease=lease)
+    async def lfs_uploads(self) -> list[str]:
+        """Return the store keys of all apps' LFS uploads."""
+        return [kv.key for kv in (await self._store.range(LFS_UPLOADS)).items]
 
-        return record
+    async def forget_lfs_uploads(self, keys: Collection[str], blobs: Collection[str]) -> None:
+        """Release the quota of those uploads whose digests are no longer in `blobs`."""
+        for key in keys:
+            if key.rpartition("/")[2] not in blobs:
+                await self._store.delete(key)
 
     async def forget(self, app_id: str) -> None:
         """Remove what is recorded of a deleted app; its bundles go with the next look at what nobody names."""
@@ -166,14 +173,42 @@ class History:
                 return Seen()
             recorded = msgspec.json.decode(kept.value, type=Recorded)
             states = ["", *(bundle.state for bundle in recorded.bundles)]
-            here = state_of(await self._repositories.refs(repository))
-            if here != states[-1]:
+            refs = await self._repositories.refs(repository)
+            here = state_of(refs)
+            if not recorded.bundles:  # after `flynn repository reset`
+                if len(refs) > 1:
+                    await self._empty(app_id)
+            elif here != states[-1]:
                 known = max((number for number, state in enumerate(states) if state == here), default=0)
                 for bundle in recorded.bundles[known:]:
                     await self._take(app_id, repository, bundle)
                 await self._repositories.point_head(repository, recorded.head)
                 await self._repositories.pack_refs(repository)
             return Seen(kept.mod_revision, recorded)
+
+    async def _empty(self, app_id: str) -> None:
+        await self._repositories.remove(app_id)
+        await self._repositories.prepare(app_id)
+
+    async def restart_if_lost(self, app_id: str, member_count: int) -> Seen | None:
+        """Empty this node's copy if a bundle is lost for good, and return the state for a push to build on.
+
+        A bundle is lost only if the disks of all `member_count` nodes answer and none has it. Otherwise return `None`.
+        The record stays until a push replaces it, so another node can still restore the bundles from its copy.
+        """
+        async with self._updating[app_id]:
+            kept = await self._store.get(REPOSITORIES + app_id)
+            if kept is None:
+                return None
+            recorded = msgspec.json.decode(kept.value, type=Recorded)
+            disks, missing = set(), {bundle.digest for bundle in recorded.bundles}
+            for place in await self._shelf.places():
+                disks.add((await self._shelf.disk(place)).id)
+                missing -= {blob.digest for blob in await self._shelf.kept(place)}
+            if not missing or not 0 < member_count <= len(disks):
+                return None
+            await self._empty(app_id)
+            return Seen(kept.mod_revision, msgspec.structs.replace(recorded, bundles=()))
 
     async def _take(self, app_id: str, repository: Path, bundle: Bundle) -> None:
         with tempfile.TemporaryDirectory(prefix="new-", dir=repository.parent) as folder:
@@ -182,7 +217,11 @@ class History:
                 await self._shelf.fetch(bundle.digest, file)
                 await self._repositories.take(repository, file)
             except BlobNotFound as error:
-                raise Unavailable("the repository lies on nodes that are away", hint="start them again") from error
+                raise RepositoryMissing(
+                    "no reachable node has this app's repository",
+                    hint="start the nodes that are down; if they are gone for good, `hostd remove` them and push, "
+                    "or run `flynn repository reset`",
+                ) from error
             except Internal as error:
                 log.warning("the copy of %s is made anew: %s", repository.name, error.message)
                 await self._repositories.remove(app_id)

@@ -10,12 +10,13 @@ from __future__ import annotations
 import re
 import tempfile
 from asyncio import IncompleteReadError
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Collection
 from pathlib import Path
 
 import asyncssh
 
 from buildpack.errors import BlobNotFound, BlobTooLarge
+from buildpack.lfs_quota import LfsQuota
 from buildpack.push import PUSH_TIMEOUT_S
 from buildpack.repositories import PUSH_BYTES_MAX
 from buildpack.shelf import Shelf
@@ -26,13 +27,17 @@ PACKET_BYTES = 32 * 1024
 _FLUSH, _DELIMITER = b"0000", b"0001"
 _WITHOUT_CONTENT = ("version", "verify-object", "list-lock", "list-locks", "quit")
 _WISH = re.compile(rb"([0-9a-f]{64}) (\d+)")
+_DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
+_SIZE = re.compile(rb"size=(\d{1,18})\n?")
+BATCH_OBJECTS_MAX = 1000
+"""git-lfs sends 100 by default."""
 
 
 class Transfer:
     """One client's session for an `operation`, `upload` or `download`.
 
     `kept` are the digests of the files that the app's last push has, `scratch` is a folder for files on their way out.
-    `on_stored` is called with the digest of each uploaded file.
+    `quota` limits and records uploads.
     """
 
     def __init__(
@@ -42,14 +47,14 @@ class Transfer:
         shelf: Shelf,
         kept: Collection[str],
         scratch: Path,
-        on_stored: Callable[[str], Awaitable[None]],
+        quota: LfsQuota,
     ) -> None:
         self._in, self._out = process.stdin, process.stdout
         self._operation = operation
         self._shelf = shelf
         self._kept = kept
         self._scratch = scratch
-        self._on_stored = on_stored
+        self._quota = quota
         self._is_complete = True
         """Whether the client's request was read to its end."""
 
@@ -74,15 +79,9 @@ class Transfer:
 
     async def _answer(self, verb: str, digest: str) -> None:
         if verb == "batch":
-            wishes = [_WISH.match(packet) async for packet in self._part()]
-            wishes += [_WISH.match(packet) async for packet in self._part()]
-            self._say(200, *(self._action(wish[1].decode(), int(wish[2])) for wish in wishes if wish))
+            await self._batch()
         elif verb == "put-object":
-            async for _ in self._part():
-                pass  # the size, which the blob store counts itself
-            await self._shelf.store(digest, self._content(), timeout_s=PUSH_TIMEOUT_S)
-            await self._on_stored(digest)
-            self._say(200)
+            await self._put(digest)
         elif verb == "get-object":
             await self._skip()
             await self._give(digest)
@@ -92,6 +91,32 @@ class Transfer:
         else:
             raise Invalid("this server has no locks")
 
+    async def _batch(self) -> None:
+        objects: list[tuple[str, int]] = []
+        for _ in range(2):  # the arguments, then the objects
+            async for packet in self._part():
+                if match := _WISH.match(packet):
+                    objects.append((match[1].decode(), int(match[2])))
+                if len(objects) > BATCH_OBJECTS_MAX:
+                    hint = "git config lfs.transfer.batchSize 100"
+                    raise Invalid(f"the batch has more than {BATCH_OBJECTS_MAX} objects;", hint=hint)
+        self._say(200, *(self._action(id, size_bytes) for id, size_bytes in objects))
+
+    async def _put(self, digest: str) -> None:
+        if self._operation != "upload":
+            raise Invalid("a download session cannot upload")
+        if not _DIGEST.fullmatch(digest):
+            raise Invalid("an object ID must be 64 lowercase hex digits")
+        size_bytes = -1
+        async for packet in self._part():
+            if match := _SIZE.fullmatch(packet):
+                size_bytes = int(match[1])
+        if not 0 <= size_bytes <= PUSH_BYTES_MAX:
+            raise BlobTooLarge(f"an upload must state a size of at most {PUSH_BYTES_MAX // MIB} MiB")
+        async with self._quota.reserved(digest, size_bytes):
+            await self._shelf.store(digest, self._content(size_bytes), timeout_s=PUSH_TIMEOUT_S)
+        self._say(200)
+
     def _action(self, id: str, size_bytes: int) -> str:
         """Return what the client has to do for a file: what it came for, or nothing."""
         if size_bytes > PUSH_BYTES_MAX:
@@ -99,11 +124,11 @@ class Transfer:
         is_kept = f"sha256:{id}" in self._kept
         return f"{id} {size_bytes} {self._operation if is_kept == (self._operation == 'download') else 'noop'}"
 
-    async def _content(self) -> AsyncIterator[bytes]:
+    async def _content(self, bytes_max: int) -> AsyncIterator[bytes]:
         size_bytes = 0
         async for packet in self._part():
             size_bytes += len(packet)
-            if size_bytes > PUSH_BYTES_MAX:
+            if size_bytes > bytes_max:
                 raise BlobTooLarge("the file is larger than was said")
             yield packet
 

@@ -263,8 +263,10 @@ class Hooks:
         assert push.seen is not None
         quarantine, has_reviews = request.quarantine, REVIEW_TEMPLATE in push.app.meta
         wanted = decide(request.updates, has_reviews=has_reviews)
+        await self._repositories.check_size(push.repository)
         if wanted:
             await self._repositories.check_commit(push.repository, wanted.commit, request.updates, quarantine)
+            await self._repositories.check_tree(push.repository, wanted.commit, quarantine)
         refs = await self._repositories.refs_after(push.repository, request.updates, quarantine)
         if wanted is None:
             recorded = await self._history.keep(push.repository, refs, push.seen.recorded, quarantine)

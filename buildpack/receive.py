@@ -41,11 +41,11 @@ import asyncssh
 from buildpack import lfs, standby
 from buildpack.build import Builder, BuildSettings
 from buildpack.doorkeeper import CONNECTIONS_MAX, Doorkeeper, Login, Pusher
-from buildpack.errors import PushRefused
-from buildpack.history import History
+from buildpack.errors import PushRefused, RepositoryMissing
+from buildpack.history import History, Seen
 from buildpack.places import Places
 from buildpack.push import PUSH_TIMEOUT_S, Hooks, Push
-from buildpack.repositories import Repositories, git_environment
+from buildpack.repositories import Repositories, git_environment, limit_memory
 from buildpack.shelf import Shelf
 from buildpack.standby import TIDY_EVERY_S
 from buildpack.types import Recorded
@@ -73,6 +73,9 @@ NOTHING_TO_PUSH = b"0000"
 """What a client sends if its branches are here already."""
 OBJECTS_REFUSED = b""" !     git refused the push before anything was built; its lines above say why.
  !     If an object of your history is broken, `git fsck --strict` finds it, and `git rebase` can repair it.
+"""
+REPOSITORY_LOST = b""" !     This app's repository was lost: no node of the cluster has it.
+ !     This push starts a new one. Push other branches and tags again if you need them.
 """
 STAY_S = 2 * PUSH_TIMEOUT_S
 """How long the daemon stays after a command began: more pushes tend to follow, and git may pack in the background."""
@@ -264,15 +267,27 @@ class GitServer:
             files, folder = set(await self._history.files(app.id)), self._repositories.folder
             if request.operation == "upload":  # a push may leave out what the app does not need
                 files &= await self._shelf.all_kept()
-            on_stored = self._history.upload_recorder(app.id, UNNAMED_KEEP_S)
-            return await lfs.Transfer(process, request.operation, self._shelf, files, folder, on_stored).serve()
+            quota = await self._history.lfs_quota(app.id)
+            return await lfs.Transfer(process, request.operation, self._shelf, files, folder, quota).serve()
         self._repositories.check_space()
         log.info("push to %s by %s", app.name, pusher)
         push = Push(app, self._repositories.path(app.id), pusher, deadline)
         with self._hooks.admitted(push) as token:
             async with self._history.claimed(app.id, lambda text: process.stderr.write(f"{text}\n".encode())):
-                push.seen = await self._history.update(app.id)
+                push.seen = await self._update_for_push(app, process)
                 return await self._take(process, push, token)
+
+    async def _update_for_push(self, app: App, process: asyncssh.SSHServerProcess[bytes]) -> Seen:
+        """Bring this node's copy up to date, or start with an empty one if the repository is lost for good."""
+        try:
+            return await self._history.update(app.id)
+        except RepositoryMissing:
+            seen = await self._history.restart_if_lost(app.id, (await self._controller.cluster()).member_count)
+            if seen is None:
+                raise
+        log.warning("the repository of %s is lost; this push replaces it", app.name)
+        process.stderr.write(REPOSITORY_LOST)
+        return seen
 
     async def _take(self, process: asyncssh.SSHServerProcess[bytes], push: Push, token: str) -> int:
         """Let git take a push; our hook has the last word."""
@@ -299,7 +314,9 @@ class GitServer:
         """Remove what is of deleted apps, and keep anew the repositories whose bundles are missing."""
         try:
             recorded = await self._history.all()
+            uploads = await self._history.lfs_uploads()  # before the blobs, so that a new upload is not seen as gone
             blobs = await self._forget_blobs()
+            await self._history.forget_lfs_uploads(uploads, blobs)
             for id in sorted({*self._repositories.ids(), *recorded}):
                 await self._look_after(id, recorded.get(id), blobs)
         except ServiceError as error:
@@ -366,6 +383,7 @@ async def _bridge(
         start_new_session=True,
         limit=CHUNK_BYTES * 4,
     )
+    limit_memory(git.pid)
     assert git.stdin is not None
     assert git.stdout is not None
     assert git.stderr is not None

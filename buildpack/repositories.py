@@ -11,11 +11,12 @@ import asyncio
 import logging
 import os
 import re
+import resource
 import secrets
 import shutil
 import sys
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from contextlib import aclosing, suppress
 from pathlib import Path
 
 from buildpack.errors import BuildFailed, DiskFull, PushRefused
@@ -24,6 +25,14 @@ from discovery.wire.errors import Internal, Invalid, ServiceError
 log = logging.getLogger(__name__)
 
 PUSH_BYTES_MAX = 1024**3
+REPOSITORY_BYTES_MAX = 2 * 1024**3
+TREE_ENTRIES_MAX = 200_000
+SOURCE_BYTES_MAX = 4 * 1024**3
+"""Limits for a deployed commit. Trees can share subtrees, so a push of 1 KiB can describe billions of files."""
+LISTING_BYTES_MAX = 64 * 1024**2
+OUTPUT_BYTES_MAX = 16 * 1024**2
+"""How much output of one git command is held in memory."""
+GIT_MEMORY_BYTES_MAX = 384 * 1024**2
 REFS_MAX = 5000
 RESERVED_INODES = 10_000
 SILENCE_S = 300
@@ -31,6 +40,7 @@ CHUNK_BYTES = 256 * 1024
 END_OF_OPTIONS = "--end-of-options"
 """Precedes every revision on a command line, so that git never reads one as an option (gitcli(7))."""
 HOOK = Path(__file__).with_name("hook.py")
+_SMALLER = "remove generated files and dependencies from the commit, then push again"
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 HARMLESS = (
     "badDate",
@@ -49,6 +59,14 @@ HARMLESS = (
 """Mistakes in the history of old projects (git-fsck(1), FSCK MESSAGES) that only a new history could repair."""
 QUARANTINE = ("GIT_DIR", "GIT_OBJECT_DIRECTORY", "GIT_ALTERNATE_OBJECT_DIRECTORIES", "GIT_SHALLOW_FILE")
 """What shows git the objects of a push that is not accepted yet."""
+_LOW_MEMORY = {
+    "core.bigFileThreshold": "32m",
+    "core.deltaBaseCacheLimit": "32m",
+    "pack.deltaCacheSize": "32m",
+    "pack.windowMemory": "64m",
+    "pack.threads": "1",
+}
+"""Keeps git below `GIT_MEMORY_BYTES_MAX` on ordinary repositories (git-config(1))."""
 
 
 def git_environment() -> dict[str, str]:
@@ -60,7 +78,26 @@ def git_environment() -> dict[str, str]:
         "GIT_CONFIG_NOSYSTEM": "1",
         "GIT_CONFIG_GLOBAL": "/dev/null",
         "GIT_TERMINAL_PROMPT": "0",
+        "GIT_NO_REPLACE_OBJECTS": "1",  # a pushed refs/replace/ must not change a commit after it was checked
+        "GIT_CONFIG_COUNT": str(len(_LOW_MEMORY)),
+        **{f"GIT_CONFIG_KEY_{n}": name for n, name in enumerate(_LOW_MEMORY)},
+        **{f"GIT_CONFIG_VALUE_{n}": value for n, value in enumerate(_LOW_MEMORY.values())},
     }
+
+
+def limit_memory(pid: int) -> None:
+    """Limit the heap of a git process and its future children, so that it fails before the whole job runs out."""
+    with suppress(ProcessLookupError):
+        resource.prlimit(pid, resource.RLIMIT_DATA, (GIT_MEMORY_BYTES_MAX, GIT_MEMORY_BYTES_MAX))
+
+
+def _size_bytes(folder: Path) -> int:
+    total = 0
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with suppress(FileNotFoundError):  # git gc may run in the background
+                total += Path(parent, name).stat().st_size
+    return total
 
 
 class Repositories:
@@ -156,6 +193,46 @@ class Repositories:
                     hint="git fetch --unshallow, then push again; GitHub's checkout action: fetch-depth: 0",
                 )
 
+    async def check_size(self, repository: Path) -> None:
+        """Raise `PushRefused` if the repository is too large, including the objects of the push in progress."""
+        if (size_bytes := await asyncio.to_thread(_size_bytes, repository)) > REPOSITORY_BYTES_MAX:
+            raise PushRefused(
+                f"the repository would take {size_bytes // 1024**2} MiB; "
+                f"the limit is {REPOSITORY_BYTES_MAX // 1024**2} MiB",
+                hint="move large files to Git LFS, run `flynn repository reset`, and push the smaller history",
+            )
+
+    async def check_tree(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> None:
+        """Raise `PushRefused` if a commit has too many files and directories, or its files are too large."""
+        count = total_bytes = 0
+        async with aclosing(self._entries(repository, commit, quarantine)) as entries:
+            async for _, size_bytes in entries:
+                count, total_bytes = count + 1, total_bytes + size_bytes
+                if count > TREE_ENTRIES_MAX:
+                    raise PushRefused(
+                        f"the commit has more than {TREE_ENTRIES_MAX} files and directories", hint=_SMALLER
+                    )
+                if total_bytes > SOURCE_BYTES_MAX:
+                    raise PushRefused(f"the commit's files exceed {SOURCE_BYTES_MAX // 1024**2} MiB", hint=_SMALLER)
+
+    async def _entries(
+        self, repository: Path, commit: str, quarantine: Mapping[str, str]
+    ) -> AsyncGenerator[tuple[bytes, int], None]:
+        """Yield the path and size in bytes of each file and directory of a commit. Raises `PushRefused`."""
+        words = ("ls-tree", "-r", "-t", "-l", "-z", END_OF_OPTIONS, commit)
+        rest = b""
+        async with aclosing(
+            self._stream(*words, cwd=repository, more=quarantine, bytes_max=LISTING_BYTES_MAX)
+        ) as chunks:
+            async for chunk in chunks:
+                *lines, rest = (rest + chunk).split(b"\0")
+                if len(rest) > CHUNK_BYTES:
+                    raise PushRefused("the commit has a path that is too long", hint=_SMALLER)
+                for line in lines:
+                    details, _, path = line.partition(b"\t")
+                    size = details.split()[-1]
+                    yield path, int(size) if size.isdigit() else 0
+
     async def submodules(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> str:
         """Return the commits of other repositories that a commit has as folders, in lines of `git ls-tree`."""
         folders = await self._git("ls-tree", "-r", "-d", END_OF_OPTIONS, commit, cwd=repository, more=quarantine)
@@ -234,13 +311,18 @@ class Repositories:
 
     def archive(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> AsyncIterator[bytes]:
         """Yield a tar of a commit's files, also of one that is not accepted yet."""
-        return self._stream("archive", "--format=tar", END_OF_OPTIONS, commit, cwd=repository, more=quarantine)
+        # `check_tree` is not enough: attributes such as export-subst make files grow. Tar headers need room too.
+        bytes_max = SOURCE_BYTES_MAX + 2048 * TREE_ENTRIES_MAX
+        words = ("archive", "--format=tar", END_OF_OPTIONS, commit)
+        return self._stream(*words, cwd=repository, more=quarantine, bytes_max=bytes_max)
 
     async def has_dockerfile(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> bool:
         """Tell whether a commit has a Dockerfile in any folder, also one that is not accepted yet."""
-        words = ("ls-tree", "-r", "-z", "--name-only", END_OF_OPTIONS, commit)
-        names = await self._git(*words, cwd=repository, more=quarantine)
-        return any(name.rpartition("/")[2] == "Dockerfile" for name in names.split("\0"))
+        async with aclosing(self._entries(repository, commit, quarantine)) as entries:
+            async for path, size_bytes in entries:
+                if size_bytes and path.rpartition(b"/")[2] == b"Dockerfile":
+                    return True
+        return False
 
     async def bundle(
         self, repository: Path, refs: Mapping[str, str], known: Mapping[str, str], quarantine: Mapping[str, str]
@@ -268,9 +350,9 @@ class Repositories:
         await self._git("symbolic-ref", END_OF_OPTIONS, "HEAD", ref, cwd=repository)
 
     async def _stream(
-        self, *arguments: str, cwd: Path, more: Mapping[str, str], given: str = ""
-    ) -> AsyncIterator[bytes]:
-        """Run git with `given` as its input, and yield what it writes."""
+        self, *arguments: str, cwd: Path, more: Mapping[str, str], given: str = "", bytes_max: int | None = None
+    ) -> AsyncGenerator[bytes, None]:
+        """Run git with `given` as its input, and yield what it writes. Raises `PushRefused` beyond `bytes_max`."""
         process = await asyncio.create_subprocess_exec(
             "git",
             *arguments,
@@ -283,10 +365,16 @@ class Repositories:
         )
         assert process.stdin is not None
         assert process.stdout is not None
+        limit_memory(process.pid)
+        total_bytes = 0
         try:
             process.stdin.write(given.encode())
             process.stdin.close()
             while chunk := await process.stdout.read(CHUNK_BYTES):
+                total_bytes += len(chunk)
+                if bytes_max is not None and total_bytes > bytes_max:
+                    message = f"the commit is too large: git {arguments[0]} wrote more than {bytes_max // 1024**2} MiB"
+                    raise PushRefused(message, hint=_SMALLER)
                 yield chunk
             if await process.wait() != 0:
                 raise BuildFailed(f"git {arguments[0]} failed: the commit cannot be read")
@@ -308,7 +396,23 @@ class Repositories:
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
         )
-        output, complaint = await process.communicate(given.encode())
+        assert process.stdin is not None
+        limit_memory(process.pid)
+
+        async def read(stream: asyncio.StreamReader | None) -> bytearray:
+            data = bytearray()
+            while stream and (chunk := await stream.read(CHUNK_BYTES)):
+                if len(data) <= OUTPUT_BYTES_MAX:
+                    data += chunk
+                elif process.returncode is None:
+                    process.kill()
+            return data
+
+        process.stdin.write(given.encode())
+        process.stdin.close()
+        output, complaint, _ = await asyncio.gather(read(process.stdout), read(process.stderr), process.wait())
+        if len(output) > OUTPUT_BYTES_MAX:
+            raise Internal(f"git {arguments[0]} wrote more than {OUTPUT_BYTES_MAX // 1024**2} MiB")
         if process.returncode != 0:
             text = complaint.decode("utf-8", "replace").strip()
             if "No space left" in text:

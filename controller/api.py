@@ -65,7 +65,7 @@ from discovery.wire.serve import (
     send_events,
 )
 from discovery.wire.version import VERSION
-from hostd.types import LogLine
+from hostd.types import NODES, LogLine
 from router.client import Routes
 from router.errors import InvalidRoute, RouteExists, RouteNotFound
 from router.types import Route, RouteStatus
@@ -113,6 +113,7 @@ class Api:
             domain=self.domain,
             git_address=self.git_address,
             host_count=len(self.hosts.all),
+            member_count=len((await self.store.raw.range(NODES)).items),
         )
 
     async def list_apps(self, _: Call) -> list[App]:
@@ -194,6 +195,9 @@ class Api:
 
     async def list_volumes(self, call: Call) -> list[AppVolume]:
         return await self.store.volumes((await self._app(call)).id)
+
+    async def reset_repository(self, call: Call) -> None:
+        await self.store.reset_repository(await self._changeable(call))
 
     async def list_reviews(self, call: Call) -> list[App]:
         return await self.reviews.of_app(await self._app(call))
@@ -432,6 +436,7 @@ class Api:
             _post(app, self.change_app, "Change an app's meta or deploy timeout", App, request=AppChange),
             _delete(app, self.delete_app, "Remove an app and all that belongs to it", AppDeleted, query=volumes),
             _get(app + "/volumes", self.list_volumes, "List the volumes that hold its data", list[AppVolume]),
+            _delete(app + "/repository", self.reset_repository, "Empty its git repository"),
             _get(app + "/reviews", self.list_reviews, "List its review apps", list[App]),
             _put(app + "/reviews", self.ensure_review, "Have a review app for a branch", App, request=NewReview),
             _get("/artifacts", self.list_artifacts, "List images and slugs", list[Artifact]),

@@ -22,7 +22,18 @@ from controller.errors import (
     KeyNotFound,
     ReleaseNotFound,
 )
-from controller.types import App, AppVolume, Artifact, Deployment, Event, Formation, Key, Release
+from controller.types import (
+    PUSH_KEYS,
+    REPOSITORY_KEYS,
+    App,
+    AppVolume,
+    Artifact,
+    Deployment,
+    Event,
+    Formation,
+    Key,
+    Release,
+)
 from discovery.client import Store, compare_exists, compare_missing, compare_revision, compare_value
 from discovery.types import Delete, Operation, Put
 from discovery.wire import clock
@@ -179,6 +190,14 @@ class ControllerStore:
         if not done.succeeded:
             raise AppNotFound(f"no app {app.name!r}")
         return len(releases)
+
+    async def reset_repository(self, app: App) -> None:
+        """Record the app's git repository as empty. Raises `Conflict` during a push."""
+        # Not a deletion: git-receive would record a node's remaining copy again.
+        empty = Put(REPOSITORY_KEYS + app.id, encode({"bundles": [], "head": "refs/heads/main"}))
+        writes = [empty, event_put("repository_deleted", app.id, app.id)]
+        if not (await self.raw.txn([compare_missing(PUSH_KEYS + app.id)], writes)).succeeded:
+            raise Conflict(f"a push to {app.name} is in progress", hint="try again when it has ended")
 
     async def left_volumes(self, app_id: str) -> set[str]:
         """Return the volumes of a deleted app whose names do not contain its id."""

@@ -16,6 +16,8 @@ REVIEW_TEMPLATE = "review.template"
 """In the meta of an app whose branches get review apps: the id of the app whose variables they copy, or nothing."""
 REVIEW_OF, REVIEW_BRANCH = "review.of", "review.branch"
 """In the meta of a review app: its parent's id, and its branch."""
+REPOSITORY_KEYS, PUSH_KEYS = "/buildpack/repositories/", "/buildpack/pushes/"
+"""Store prefixes of git-receive, followed by an app's ID: its repository's bundles, and its push in progress."""
 BUILD_COMMAND = ("/usr/bin/python3", "-P", "-m", "buildpack.compile")
 RELEASE_PROCESS = "release"
 """The process type that runs once before a release serves."""
@@ -380,6 +382,8 @@ class ClusterInfo(Strict, frozen=True, kw_only=True):
     domain: str
     git_address: str
     host_count: int = 0
+    member_count: int = 0
+    """All nodes that belong to the cluster, including those that are down."""
 
     def url_of(self, app: App) -> str:
         """Return the address that an app has from the start."""

@@ -34,6 +34,7 @@ NOUNS: dict[str, tuple[str, str]] = {
     "volume": ("volume", "storage that outlives an app's processes: list, add, remove"),
     "route": ("route", "bring traffic to an app: list, add http, add tcp, remove"),
     "release": ("release", "an app's versions: list, show, rollback"),
+    "repository": ("repository", "an app's git repository: reset"),
     "review": ("review", "an app for each branch: list, enable, disable"),
     "deployment": ("deployment", "moves from release to release: list, show, timeout"),
     "completion": ("completion", "print the completion script for bash or zsh"),

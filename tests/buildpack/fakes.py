@@ -20,6 +20,7 @@ from controller.types import (
     ActualJob,
     App,
     Artifact,
+    ClusterInfo,
     Deployment,
     DeploymentEvent,
     JobState,
@@ -64,11 +65,13 @@ class FakeController:
         self.stopped: list[str] = []
         self.deployment_error = ""
         self.is_away = False
+        self.member_count = 2
         self.command: Callable[[NewJob], list[str]] = lambda new: [sys.executable, *new.args[1:]]
         self.tasks: asyncio.TaskGroup | None = None
 
     def application(self) -> Application:
         table: list[tuple[str, str, Any, Any]] = [
+            ("GET", "/cluster", self._cluster, None),
             ("GET", "/keys/{fingerprint}", self._key, None),
             ("GET", "/apps/{app}", self._app, None),
             ("GET", "/apps/{app}/release", self._current, None),
@@ -101,6 +104,9 @@ class FakeController:
         app = App(id=f"id-{name}", name=name, meta=meta)
         self.apps[app.id] = self.apps[name] = app
         return app
+
+    async def _cluster(self, _: Call) -> ClusterInfo:
+        return ClusterInfo(version="1", domain="test", git_address="", member_count=self.member_count)
 
     async def _key(self, call: Call) -> Key:
         key = self.keys.get(call.path["fingerprint"])

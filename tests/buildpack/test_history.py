@@ -17,6 +17,7 @@ from buildpack.history import PUSHES, REPOSITORIES, History, Seen
 from buildpack.repositories import Repositories
 from buildpack.shelf import Shelf
 from buildpack.types import Bundle, Recorded
+from controller.store import ControllerStore
 from discovery.client import Store
 from tests.buildpack.conftest import BLOBSTORE_KEY, DEADLINE_S, Cluster, Git, Server
 from tests.buildpack.stores import ADDRESS, Stores
@@ -174,7 +175,7 @@ async def test_bundles_stay_few_and_lost_ones_are_kept_anew(nodes: Nodes, monkey
         shutil.rmtree(nodes.scratch / name / "sha256")
         (nodes.scratch / name / "sha256").mkdir()
     refused = await git("clone", nodes.at("two").url("example"), "copy")
-    assert "the repository lies on nodes that are away" in refused.text
+    assert "no reachable node has this app's repository" in refused.text
     monkeypatch.setattr(receive, "TIDY_EVERY_S", 0.1)
     await nodes.stop("one")
     await nodes.start("one")
@@ -229,3 +230,36 @@ async def test_a_claim_ends_with_its_git_receive(tmp_path: Path, cluster: Cluste
         async with asyncio.timeout(15), known.claimed("id", said.append):
             assert said == ["Waiting for another push to this app"]
         assert (await store.range(PUSHES)).items == []
+
+
+async def test_lost_repository_accepts_a_push_but_an_unreachable_one_does_not(nodes: Nodes) -> None:
+    git = nodes.at("one").git()
+    await _commit(git, "first")
+    await nodes.push("one", git)
+    for name in ("one", "two"):
+        await nodes.stop(name)
+    await nodes.start("three")
+    nodes.cluster.controller.member_count = 3
+    await _commit(git, "second")
+    refused = await git("push", "--force", nodes.at("three").url("example"), "main")
+    assert refused.status != 0
+    assert "flynn repository reset" in refused.text
+    nodes.cluster.controller.member_count = 1
+    pushed = await git("push", nodes.at("three").url("example"), "main")
+    assert pushed.status == 0, pushed.text
+    assert "repository was lost" in pushed.text
+    await nodes.start("four")
+    assert await nodes.log("four") == ["second", "first"]
+
+
+async def test_reset_empties_the_copies_on_all_nodes(nodes: Nodes) -> None:
+    git, other = nodes.at("one").git(), nodes.at("one").git("other")
+    await _commit(git, "old")
+    await nodes.push("one", git, "main", "main:refs/tags/v1")
+    assert await nodes.log("two") == ["old"]
+    async with Store(nodes.cluster.store_url) as store:
+        await ControllerStore(store).reset_repository(nodes.cluster.controller.apps["example"])
+    await _commit(other, "unrelated")
+    await nodes.push("one", other)
+    assert await nodes.log("two") == ["unrelated"]
+    assert "v1" not in (await git("ls-remote", nodes.at("two").url("example"))).text

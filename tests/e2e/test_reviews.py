@@ -47,6 +47,9 @@ def test_a_branch_has_an_app_of_its_own_until_it_is_deleted(lab: Lab) -> None:
         lab.run("git", "push", "flynn", ":refs/heads/fix/title", cwd=app.folder)
         assert REVIEW not in app.flynn("apps")
 
+        app.flynn("repository reset -y")
+        assert lab.run("git", "ls-remote", "flynn", cwd=app.folder).out == ""
+
         wait_until("the schedule has run", lambda: "done" in app.flynn("cron history note"), 90)
         assert app.flynn("run cat /data/note") == "real\n"
         assert "noted" in app.flynn("log")
