@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import re
 import secrets
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
@@ -22,13 +23,20 @@ from buildpack.types import Blob, Disk, NewTicket
 from controller.client import service_of
 from discovery.client import resolve
 from discovery.wire.call import Caller
-from discovery.wire.errors import NotFound, ServiceError, Unavailable
+from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
 from discovery.wire.service_tls import Peer
 
 T = TypeVar("T")
 UPLOAD_TIMEOUT_S = 600.0
 LOOK_TIMEOUT_S = 5.0
 STALL_S = 30.0
+
+
+def _path(digest: str) -> str:
+    """Return the URL path of a stored blob. Raises `Invalid`: the digest is malformed."""
+    if not re.fullmatch(r"sha256:[0-9a-f]{64}", digest):
+        raise Invalid(f"invalid blob digest {digest[:80]!r}")
+    return f"/sha256/{digest.removeprefix('sha256:')}"
 
 
 class Shelf:
@@ -78,7 +86,7 @@ class Shelf:
 
     def layer_url(self, digest: str) -> str:
         """Return where hosts fetch a kept blob from, true as long as the store exists."""
-        return f"{self.address}/sha256/{digest.removeprefix('sha256:')}"
+        return f"{self.address}{_path(digest)}"
 
     async def ticket(
         self, place: str, method: Literal["GET", "PUT"], name: str, *, for_s: float, bytes_max: int = 0
@@ -123,12 +131,12 @@ class Shelf:
 
     async def store(self, digest: str, content: AsyncIterator[bytes], *, timeout_s: float) -> None:
         """Keep a blob whose digest is known. Raises `DigestMismatch`."""
-        path = f"/sha256/{digest.removeprefix('sha256:')}"
+        path = _path(digest)
         await self._ask(await self.place(), "PUT", path, data=content, timeout_s=timeout_s)
 
     async def copy(self, place: str, digest: str, content: AsyncIterator[bytes], *, kept_at: float) -> None:
         """Store a blob that another instance has kept at that time. Raises `DigestMismatch`."""
-        path = f"/sha256/{digest.removeprefix('sha256:')}?kept_at={int(kept_at)}"
+        path = f"{_path(digest)}?kept_at={int(kept_at)}"
         await self._ask(place, "PUT", path, data=content, timeout_s=UPLOAD_TIMEOUT_S)
 
     async def fetch(self, digest: str, path: Path) -> None:
@@ -177,7 +185,7 @@ class Shelf:
         await self._ping(place)
         headers = {"Range": f"bytes={offset_bytes}-"} if offset_bytes else {}
         async with asyncio.timeout(STALL_S) as stall, self._caller(place) as caller:
-            async with caller.stream("GET", f"/sha256/{digest.removeprefix('sha256:')}", headers=headers) as parts:
+            async with caller.stream("GET", _path(digest), headers=headers) as parts:
                 async for part in parts:
                     stall.reschedule(asyncio.get_running_loop().time() + STALL_S)
                     write(part)
@@ -197,7 +205,7 @@ class Shelf:
     async def drop_kept(self, place: str, digest: str, *, kept_before: float) -> None:
         """Remove a kept blob, unless it was kept again since; gone already is fine."""
         with contextlib.suppress(NotFound):
-            path = f"/sha256/{digest.removeprefix('sha256:')}"
+            path = _path(digest)
             await self._ask(place, "DELETE", path, query={"kept_before": str(int(kept_before))})
 
     async def drop(self, place: str, name: str) -> None:

@@ -51,6 +51,11 @@ def service_of(address: str) -> str:
     return host.removesuffix(SERVICE_DOMAIN) if host.endswith(SERVICE_DOMAIN) and not parts.port else ""
 
 
+def _part(text: str) -> str:
+    """Quote text as one segment of a URL path."""
+    return quote(text, safe="")
+
+
 class ControllerClient:
     """Speaks to the controller at `address` with one of its keys; safe for many tasks."""
 
@@ -115,7 +120,7 @@ class ControllerClient:
 
     async def app(self, app: str) -> App:
         """Return an app by id or name. Raises `AppNotFound`."""
-        return await self._ask("GET", f"/apps/{quote(app, safe='')}", App)
+        return await self._ask("GET", f"/apps/{_part(app)}", App)
 
     async def cluster(self) -> ClusterInfo:
         return await self._ask("GET", "/cluster", ClusterInfo)
@@ -127,15 +132,15 @@ class ControllerClient:
             AppProtected: it is the platform's own. AppHasVolumes: with data, and `has_volumes` is not set.
         """
         query = "?volumes" if has_volumes else ""
-        return await self._ask("DELETE", f"/apps/{quote(app, safe='')}{query}", AppDeleted)
+        return await self._ask("DELETE", f"/apps/{_part(app)}{query}", AppDeleted)
 
     async def reviews(self, app: str) -> list[App]:
         """List an app's review apps."""
-        return await self._ask("GET", f"/apps/{app}/reviews", list[App])
+        return await self._ask("GET", f"/apps/{_part(app)}/reviews", list[App])
 
     async def ensure_review(self, app: str, branch: str) -> App:
         """Return a branch's review app, made if there is none. Raises `Conflict`."""
-        return await self._ask("PUT", f"/apps/{app}/reviews", App, NewReview(branch=branch))
+        return await self._ask("PUT", f"/apps/{_part(app)}/reviews", App, NewReview(branch=branch))
 
     async def create_artifact(self, new: NewArtifact) -> Artifact:
         return await self._ask("POST", "/artifacts", Artifact, new)
@@ -145,44 +150,44 @@ class ControllerClient:
 
     async def create_release(self, app: str, new: NewRelease) -> Release:
         """Add a release; it runs once deployed (or set). Raises `ArtifactNotFound`, `InvalidName`."""
-        return await self._ask("POST", f"/apps/{app}/releases", Release, new)
+        return await self._ask("POST", f"/apps/{_part(app)}/releases", Release, new)
 
     async def current_release(self, app: str) -> Release:
         """Return the app's current release. Raises `NoRelease` before the first."""
-        return await self._ask("GET", f"/apps/{app}/release", Release)
+        return await self._ask("GET", f"/apps/{_part(app)}/release", Release)
 
     async def create_deployment(self, app: str, new: NewDeployment) -> Deployment:
         """Start to move the app to a release. Raises `DeploymentInProgress`."""
-        return await self._ask("POST", f"/apps/{app}/deployments", Deployment, new)
+        return await self._ask("POST", f"/apps/{_part(app)}/deployments", Deployment, new)
 
     async def deployment(self, id: str) -> Deployment:
-        return await self._ask("GET", f"/deployments/{id}", Deployment)
+        return await self._ask("GET", f"/deployments/{_part(id)}", Deployment)
 
     def deployment_events(self, id: str) -> AsyncIterator[DeploymentEvent]:
         """Yield every step from the first; ends after the one with status `complete` or `failed`."""
-        return self._follow(f"/deployments/{id}/events", DeploymentEvent)
+        return self._follow(f"/deployments/{_part(id)}/events", DeploymentEvent)
 
     async def jobs(self, app: str, *, is_all: bool = False) -> list[ActualJob]:
         """List an app's living jobs, or with `is_all` also the ended ones that hosts remember."""
-        return await self._ask("GET", f"/apps/{app}/jobs", list[ActualJob], **({"all": "1"} if is_all else {}))
+        return await self._ask("GET", f"/apps/{_part(app)}/jobs", list[ActualJob], **({"all": "1"} if is_all else {}))
 
     async def run_job(self, app: str, new: NewJob) -> ActualJob:
         """Start a one-off job."""
-        return await self._ask("POST", f"/apps/{app}/jobs", ActualJob, new)
+        return await self._ask("POST", f"/apps/{_part(app)}/jobs", ActualJob, new)
 
     async def stop_job(self, app: str, job: str) -> None:
         """Stop a job; one of a formation is replaced by the scheduler."""
         async with self._reached() as caller:
-            await caller.request("DELETE", f"/apps/{app}/jobs/{job}")
+            await caller.request("DELETE", f"/apps/{_part(app)}/jobs/{_part(job)}")
 
     def wait_job(self, app: str, job: str) -> AsyncIterator[ActualJob]:
         """Yield the job now and after each change; ends once it has ended."""
-        return self._follow(f"/apps/{app}/jobs/{job}/wait", ActualJob)
+        return self._follow(f"/apps/{_part(app)}/jobs/{_part(job)}/wait", ActualJob)
 
     def job_log(self, app: str, job: str, *, is_follow: bool) -> AsyncIterator[LogLine]:
         """Yield what is kept of a job's log, then with `is_follow` what comes."""
-        return self._follow(f"/apps/{app}/log", LogLine, job=job, **({"follow": "1"} if is_follow else {}))
+        return self._follow(f"/apps/{_part(app)}/log", LogLine, job=job, **({"follow": "1"} if is_follow else {}))
 
     async def key(self, fingerprint: str) -> Key:
         """Return a key by fingerprint, MD5 (`15:2d:…`) or `SHA256:…`. Raises `KeyNotFound`."""
-        return await self._ask("GET", f"/keys/{quote(fingerprint, safe='')}", Key)
+        return await self._ask("GET", f"/keys/{_part(fingerprint)}", Key)

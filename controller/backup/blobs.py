@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Self
+from urllib.parse import quote
 
 import msgspec
 
@@ -26,7 +27,7 @@ class _Blob(msgspec.Struct):
 
 
 def _path(digest: str) -> str:
-    return f"/sha256/{digest.removeprefix('sha256:')}"
+    return f"/sha256/{quote(digest.removeprefix('sha256:'), safe='')}"
 
 
 class Blobs:

@@ -46,7 +46,7 @@ def set_remote(name: str, url: str) -> None:
 
 def remove_remote(name: str) -> None:
     """Forget remote `name`, if there."""
-    _git("remote", "remove", name)
+    _git("remote", "remove", "--", name)
 
 
 def _git(*arguments: str) -> subprocess.CompletedProcess[str] | None:
