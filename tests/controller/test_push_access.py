@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator
+from typing import Any
 
 import msgspec
 import pytest
@@ -96,7 +97,11 @@ async def test_key_deploys_code_and_keeps_the_settings(
     assert (await client.current_release(app.id)).id == release.id
 
     good = NewRelease(artifact_ids=release.artifact_ids, env=release.env, processes=release.processes)
-    changes = [{"volumes": ()}, {"ports": (Port(number=5000, is_public=True),)}, {"env": {"B": "c"}}]
+    changes: list[dict[str, Any]] = [
+        {"volumes": ()},
+        {"ports": (Port(number=5000, is_public=True),)},
+        {"env": {"B": "c"}},
+    ]
     changes += [{"volumes": (VolumeMount(name="other", path="/other"),)}]
     for bad in (
         replace(good, env={"A": "changed"}),
@@ -127,8 +132,10 @@ async def test_key_runs_only_builds_and_release_commands(client: ControllerClien
         labels={"purpose": "build"},
     )
     command = NewJob(args=RELEASE_COMMAND, release_id=release.id, is_detached=True, labels={"purpose": "release"})
+    data = VolumeMount(name="data", path="/cache")
+    changes: list[dict[str, Any]] = [{"args": ("sh",)}, {"volumes": (data,)}, {"labels": {}}]
     for new in (builder, command):
-        for change in ({"args": ("sh",)}, {"volumes": (VolumeMount(name="data", path="/cache"),)}, {"labels": {}}):
+        for change in changes:
             with pytest.raises(Forbidden):
                 await pusher.run_job(app.id, replace(new, **change))
         await pusher.stop_job(app.id, (await pusher.run_job(app.id, new)).id)
