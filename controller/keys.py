@@ -6,6 +6,8 @@ people read, is beside it.
 
 from __future__ import annotations
 
+from hostd.types import CONTROLLER_LEADER
+
 ROOT = "/controller/"
 WANTED = ROOT + "wanted/"
 APPS = WANTED + "apps/"
@@ -24,7 +26,7 @@ DEPLOYMENT_EVENTS = ROOT + "deployment_events/"
 LEFT_VOLUMES = ROOT + "left_volumes/"
 SSH_KEYS = ROOT + "ssh_keys/"
 EVENTS = ROOT + "events/"
-LEADER = ROOT + "leader"
+LEADER = CONTROLLER_LEADER
 WAITING = ROOT + "waiting"
 """By app and process type: why no node takes its jobs, as the leading controller saw it last."""
 

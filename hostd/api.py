@@ -34,6 +34,7 @@ from hostd.types import (
     ENDED,
     VOLUME_BYTES_MAX,
     VOLUME_BYTES_MIN,
+    ClusterReport,
     Condition,
     DiskUse,
     ExecSpec,
@@ -46,6 +47,7 @@ from hostd.types import (
     JobSpec,
     LogLine,
     NewToken,
+    NodeReport,
     NodeStatus,
     Pruned,
     Removed,
@@ -290,6 +292,11 @@ class Api:
             ),
             Endpoint("GET", "/status", lambda _: host.status(), "Show the host", HostStatus),
             Endpoint("GET", "/conditions", self.conditions, "List what is wrong with this node", list[Condition]),
+            Endpoint("GET", "/report", lambda _: host.report(), "Describe this node and the store", NodeReport),
+            Endpoint(
+                "GET", "/cluster/report", lambda _: host.cluster_report(), "Collect the reports of all nodes",
+                ClusterReport,
+            ),
             Endpoint(
                 "GET", "/stats", self.stats, "Measure the machine and every living job", Stats,
                 query={

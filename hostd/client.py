@@ -17,7 +17,19 @@ import msgspec
 from discovery.errors import TransactionFailed
 from discovery.wire.call import Caller
 from discovery.wire.errors import Conflict, NotFound, Unavailable
-from hostd.types import API_VERSION, NODES, Condition, HostStatus, Image, Job, JobEvent, JobSpec, LogLine, Node
+from hostd.types import (
+    API_VERSION,
+    NODES,
+    Condition,
+    HostStatus,
+    Image,
+    Job,
+    JobEvent,
+    JobSpec,
+    LogLine,
+    Node,
+    NodeReport,
+)
 
 UPLOAD_S = 24 * 3600.0
 
@@ -116,6 +128,10 @@ class HostClient:
     async def conditions(self, *, timeout_s: float = 3.0) -> list[Condition]:
         """Return what is wrong with the host. It answers from memory, so this is cheap enough to poll."""
         return await self._caller.request("GET", "/conditions", into=list[Condition], timeout_s=timeout_s)
+
+    async def report(self, *, timeout_s: float) -> NodeReport:
+        """Return the host's description of itself and of the store."""
+        return await self._caller.request("GET", "/report", into=NodeReport, timeout_s=timeout_s)
 
     async def image(self, name: str) -> Image:
         """Return one image."""

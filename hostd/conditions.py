@@ -6,12 +6,17 @@ Conditions are kept in memory only, because a node with a full disk or without t
 from __future__ import annotations
 
 import logging
+import statistics
+from collections import Counter
+from collections.abc import Mapping
 
 import msgspec
 
 from hostd.types import Condition
 
 log = logging.getLogger(__name__)
+
+CLOCK_SKEW_MAX_S = 5.0
 
 
 class Conditions:
@@ -31,6 +36,50 @@ class Conditions:
             log.warning("condition %s: %s", kind, condition.message)
         self._by_kind[kind] = msgspec.structs.replace(condition, kind=kind, node=self._node)
 
+    def get(self, kind: str) -> Condition | None:
+        """Return the condition of `kind`, if it is set."""
+        return self._by_kind.get(kind)
+
+    def has(self, kind: str) -> bool:
+        """Return whether the condition of `kind` is set."""
+        return kind in self._by_kind
+
     def current(self) -> tuple[Condition, ...]:
         """Return the conditions, sorted by kind."""
         return tuple(self._by_kind[kind] for kind in sorted(self._by_kind))
+
+
+def clock_condition(
+    node: str, offsets_s: Mapping[str, float], skew_max_s: float = CLOCK_SKEW_MAX_S
+) -> Condition | None:
+    """Return a condition if the clock of `node` does not agree with a majority of the measured clocks.
+
+    `offsets_s` says how far each node's clock is ahead of any common reference. If no majority agrees, as with two
+    nodes, it is unknown which clock is wrong. Every node then has the condition, and none blocks placement.
+    """
+
+    def agreeing_with(name: str) -> list[str]:
+        return [other for other, offset_s in offsets_s.items() if abs(offset_s - offsets_s[name]) <= skew_max_s]
+
+    if node not in offsets_s or 2 * len(agreeing_with(node)) > len(offsets_s):
+        return None
+    largest = max(map(agreeing_with, offsets_s), key=len)
+    has_majority = 2 * len(largest) > len(offsets_s)
+    others = sorted(set(largest if has_majority else offsets_s) - set(agreeing_with(node)))
+    skew_s = offsets_s[node] - statistics.median_low(offsets_s[name] for name in others)
+    amount = f"{abs(skew_s) / 86400:.1f} days" if abs(skew_s) >= 86400 else f"{abs(skew_s):.0f} s"
+    message = f"The clock of node {node} is {amount} {'ahead of' if skew_s > 0 else 'behind'} {', '.join(others)}."
+    if has_majority:
+        hint = f"Correct the clock on {node} and enable time synchronization: `timedatectl set-ntp true`."
+    else:
+        hint = "No majority of clocks agrees. Check `timedatectl` on each of these nodes."
+    return Condition("clock", message, hint, blocks_placement=has_majority)
+
+
+def version_condition(node: str, versions: Mapping[str, str]) -> Condition | None:
+    """Return a condition unless `node` runs the same program as a majority of the nodes in `versions`."""
+    if 2 * Counter(versions.values())[versions[node]] > len(versions):
+        return None
+    others = ", ".join(f"{name} runs {each}" for name, each in sorted(versions.items()) if each != versions[node])
+    hint = "Run `hostd update` on a node that has the version you want."
+    return Condition("version", f"Node {node} runs hostd {versions[node]}, but {others}.", hint)

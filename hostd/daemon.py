@@ -31,6 +31,8 @@ from hostd import config as settings_of
 from hostd.api import Api
 from hostd.conditions import Conditions
 from hostd.config import Config
+from hostd.jobs.canary import Canary
+from hostd.jobs.checks import Checks
 from hostd.jobs.execs import Execs
 from hostd.jobs.host import Host
 from hostd.jobs.jobs import Jobs
@@ -39,11 +41,12 @@ from hostd.jobs.records import Records
 from hostd.jobs.store import Store
 from hostd.jobs.takeover import Takeover
 from hostd.logs.logs import Logs
-from hostd.node import mesh, places, remote, systemd
+from hostd.node import mesh, places, program, remote, systemd
 from hostd.node.cluster import Cluster, read_nodes
 from hostd.node.discovery_process import DiscoveryProcess
 from hostd.node.grants import Grants
 from hostd.node.joining import Joining
+from hostd.node.peers import Peers
 from hostd.node.registry import DiscoveryRegistry, Registry
 from hostd.runtime import subnet
 from hostd.runtime.cgroup import find_disk, open_cgroups
@@ -106,8 +109,13 @@ class Node:
         group.create_task(parts.files.warm())
         group.create_task(self._jobs.watch_limits())
         group.create_task(self._jobs.sweep(self._takeover.leftovers))
+        group.create_task(parts.checks.watch_resources())
+        group.create_task(Canary(parts.config.host_id, self._jobs, self.host.images, parts.conditions).run())
+        if parts.peers is not None:
+            group.create_task(parts.peers.run(parts.conditions))
         if parts.discovery is not None:
             group.create_task(parts.discovery.run())
+            group.create_task(parts.checks.watch_store(lambda: parts.registry.last_error))
         if isinstance(parts.launcher.grants, Grants):
             group.create_task(parts.launcher.grants.run(self._granted))
         if isinstance(parts.registry, DiscoveryRegistry):
@@ -185,6 +193,7 @@ async def open_parts(config: Config) -> AsyncIterator[Parts]:
         yield Parts(
             config=config,
             conditions=conditions,
+            checks=Checks(config, cgroups, conditions),
             store=store,
             records=records,
             logs=logs,
@@ -198,6 +207,7 @@ async def open_parts(config: Config) -> AsyncIterator[Parts]:
             discovery=DiscoveryProcess(config, spawner) if config.has_discovery else None,
             cluster=cluster,
             joining=joining,
+            peers=_peers(config, cluster),
         )
 
 
@@ -212,6 +222,13 @@ async def _open_registry(config: Config, store: Store, records: Records, spawner
     old_lease = int(await store.fact("lease", "0"))
     address = f"unix://{config.discovery_socket}"
     return DiscoveryRegistry(address, old_lease=old_lease, save_lease=save_lease, kill_after=kill_after)
+
+
+def _peers(config: Config, cluster: Cluster | None) -> Peers | None:
+    port = remote.address_of(config.api_listen)[1]
+    if cluster is None or not port:
+        return None
+    return Peers(config.host_id, (config.host_ip, port), program.version(), lambda: cluster.nodes)
 
 
 def _resolver(services: Services | None) -> Callable[[str], Awaitable[list[tuple[str, int]]]]:

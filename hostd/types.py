@@ -11,6 +11,7 @@ from typing import Literal, NewType
 
 import msgspec
 
+from discovery.types import StoreMember
 from discovery.wire.errors import ErrorBody, Invalid
 
 JobId = NewType("JobId", str)
@@ -24,6 +25,15 @@ ROUTED_PORTS = "/discoverd/routed_ports/"
 """Below it, by a host's address: the TCP ports of routes that the router there listens on, as a JSON list."""
 PROBLEMS = "/problems/"
 """Key prefix under which each platform component publishes its problems, as a JSON list of `Condition`."""
+CONTROLLER_LEADER = "/controller/leader"
+"""Key that holds the job ID of the leading controller."""
+PLATFORM_SERVICES = {
+    "controller": "nothing can be deployed or scaled",
+    "router": "no app can be reached from outside",
+    "gitreceive": "`git push` does not work",
+    "blobstore": "apps cannot be pushed, nor started where they never ran",
+}
+"""The platform's services, each with the consequence of having no instance."""
 MIB = 1024 * 1024
 TEMP_DISK_BYTES_MIN, TEMP_DISK_BYTES_MAX = 8 * MIB, 2**20 * MIB
 VOLUME_BYTES_MIN, VOLUME_BYTES_MAX = 16 * MIB, 2**24 * MIB
@@ -512,6 +522,59 @@ class NodeStatus(Node, frozen=True, kw_only=True):
 
     is_up: bool = False
     vote: str = ""
+
+
+class StoreView(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of the cluster, read from the store by a node that is in contact with a quorum.
+
+    `services` maps `hostd` and each platform service to the nodes where it is up. `controller_leader` is a node name,
+    or empty. `problems` is everything below `PROBLEMS`.
+    """
+
+    is_external: bool = False
+    members: tuple[StoreMember, ...]
+    services: dict[str, tuple[str, ...]]
+    controller_leader: str
+    problems: tuple[Condition, ...] = ()
+
+
+class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
+    """A node's description of itself.
+
+    `clock_offsets_s` says how far the clock of each node that answers probes is ahead of this node's.
+    `store` is `None` if the node has no discovery, or if it cannot read the store; then `store_error` says why.
+    """
+
+    host_id: str
+    version: str
+    jobs_running: int = 0
+    disk_bytes: int = 0
+    disk_free_bytes: int = 0
+    memory_bytes: int = 0
+    memory_available_bytes: int = 0
+    conditions: tuple[Condition, ...] = ()
+    obstacles: tuple[str, ...] = ()
+    clock_offsets_s: dict[str, float] = {}
+    store: StoreView | None = None
+    store_error: str = ""
+
+
+class ClusterReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The nodes that the node `host_id` knows, and the reports of those that answered it, by name."""
+
+    host_id: str
+    nodes: tuple[Node, ...]
+    reports: dict[str, NodeReport]
+
+    @property
+    def own(self) -> NodeReport:
+        """The report of the node that asked."""
+        return self.reports[self.host_id]
+
+    @property
+    def store(self) -> StoreView | None:
+        """The store as this node sees it, or else as any other node does."""
+        return next((each.store for each in (self.own, *self.reports.values()) if each.store), None)
 
 
 class NewToken(Strict, frozen=True, kw_only=True):

@@ -10,7 +10,6 @@ import hashlib
 import re
 import ssl
 import time
-from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Any
@@ -23,47 +22,13 @@ from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
 from hostd import config as settings_of
 from hostd.cli.command import add
 from hostd.cli.connect import caller_of, local_config
-from hostd.cli.output import print_json, print_table
+from hostd.cli.output import print_json
 from hostd.config import Config
 from hostd.types import Admitted, HostStatus, Newcomer, NewToken, NodeStatus, Token, Update
 
 _UPDATE_S = 600.0
 _MESH_S = 60.0
 _UNITS_S = {"m": 60, "h": 3600, "d": 86400}
-
-
-def list_nodes(arguments: argparse.Namespace) -> None:
-    nodes = caller_of(arguments).request("GET", "/nodes", into=list[NodeStatus])
-    if arguments.json:
-        print_json(nodes)
-        return
-    rows = [
-        (
-            node.id,
-            node.address,
-            ("draining" if node.is_draining else "up") if node.is_up else "down",
-            node.vote or "-",
-            ",".join(f"{key}={value}" for key, value in sorted(node.tags.items())) or "-",
-        )
-        for node in nodes
-    ]
-    print_table(("NODE", "ADDRESS", "STATE", "STORE", "TAGS"), rows)
-    print(f"\n{_votes_mean(nodes)}")
-
-
-def _votes_mean(nodes: Sequence[NodeStatus]) -> str:
-    """Say how many nodes may fail."""
-    if any(node.vote == "elsewhere" for node in nodes):
-        return "The store is elsewhere (setting `store`), so no node has a vote."
-    voters = sum(node.vote in ("leader", "voter") for node in nodes)
-    if not any(node.vote == "leader" for node in nodes):
-        return "The store has no leader now, so this may be old; `hostd doctor` says what it waits for."
-    if len(nodes) == 1:
-        return "One node is no cluster yet: `hostd token` prints a line that adds another."
-    if voters < 3:
-        needed = " and ".join(node.id for node in nodes if node.vote in ("leader", "voter"))
-        return f"Nothing can be changed while {needed} is down, though apps run on. A third node mends that."
-    return f"{voters} nodes have votes in the store: any {(voters - 1) // 2} of them may fail."
 
 
 def remove_node(arguments: argparse.Namespace) -> None:
@@ -209,7 +174,6 @@ def _set_store(store: str, config: Config) -> None:
 
 def declare(commands: Any) -> None:
     """Add these commands."""
-    add(commands, "nodes", list_nodes, "list the nodes of the cluster", "hostd nodes", has_json=True)
     token = add(
         commands, "token", print_token, "print a line that makes another machine a node", "hostd token", has_json=True,
         details="The line is good for one machine and for an hour. It needs nothing there but Debian and curl.",

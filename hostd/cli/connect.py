@@ -29,6 +29,11 @@ def _remote(arguments: argparse.Namespace, name: str) -> str:
     return str(getattr(arguments, f"remote_{name}") or os.environ.get(f"HOSTD_{name.upper()}", ""))
 
 
+def is_remote(arguments: argparse.Namespace) -> bool:
+    """Return whether the command addresses another host, by `--host` or `HOSTD_HOST`."""
+    return bool(_remote(arguments, "host"))
+
+
 def local_config(arguments: argparse.Namespace) -> Config:
     """Return the settings, for what can only be done on the machine itself. Raises `Invalid`: another host is meant."""
     if host := _remote(arguments, "host"):

@@ -1,79 +1,133 @@
-"""Says in plain words what is wrong with this node and its cluster, and what helps."""
+"""`hostd doctor`: report what is wrong with the cluster, its nodes and its apps, and the next step for each finding."""
 
 from __future__ import annotations
 
 import argparse
-import shutil
 from collections.abc import Iterator
 from typing import Any
 
-from discovery.types import Instance, StoreStatus
-from discovery.wire.blocking import BlockingCaller
-from discovery.wire.errors import ServiceError
+import msgspec
+
+from discovery.wire.errors import Unavailable
 from hostd.cli.command import add
-from hostd.cli.connect import local_config
+from hostd.cli.connect import caller_of, config_of, is_remote
 from hostd.cli.output import print_json
-from hostd.config import Config
-from hostd.types import HostStatus, NodeStatus
+from hostd.conditions import clock_condition
+from hostd.types import PLATFORM_SERVICES, ClusterReport, Condition, Node, NodeReport, StoreView
 
-_TIMEOUT_S = 10.0
-_PLATFORM = {
-    "controller": "nothing can be deployed or scaled",
-    "router": "no app can be reached from outside",
-    "gitreceive": "`git push` does not work",
-    "blobstore": "apps cannot be pushed, nor started where they never ran",
-}
+TIMEOUT_S = 15.0
 
 
-def troubles(config: Config) -> Iterator[str]:
-    """Yield one sentence or two for each thing that is wrong; what makes others moot comes first, and alone."""
-    host = BlockingCaller(f"unix://{config.api_socket}", timeout_s=_TIMEOUT_S)
-    store = BlockingCaller(f"unix://{config.discovery_socket}", timeout_s=_TIMEOUT_S)
-    try:
-        yield from host.request("GET", "/status", into=HostStatus).obstacles
-    except ServiceError as error:
-        yield f"hostd does not answer: {error.message}. `hostd up` starts it; {config.daemon_log} says why it ended."
-        return
-    usage = shutil.disk_usage(config.state_dir)
-    if usage.used * 100 > usage.total * config.gc_disk_high_percent:
-        yield f"The disk is {usage.used * 100 // usage.total} % full. `hostd df` shows what takes it."
-    try:
-        seen = store.request("GET", "/status", into=StoreStatus)
-    except ServiceError as error:
-        yield f"The store does not answer here: {error.message}. It should start by itself; see `discovery.log` there."
-        return
-    if seen.role == "agent":
-        if not seen.is_connected:
-            yield (
-                f"The store at {seen.follows} cannot be followed. Apps run on, but nothing can be changed. "
-                f"{config.state_dir}/discovery.log says why."
-            )
-            return
-    elif not seen.leader_id:
-        voters = [member.id for member in seen.members if member.is_voter]
-        yield (
-            f"The store waits for more of its members: {len(voters) // 2 + 1} of {', '.join(voters)} have to be up. "
-            "Apps run on, but nothing can be changed. If the others are gone for good, say so by "
-            "`hostd discovery force-new-cluster`."
+def diagnose(cluster: ClusterReport) -> list[Condition]:
+    """Return all findings: first those about nodes, then the store, the platform's services and the apps."""
+    found: list[Condition] = []
+    store = cluster.store
+    for node in cluster.nodes:
+        report = cluster.reports.get(node.id)
+        of_node = list(_of_reachable(cluster, report) if report else _of_unreachable(cluster, node))
+        # A wrong clock breaks TLS, so the node may be unable to report it. This node's measurement does not need TLS.
+        skew = clock_condition(node.id, cluster.own.clock_offsets_s)
+        if skew and not any(each.kind == "clock" for each in of_node):
+            of_node.insert(0, skew)
+        found += [msgspec.structs.replace(each, node=node.id) for each in of_node]
+    if store:
+        found += [*_of_platform(store), *store.problems]
+    elif cluster.own.store_error:
+        found.append(_store_unavailable(cluster))
+    return found
+
+
+def _of_reachable(cluster: ClusterReport, report: NodeReport) -> Iterator[Condition]:
+    name, store = report.host_id, cluster.store
+    kinds = {each.kind for each in report.conditions}
+    # If no node has the store, one finding says so for all of them.
+    yield from (each for each in report.conditions if store or each.kind != "store")
+    for obstacle in report.obstacles:
+        yield Condition("network", f"Node {name}: {obstacle}", f"`hostd status` on {name} checks this again.")
+    if store and "store" not in kinds:
+        hint = f"Check that {name} and the other nodes reach each other on TCP port 4001, and discovery.log on {name}."
+        if report.store_error:
+            yield Condition("store", f"Node {name} cannot use the store: {report.store_error}.", hint)
+        elif name not in store.services["hostd"]:
+            yield Condition("store", f"Node {name} answers, but is not registered in the store.", hint)
+    if cluster.own.clock_offsets_s and name not in cluster.own.clock_offsets_s:
+        yield Condition(
+            "network",
+            f"Node {name} does not answer the clock probes of node {cluster.host_id}, so its clock is not checked.",
+            "Allow UDP between the nodes on the port of `api_listen` (1113 by default), unless a node just started.",
         )
-        return
-    for node in host.request("GET", "/nodes", into=list[NodeStatus]):
-        if not node.is_up:
-            yield (
-                f"Node {node.id} ({node.address}) is down. It comes back by itself when the machine does; "
-                f"`hostd remove {node.id}` if that is gone for good."
-            )
-    for service, means in _PLATFORM.items():
-        if not store.request("GET", f"/services/{service}/instances", into=list[Instance]):
-            yield f"No {service} is up, so {means}. `hostd ps -a` shows its job, `hostd log JOB` what it said."
+
+
+def _of_unreachable(cluster: ClusterReport, node: Node) -> Iterator[Condition]:
+    store, who = cluster.store, f"Node {node.id} ({node.address})"
+    if node.id in cluster.own.clock_offsets_s:
+        yield Condition(
+            "node-unreachable",
+            f"{who} does not answer API requests of node {cluster.host_id}, but answered a UDP probe within 10 s.",
+            f"If this persists, check both nodes' clocks and TCP port 1113, and run `hostd doctor` on {node.id}.",
+        )
+    elif store and node.id not in store.services["hostd"]:
+        yield Condition(
+            "node-down",
+            f"{who} is down.",
+            f"Start the machine; it rejoins by itself. If it is permanently lost, run `hostd remove {node.id}`.",
+        )
+    else:
+        yield Condition(
+            "node-unreachable",
+            f"{who} does not answer node {cluster.host_id}.",
+            f"Check that it is running, and the network between the two. Run `hostd doctor` on {node.id}.",
+        )
+
+
+def _store_unavailable(cluster: ClusterReport) -> Condition:
+    """Report that no reachable node has the store.
+
+    One node cannot know that a majority is lost: it may itself be cut off, removed or at a new address. Forcing a new
+    cluster in those cases splits the cluster, so the hint says what to check and never names that command.
+    """
+    silent = [node.id for node in cluster.nodes if node.id not in cluster.reports]
+    message = (
+        f"The store is unavailable on {', '.join(sorted(cluster.reports))} ({cluster.own.store_error}). "
+        "Apps keep running, but nothing can be changed from there."
+    )
+    if silent:
+        hint = (
+            f"The cluster may be healthy without this node. Run `hostd doctor` on {', '.join(silent)}, and check this "
+            "node's network, address and clock. Start any node that is off. Only if you have confirmed that most nodes "
+            'are permanently lost, follow "Votes" in docs/operating.md.'
+        )
+    else:
+        hint = (
+            "Every node answers, so no data is lost. See discovery.log in the state directory, and check TCP port 4001 "
+            "between the nodes, or the external store if the setting `store` names one."
+        )
+    return Condition("store", message, hint, node=cluster.host_id)
+
+
+def _of_platform(store: StoreView) -> Iterator[Condition]:
+    hint = "`hostd ps -a` shows its jobs on a node, and `hostd log JOB` their output."
+    for service, consequence in PLATFORM_SERVICES.items():
+        if not store.services[service]:
+            yield Condition("service", f"No {service} is up, so {consequence}.", hint, app=service)
+    if store.services["controller"] and not store.controller_leader:
+        message = "No controller is the leader, so no jobs are scheduled. An election takes up to 15 s."
+        yield Condition("leader", message, hint, app="controller")
 
 
 def examine(arguments: argparse.Namespace) -> int:
-    found = list(troubles(local_config(arguments)))
+    try:
+        found = diagnose(caller_of(arguments, TIMEOUT_S).request("GET", "/cluster/report", into=ClusterReport))
+    except Unavailable as error:
+        if is_remote(arguments):
+            raise
+        config = config_of(arguments)
+        hint = f"`hostd up` starts it, and {config.daemon_log} has its log. Run `hostd doctor` on another node, too."
+        found = [Condition("node-down", f"hostd does not answer: {error.message}.", hint, node=config.host_id)]
     if arguments.json:
         print_json(found)
     elif found:
-        print("\n".join(f"- {trouble}" for trouble in found))
+        print("\n".join(f"- {each.message}\n  {each.hint}".rstrip() for each in found))
     else:
         print("All is well.")
     return 1 if found else 0
@@ -82,6 +136,8 @@ def examine(arguments: argparse.Namespace) -> int:
 def declare(commands: Any) -> None:
     """Add the command."""
     add(
-        commands, "doctor", examine, "say what is wrong with this node or its cluster, and what helps", "hostd doctor",
-        has_json=True, details="Ends with status 1 if anything is wrong.",
+        commands, "doctor", examine, "check all nodes, the store, the platform and the apps", "hostd doctor",
+        has_json=True,
+        details="Exits with status 1 if anything is wrong. --json prints a list of objects with kind, node, app, "
+        "message and hint.",
     )  # fmt: skip

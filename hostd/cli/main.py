@@ -43,7 +43,7 @@ NOUNS: dict[str, str] = {
     "inspect": "job",
     "forget": "job",
     "doctor": "doctor",
-    "nodes": "cluster",
+    "nodes": "nodes",
     "token": "cluster",
     "join": "cluster",
     "remove": "cluster",

@@ -60,6 +60,7 @@ def show_status(arguments: argparse.Namespace) -> None:
     fields = msgspec.structs.asdict(status)
     extra = [*fields.pop("features").items(), *fields.pop("sysctls").items()]
     extra += [("obstacle", text) for text in fields.pop("obstacles") or ("none",)]
+    extra += [("condition", f"{each.message} {each.hint}") for each in fields.pop("conditions")]
     for name, value in [*((name.replace("_", " "), value) for name, value in fields.items()), *extra]:
         print(f"{name + ':':<40} {value}")
 

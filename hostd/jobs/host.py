@@ -6,7 +6,7 @@ import asyncio
 
 from discovery.wire.errors import Unavailable
 from discovery.wire.version import VERSION
-from hostd.jobs import metrics, usage
+from hostd.jobs import metrics, report, usage
 from hostd.jobs.images import Images
 from hostd.jobs.jobs import Jobs
 from hostd.jobs.parts import Parts
@@ -15,7 +15,7 @@ from hostd.jobs.volumes import Volumes
 from hostd.node import identity, mesh, program
 from hostd.node.cluster import Cluster
 from hostd.node.joining import Joining
-from hostd.types import HostStatus, Stats
+from hostd.types import ClusterReport, HostStatus, NodeReport, Stats
 
 
 class Host:
@@ -68,10 +68,23 @@ class Host:
         """Say the same, and what has happened so far, in Prometheus' text format."""
         return metrics.text(await self.stats(has_pressure=True), self.counts)
 
-    async def status(self) -> HostStatus:
-        """Return the state of the host. Raises `Unavailable`: it is starting up."""
+    def _check_ready(self) -> None:
         if not self.is_ready:
             raise Unavailable("this host is starting up", hint="try again in a moment")
+
+    async def report(self) -> NodeReport:
+        """Describe this node and the store. Raises `Unavailable` while hostd starts."""
+        self._check_ready()
+        return await report.node_report(self._parts)
+
+    async def cluster_report(self) -> ClusterReport:
+        """Collect the reports of all nodes. Raises `Unavailable` while hostd starts."""
+        self._check_ready()
+        return await report.cluster_report(self._parts)
+
+    async def status(self) -> HostStatus:
+        """Return the state of the host. Raises `Unavailable`: it is starting up."""
+        self._check_ready()
         config, parts = self.config, self._parts
         return HostStatus(
             host_id=config.host_id,

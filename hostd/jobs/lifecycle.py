@@ -476,6 +476,8 @@ class JobRun:
             limit = f"for the memory limit of {self.spec.resources.memory_bytes // 2**20} MiB"
             why = "because the host has no memory left" if met.is_host_oom else limit
             self._say(f"{kills} {'process was' if kills == 1 else 'processes were'} killed {why}")
+            if met.is_host_oom:
+                self._parts.checks.note_host_oom_kill()
         if met.forks_refused > self.met.forks_refused:
             limit = f"pids limit of {self.spec.resources.pids_max} reached"
             self._say(f"{limit}: {met.forks_refused - self.met.forks_refused} new processes or threads refused")

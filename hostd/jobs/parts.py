@@ -7,12 +7,14 @@ from dataclasses import dataclass
 
 from hostd.conditions import Conditions
 from hostd.config import Config
+from hostd.jobs.checks import Checks
 from hostd.jobs.records import Records
 from hostd.jobs.store import Store
 from hostd.logs.logs import Logs
 from hostd.node.cluster import Cluster
 from hostd.node.discovery_process import DiscoveryProcess
 from hostd.node.joining import Joining
+from hostd.node.peers import Peers
 from hostd.node.registry import Registry
 from hostd.runtime.cgroup_tree import CgroupStep
 from hostd.runtime.files import FilesStep
@@ -23,10 +25,11 @@ from hostd.runtime.process import Spawner
 
 @dataclass(frozen=True, kw_only=True)
 class Parts:
-    """`starts` bounds how many jobs are launched at once. A host without discovery lacks the last three."""
+    """`starts` bounds how many jobs are launched at once. A host without discovery lacks the last four."""
 
     config: Config
     conditions: Conditions
+    checks: Checks
     store: Store
     records: Records
     logs: Logs
@@ -40,3 +43,4 @@ class Parts:
     discovery: DiscoveryProcess | None
     cluster: Cluster | None
     joining: Joining | None
+    peers: Peers | None

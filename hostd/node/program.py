@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import os
 import platform
 import sys
@@ -16,6 +17,7 @@ from starlette.responses import Response
 
 from discovery.wire.errors import Unavailable
 from discovery.wire.serve import Call
+from discovery.wire.version import VERSION
 from hostd.config import Config
 from hostd.node import packing
 
@@ -29,6 +31,12 @@ def fingerprint() -> str:
         return (Path(sys.prefix) / ".program").read_text()[:12]
     except FileNotFoundError:
         return ""
+
+
+@functools.cache
+def version() -> str:
+    """Return the version of the running program with its fingerprint, such as `0.1.0+3f2a9c01b7de`."""
+    return "+".join(filter(None, (VERSION, fingerprint())))
 
 
 def fitting() -> str:

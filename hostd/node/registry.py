@@ -37,6 +37,9 @@ _PATIENCE_S = 3.0
 class Registry:
     """Where instances are announced. This one is for a host without discovery: every instance counts as announced."""
 
+    last_error = ""
+    """Why the latest attempt to renew the lease or to register an instance failed; empty if it succeeded."""
+
     def want(self, instance: Instance) -> None:
         """State that an instance is there, without waiting."""
 
@@ -145,7 +148,9 @@ class DiscoveryRegistry(Registry):
                 if has_complained:
                     log.info("discovery answers again")
                 failing_since, has_complained = 0.0, False
+                self.last_error = ""
             except ServiceError as error:
+                self.last_error = error.message
                 failing_since = failing_since or clock.monotonic_s()
                 if not has_complained and clock.monotonic_s() - failing_since > _PATIENCE_S:
                     log.warning("discovery: %s; trying on", error.message)

@@ -51,6 +51,13 @@ class Incidents(msgspec.Struct, frozen=True, kw_only=True):
     forks_refused: int = 0
 
 
+class Memory(msgspec.Struct, frozen=True):
+    """The memory of the machine or of a cgroup. Page cache that can be reclaimed counts as available."""
+
+    size_bytes: int
+    available_bytes: int
+
+
 class CgroupStep(ABC):
     """The limits of this node's jobs."""
 
@@ -228,6 +235,10 @@ class CgroupStep(ABC):
 
         Memory is without the page cache that can be dropped at once. Without `has_quota` nothing can be throttled.
         """
+
+    @abstractmethod
+    def shared_memory_limits(self) -> Iterator[Memory]:
+        """Yield the memory of each cgroup that contains all jobs and has a limit."""
 
     def pressure(self, job_id: str) -> dict[str, Pressure]:
         """Return how long the job's tasks waited for `cpu`, `memory` and `io`; without a v2 mount nothing."""

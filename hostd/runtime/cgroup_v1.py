@@ -13,6 +13,7 @@ finds itself in a cpuset as well, so all jobs are in one, which holds what the m
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -24,6 +25,7 @@ from hostd.runtime.cgroup_tree import (
     IO_WEIGHT_DEFAULT,
     CgroupStep,
     Incidents,
+    Memory,
     field,
     io_limits,
     mkdir,
@@ -59,6 +61,8 @@ _CONTROLLERS = {"memory": MemoryController, "cpu": CpuController, "pids": _Pids,
 _NOWHERE = "/nonexistent/"
 _VISIBLE = ("memory", "cpu", "pids", "cpuacct")
 _LIMITING = ("memory", "cpu", "pids", "blkio")
+_UNLIMITED_BYTES = 2**62
+"""Without a limit, memory.limit_in_bytes reads just below 2**63."""
 _CPUSET = ("cpuset.cpus", "cpuset.mems")
 
 
@@ -207,6 +211,17 @@ class CgroupV1(CgroupStep):
             is_host_oom=kills > 0 and not _was_full(memory),
             forks_refused=field(read(self._path("pids", job_id) + "pids.events"), "max"),
         )
+
+    def shared_memory_limits(self) -> Iterator[Memory]:
+        """Read memory.limit_in_bytes of the jobs' parent, and of the root, which has one inside a container."""
+        if "memory" not in self._roots:
+            return
+        for directory in (self._prefixes["memory"], f"{self._roots['memory']}/"):
+            limit = number(directory + "memory.limit_in_bytes")
+            if 0 < limit < _UNLIMITED_BYTES:
+                stat = read(directory + "memory.stat")
+                cache = field(stat, "total_inactive_file") + field(stat, "total_active_file")
+                yield Memory(limit, max(0, limit - number(directory + "memory.usage_in_bytes") + cache))
 
     def usage(self, job_id: str, *, has_quota: bool = True) -> Usage:
         """Return what the job uses now, without what `incidents` says; each file costs some 10 us."""

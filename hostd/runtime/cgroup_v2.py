@@ -16,6 +16,7 @@ from hostd.runtime.cgroup_tree import (
     JOBS_WEIGHT,
     CgroupStep,
     Incidents,
+    Memory,
     field,
     io_limits,
     number,
@@ -127,6 +128,15 @@ class CgroupV2(CgroupStep):
             is_host_oom=kills > 0 and field(memory, "oom") == 0,
             forks_refused=field(read(self._path(job_id) + "pids.events"), "max"),
         )
+
+    def shared_memory_limits(self) -> Iterator[Memory]:
+        """Read memory.max of the jobs' parent, and of the root, which has one inside a container."""
+        for directory in (self._tops[0], self._root):
+            limit = read(f"{directory}/memory.max").strip()
+            if limit.isdecimal():
+                stat = read(f"{directory}/memory.stat")
+                used = number(f"{directory}/memory.current") - field(stat, "inactive_file") - field(stat, "active_file")
+                yield Memory(int(limit), max(0, int(limit) - used))
 
     def usage(self, job_id: str, *, has_quota: bool = True) -> Usage:
         """Return what the job uses now, without what `incidents` says."""

@@ -316,8 +316,8 @@ def unwell(life: Life) -> Iterator[str]:
         yield f"the page says {version} and {pushed}; deployed was {life.version}, pushed {life.pushed}"
     for machine in machines:
         for trouble in json.loads(machine.try_run("hostd", "doctor", "--json").out):
-            if not (life.gone and trouble.startswith(f"Node {life.gone} ")):
-                yield f"{machine.name}: {trouble}"
+            if not (life.gone and trouble["node"] == life.gone):
+                yield f"{machine.name}: {trouble['message']}"
 
 
 def is_of(app: str, job: Job) -> bool:

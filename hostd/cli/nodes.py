@@ -1,0 +1,113 @@
+"""`hostd nodes`: list the nodes with their resources and conditions, and say how many more may fail."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Any
+
+import msgspec
+
+from hostd.cli.command import add
+from hostd.cli.connect import caller_of
+from hostd.cli.doctor import diagnose
+from hostd.cli.output import print_json, print_table
+from hostd.types import ClusterReport, NodeReport, NodeStatus
+
+_HEADER = ("NODE", "ADDRESS", "STATE", "STORE", "VERSION", "DISK", "MEMORY", "JOBS", "CONDITIONS", "TAGS")
+
+
+class NodeRow(NodeStatus, frozen=True, kw_only=True):
+    """One node in the listing. `report` is `None` if it does not answer. `conditions` are the kinds of its findings."""
+
+    state: str
+    is_controller_leader: bool
+    conditions: tuple[str, ...]
+    report: NodeReport | None
+
+
+def rows_of(cluster: ClusterReport) -> list[NodeRow]:
+    """Return one row per node. `state` is `up`, `draining`, `down`, or `unreachable` if only this node misses it."""
+    store, findings = cluster.store, diagnose(cluster)
+    votes = {
+        each.id: "leader" if each.is_leader else "voter" if each.is_voter else "learner"
+        for each in (store.members if store else ())
+    }
+    rows = []
+    for node in cluster.nodes:
+        report = cluster.reports.get(node.id)
+        kinds = dict.fromkeys(each.kind for each in findings if each.node == node.id and not each.app)
+        if report:
+            state = "draining" if node.is_draining else "up"
+        else:
+            state = "down" if "node-down" in kinds else "unreachable"
+        rows.append(
+            NodeRow(
+                **msgspec.structs.asdict(node),
+                is_up=node.id in store.services["hostd"] if store else report is not None,
+                vote="elsewhere" if store and store.is_external else votes.get(node.id, ""),
+                state=state,
+                is_controller_leader=store is not None and store.controller_leader == node.id,
+                conditions=tuple(kind for kind in kinds if not kind.startswith("node-")),
+                report=report,
+            )
+        )
+    return rows
+
+
+def fault_tolerance(cluster: ClusterReport) -> str:
+    """Say how many more voters may fail right now. A voter counts only if it has just shown that it has the store."""
+    store = cluster.store
+    if store is None:
+        return "The store is unavailable, so this list may be out of date. Run `hostd doctor`."
+    if store.is_external:
+        return "The store is external (setting `store`), so no node has a vote."
+    if len(cluster.nodes) == 1:
+        return "With one node there is no redundancy. `hostd token` prints a command that adds another."
+    voters = [each.id for each in store.members if each.is_voter]
+    if len(voters) == 1:
+        return f"Node {voters[0]} has the only vote and is a single point of failure. High availability needs 3 nodes."
+    working = [name for name in voters if _can_vote(cluster.reports.get(name))]
+    spare = len(working) - (len(voters) // 2 + 1)
+    outlook = f"{spare} more may fail" if spare > 0 else "no more may fail"
+    return f"{len(working)} of {len(voters)} voting nodes are working: {outlook}."
+
+
+def _can_vote(report: NodeReport | None) -> bool:
+    return report is not None and report.store is not None and all(each.kind != "store" for each in report.conditions)
+
+
+def _usage(size_bytes: int, free_bytes: int) -> str:
+    return f"{100 * (size_bytes - free_bytes) / max(1, size_bytes):.0f}% of {size_bytes / 2**30:.1f}G"
+
+
+def _cells(row: NodeRow) -> list[str]:
+    measured = ["", "", "", ""]
+    if report := row.report:
+        disk = _usage(report.disk_bytes, report.disk_free_bytes)
+        memory = _usage(report.memory_bytes, report.memory_available_bytes)
+        measured = [report.version, disk, memory, str(report.jobs_running)]
+    tags = ",".join(f"{key}={value}" for key, value in sorted(row.tags.items()))
+    return [
+        cell or "-" for cell in (row.id, row.address, row.state, row.vote, *measured, ",".join(row.conditions), tags)
+    ]
+
+
+def list_nodes(arguments: argparse.Namespace) -> None:
+    cluster = caller_of(arguments).request("GET", "/cluster/report", into=ClusterReport)
+    rows = rows_of(cluster)
+    if arguments.json:
+        print_json(rows)
+        return
+    print_table(_HEADER, map(_cells, rows))
+    print()
+    if store := cluster.store:
+        leader = store.controller_leader
+        print(f"The leading controller is on node {leader}." if leader else "No controller is the leader.")
+    print(fault_tolerance(cluster))
+    if any(row.conditions for row in rows):
+        print("`hostd doctor` explains the conditions.")
+
+
+def declare(commands: Any) -> None:
+    """Add the command."""
+    add(commands, "nodes", list_nodes, "list the nodes of the cluster", "hostd nodes", has_json=True)

@@ -1,0 +1,80 @@
+"""The findings of `hostd doctor` and the summary of `hostd nodes`. tests/lab/test_doctor.py uses real faults."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from discovery.types import StoreMember
+from hostd.cli.doctor import diagnose
+from hostd.cli.nodes import fault_tolerance, rows_of
+from hostd.types import PLATFORM_SERVICES, ClusterReport, Condition, Node, NodeReport, StoreView
+
+
+def store(up: str = "abc", **changes: Any) -> StoreView:
+    members = tuple(StoreMember(id=name, is_leader=name == "a") for name in "abc")
+    services = dict.fromkeys(("hostd", *PLATFORM_SERVICES), tuple(up))
+    return StoreView(**{"members": members, "services": services, "controller_leader": "b", **changes})
+
+
+def cluster(offsets_s: dict[str, float] | None = None, **views: StoreView | None) -> ClusterReport:
+    """Return the report of node a. `views` has the nodes that answer, each with its view of the store."""
+    reports = {
+        name: NodeReport(
+            host_id=name,
+            version="1",
+            clock_offsets_s=offsets_s or dict.fromkeys(views, 0),
+            store=view,
+            store_error="" if view else "no leader",
+        )
+        for name, view in views.items()
+    }
+    return ClusterReport(
+        host_id="a", nodes=tuple(Node(id=name, address="192.0.2.1") for name in "abc"), reports=reports
+    )
+
+
+def kinds(report: ClusterReport) -> list[tuple[str, str]]:
+    return [(each.kind, each.node) for each in diagnose(report)]
+
+
+def test_a_healthy_cluster_has_no_findings() -> None:
+    healthy = cluster(a=store(), b=store(), c=store())
+    assert diagnose(healthy) == []
+    assert fault_tolerance(healthy) == "3 of 3 voting nodes are working: 1 more may fail."
+    assert [row.id for row in rows_of(healthy) if row.is_controller_leader] == ["b"]
+
+
+@pytest.mark.parametrize(
+    ("report", "finding"),
+    [
+        (cluster(a=store("ab"), b=store("ab")), ("node-down", "c")),
+        (cluster(a=store(), b=store()), ("node-unreachable", "c")),
+        (cluster(a=store(), b=store(), c=None), ("store", "c")),
+        (cluster(a=None, b=store("bc"), c=store("bc")), ("store", "a")),
+    ],
+)
+def test_a_failed_node_is_named_and_no_more_may_fail(report: ClusterReport, finding: tuple[str, str]) -> None:
+    assert kinds(report) == [finding]
+    assert fault_tolerance(report) == "2 of 3 voting nodes are working: no more may fail."
+
+
+def test_a_clock_that_breaks_tls_is_named_and_the_node_is_not_called_down() -> None:
+    report = cluster({"a": 0, "b": 0, "c": -100 * 86400}, a=store("ab"), b=store("ab"))
+    assert kinds(report) == [("clock", "c"), ("node-unreachable", "c")]
+
+
+@pytest.mark.parametrize("report", [cluster(a=None), cluster(a=None, b=None), cluster(a=None, b=None, c=None)])
+def test_a_node_without_the_store_suggests_nothing_destructive(report: ClusterReport) -> None:
+    assert ("store", "a") in kinds(report)
+    text = " ".join(each.message + each.hint for each in diagnose(report))
+    assert "force-new-cluster" not in text
+    assert "hostd remove" not in text
+
+
+def test_published_problems_and_a_missing_leader_are_findings() -> None:
+    problem = Condition("app-failing", "web keeps failing", app="shop")
+    view = store(controller_leader="", problems=(problem,))
+    found = diagnose(cluster(a=view, b=view, c=view))
+    assert [(each.kind, each.app) for each in found] == [("leader", "controller"), ("app-failing", "shop")]

@@ -1,0 +1,113 @@
+"""`hostd doctor` on a healthy node names each fault while it lasts, and finds nothing once it has ended."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from hostd.types import Condition
+from tests.e2e.lab import wait_until
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine, cut_power
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
+
+
+def findings(machine: Machine) -> list[dict[str, Any]]:
+    found: list[dict[str, Any]] = json.loads(machine.try_run("hostd", "doctor", "--json", timeout_s=30).out)
+    assert "force-new-cluster" not in str(found)
+    return found
+
+
+def condition_kinds(machine: Machine) -> list[str]:
+    return [each.kind for each in machine.ask("api/hostd.sock", "/conditions", list[Condition])]
+
+
+def expect(machine: Machine, node: str, *kinds: str) -> None:
+    began_s = time.monotonic()
+
+    def is_named() -> bool:
+        return any(each["node"] == node and each["kind"] in kinds for each in findings(machine))
+
+    try:
+        wait_until(f"{machine.name} reports {kinds} of {node}", is_named, 40)
+    finally:
+        print(f"after {time.monotonic() - began_s:.1f} s:\n{machine.try_run('hostd', 'doctor').text}")
+
+
+def expect_healthy(lab: Lab) -> None:
+    began_s = time.monotonic()
+    try:
+        wait_until("no node has a finding", lambda: not any(map(findings, lab.machines())), 120)
+    except AssertionError:
+        for each in lab.machines():
+            print(findings(each), each.run("tail", "-n", "30", "/var/lib/hostd/hostd.log"))
+        raise
+    print(f"healthy after {time.monotonic() - began_s:.1f} s")
+
+
+@pytest.fixture(scope="module")
+def three(lab: Lab, node: Machine) -> Lab:
+    for _ in range(2):
+        lab.add_node()
+    wait_until("all have a vote", lambda: "1 more may fail" in node.run("hostd", "nodes"), 120)
+    expect_healthy(lab)
+    print(node.run("hostd", "nodes"))
+    return lab
+
+
+@pytest.fixture
+def cluster(three: Lab) -> Iterator[Lab]:
+    yield three
+    expect_healthy(three)
+
+
+def test_full_disk(cluster: Lab) -> None:
+    cluster["c"].fill_disk()
+    try:
+        expect(cluster["a"], "c", "disk")
+    finally:
+        cluster["c"].free_disk()
+
+
+def test_cut_off_from_the_store_only(cluster: Lab) -> None:
+    cluster.cut_store("c")
+    try:
+        expect(cluster["a"], "c", "store")
+        print("condition after", wait_until("c has it", lambda: "store" in condition_kinds(cluster["c"]), 20))
+        expect(cluster["c"], "c", "store")
+    finally:
+        cluster.heal()
+
+
+def test_frozen_node(cluster: Lab) -> None:
+    cluster["c"].freeze()
+    try:
+        expect(cluster["a"], "c", "node-down", "node-unreachable")
+        assert "no more may fail" in cluster["a"].run("hostd", "nodes", timeout_s=15)
+    finally:
+        cluster["c"].thaw()
+
+
+@pytest.mark.parametrize("offset_s", [60, -100 * 86400])
+def test_wrong_clock(cluster: Lab, offset_s: int) -> None:
+    cluster["c"].set_clock_offset(offset_s)
+    try:
+        expect(cluster["a"], "c", "clock")
+        expect(cluster["c"], "c", "clock")
+        assert not [each for each in findings(cluster["a"]) if each["kind"] == "clock" and each["node"] != "c"]
+    finally:
+        cluster["c"].set_clock_offset(0)
+
+
+def test_no_quorum(cluster: Lab) -> None:
+    cut_power([cluster["b"], cluster["c"]])
+    try:
+        expect(cluster["a"], "a", "store")
+    finally:
+        cluster["b"].power_on()
+        cluster["c"].power_on()
