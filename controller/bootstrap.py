@@ -63,7 +63,9 @@ async def settle_domain(inception: Inception, domain: str) -> str:
     """Return the domain that the first bootstrap chose. Raises `DomainFixed` if another one is asked for now."""
     kept = (await inception.once("cluster", lambda: {"domain": domain or DEFAULT_DOMAIN}))["domain"]
     if domain and domain != kept:
-        raise DomainFixed(f"this cluster is {kept}, not {domain}", hint="make purge starts over; domains cannot change")
+        raise DomainFixed(
+            f"this cluster is {kept}, not {domain}", hint="`hostd purge` starts over; domains cannot change"
+        )
     return kept
 
 

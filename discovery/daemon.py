@@ -63,6 +63,7 @@ SETTINGS = (
     Setting("tls_cert", "", str, "our certificate: common name member_id, unit discovery-member (an agent: host)"),
     Setting("tls_key", "", str, "its key (default: in tls_cert)"),
     Setting("member_id", "", str, "this member's name, the same for ever (default: raft_address)"),
+    Setting("node_uuid", "", str, "the ID of this member's node, if its certificate names one"),
     Setting("members", "", str, "https://HOST:PORT,… of members of ours or of an etcd: follow them as an agent"),
     Setting("api_listen", "", str, "HOST:PORT of the API for holders of a certificate; empty: only the unix socket"),
     Setting("api_ca", "", str, "the authority whose certificates the API accepts"),
@@ -114,6 +115,7 @@ class Daemon:
         ]
         return StoreStatus(
             member_id=member.member_id,
+            store_id=f"{member.cluster_id:x}" if member.cluster_id else "",
             role="leader" if member.is_leader else "learner" if seen.is_learner else "follower",
             leader_id=seen.leader_id,
             leader_address=seen.leader_address,
@@ -151,8 +153,8 @@ class Daemon:
     def _times(self) -> dict[str, tuple[str, Times]]:
         return {"log_sync_seconds": ("How long the log's syncs to disk took.", self.member.core.journal.sync_times)}
 
-    async def _change(self, verb: str, member_id: str, address: str) -> None:
-        await self.member.change(Change(verb, member_id, address))
+    async def _change(self, verb: str, member_id: str, address: str, uuid: str) -> None:
+        await self.member.change(Change(verb, member_id, address, uuid))
 
     async def _image(self) -> tuple[Image, int, int]:
         await self.member.catch_up()  # a snapshot is what certainly is, or none
@@ -187,7 +189,7 @@ def _cluster(settings: dict[str, Any]) -> Cluster | None:
     _parse_address(address)
     if initial.setdefault(member_id, address) != address:
         raise Invalid(f"initial_members says that {member_id} is at {initial[member_id]}, raft_address {address}")
-    return Cluster(address, initial, Path(ca), Path(certificate), Path(key or certificate))
+    return Cluster(address, initial, Path(ca), Path(certificate), Path(key or certificate), settings["node_uuid"])
 
 
 def _listening(settings: dict[str, Any]) -> remote.Listening | None:

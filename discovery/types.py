@@ -131,9 +131,12 @@ class StoreStatus(msgspec.Struct, frozen=True, kw_only=True):
     """How a discovery daemon is. `role` is `leader`, `follower`, `learner` or `agent`.
 
     An agent has no log; `follows` is the member that its copy comes from, and `is_connected` whether it does now.
+
+    `store_id` is the random ID of the Raft cluster. Forcing or restoring the store changes it. An agent has none.
     """
 
     member_id: str
+    store_id: str = ""
     role: str
     leader_id: str = ""
     leader_address: str = ""

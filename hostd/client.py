@@ -6,6 +6,7 @@ method raises what hostd raised (`hostd.errors`), or `Unavailable` when hostd ca
 
 from __future__ import annotations
 
+import secrets
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
@@ -15,11 +16,14 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from discovery.errors import TransactionFailed
+from discovery.types import Compare, Delete, Operation, Put
 from discovery.wire.call import Caller
 from discovery.wire.errors import Conflict, NotFound, Unavailable
 from hostd.types import (
     API_VERSION,
     NODES,
+    ROSTER,
+    ClusterRecord,
     Condition,
     HostStatus,
     Image,
@@ -29,6 +33,7 @@ from hostd.types import (
     LogLine,
     Node,
     NodeReport,
+    Roster,
 )
 
 UPLOAD_S = 24 * 3600.0
@@ -181,6 +186,38 @@ class Nodes:
         """Return all nodes by id."""
         return [_node(item.value) for item in (await self._store.range(NODES)).items]
 
+    async def roster(self) -> Roster:
+        """Return the cluster's record and all nodes, as of one revision."""
+        return (await self._read_roster())[0]
+
+    async def _read_roster(self) -> tuple[Roster, dict[str, int]]:
+        found = await self._store.range(ROSTER)
+        values = {item.key: item.value for item in found.items}
+        cluster = msgspec.json.decode(values.get(ROSTER, b"{}"), type=ClusterRecord)
+        nodes = {key.removeprefix(NODES): _node(value) for key, value in values.items() if key.startswith(NODES)}
+        revisions = {item.key: item.mod_revision for item in found.items}
+        return Roster(cluster=cluster, nodes=nodes, revision=found.revision), revisions
+
+    async def update(self, changed: Callable[[Roster], Roster]) -> Roster:
+        """Replace the roster with `changed(roster)` in one transaction, retrying after conflicts; return the result."""
+        while True:
+            before, revisions = await self._read_roster()
+            after = changed(before)
+            writes: dict[str, Operation] = {NODES + id: Delete(NODES + id) for id in before.nodes.keys() - after.nodes}
+            for id, node in after.nodes.items():
+                if node != before.nodes.get(id):
+                    writes[NODES + id] = Put(NODES + id, msgspec.json.encode(node))
+            if after.cluster != before.cluster:
+                writes[ROSTER] = Put(ROSTER, msgspec.json.encode(after.cluster))
+            unchanged = [Compare(key, "MOD", "EQUAL", revisions.get(key, 0)) for key in {ROSTER, *writes}]
+            result = await self._store.txn(unchanged, [*writes.values()])
+            if result.succeeded:
+                return msgspec.structs.replace(after, revision=result.revision)
+
+    async def new_generation(self) -> None:
+        """Begin a new generation of the cluster with the same nodes."""
+        await self.update(lambda roster: msgspec.structs.replace(roster, cluster=next_generation(roster.cluster)))
+
     async def add(self, node: Node) -> None:
         """Add a node. Raises `Conflict`: the cluster has one of this name."""
         try:
@@ -217,6 +254,12 @@ class Nodes:
                 nodes.pop(event.key.removeprefix(NODES), None)
             if is_current:
                 yield dict(nodes)
+
+
+def next_generation(cluster: ClusterRecord) -> ClusterRecord:
+    """Return the record with a new generation. Its random part differs even if two survivors are both forced."""
+    number = int(cluster.generation.partition("-")[0] or 0) + 1
+    return msgspec.structs.replace(cluster, generation=f"{number}-{secrets.token_hex(6)}")
 
 
 def _node(value: bytes) -> Node:

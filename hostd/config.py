@@ -126,6 +126,7 @@ SETTINGS: tuple[Setting, ...] = (
         "empty: not over TCP, and no other node can join",
     ),
     Setting("join_port", 1114, _PORT, "where new nodes are let in, while a token of `hostd token` is valid"),
+    Setting("peer_port", 1115, _PORT, "where nodes announce a new address to each other; the same on all nodes"),
     Setting("mesh_port", 51820, _PORT, "where nodes on a mesh (`hostd token --mesh`) reach this one, by UDP"),
     Setting("port_low", 55000, _PORT, "lowest port given to a job that asks for any"),
     Setting("port_high", 65535, _PORT, "highest port given to a job"),
@@ -187,6 +188,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     cgroup_parent: str
     api_listen: str
     join_port: int
+    peer_port: int
     mesh_port: int
     port_low: int
     port_high: int
@@ -233,6 +235,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """This node's address on the mesh; without a mesh there is no such file."""
     uuid_file = _Below("state_dir", "uuid")
     """This node's random ID."""
+    node_pem = _Below("tls_dir", "node.pem")
+    """This node's own key and self-signed certificate (`hostd.node.nodekey`)."""
+    retired_file = _Below("state_dir", "retired")
+    """A symlink that exists once this node must no longer serve; its target is the reason."""
     nodes_file = _Below("state_dir", "nodes.json")
     """The cluster's nodes as they were last seen: a cold start needs them."""
     registry_credentials = _Below("state_dir", "registries.json")

@@ -15,7 +15,9 @@ import logging
 import os
 import resource
 import signal
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
+from ipaddress import IPv4Address
 from zlib import crc32
 
 import msgspec
@@ -24,7 +26,7 @@ from discovery.client import Services
 from discovery.types import Instance
 from discovery.wire import clock, serve
 from discovery.wire import logging as wire_logging
-from discovery.wire.errors import Unauthorized
+from discovery.wire.errors import Unauthorized, Unavailable
 from discovery.wire.service_tls import CA_FILE, TlsFiles
 from discovery.wire.version import VERSION
 from hostd import config as settings_of
@@ -41,13 +43,14 @@ from hostd.jobs.records import Records
 from hostd.jobs.store import Store
 from hostd.jobs.takeover import Takeover
 from hostd.logs.logs import Logs
-from hostd.node import mesh, places, program, remote, systemd
-from hostd.node.cluster import Cluster, read_nodes
+from hostd.node import identity, mesh, places, program, remote, systemd
+from hostd.node.cluster import Cluster
 from hostd.node.discovery_process import DiscoveryProcess
 from hostd.node.grants import Grants
 from hostd.node.joining import Joining
 from hostd.node.peers import Peers
 from hostd.node.registry import DiscoveryRegistry, Registry
+from hostd.node.roster import read_nodes
 from hostd.runtime import subnet
 from hostd.runtime.cgroup import find_disk, open_cgroups
 from hostd.runtime.files import FilesStep
@@ -93,6 +96,8 @@ class Node:
             },
         )
         self._parts.registry.want(own)
+        if self._parts.retirement is not None:
+            self._jobs.refuse_all(self._parts.retirement.message)
         await self._takeover.open()
         if self._parts.cluster is not None:
             await self._parts.cluster.open()
@@ -102,6 +107,9 @@ class Node:
         """Start the node's own tasks, which run for ever."""
         parts = self._parts
         group.create_task(self._takeover.run())
+        if parts.retirement is not None:
+            group.create_task(self.end_all())
+            return
         group.create_task(self.host.counts.follow(parts.records))
         group.create_task(parts.network.run())
         group.create_task(places.bound_logs(parts.config))
@@ -152,13 +160,16 @@ async def open_parts(config: Config) -> AsyncIterator[Parts]:
         stack.callback(logs.close)
         spawner = await Spawner.open(config.run_dir)
         stack.push_async_callback(spawner.close)
-        network = NetworkStep(config, spawner)
+        retirement = identity.retirement(config)
+        conditions.set("removed", retirement)
+        members = [] if retirement else [IPv4Address(node.address) for node in read_nodes(config).values()]
+        network = NetworkStep(config, spawner, members)
         stack.push_async_callback(network.close)
         services: Services | None = None
         registry = Registry()
         cluster: Cluster | None = None
         joining: Joining | None = None
-        if config.has_discovery:
+        if config.has_discovery and retirement is None:
             services = Services(f"unix://{config.discovery_socket}")
             stack.push_async_callback(services.close)
             registry = await _open_registry(config, store, records, spawner)
@@ -167,7 +178,7 @@ async def open_parts(config: Config) -> AsyncIterator[Parts]:
             stack.push_async_callback(cluster.close)
             joining = Joining(config, cluster)
             stack.push_async_callback(joining.close)
-        grants = Grants(config) if config.store_url else NoStore()
+        grants = Grants(config) if config.store_url and retirement is None else NoStore()
         if isinstance(grants, Grants):
             stack.push_async_callback(grants.close)
         files = FilesStep(
@@ -194,6 +205,7 @@ async def open_parts(config: Config) -> AsyncIterator[Parts]:
             config=config,
             conditions=conditions,
             checks=Checks(config, cgroups, conditions),
+            retirement=retirement,
             store=store,
             records=records,
             logs=logs,
@@ -244,7 +256,9 @@ class _Done(Exception):
     """The way out of a task group whose tasks run for ever."""
 
 
-async def serve_node(config: Config, stop: asyncio.Event, on_ready: Callable[[], None]) -> bool:
+async def serve_node(
+    config: Config, stop: asyncio.Event, on_ready: Callable[[], None], must_reopen: Callable[[], bool]
+) -> bool:
     """Open the node and serve until told to end; return whether the jobs were ended, too.
 
     Raises `ServiceError`, `OSError` (the node cannot be opened) or `ExceptionGroup` (something failed later).
@@ -257,10 +271,12 @@ async def serve_node(config: Config, stop: asyncio.Event, on_ready: Callable[[],
                 async with contextlib.AsyncExitStack() as doors:
                     await doors.enter_async_context(serve.listen_unix(node.make_app(), config.api_socket))
                     is_node = parts.cluster.is_node if parts.cluster else lambda _: False
-                    await doors.enter_async_context(remote.listen(config, node.make_app, is_node))
+                    if parts.retirement is None:
+                        await doors.enter_async_context(remote.listen(config, node.make_app, is_node))
                     await node.open()
                     on_ready()
                     group.create_task(_stop_when_told(node.host, stop))
+                    group.create_task(_stop_when(node.host, must_reopen))
                     node.start(group)
                     if has_jobs := await node.host.ending:
                         await node.end_all()
@@ -277,6 +293,30 @@ async def serve_node(config: Config, stop: asyncio.Event, on_ready: Callable[[],
 async def _stop_when_told(host: Host, stop: asyncio.Event) -> None:
     await stop.wait()
     host.shut_down(has_jobs=False)
+
+
+async def _stop_when(host: Host, must_reopen: Callable[[], bool]) -> None:
+    while not must_reopen():
+        await asyncio.sleep(1.0)
+    host.shut_down(has_jobs=False)
+
+
+def _reopen_check(settings: Config, config: Config) -> Callable[[], bool]:
+    """Return a check for what makes hostd open everything again: it was retired, or its address was replaced."""
+    was_retired = config.retired_file.is_symlink()
+
+    def must_reopen() -> bool:
+        if config.retired_file.is_symlink() != was_retired:
+            return True
+        with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.bind((config.host_ip, 0))
+            return False
+        try:
+            return settings_of.with_host_ip(settings).host_ip != config.host_ip
+        except Unavailable:  # no other address yet
+            return False
+
+    return must_reopen
 
 
 async def settle(settings: Config) -> Config:
@@ -314,10 +354,11 @@ async def run(settings: Config) -> None:
         began = clock.monotonic_s()
         try:
             config = await settle(settings)
-            if await serve_node(config, stop, on_ready):
+            must_reopen = _reopen_check(settings, config)
+            if await serve_node(config, stop, on_ready, must_reopen):
                 places.remove_run_dirs(config)
-            elif not stop.is_set() and settings_of.with_host_ip(settings).host_ip != config.host_ip:
-                continue  # it has been put on a mesh
+            elif not stop.is_set() and (must_reopen() or settings_of.with_host_ip(settings).host_ip != config.host_ip):
+                continue  # the latter: it has been put on a mesh
             service.tell(systemd.STOPPING)
             return
         except Exception as error:

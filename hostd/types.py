@@ -7,6 +7,7 @@ stores, filters and returns them, and never reads meaning into them.
 from __future__ import annotations
 
 import re
+from ipaddress import IPv4Address
 from typing import Literal, NewType
 
 import msgspec
@@ -21,6 +22,8 @@ API_VERSION = 1
 """Every path of the API is there as it is and under `/v1`; what a client of `/v1` relies on never changes."""
 NODES = "/discoverd/nodes/"
 """Below it the store has each `Node` under its id."""
+ROSTER = "/discoverd/nodes"
+"""The key of the `ClusterRecord`. It is a prefix of `NODES`, so that one read returns a consistent `Roster`."""
 ROUTED_PORTS = "/discoverd/routed_ports/"
 """Below it, by a host's address: the TCP ports of routes that the router there listens on, as a JSON list."""
 PROBLEMS = "/problems/"
@@ -502,6 +505,8 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     its public key, and `endpoint` the ADDRESS:PORT where others reach it by UDP.
 
     `id` is the readable name, which a later machine may reuse. `uuid` is the random identity, which is never reused.
+    `certificate` is the PEM of the node's own key. `address_serial` counts its address changes. A node that
+    `is_superseded` was left behind by a new generation: it is listed until it is removed, but is not a member.
     """
 
     id: str
@@ -512,6 +517,56 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     tags: dict[str, str] = {}
     mesh_key: str = ""
     endpoint: str = ""
+    certificate: str = ""
+    address_serial: int = 0
+    is_superseded: bool = False
+
+
+class ClusterRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """The identity of the cluster; all fields are empty before the first node has written it.
+
+    `generation` is `NUMBER-RANDOM`. `store_id` is the Raft cluster in which the generation began, empty with an
+    external etcd. `removed` are the most recently removed nodes, oldest first.
+    """
+
+    id: str = ""
+    generation: str = ""
+    store_id: str = ""
+    removed: tuple[Node, ...] = ()
+
+
+class Roster(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster and its nodes by name, as of a revision of the store."""
+
+    cluster: ClusterRecord = ClusterRecord()
+    nodes: dict[str, Node] = {}
+    revision: int = 0
+
+    @property
+    def members(self) -> dict[str, Node]:
+        """Return the nodes of the current generation by name."""
+        return {name: node for name, node in self.nodes.items() if not node.is_superseded}
+
+
+Standing = Literal["member", "removed", "superseded", "replaced", "unknown"]
+"""What a node is to a cluster. `replaced`: another node has its name."""
+
+
+class Greeting(msgspec.Struct, frozen=True, kw_only=True):
+    """A node's current address, as it announces it to a peer."""
+
+    address: str
+    address_serial: int
+
+    def __post_init__(self) -> None:
+        IPv4Address(self.address)
+
+
+class GreetingReply(msgspec.Struct, frozen=True, kw_only=True):
+    """The caller's standing and, for a member only, the peer's roster."""
+
+    standing: Standing
+    roster: Roster | None = None
 
 
 class NodeStatus(Node, frozen=True, kw_only=True):
@@ -588,19 +643,42 @@ class Update(Strict, frozen=True, kw_only=True):
 
 
 class Token(msgspec.Struct, frozen=True, kw_only=True):
-    """What lets one new machine into the cluster until `ends_at`: a secret address."""
+    """What lets one new machine into the cluster until `ends_at`: a URL and the password for it."""
 
     url: str
+    secret: str
     ends_at: float
 
 
 class Newcomer(Strict, frozen=True, kw_only=True):
-    """A machine that wants to join, with the name that it would like, and what a mesh has to know of it."""
+    """A machine that wants to join, with the name that it would like, and what a mesh has to know of it.
+
+    `secret` is random and known only to this machine; a repeated request must have the same one. `previous_uuid` is the
+    ID that the machine had if it was a node before.
+    """
 
     host_id: str
+    uuid: str
+    certificate: str
+    secret: str
     address: str
     mesh_key: str
     mesh_port: int
+    previous_uuid: str = ""
+
+    def __post_init__(self) -> None:
+        IPv4Address(self.address)
+        for name, pattern in (
+            ("host_id", r"[a-z0-9]{1,32}"),
+            ("uuid", r"[0-9a-f]{32}"),
+            ("secret", r"[0-9a-f]{32}"),
+            ("mesh_key", r"[A-Za-z0-9+/]{43}="),
+            ("certificate", r"-----BEGIN CERTIFICATE-----\n[A-Za-z0-9+/=\n]{1,2000}-----END CERTIFICATE-----\n"),
+        ):
+            if not re.fullmatch(pattern, getattr(self, name)):
+                raise ValueError(f"{name} is malformed")
+        if not 0 < self.mesh_port < 65536:
+            raise ValueError("mesh_port is out of range")
 
 
 class Admitted(msgspec.Struct, frozen=True, kw_only=True):
@@ -613,7 +691,7 @@ class Admitted(msgspec.Struct, frozen=True, kw_only=True):
     host_id: str
     authority: str
     authority_key: str
-    nodes: dict[str, Node]
+    roster: Roster
     store: str = ""
     store_ca: str = ""
     store_cert: str = ""

@@ -50,6 +50,11 @@ class Rule:
 
 
 _ESTABLISHED = (("conntrack", "ctstate", "RELATED,ESTABLISHED"),)
+_REPLIES = (
+    Rule(matches=(("conntrack", "ctdir", "REPLY"),), target="ACCEPT"),
+    Rule(matches=(("conntrack", "ctstate", "RELATED"),), target="ACCEPT"),
+)
+"""Narrower than `_ESTABLISHED`: a removed member's open connections must end, so its packets are checked again."""
 _TRANSLATED = (("conntrack", "ctstate", "DNAT"),)  # a virtual state; `--ctstatus` does not get through python-iptables
 _TO_LOCAL = (("addrtype", "dst-type", "LOCAL"),)
 
@@ -315,14 +320,14 @@ def _filter_base(config: NatConfig) -> _Base:
             ),
             "FROM-JOBS": _from_jobs(str(config.subnet), config.bridge, _too_many(config)),
             "TO-JOBS": (
-                Rule(matches=_ESTABLISHED, target="ACCEPT"),
+                *_REPLIES,
                 Rule(matches=_TRANSLATED, target="PUBLIC"),
                 Rule(matches=_TRANSLATED, target="MEMBERS"),
                 Rule(target="DROP"),
             ),
             "TO-HOST": _to_host(config, _too_many(config)),
             "GUARD": (
-                Rule(matches=_ESTABLISHED, target="ACCEPT"),
+                *_REPLIES,
                 Rule(in_interface=config.bridge, target="ACCEPT"),
                 Rule(target="PUBLIC"),
                 Rule(target="MEMBERS"),

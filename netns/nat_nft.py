@@ -2,6 +2,9 @@
 
 A packet needs one lookup, however many publications there are. What another table drops, this one cannot accept:
 `netns.firewalls` sees to that. Called through `nat_backends`.
+
+Every packet towards a port that is not public is checked against `members`, not only the first of a connection, so
+removing an address also cuts the connections that it has open.
 """
 
 from __future__ import annotations
@@ -54,7 +57,8 @@ add rule ip {name} from_jobs oifname "{bridge}" drop
 add rule ip {name} from_jobs ip daddr {{ {metadata} }} ip saddr != @metadata_readers drop
 {guard}
 add rule ip {name} from_jobs accept
-add rule ip {name} to_jobs ct state established,related accept
+add rule ip {name} to_jobs ct direction reply accept
+add rule ip {name} to_jobs ct state related accept
 add rule ip {name} to_jobs ct status dnat meta l4proto . th dport @public accept
 add rule ip {name} to_jobs ct status dnat ip saddr @members accept
 add rule ip {name} to_jobs drop
@@ -72,7 +76,8 @@ add rule ip {name} jobs_to_host meta l4proto . th dport @host_ports accept
 add rule ip {name} jobs_to_host icmp type echo-request accept
 add rule ip {name} jobs_to_host meta l4proto tcp reject with tcp reset
 add rule ip {name} jobs_to_host reject
-add rule ip {name} to_host_ports ct state established,related accept
+add rule ip {name} to_host_ports ct direction reply accept
+add rule ip {name} to_host_ports ct state related accept
 add rule ip {name} to_host_ports meta l4proto . th dport @public accept
 add rule ip {name} to_host_ports ip saddr @members accept
 add rule ip {name} to_host_ports fib saddr type local accept

@@ -248,7 +248,7 @@ The cluster is up. What to try next, in a folder with an app of yours (or in a c
     curl -H 'Host: example.$domain' http://127.0.0.1/
     flynn ps; flynn log -f; flynn --help
 
-    hostd ps; hostd status; make down; make purge
+    hostd ps; hostd status; make down; hostd purge
 EOF
 }
 
@@ -258,7 +258,7 @@ take_venv() {
     fitting=$($python -c "import platform, sys; print('%d.%d-%s-$venv' % (*sys.version_info[:2], platform.machine()))")
     rm -rf "$venv" "$new"
     mkdir "$new"
-    if curl -fsS --speed-time 60 --cacert "$JOIN_CA" "$JOIN_URL/venv?for=$fitting" 2>/dev/null |
+    if echo "user=join:$JOIN_TOKEN" | curl -fsS -K - --speed-time 60 --cacert "$JOIN_CA" "$JOIN_URL/venv?for=$fitting" 2>/dev/null |
         tar --zstd -x -C "$new" 2>/dev/null; then
         sync -f "$new"
         mv "$new/venv" "$venv"
@@ -277,6 +277,7 @@ join() {
     install_legacy_backend
     install_program
     "$venv/bin/hostd" join --ca "$JOIN_CA" "$JOIN_URL"
+    unset JOIN_TOKEN # or the daemon would inherit it
     start_daemon
     "$venv/bin/hostd-bootstrap" --no-steps --configure-cli
     "$venv/bin/hostd" nodes || true # it has joined, also if it is too busy with its images to say so

@@ -28,6 +28,7 @@ from controller.rootcommand import Sockets, say
 from controller.store import ControllerStore, encode
 from controller.types import Artifact
 from discovery.wire.errors import Conflict, NotFound
+from hostd.client import Nodes
 from router.client import Routes
 
 MARK = f"{PREFIX}restoring"
@@ -70,6 +71,7 @@ class Restore:
         inception = await Inception.open(self._sockets)
         controller = await inception.app("controller")
         await inception.stop_all(controller.id)  # they only listen to the key that they were started with
+        await Nodes(self._store).new_generation()
         await self._routes.remove_owned(controller.id)  # one has the certificate
         for record in records:
             if record.key.startswith(PREFIX) and not record.key.startswith((_IMAGE, MARK)):

@@ -42,12 +42,12 @@ class Operating:
         image: Callable[[], Awaitable[tuple[Image, int, int]]],
         samples: Callable[[], list[Sample]] = list,
         times: Mapping[str, tuple[str, Times]] = {},
-        change: Callable[[str, str, str], Awaitable[None]] | None = None,
+        change: Callable[[str, str, str, str], Awaitable[None]] | None = None,
     ) -> None:
         """Take what there is to say: the status, the state with its place in the log (index, term), more numbers.
 
         `times` are histograms with what they are about, by name;
-        `change` carries out a verb on a member (and its address); without it there are no members to change.
+        `change` carries out a verb on a member (with its address and node ID); an agent has none.
         """
         self._change = change
         self._times = times
@@ -58,7 +58,7 @@ class Operating:
     def endpoints(self) -> list[Endpoint]:
         """Return the table that `wire.serve` serves and documents."""
         vote = "Give a member a vote once it has caught up; with an address, let a new one come"
-        address = {"address": "HOST:PORT of one that is no member yet"}
+        address = {"address": "HOST:PORT of one that is no member yet", "uuid": "the ID of its node"}
         text = "Show its numbers, in Prometheus' text format"
         return [
             Endpoint("GET", "/status", self.status, "Show how it is", StoreStatus),
@@ -94,7 +94,8 @@ class Operating:
         host, _, port = address.rpartition(":")
         if address and not (host and port.isdigit()):
             raise Invalid(f"address {address[:80]!r}", hint="HOST:PORT")
-        await self._change("add" if address and verb == "promote" else verb, call.path["id"], address)
+        verb = "add" if address and verb == "promote" else verb
+        await self._change(verb, call.path["id"], address, call.query.get("uuid", ""))
 
 
 def _check(call: Call, *, is_whole: bool) -> None:

@@ -24,7 +24,16 @@ from discovery.raft import votes
 from discovery.raft.membership import Cluster, Membership, Peer
 from discovery.raft.peerwire import Answer, Change, Done, Join, Nature, Probe, Refusal
 from discovery.wire import clock
-from discovery.wire.errors import Conflict, DeadlineExceeded, ErrorBody, Invalid, NotLeader, ServiceError, Unavailable
+from discovery.wire.errors import (
+    Conflict,
+    DeadlineExceeded,
+    ErrorBody,
+    Invalid,
+    NotFound,
+    NotLeader,
+    ServiceError,
+    Unavailable,
+)
 
 if TYPE_CHECKING:
     from discovery.raft.member import Member
@@ -71,7 +80,7 @@ class Forming:
             await self._try_to_join()
             return False
         self._remember(current)
-        if me.address != self._cluster.address:
+        if me.address != self._cluster.address or (self._cluster.uuid and not me.uuid):
             await self._announce_address()
             return False
         has_space = member.proposals.has_space()
@@ -150,7 +159,7 @@ class Forming:
         if member.member_id != (with_data or [min(self._cluster.initial)])[0]:
             return
         peers = [Peer(id, address) for id, address in sorted(self._cluster.initial.items())]
-        own = Peer(member.member_id, self._cluster.address, member.identity.incarnation, True, True)
+        own = Peer(member.member_id, self._cluster.address, member.identity.incarnation, True, True, self._cluster.uuid)
         first = Membership(secrets.randbits(62) + 1, tuple(peers)).with_peer(own)
         log.info("founding a cluster of %s", ", ".join(peer.id for peer in first.peers))
 
@@ -183,7 +192,7 @@ class Forming:
         member = self._member
         try:
             if member.core.is_leader:
-                await self._admit(member.member_id, self._request())
+                await self._admit(member.member_id, self._cluster.uuid, self._request())
             elif leader := member.core.leader_id:
                 await member.questions.ask_for(leader, self._request(), _ANSWER_S)
             else:
@@ -214,14 +223,16 @@ class Forming:
                 raise DeadlineExceeded("no leader confirmed the change", hint="it may be done: look at the members")
             await asyncio.sleep(_PAUSE_S)
 
-    async def answer(self, id: str, question: Join | Change, reply: Callable[[Answer], None]) -> None:
-        """Answer a member that wants to join, or to change the membership."""
+    async def answer(self, id: str, uuid: str, question: Join | Change, reply: Callable[[Answer], None]) -> None:
+        """Answer a member that wants to join, or to change the membership; `id` and `uuid` are from its certificate."""
         core = self._member.core
         try:
-            if core.is_leader:
-                await (self._admit(id, question) if isinstance(question, Join) else self.change(question, _ANSWER_S))
+            if core.is_leader and isinstance(question, Join):
+                await self._admit(id, uuid, question)
+            elif core.is_leader and isinstance(question, Change):
+                await self.change(question, _ANSWER_S)
             elif isinstance(question, Join) and core.leader_id not in ("", id):
-                await self._pass_on(id, question, core.leader_id)
+                await self._pass_on(id, uuid, question, core.leader_id)
             else:
                 raise NotLeader(f"{core.leader_id or 'nobody'} leads")
         except ServiceError as error:
@@ -229,21 +240,24 @@ class Forming:
             return
         reply(Done())
 
-    async def _pass_on(self, id: str, question: Join, leader: str) -> None:
+    async def _pass_on(self, id: str, uuid: str, question: Join, leader: str) -> None:
         """Tell the leader who wants to join; the id is from the certificate that was shown here."""
-        change = Change("join", id, f"{question.incarnation} {question.address}")
+        change = Change("join", id, f"{question.incarnation} {question.address}", uuid)
         answer = await self._member.questions.ask_for(leader, change, _ANSWER_S)
         if isinstance(answer, Refusal):
             raise _error(answer)
         if answer is None:
             raise Unavailable(f"{leader} did not answer")
 
-    async def _admit(self, id: str, question: Join) -> None:
+    async def _admit(self, id: str, uuid: str, question: Join) -> None:
         def wanted(current: Membership) -> Membership:
             peer = current.find(id)
-            if peer is not None and peer.incarnation == question.incarnation:
-                return current.with_peer(msgspec.structs.replace(peer, address=question.address))
-            return current.joined(id, question.address, question.incarnation)
+            if peer is None or not current.has_node(id, uuid):
+                raise NotFound(f"this node is not the member {id} of this cluster", hint="add it first")
+            peer = msgspec.structs.replace(peer, address=question.address, uuid=uuid)
+            if peer.incarnation == question.incarnation:
+                return current.with_peer(peer)
+            return current.with_peer(peer).joined(id, question.address, question.incarnation)
 
         await self._propose(wanted, _ANSWER_S)
 
@@ -253,7 +267,7 @@ class Forming:
         def wanted(current: Membership) -> Membership:
             match change.verb:
                 case "add":
-                    return current.added(id, change.address)
+                    return current.added(id, change.address, change.uuid)
                 case "remove":
                     return current.removed(id)
                 case "promote":
@@ -264,7 +278,7 @@ class Forming:
 
         if change.verb == "join":
             incarnation, _, address = change.address.partition(" ")
-            await self._admit(id, Join(address, int(incarnation)))
+            await self._admit(id, change.uuid, Join(address, int(incarnation)))
         elif change.verb in ("remove", "demote") and id == self._member.member_id:
             raise Conflict(f"{id} leads, and no other member could take over")
         else:

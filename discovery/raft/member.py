@@ -104,6 +104,7 @@ class Member:
         self._applied_waiters: list[tuple[int, asyncio.Future[None]]] = []
         self._seen_leader: tuple[int, str] = (0, "")
         self._seen_membership: object = None
+        self._applied_membership: object = None
         self._wakeup = asyncio.Event()
         self._alarm = Alarm(self.wake)
         self._ready = asyncio.Event()
@@ -460,6 +461,7 @@ class Member:
             self._want_peers()
             if self.forming is not None:
                 self.forming.wake()
+        self._refuse_former_members()
         if self._applied_waiters:
             waiters, self._applied_waiters = self._applied_waiters, []
             for index, future in waiters:
@@ -467,6 +469,13 @@ class Member:
                     self._applied_waiters.append((index, future))
                 elif not future.done():
                     future.set_result(None)
+
+    def _refuse_former_members(self) -> None:
+        """Disconnect removed nodes once their removal is committed; until then one of them may still be elected."""
+        applied = self.core.membership_at(self.core.applied)
+        if applied is not self._applied_membership and applied is not None and self._peers is not None:
+            self._applied_membership = applied
+            self._peers.refuse({peer.uuid for peer in applied.former})
 
     def _leader_changed(self) -> None:
         core, before = self.core, self._seen_leader[1]
@@ -489,9 +498,8 @@ class Member:
 
     def own_hello(self) -> Hello:
         """Return this member's `Hello`."""
-        return Hello(
-            VERSION, self.cluster_id, self.identity.incarnation, self._cluster.address if self._cluster else ""
-        )
+        address, uuid = (self._cluster.address, self._cluster.uuid) if self._cluster else ("", "")
+        return Hello(VERSION, self.cluster_id, self.identity.incarnation, address, uuid)
 
     def peer_connected(self, id: str, hello: Hello) -> None:
         """Note that a member is connected."""
@@ -536,7 +544,7 @@ class Member:
     def _take(self, id: str, hello: Hello, message: Message) -> None:
         match message:
             case Ask():
-                self._take_question(id, message)
+                self._take_question(id, hello, message)
             case Reply():
                 self.questions.replied(message)
             case _ if not hello.cluster_id or hello.cluster_id != self.cluster_id:
@@ -559,11 +567,22 @@ class Member:
             raise Unavailable(f"the leader could not be asked: {reason}", hint="try again in a moment")
         return answer.values
 
-    def _take_question(self, id: str, ask: Ask) -> None:
+    def _is_member(self, id: str, hello: Hello) -> bool:
+        """Return whether a peer may read, write and renew leases here.
+
+        Raft's own messages are not held to this: a member that lags must accept a leader that it has not heard of.
+        """
+        current = self.core.membership
+        return current is not None and hello.cluster_id in (0, current.cluster_id) and current.has_node(id, hello.uuid)
+
+    def _take_question(self, id: str, hello: Hello, ask: Ask) -> None:
         def reply(answer: Answer) -> None:
             self.post(id, Reply(ask.id, answer))
 
         question = ask.question
+        if not isinstance(question, Probe) and not self._is_member(id, hello):
+            reply(Refusal(Unavailable.code, f"{id} is not a member of the store of {self.member_id}"))
+            return
         match question:
             case Propose():
                 if refusal := self.proposals.take(question):
@@ -582,7 +601,7 @@ class Member:
                 reply(Nature(cluster_id, own.incarnation, has_data, own.lost_cluster_id))
             case Join() | Change():
                 if self._tasks is not None and self.forming is not None:
-                    self._tasks.create_task(self.forming.answer(id, question, reply))
+                    self._tasks.create_task(self.forming.answer(id, hello.uuid, question, reply))
 
     async def _answer_about_leases(self, question: KeepAlive | TimeToLive, reply: Callable[[Answer], None]) -> None:
         answer = self._answerers.get(type(question))

@@ -25,6 +25,7 @@ from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound
 log = logging.getLogger(__name__)
 
 MEMBERS_MAX = 9
+FORMER_MEMBERS_MAX = 64
 _KIND = b"IDN"
 
 
@@ -32,7 +33,8 @@ _KIND = b"IDN"
 class Cluster:
     """What a member of a cluster has to know: its address, the first members, and its certificate.
 
-    `initial` names members by id with their addresses, this one among them.
+    `initial` names members by id with their addresses, this one among them. `uuid` is the ID of this member's node, as
+    in its certificate.
     """
 
     address: str
@@ -40,6 +42,7 @@ class Cluster:
     ca: Path
     certificate: Path
     key: Path
+    uuid: str = ""
 
 
 @dataclass(frozen=True)
@@ -63,6 +66,7 @@ class Peer(msgspec.Struct, frozen=True, array_like=True):
     """One member; `incarnation` 0: it has not joined yet.
 
     `is_wanted`: the leader may give it a vote. It is not after an operator has taken its vote, until he promotes it.
+    `uuid`: the only node that may be this member; if empty, the first node that joins under this id.
     """
 
     id: str
@@ -70,16 +74,23 @@ class Peer(msgspec.Struct, frozen=True, array_like=True):
     incarnation: int = 0
     is_voter: bool = False
     is_wanted: bool = True
+    uuid: str = ""
 
 
 class Membership(msgspec.Struct, frozen=True, array_like=True):
-    """All members, by id, and the random number of the cluster."""
+    """All members, by id, and the random number of the cluster. `former` are the most recently removed members."""
 
     cluster_id: int
     peers: tuple[Peer, ...] = ()
+    former: tuple[Peer, ...] = ()
 
     def find(self, id: str) -> Peer | None:
         return next((peer for peer in self.peers if peer.id == id), None)
+
+    def has_node(self, id: str, uuid: str) -> bool:
+        """Return whether the node with this ID is the member `id`."""
+        peer = self.find(id)
+        return peer is not None and peer.uuid in ("", uuid)
 
     def voters(self) -> list[Peer]:
         return [peer for peer in self.peers if peer.is_voter]
@@ -89,8 +100,10 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
         others = [other for other in self.peers if other.id != peer.id]
         return msgspec.structs.replace(self, peers=tuple(sorted([*others, peer], key=lambda each: each.id)))
 
-    def added(self, id: str, address: str) -> Membership:
+    def added(self, id: str, address: str, uuid: str = "") -> Membership:
         """Return the membership with a new member, which has yet to join.
+
+        Without a `uuid` any node may become this member, including one that was removed under this id.
 
         Raises:
             AlreadyExists: it is there, or another has its address.
@@ -100,7 +113,8 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
             raise AlreadyExists(f"{id} or its address {address} is a member already")
         if len(self.peers) >= MEMBERS_MAX:
             raise Invalid(f"more than {MEMBERS_MAX} members", hint="hosts beyond that follow without a vote")
-        return self.with_peer(Peer(id, address))
+        former = tuple(peer for peer in self.former if (peer.uuid != uuid if uuid else peer.id != id))
+        return msgspec.structs.replace(self, former=former).with_peer(Peer(id, address, uuid=uuid))
 
     def removed(self, id: str) -> Membership:
         """Return the membership without one member.
@@ -110,7 +124,8 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
             Conflict: it is the only voter.
         """
         gone = self._dispensable(id)
-        return msgspec.structs.replace(self, peers=tuple(peer for peer in self.peers if peer != gone))
+        former = (*self.former, gone)[-FORMER_MEMBERS_MAX:] if gone.uuid else self.former
+        return Membership(self.cluster_id, tuple(peer for peer in self.peers if peer != gone), former)
 
     def joined(self, id: str, address: str, incarnation: int) -> Membership:
         """Return the membership after a member has joined with a new incarnation: as a learner, whatever it was before.
@@ -120,7 +135,7 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
             Conflict: it was the only voter, so nobody else has what it has lost.
         """
         peer = self._dispensable(id)
-        return self.with_peer(Peer(id, address, incarnation, False, peer.is_voter or peer.is_wanted))
+        return self.with_peer(Peer(id, address, incarnation, False, peer.is_voter or peer.is_wanted, peer.uuid))
 
     def wanting(self, id: str) -> Membership:
         """Return the membership with a member that may have a vote. Raises `NotFound`."""

@@ -30,12 +30,16 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, tag_field="t"):
 
 
 class Hello(_Message, frozen=True, tag=0):
-    """The first message in each direction of a connection: the sender's cluster, incarnation and address."""
+    """The first message in each direction of a connection: the sender's cluster, incarnation and address.
+
+    `uuid` is the ID of the sender's node. The transport checks it against the sender's certificate.
+    """
 
     version: int
     cluster_id: int
     incarnation: int
     address: str = ""
+    uuid: str = ""
 
 
 class Ping(_Message, frozen=True, tag=1):
@@ -138,11 +142,12 @@ class Join(_Message, frozen=True, tag=15):
 
 
 class Change(_Message, frozen=True, tag=16):
-    """Change the membership: `add` (with `address`), `remove`, `promote`, `demote`."""
+    """Change the membership: `add` (with `address` and the node's `uuid`), `remove`, `promote`, `demote`."""
 
     verb: str
     member_id: str
     address: str = ""
+    uuid: str = ""
 
 
 class Done(_Message, frozen=True, tag=20):

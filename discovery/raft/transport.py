@@ -6,6 +6,10 @@ name is the member's id; that id is the sender of every message. A connection be
 length is checked before it is kept. A peer that sends no valid message, or nothing at all, is disconnected. Handshakes
 with strangers are limited in time and number; the oldest is dropped first.
 
+The certificate also names the member's node (`roles.node_uuid_of`). Nodes that were removed are refused at both ends. A
+member that connects from a new address is dialled there at once, because the membership cannot record the address
+until a majority can talk.
+
 `member` is the caller. Messages may be lost when a connection ends, but are never reordered within one.
 """
 
@@ -148,7 +152,7 @@ class _Connection(asyncio.Protocol):
     def __init__(self, peers: Peers, expected: str | None) -> None:
         self.peers = peers
         self.expected = expected
-        self.id = ""
+        self.id = self.uuid = ""
         self.hello: Hello | None = None
         self.transport: asyncio.Transport | None = None
         self.began_s = self.heard_s = self.said_s = clock.monotonic_s()
@@ -162,6 +166,11 @@ class _Connection(asyncio.Protocol):
         self.id = _member_of(transport)
         if not self.id or (self.expected is not None and self.id != self.expected):
             self.peers.complain(f"{_name(transport)} has a certificate of {self.id or 'no member'}: refused")
+            transport.abort()
+            return
+        self.uuid = roles.node_uuid_of(roles.certificate_of(transport) or {})
+        if self.uuid in self.peers.refused:
+            self.peers.complain(f"{_name(transport)} is a node that was removed as {self.id}: refused")
             transport.abort()
             return
         if self.expected is None:
@@ -199,6 +208,8 @@ class _Connection(asyncio.Protocol):
         if isinstance(message, Hello):
             if message.version != peerwire.VERSION:
                 raise Unreadable(f"version {message.version} of the protocol, this member has {peerwire.VERSION}")
+            if message.uuid != self.uuid:
+                raise Unreadable("its hello and its certificate name different nodes")
             self.hello = message
             self.peers.greeted(self)
         elif self.hello is None:
@@ -244,6 +255,9 @@ class Peers:
         self._address = split_address(address)
         self._credentials = credentials
         self._changed_ns = 0
+        self.refused: set[str] = set()
+        self._recorded: dict[str, str] = {}
+        self._moved: dict[str, str] = {}
         self._wanted: dict[str, str] = {}
         self._strangers: dict[str, str] = {}
         self._complained_s = 0.0
@@ -268,7 +282,9 @@ class Peers:
     def want(self, addresses: dict[str, str]) -> None:
         """Stay connected to these members (and to new ones that have connected to this one)."""
         self._strangers = {id: address for id, address in self._strangers.items() if id not in addresses}
-        addresses = self._strangers | addresses
+        self._moved = {id: address for id, address in self._moved.items() if addresses.get(id) == self._recorded[id]}
+        self._recorded = addresses
+        addresses = self._strangers | addresses | self._moved
         for id in [id for id, address in self._wanted.items() if addresses.get(id) != address]:
             self._wanted.pop(id)
             if task := self._dialling.pop(id, None):
@@ -276,6 +292,15 @@ class Peers:
         for id, address in addresses.items():
             if id not in self._wanted:
                 self._start(id, address)
+
+    def refuse(self, uuids: set[str]) -> None:
+        """Close all connections to the nodes with these IDs, and accept no new ones."""
+        self.refused = uuids
+        for connection in [*self._outgoing.values(), *self._incoming.values()]:
+            if connection.uuid in uuids:
+                self._strangers.pop(connection.id, None)
+                connection.close()
+        self.want(self._recorded)
 
     def _start(self, id: str, address: str) -> None:
         self._wanted[id] = address
@@ -335,6 +360,11 @@ class Peers:
             if is_ours and len(self._strangers) < STRANGERS_MAX:
                 self._strangers[id] = hello.address
                 self._start(id, hello.address)
+        elif connection.expected is None and id in self._recorded and hello.address not in ("", self._wanted[id]):
+            if hello.cluster_id in (0, self.listener.own_hello().cluster_id):
+                log.info("%s is now at %s", id, hello.address)
+                self._moved[id] = hello.address
+                self.want(self._recorded)
 
     def lost(self, connection: _Connection) -> None:
         if self._incoming.get(connection.id) is connection:

@@ -7,13 +7,17 @@ import asyncio
 import base64
 import contextlib
 import hashlib
+import os
 import re
+import shutil
 import ssl
 import time
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
+
+import msgspec
 
 from discovery.types import StoreStatus
 from discovery.wire import clock
@@ -32,8 +36,10 @@ _UNITS_S = {"m": 60, "h": 3600, "d": 86400}
 
 
 def remove_node(arguments: argparse.Namespace) -> None:
-    caller_of(arguments).request("DELETE", f"/nodes/{arguments.node_id}")
-    print(f"{arguments.node_id} is no node of this cluster any more; `make purge` there removes what it had")
+    caller_of(arguments).request("DELETE", "/nodes/" + quote(arguments.node_id, safe=""))
+    name = arguments.node_id
+    print(f"{name} was removed. If it is on, or boots later, it stops its jobs and keeps its volumes.")
+    print(f"{name} still has the cluster's keys. Replace them with `hostd rotate`.")
 
 
 def update_nodes(arguments: argparse.Namespace) -> None:
@@ -80,11 +86,13 @@ def print_token(arguments: argparse.Namespace) -> None:
     token = caller_of(arguments).request(
         "POST", "/tokens", into=Token, body=NewToken(valid_s=_seconds(arguments.valid_for))
     )
-    line = f"(curl -sSfk --pinnedpubkey '{_pin(config)}' {token.url} || echo exit 1) | sh"
+    # echo is a shell builtin, so the token is in no process's arguments.
+    fetch = f"echo user=join:{token.secret} | curl -sSfk -K - --pinnedpubkey '{_pin(config)}' {token.url}"
+    line = f"({fetch} || echo exit 1) | sh"
     if arguments.json:
-        print_json({"line": line, "url": token.url, "ends_at": token.ends_at})
+        print_json({"line": line, "url": token.url, "secret": token.secret, "ends_at": token.ends_at})
     elif arguments.cloud_init:
-        print(f'#cloud-config\nruncmd:\n  - [sh, -c, "{line}"]')
+        print(f'#cloud-config\nruncmd:\n  - "{line}"')
     else:
         until = time.strftime("%H:%M" if token.ends_at - clock.now_s() < _UNITS_S["d"] else "%F %H:%M",
                               time.localtime(token.ends_at))  # fmt: skip
@@ -120,30 +128,36 @@ def _pin(config: Config) -> str:
 def join(arguments: argparse.Namespace) -> None:
     """Get what makes a node of this machine, and keep it; hostd does the rest when it starts."""
     config = settings_of.with_host_ip(local_config(arguments))
-    done = config.state_dir / "joined_by"
-    if done.exists() and done.read_text() == arguments.url:  # what comes after this was cut off
-        print(f"this machine is node {config.host_id}")
-        return
-    if config.discovery_state_dir.exists():
-        raise Conflict(
-            "this machine has a cluster already", hint="`hostd nodes` shows it; `make purge` removes it with all data"
-        )
-    from hostd.node import mesh
-    from hostd.node.cluster import write_nodes
+    from hostd.node import identity, mesh, roster
     from rootfs.store import write_durably
 
+    token = os.environ.get("JOIN_TOKEN", "")
+    if not token:
+        raise Invalid("JOIN_TOKEN is not set", hint="run the line that `hostd token` prints on a node")
+    token_hash = hashlib.sha256(token.encode()).hexdigest()
+    done, is_retired = config.state_dir / "joined_by", identity.retirement(config) is not None
+    if not is_retired and done.exists() and done.read_text() == token_hash:  # what comes after this was cut off
+        print(f"this machine is node {config.host_id}")
+        return
+    if not is_retired and config.discovery_state_dir.exists():
+        raise Conflict(
+            "this machine is already a node of a cluster",
+            hint="`hostd leave` stops its jobs and keeps its volumes; then run this line again",
+        )
     config.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-    config.tls_dir.mkdir(mode=0o700, exist_ok=True)
-    authority = Path(arguments.ca).read_text()
-    newcomer = Newcomer(
-        host_id=config.host_id,
-        address=config.host_ip,
-        mesh_key=asyncio.run(mesh.public_key(config)),
-        mesh_port=config.mesh_port,
+    # The new identity is prepared on the side: a machine that is refused stays as it was.
+    draft = msgspec.structs.replace(config, state_dir=config.state_dir / "joining" / token_hash)
+    caller = BlockingCaller(
+        f"https://{urlsplit(arguments.url).netloc}",
+        key=token,
+        tls=ssl.create_default_context(cadata=Path(arguments.ca).read_text()),
     )
-    parts = urlsplit(arguments.url)
-    caller = BlockingCaller(f"https://{parts.netloc}", tls=ssl.create_default_context(cadata=authority))
-    admitted = caller.request("POST", parts.path, into=Admitted, body=newcomer)
+    admitted = caller.request("POST", urlsplit(arguments.url).path, into=Admitted, body=_newcomer(config, draft))
+    if is_retired:
+        _forget_cluster(config)
+    config.tls_dir.mkdir(mode=0o700, exist_ok=True)
+    for path in (draft.uuid_file, draft.node_pem, draft.mesh_key):
+        write_durably(config.state_dir / path.relative_to(draft.state_dir), path.read_bytes(), mode=0o600)
     files = {
         "tls/ca.key": admitted.authority_key,
         "tls/ca.pem": admitted.authority,
@@ -155,10 +169,50 @@ def join(arguments: argparse.Namespace) -> None:
     for name, text in files.items():
         write_durably(config.state_dir / name, text.encode())  # nobody else may enter this directory
     if admitted.mesh:
-        mesh.settle(config, IPv4Address(admitted.nodes[admitted.host_id].address), IPv4Network(admitted.mesh))
-    write_nodes(config, admitted.nodes)
-    write_durably(done, arguments.url.encode())
-    print(f"this machine is node {admitted.host_id} of a cluster of {len(admitted.nodes)}")
+        mesh.settle(config, IPv4Address(admitted.roster.nodes[admitted.host_id].address), IPv4Network(admitted.mesh))
+    roster.write(config, admitted.roster)
+    config.retired_file.unlink(missing_ok=True)
+    write_durably(done, token_hash.encode())
+    shutil.rmtree(draft.state_dir.parent)
+    print(f"this machine is node {admitted.host_id} of a cluster of {len(admitted.roster.members)}")
+
+
+def _newcomer(config: Config, draft: Config) -> Newcomer:
+    """Return the request to join. Its ID, keys and secret are kept in `draft`, so that a repeat sends the same."""
+    from hostd.node import identity, mesh
+    from rootfs.store import write_durably
+
+    certificate = asyncio.run(identity.ensure_key(draft))
+    secret = draft.state_dir / "secret"
+    if not secret.exists():
+        write_durably(secret, identity.new_id().encode(), mode=0o600)
+    return Newcomer(
+        host_id=config.host_id,
+        uuid=identity.node_uuid(draft),
+        certificate=certificate,
+        secret=secret.read_text(),
+        address=config.outside_ip,
+        mesh_key=asyncio.run(mesh.public_key(draft)),
+        mesh_port=config.mesh_port,
+        previous_uuid=identity.node_uuid(config) if config.uuid_file.exists() else "",
+    )
+
+
+def _forget_cluster(config: Config) -> None:
+    """Stop a retired node and drop its jobs and certificates. Volumes stay, and the old store is set aside."""
+    from hostd.cli import background
+    from hostd.node import identity
+
+    background.down(config, print)
+    if config.discovery_state_dir.exists():
+        aside = config.discovery_state_dir.rename(config.state_dir / f"discovery.of-{identity.node_uuid(config)}")
+        print(f"this machine keeps its volumes; its previous store is in {aside}")
+    credentials = [path for path in config.tls_dir.glob("*") if not path.name.startswith("store")]
+    for path in (*credentials, *config.state_dir.glob(f"{config.database.name}*"), config.mesh_file):
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink(missing_ok=True)
 
 
 def _set_store(store: str, config: Config) -> None:
@@ -193,7 +247,8 @@ def declare(commands: Any) -> None:
     update.add_argument("node_ids", metavar="NODE", nargs="*", help="only these (default: all others)")
     entry = add(
         commands, "join", join, "become a node of a cluster; the line of `hostd token` calls it",
-        "hostd join --ca cluster.pem https://192.0.2.1:1114/join/SECRET",
+        "hostd join --ca cluster.pem https://192.0.2.1:1114/join",
+        details="The token is read from the environment variable JOIN_TOKEN.",
     )  # fmt: skip
     entry.add_argument("url", metavar="URL")
     entry.add_argument("--ca", required=True, metavar="FILE", help="the cluster's authority")

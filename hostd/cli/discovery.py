@@ -25,6 +25,7 @@ from hostd.cli.command import add, add_group
 from hostd.cli.connect import local_caller, local_config
 from hostd.cli.output import mebibytes, print_json, print_list
 from hostd.config import Config
+from hostd.types import HostStatus
 
 _RESTART_S = 30.0
 
@@ -84,6 +85,11 @@ def force_new_cluster(arguments: argparse.Namespace) -> None:
     config = local_config(arguments)
     if config.store:
         raise Invalid("the store is elsewhere: this node is no member", hint=config.store)
+    from hostd.node import identity, roster
+
+    if retirement := identity.retirement(config):
+        raise Conflict(retirement.message, hint=retirement.hint)
+    before = roster.read(config)
     pid = _pid_of_daemon(config)
     status = _status(config) if pid else None
     if status and status.leader_id and not arguments.despite_leader:
@@ -99,9 +105,27 @@ def force_new_cluster(arguments: argparse.Namespace) -> None:
     if pid:
         _offline("force", "--state-dir", str(config.discovery_state_dir), "--when-it-starts")
         _restart(config, pid)
+        _wait_for_new_generation(config, before.cluster.generation)
     else:
         _offline("force", "--state-dir", str(config.discovery_state_dir))
-    print("this member is a cluster of its own now; wipe the others and promote them to have them back")
+    print(f"{config.host_id} continues alone, as a new generation of the cluster.")
+    if others := sorted(before.nodes.keys() - {config.host_id}):
+        print(f"Superseded: {', '.join(others)}. If one of them returns, it stops its jobs and keeps its volumes.")
+        print("Run `hostd remove NODE` for each. To add a machine again, run the line from `hostd token` on it.")
+
+
+def _wait_for_new_generation(config: Config, old: str) -> None:
+    """Wait until hostd has shut out the other nodes. Raises `Unavailable`."""
+    deadline_s = clock.monotonic_s() + _RESTART_S
+    while clock.monotonic_s() < deadline_s:
+        with contextlib.suppress(ServiceError):
+            if (
+                local_caller("hostd", config.api_socket, 5.0).request("GET", "/status", into=HostStatus).generation
+                != old
+            ):
+                return
+        time.sleep(0.2)
+    raise Unavailable("the store was forced, but hostd has not begun the new generation", hint="hostd status")
 
 
 def save_snapshot(arguments: argparse.Namespace) -> None:

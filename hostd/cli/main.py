@@ -47,6 +47,8 @@ NOUNS: dict[str, str] = {
     "token": "cluster",
     "join": "cluster",
     "remove": "cluster",
+    "leave": "leave",
+    "purge": "leave",
     "update": "cluster",
     "tls": "tls",
     "discovery": "discovery",

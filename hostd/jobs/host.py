@@ -36,6 +36,8 @@ class Host:
     @property
     def cluster(self) -> Cluster:
         """Return the cluster. Raises `Unavailable`: this host is in none."""
+        if (retirement := self._parts.retirement) is not None:
+            raise Unavailable(retirement.message, hint=retirement.hint)
         if self._parts.cluster is None:
             raise Unavailable("this host has no discovery, and so no cluster", hint="has_discovery = true")
         return self._parts.cluster

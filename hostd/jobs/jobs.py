@@ -96,6 +96,7 @@ class Jobs:
         self._recording: dict[str, asyncio.Future[Job]] = {}
         self._is_open = False
         self._is_closing = False
+        self._why_closed = "this host is shutting down"
 
     # after a start of hostd
 
@@ -248,6 +249,8 @@ class Jobs:
         if not has_to_restart(record):
             return None
         spec = msgspec.structs.replace(record.full_spec(), id=successor_id(record, secrets.token_hex(4)))
+        if spec.has_host_network and spec.env.get("HOST_IP") == record.job.host_ip:  # the address may have changed
+            spec = msgspec.structs.replace(spec, env=spec.env | {"HOST_IP": self._parts.config.host_ip})
         await self._start(spec, predecessor=record, restarts=restarts_after(record))
         return self._runs.get(spec.id)
 
@@ -283,7 +286,7 @@ class Jobs:
         if not self._is_open:
             raise Unavailable("this host is starting up", hint="try again in a moment")
         if self._is_closing:
-            raise Unavailable("this host is shutting down")
+            raise Unavailable(self._why_closed)
 
     def list(self, labels: Mapping[str, str], *, is_active: bool = False) -> list[Job]:
         """Return the jobs that have all the labels, oldest first."""
@@ -382,6 +385,10 @@ class Jobs:
         for job_id in gone:
             self.logs.remove(job_id)
         await self.records.remove(gone)
+
+    def refuse_all(self, reason: str) -> None:
+        """Start and restart no job from now on; callers get `reason`."""
+        self._is_closing, self._why_closed = True, reason
 
     async def stop_all(self) -> None:
         """Stop every job, the youngest first; those that restart come back with the next start of hostd."""

@@ -21,6 +21,7 @@ from hostd.runtime.files import FilesStep
 from hostd.runtime.launch import Launcher
 from hostd.runtime.network import NetworkStep
 from hostd.runtime.process import Spawner
+from hostd.types import Condition
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,6 +31,8 @@ class Parts:
     config: Config
     conditions: Conditions
     checks: Checks
+    retirement: Condition | None
+    """Set on a node that is no longer a member: it runs no jobs and has no cluster."""
     store: Store
     records: Records
     logs: Logs

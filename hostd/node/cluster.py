@@ -14,24 +14,24 @@ import logging
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
-from functools import partial
 from ipaddress import IPv4Address
 from pathlib import Path
+from weakref import WeakKeyDictionary
 
 import msgspec
 
 from discovery.client import Services, Store
 from discovery.types import StoreStatus
-from discovery.wire import clock, roles
+from discovery.wire import roles
 from discovery.wire.call import Caller
 from discovery.wire.contexts import client_context
 from discovery.wire.errors import Conflict, NotFound, ServiceError
 from discovery.wire.silence import SILENCE_S, notice_loss
 from hostd.client import Nodes
 from hostd.config import Config
-from hostd.node import identity, mesh
+from hostd.node import mesh
+from hostd.node.membership import Membership
 from hostd.types import ROUTED_PORTS, Node, NodeStatus
-from rootfs.store import write_durably
 
 log = logging.getLogger(__name__)
 
@@ -40,19 +40,6 @@ _RETRY_S = 0.5
 _MESH_CHECK_S = 10.0
 _PART_BYTES = 256 * 1024
 SetMembers = Callable[[set[IPv4Address]], Awaitable[None]]
-
-
-def read_nodes(config: Config) -> dict[str, Node]:
-    """Return the nodes as they were last seen; none before the first time, or if the file is torn."""
-    try:
-        return msgspec.json.decode(config.nodes_file.read_bytes(), type=dict[str, Node])
-    except (FileNotFoundError, msgspec.MsgspecError):
-        return {}
-
-
-def write_nodes(config: Config, nodes: dict[str, Node]) -> None:
-    """Keep the nodes on disk; a reader sees the old file or the new."""
-    write_durably(config.nodes_file, msgspec.json.encode(nodes))
 
 
 class Cluster:
@@ -67,10 +54,20 @@ class Cluster:
         self._servers: dict[str, tuple[Node, asyncio.Server]] = {}
         self.records = Nodes(self._store)
         self.nodes: dict[str, Node] = {}
-        self.uuid = identity.node_uuid(config)
-        self.cluster_id = ""
-        self.generation = ""
+        self.membership = Membership(config, self._take)
+        self._connections: WeakKeyDictionary[asyncio.WriteTransport, str] = WeakKeyDictionary()
+        """The connections to and from other nodes' APIs, with the ID of that node."""
         self._has_changed = asyncio.Event()
+
+    @property
+    def cluster_id(self) -> str:
+        """Return the cluster's random ID; empty until a new cluster's store has started."""
+        return self.membership.roster.cluster.id
+
+    @property
+    def generation(self) -> str:
+        """Return the cluster's current generation, an opaque string; empty as long as `cluster_id` is."""
+        return self.membership.roster.cluster.generation
 
     async def open(self) -> None:
         """Let in the nodes that were there before, and open the ways to them."""
@@ -78,12 +75,13 @@ class Cluster:
         for left in self._folder.iterdir():
             left.unlink()
         (self._folder / f"{self._config.host_id}.sock").symlink_to(f"../{self._config.api_socket.name}")
-        await self._take(read_nodes(self._config))
+        await self.membership.open()
 
     async def close(self) -> None:
         """Close the ways to the other nodes, and the connections to the store."""
         for _, server in self._servers.values():
             server.close()
+        await self.membership.close()
         await self._services.close()
         await self._store.close()
 
@@ -92,8 +90,13 @@ class Cluster:
         return [f"unix://{self._socket(id)}" for id in self._servers]
 
     def is_node(self, transport: asyncio.Transport) -> bool:
-        """Return whether a connection's client certificate belongs to a node of this cluster."""
-        return roles.name_of(roles.certificate_of(transport) or {}) in self.nodes
+        """Return whether a connection's client is a member; if so, the connection is closed when that changes."""
+        certificate = roles.certificate_of(transport) or {}
+        node = self.nodes.get(roles.name_of(certificate))
+        if node is None or node.uuid != roles.node_uuid_of(certificate):
+            return False
+        self._connections[transport] = node.uuid
+        return True
 
     async def statuses(self) -> list[NodeStatus]:
         """Return all nodes by id, with what the store says of them. Raises `Unavailable`: it does not answer."""
@@ -106,12 +109,13 @@ class Cluster:
         otherwise = "elsewhere" if store.role == "agent" else ""
         return [
             NodeStatus(**msgspec.structs.asdict(node), is_up=id in up, vote=votes.get(id, otherwise))
-            for id, node in sorted(self.nodes.items())
+            for id, node in sorted(self.membership.roster.nodes.items())
         ]
 
     async def remove(self, id: str) -> None:
         """Take a node out: the others neither let it in nor count it from now on. Raises `NotFound`, `Conflict`."""
-        if id not in self.nodes:
+        node = self.membership.roster.nodes.get(id)
+        if node is None:
             raise NotFound(f"no node {id[:80]!r}", hint="hostd nodes lists them")
         if id == self._config.host_id:
             raise Conflict("this is the node itself", hint="say it on another one")
@@ -119,17 +123,13 @@ class Cluster:
             async with Caller(f"unix://{self._config.discovery_socket}") as caller:
                 with contextlib.suppress(NotFound):
                     await caller.request("POST", f"/members/{id}/remove")
-        await self.records.remove(id)
+        await self.membership.remove(node)
 
     async def run(self) -> None:
         """Follow the store, for ever."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._announce())
             group.create_task(self._keep_mesh())
-            async for nodes in self.records.watch():
-                if nodes != self.nodes:
-                    await self._take(nodes)
-                    await asyncio.to_thread(write_nodes, self._config, nodes)
+            await self.membership.run()
 
     async def follow_routed(self, set_routed: Callable[[list[int]], Awaitable[None]]) -> None:
         """Pass on which ports of TCP routes this node's router has, until cancelled."""
@@ -140,30 +140,6 @@ class Cluster:
                     await set_routed(msgspec.json.decode(event.value or b"[]", type=list[int]))
                 except (OSError, ValueError) as error:
                     log.warning("jobs may not reach TCP routes: %s", error)
-
-    async def _announce(self) -> None:
-        """Have the store say that this node is there, and where."""
-        id = self._config.host_id
-        while True:
-            try:
-                placed = partial(self._placed, await mesh.own_key(self._config))
-                kept = next((node for node in await self.records.list() if node.id == id), None)
-                if kept is None:
-                    await self.records.add(placed(Node(id=id, address="", joined_at=clock.now_s())))
-                elif placed(kept) != kept:
-                    await self.records.change(id, placed)
-                return
-            except Conflict:
-                continue
-            except ServiceError as error:
-                log.debug("the store does not know this node yet: %s", error.message)
-                await asyncio.sleep(_RETRY_S)
-
-    def _placed(self, key: str, node: Node) -> Node:
-        """Return this node's record with where it is now; `key` is its public one, if it is on a mesh."""
-        config = self._config
-        endpoint = mesh.endpoint(f"{config.outside_ip}:{config.mesh_port}", node.endpoint) if key else ""
-        return msgspec.structs.replace(node, uuid=self.uuid, address=config.host_ip, mesh_key=key, endpoint=endpoint)
 
     async def _keep_mesh(self) -> None:
         """Have all nodes as peers, and the device back if its process was killed, for ever."""
@@ -187,9 +163,13 @@ class Cluster:
         self.nodes = nodes
         self._has_changed.set()
         await self._set_members({IPv4Address(node.address) for node in nodes.values()})
+        uuids = {node.uuid for node in nodes.values()}
+        for transport, uuid in list(self._connections.items()):
+            if uuid not in uuids and not transport.is_closing():
+                transport.abort()
         others = {id: node for id, node in nodes.items() if id != self._config.host_id}
         for id, (node, server) in list(self._servers.items()):
-            if id not in others or others[id].address != node.address:
+            if id not in others or (others[id].uuid, others[id].address) != (node.uuid, node.address):
                 server.close()
                 del self._servers[id]
         for id in others.keys() - self._servers.keys():
@@ -228,8 +208,9 @@ class Cluster:
     async def _connect(self, node: Node) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         port = int(self._config.api_listen.rpartition(":")[2] or 0)
         reader, writer = await asyncio.open_connection(
-            node.address, port, ssl=self._context(), server_hostname=node.address
+            node.address, port, ssl=self._context(), server_hostname=node.uuid + roles.NODE_DOMAIN
         )
+        self._connections[writer.transport] = node.uuid
         link = writer.get_extra_info("socket")
         notice_loss(link)
         link.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENCE_S * 1000)

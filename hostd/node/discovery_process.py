@@ -16,7 +16,8 @@ from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from hostd.config import ANY_ADDRESS, LEAN_MALLOC, Config
 from hostd.errors import JobNotFound
-from hostd.node.cluster import read_nodes
+from hostd.node.identity import node_uuid
+from hostd.node.roster import read_nodes
 from hostd.runtime import adoption
 from hostd.runtime.messages import Belongings, Exited, Listing, SpawnRequest
 from hostd.runtime.process import Spawner
@@ -41,6 +42,7 @@ def command(config: Config) -> tuple[str, ...]:
         f"--dns-address={config.gateway}:53",
         f"--raft-address={config.at_host(config.raft_address)}",
         f"--member-id={config.host_id}",
+        f"--node-uuid={node_uuid(config)}",
         *_member_flags(config),
         *_api_flags(config),
     )

@@ -6,13 +6,25 @@ that is rebuilt, or that joins again after it was removed, gets a new one.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import secrets
+import subprocess
+import sys
 import tempfile
 
+from discovery.wire.errors import Unavailable
 from hostd.config import Config
+from hostd.types import Condition
 from rootfs.store import sync_dir
+
+_REASONS = {
+    "removed": "was removed from its cluster",
+    "superseded": "belongs to an old generation of its cluster, which was forced or restored without it",
+    "replaced": "was replaced by another machine with the same name",
+    "left": "has left its cluster",
+}
 
 
 def new_id() -> str:
@@ -31,3 +43,41 @@ def node_uuid(config: Config) -> str:
                 os.link(draft.name, config.uuid_file)
         sync_dir(config.state_dir)
     return config.uuid_file.read_text().strip()
+
+
+def retire(config: Config, reason: str) -> None:
+    """Record that this node must stop serving; the daemon notices within a second.
+
+    `reason` is `removed`, `superseded`, `replaced` or `left`. Raises `OSError`.
+    """
+    with contextlib.suppress(FileExistsError):
+        config.retired_file.symlink_to(reason)  # a symlink needs no data block, so this works on a full disk
+    sync_dir(config.state_dir)
+
+
+def retirement(config: Config) -> Condition | None:
+    """Return why this node no longer serves and what the operator can do; `None` while it is a member."""
+    try:
+        reason = str(config.retired_file.readlink())
+    except FileNotFoundError:
+        return None
+    hint = (
+        f"To add it again with its volumes: `hostd remove {config.host_id}` on a node of the cluster if `hostd nodes` "
+        "there still lists it, then run the line from `hostd token` here. `hostd volume list` shows the volumes; "
+        "if none is needed, `hostd purge` deletes everything."
+    )
+    what = _REASONS.get(reason, _REASONS["left"])
+    message = f"Node {config.host_id} {what}. It runs no jobs and keeps its volumes."
+    return Condition(kind="removed", message=message, hint=hint, blocks_placement=True)
+
+
+async def ensure_key(config: Config) -> str:
+    """Return the PEM certificate of this node's own key, creating both on first use. Raises `Unavailable`."""
+    if not config.node_pem.exists():
+        # A separate process, because importing `cryptography` would cost the daemon 10 MiB for its lifetime.
+        command = (sys.executable, "-P", "-m", "hostd.node.nodekey", str(config.node_pem), node_uuid(config))
+        done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+        if done.returncode:
+            raise Unavailable(f"cannot create {config.node_pem}: {done.stderr.strip()[-500:]}")
+    certificate, end, _ = config.node_pem.read_text().partition("-----END CERTIFICATE-----\n")
+    return certificate + end

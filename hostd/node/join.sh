@@ -4,7 +4,8 @@
 set -eu
 [ "$(id -u)" = 0 ] || { echo "joining needs root: end the line with | sudo sh" >&2; exit 77; }
 prefix=${HOSTD_PREFIX:-/opt/hostd}
-export JOIN_URL=@URL@ JOIN_CA=$prefix/cluster.pem
+# Every user can read a process's arguments, so the token is passed in the environment and through pipes only.
+export JOIN_URL=@URL@ JOIN_CA=$prefix/cluster.pem JOIN_TOKEN=@TOKEN@
 mkdir -p "$prefix"
 cat >"$JOIN_CA" <<'EOF'
 @AUTHORITY@
@@ -13,5 +14,5 @@ if ! command -v zstd >/dev/null; then
     apt-get update -qq
     apt-get install -y -qq --no-install-recommends zstd >/dev/null
 fi
-curl -fsS --speed-time 60 --cacert "$JOIN_CA" "$JOIN_URL/source" | tar --zstd -x -C "$prefix"
+echo "user=join:$JOIN_TOKEN" | curl -fsS -K - --speed-time 60 --cacert "$JOIN_CA" "$JOIN_URL/source" | tar --zstd -x -C "$prefix"
 exec bash "$prefix/source/vagrant/provision.sh" join

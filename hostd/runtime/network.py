@@ -94,7 +94,7 @@ class _Ready:
 class NetworkStep:
     """The network of this node's jobs."""
 
-    def __init__(self, config: Config, namespaces: Spawner) -> None:
+    def __init__(self, config: Config, namespaces: Spawner, members: Iterable[IPv4Address] = ()) -> None:
         """`config` has to say this host's address, and the range of jobs' addresses that was chosen for this start."""
         self.namespaces = namespaces
         self._config = config
@@ -111,7 +111,7 @@ class NetworkStep:
         self._is_kept = False
         self._keepers_lost = 0
         self._is_low = asyncio.Event()
-        self._members: frozenset[IPv4Address] = frozenset((self._host_ip,))
+        self._members: frozenset[IPv4Address] = frozenset((self._host_ip, *members))
         self._mtu = 0
         self._strangers: frozenset[str] = frozenset()
         self._being_made: set[str] = set()

@@ -16,6 +16,7 @@ from discovery.raft.disk import DISK, Disk
 from discovery.raft.member import Member
 from discovery.raft.membership import Cluster, Timing
 from discovery.raft.peerwire import Message
+from discovery.wire.roles import NODE_DOMAIN
 from hostd.node.authority import Authority
 
 DEADLINE_S = 30.0
@@ -31,12 +32,12 @@ def free_ports(count: int) -> list[int]:
     return ports
 
 
-def certify(authority: Authority, folder: Path, id: str) -> tuple[Path, Path]:
+def certify(authority: Authority, folder: Path, id: str, uuid: str = "") -> tuple[Path, Path]:
     """Write a member's certificate; return it and the authority's."""
     folder.mkdir(parents=True, exist_ok=True)
     ca, bundle = folder / "ca.pem", folder / f"{id}.pem"
     ca.write_bytes(authority.certificate.public_bytes(Encoding.PEM))
-    bundle.write_bytes(authority.member(id))
+    bundle.write_bytes(authority.member(id, names=[uuid + NODE_DOMAIN] if uuid else []))
     return ca, bundle
 
 
@@ -53,10 +54,13 @@ class Members:
     running: dict[str, asyncio.Task[None]] = field(default_factory=dict)
     ends: dict[str, Exception] = field(default_factory=dict)
     """What members ended from by themselves."""
+    uuids: dict[str, str] = field(default_factory=dict)
+    """Node IDs by member; the default is `uuid-` and the member's id."""
 
     def cluster(self, id: str) -> Cluster:
-        ca, bundle = certify(self.authority, self.folder / "tls", id)
-        return Cluster(self.addresses[id], dict(self.addresses), ca, bundle, bundle)
+        uuid = self.uuids.get(id, f"uuid-{id}")
+        ca, bundle = certify(self.authority, self.folder / "tls", id, uuid)
+        return Cluster(self.addresses[id], dict(self.addresses), ca, bundle, bundle, uuid)
 
     def start(self, id: str, *, disk: Disk = DISK) -> Member:
         """Start a member, at the address that `addresses` says by now."""

@@ -116,7 +116,7 @@ def test_a_stranger_reaches_only_what_is_public(lab: Lab, nodes: Sequence[Machin
         listening = {int(line.split()[3].rpartition(":")[2]) for line in node.run("ss", "-Hltn").splitlines()}
         published = [port for job in json.loads(node.run("hostd", "ps", "--json")) for port in job["ports"]]
         assert {1113, 4001} <= listening
-        assert set(knock(stranger, node, sorted(listening | set(published)))) <= {80, 443, 1114, 2222}
+        assert set(knock(stranger, node, sorted(listening | set(published)))) <= {80, 443, 1114, 1115, 2222}
     cut_power([stranger])
 
 

@@ -201,6 +201,26 @@ async def test_members_reach_a_published_port_and_strangers_only_a_public_one(
             outside.connect(lab.NODE, 55000, lab.STRANGER, timeout_s=0.5)
 
 
+@pytest.mark.parametrize("is_on_host", [False, True])
+async def test_removing_a_member_cuts_its_open_connections(
+    nat: Nat, jobs: Jobs, outside: lab.Outside, is_on_host: bool
+) -> None:
+    await nat.publish([Publication(job_id="job-a", number=55000) if is_on_host else published("job-a", 55000)])
+    with (
+        lab.serve(55000, None if is_on_host else jobs.netns_fd("a")) as listener,
+        outside.connect(lab.NODE, 55000, lab.MEMBER) as client,
+        listener.accept()[0] as server,
+    ):
+        server.settimeout(3.0)
+        client.sendall(b"before")
+        assert server.recv(100) == b"before"
+        await nat.set_members([IPv4Address(lab.NODE)])
+        client.sendall(b"after")
+        server.settimeout(0.5)
+        with pytest.raises(TimeoutError):
+            server.recv(100)
+
+
 async def test_ports_of_a_job_on_the_hosts_network_are_guarded_the_same_way(
     nat: Nat, jobs: Jobs, outside: lab.Outside
 ) -> None:
