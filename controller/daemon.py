@@ -22,13 +22,13 @@ from controller.auth import Doorkeeper, parse_keys
 from controller.cron import Cron
 from controller.deploy import Deployer
 from controller.jobs import Jobs
-from controller.leader import Leadership
+from controller.leader import FencedStore, Leadership
 from controller.missing_blobs import MissingBlobs
 from controller.scheduler.hosts import Hosts
 from controller.scheduler.loop import Scheduler
 from controller.scheduler.wanted import Wanted
 from controller.store import VOLUME_BYTES, ControllerStore
-from discovery.client import Services, Store
+from discovery.client import Services
 from discovery.wire.errors import Invalid
 from discovery.wire.logging import configure
 from discovery.wire.serve import listen_tcp
@@ -84,7 +84,7 @@ def read_settings(environment: Mapping[str, str]) -> Settings:
 class Controller:
     """One controller's parts, put together."""
 
-    def __init__(self, settings: Settings, store: Store, services: Services) -> None:
+    def __init__(self, settings: Settings, store: FencedStore, services: Services) -> None:
         self._settings = settings
         self._missing_blobs = MissingBlobs(store, services, settings.tls) if settings.tls else None
         self.store = ControllerStore(store, volume_bytes=settings.volume_bytes)
@@ -100,18 +100,27 @@ class Controller:
             domain=settings.domain,
             git_address=settings.git_address,
         )
-        self.leadership = Leadership(store, settings.holder, has_ended=self._has_ended)
+        self.leadership = Leadership(
+            store, settings.holder, has_ended=self._has_ended, reason_to_defer=self._reason_to_defer
+        )
 
     def _has_ended(self, job_id: str) -> bool:
         job = self.hosts.job(job_id)
         return job is not None and job.status in ENDED
+
+    def _reason_to_defer(self) -> str:
+        """Return what is wrong with this controller's node, if another controller runs on a healthy one."""
+        own = self.hosts.fleet.jobs.get(self._settings.holder)
+        if own is None or not (conditions := self.hosts.all[own.host_id].conditions):
+            return ""
+        peers = [self.hosts.all[job.host_id] for job in self.hosts.fleet.jobs_of(own.group.app_id) if job.state == "up"]
+        return conditions[0].message if any(host.is_current and not host.conditions for host in peers) else ""
 
     async def run(self, *, started: asyncio.Event | None = None) -> None:
         """Serve and, when elected, act; until cancelled."""
         application = self.api.application(Doorkeeper(self._settings.keys, self._settings.push_keys))
         async with asyncio.TaskGroup() as group:
             group.create_task(self.hosts.run(), name="hosts")
-            group.create_task(self.wanted.run(), name="wanted")
             context = self._settings.tls.server_context if self._settings.tls else None
             async with listen_tcp(application, self._settings.bind_address, self._settings.port, None, context) as port:
                 log.info("controller answers on port %d", port)
@@ -125,17 +134,20 @@ class Controller:
 
     async def _lead(self) -> None:
         """Act for as long as elected."""
-        async with self.leadership.held() as lost, asyncio.TaskGroup() as group:
+        async with self.leadership.held() as term, asyncio.TaskGroup() as group:
+            await self.hosts.fence()
             scheduler = Scheduler(self.store, self.wanted, self.hosts, self.routes)
             deployer = Deployer(self.store, self.wanted, self.hosts, scheduler)
             acting = [
+                # Loaded for each term: a watch from before the election may lag behind the previous leader.
+                group.create_task(self.wanted.run(), name="wanted"),
                 group.create_task(scheduler.run(), name="scheduler"),
                 group.create_task(deployer.run(), name="deployer"),
                 group.create_task(Cron(self.store, self.wanted, self.hosts, self.jobs).run(), name="cron"),
             ]
             if self._missing_blobs:
                 acting.append(group.create_task(self._missing_blobs.run(), name="missing blobs"))
-            await lost.wait()
+            await term.lost.wait()
             for task in acting:
                 task.cancel()
 
@@ -143,7 +155,7 @@ class Controller:
 async def serve(settings: Settings) -> None:
     """Run a controller until SIGTERM or SIGINT."""
     loop = asyncio.get_running_loop()
-    async with Store(settings.discoverd) as store, Services(settings.discoverd) as services:
+    async with FencedStore(settings.discoverd) as store, Services(settings.discoverd) as services:
         async with asyncio.TaskGroup() as group:
             running = group.create_task(Controller(settings, store, services).run(), name="controller")
             for number in (signal.SIGTERM, signal.SIGINT):

@@ -1,101 +1,221 @@
-"""Elects the one controller that schedules and deploys: the holder of a key that is bound to a lease.
+"""Elect the one controller that schedules and deploys, and fence everything that it does.
 
-A holder that stops gives the key back. If it was killed, another controller takes the key as soon as the host says
-that the holder's job has ended, or when the lease runs out.
+The leader holds `keys.LEADER`, bound to a lease. A leader that stops releases the key. If it was killed, another
+controller takes the key as soon as the host reports that the leader's job has ended, or when the lease expires.
+
+The lease ID is the fencing token of the term. Every task started inside `Leadership.held` inherits the term through a
+context variable, so no code path of the leader can forget it. Three checks use it: `fencing_token` checks the lease on
+the monotonic clock, `FencedStore` guards each write with the leader key, and hosts check each command
+(`hostd.fencing`). The first is only a shortcut, because the clock of a paused virtual machine may stand still.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+import math
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass, field
 
 from controller import keys
-from discovery.client import Store
+from discovery.client import Store, compare_exists, compare_lease
 from discovery.errors import LeaseNotFound, TransactionFailed
+from discovery.types import Compare, Delete, Operation, Put, TransactionResult
 from discovery.wire import clock
-from discovery.wire.errors import ServiceError
+from discovery.wire.errors import ServiceError, Unavailable
+from hostd.errors import StaleLeader
 
 log = logging.getLogger(__name__)
 TTL_S = 10
+VALID_S = 8.0
+"""How long the leader acts after it sent a successful renewal. The rest of `TTL_S` allows for clock drift."""
 RENEW_S = 3.0
 RETRY_S = 0.4
+DEFER_S = 5.0
+"""How long a controller on an unhealthy node leaves the leader key to the others."""
+LAST_RESORT_S = 60.0
+"""How long it leads without stepping down again if none of them took the key."""
+
+
+@dataclass
+class Term:
+    """One period of leadership. `valid_until_s` is on the monotonic clock, and `lost` is set when the term is over."""
+
+    lease: int
+    valid_until_s: float
+    has_failed_write: bool = False
+    lost: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def end(self, reason: str) -> None:
+        """End the term for good. Only the first reason is logged."""
+        if not self.lost.is_set():
+            log.warning("stepping down as leader: %s", reason)
+            self.lost.set()
+
+    def is_valid(self) -> bool:
+        """Return whether the leader may still act, and end the term if its lease may have expired."""
+        if clock.monotonic_s() >= self.valid_until_s:
+            self.end("the lease was not renewed in time")
+        return not self.lost.is_set()
+
+
+_term: ContextVar[Term | None] = ContextVar("term", default=None)
+
+
+def fencing_token() -> int:
+    """Return the token for a command of the current task, or 0 if the task does not act as the leader.
+
+    Raises:
+        StaleLeader: the task belongs to a term that is over.
+    """
+    term = _term.get()
+    if term is None:
+        return 0
+    if not term.is_valid():
+        raise StaleLeader("this controller is no longer the leader")
+    return term.lease
+
+
+class FencedStore(Store):
+    """A store client whose writes from the leader's tasks apply only during its term, and raise `StaleLeader` after."""
+
+    async def txn(self, compares: Sequence[Compare], then: Sequence[Operation]) -> TransactionResult:
+        term = _term.get()
+        if term is None:
+            return await super().txn(compares, then)
+        try:
+            result = await super().txn([compare_lease(keys.LEADER, fencing_token()), *compares], then)
+        except Unavailable:
+            term.has_failed_write = True
+            raise
+        if not result.succeeded and not await _holds_key(self, term):
+            term.end("it no longer holds the leader key")
+            raise StaleLeader("this controller is no longer the leader")
+        return result
+
+    async def put(self, key: str, value: bytes, *, lease: int = 0) -> int:
+        return (await self.txn([], [Put(key, value, lease)])).revision
+
+    async def delete(self, key: str) -> bool:
+        return (await self.txn([compare_exists(key)], [Delete(key)])).succeeded
+
+
+async def _holds_key(store: Store, term: Term) -> bool:
+    held = await store.get(keys.LEADER)
+    return held is not None and held.lease == term.lease
 
 
 class Leadership:
-    """The claim of one controller; `holder` names it (its job id, so that others can see it end)."""
+    """The candidacy of one controller.
 
-    def __init__(self, store: Store, holder: str, *, has_ended: Callable[[str], bool]) -> None:
+    `holder` is its job ID, so that the others can see it end. `reason_to_defer` returns why another controller should
+    lead instead, or an empty string.
+    """
+
+    def __init__(
+        self, store: Store, holder: str, *, has_ended: Callable[[str], bool], reason_to_defer: Callable[[], str]
+    ) -> None:
         self._store = store
         self._holder = holder
         self._has_ended = has_ended
-        self._lease = 0
+        self._reason_to_defer = reason_to_defer
 
-    @asynccontextmanager
-    async def held(self) -> AsyncIterator[asyncio.Event]:
-        """Wait until elected; the event yielded is set when the claim is lost. Leaving gives it back."""
-        await self._win()
-        lost = asyncio.Event()
+    @contextlib.asynccontextmanager
+    async def held(self) -> AsyncIterator[Term]:
+        """Wait until elected and yield the term. Tasks started in the block are fenced. Leaving releases the key."""
+        term = await self._win()
         log.info("%s leads", self._holder)
         try:
             async with asyncio.TaskGroup() as group:
-                renewal = group.create_task(self._renew(lost), name="leader lease")
-                yield lost
-                renewal.cancel()
+                upkeep = [
+                    group.create_task(self._renew(term), name="leader lease"),
+                    group.create_task(self._supervise(term), name="leader health"),
+                ]
+                outside = _term.set(term)
+                try:
+                    yield term
+                finally:
+                    _term.reset(outside)
+                for task in upkeep:
+                    task.cancel()
         finally:
-            await self._give_back()
+            term.lost.set()
+            await self._release(term)
 
-    async def _win(self) -> None:
+    async def _win(self) -> Term:
+        """Campaign until elected. Winning takes a write, so a controller that cannot write never wins."""
+        vacant_since_s, last_error = math.inf, ""
         while True:
             try:
-                if await self._claim():
-                    return
+                is_vacant = await self._vacate()
+                vacant_since_s = min(vacant_since_s, clock.monotonic_s()) if is_vacant else math.inf
+                has_waited = clock.monotonic_s() - vacant_since_s >= DEFER_S
+                if is_vacant and (has_waited or not self._reason_to_defer()) and (term := await self._claim()):
+                    return term
+                last_error = ""
             except ServiceError as error:
-                log.warning("no election: %s", error.message)
+                if error.message != last_error:
+                    log.warning("cannot take part in the election: %s", error.message)
+                last_error = error.message
             await asyncio.sleep(RETRY_S)
 
-    async def _claim(self) -> bool:
+    async def _vacate(self) -> bool:
+        """Return whether the key is free, after removing one left by an ended job or an earlier term of ours."""
         held = await self._store.get(keys.LEADER)
-        if held is not None:
-            holder = held.value.decode()
-            if holder != self._holder and not self._has_ended(holder):
-                return False
-            # ours from before a restart, or that of a job that has ended: nobody uses it
-            try:
-                await self._store.remove(keys.LEADER, mod_revision=held.mod_revision)
-            except TransactionFailed:
-                return False
+        if held is None:
+            return True
+        holder = held.value.decode()
+        if holder != self._holder and not self._has_ended(holder):
+            return False
+        try:
+            await self._store.remove(keys.LEADER, mod_revision=held.mod_revision)
+        except TransactionFailed:
+            return False
+        return True
+
+    async def _claim(self) -> Term | None:
+        sent_s = clock.monotonic_s()
         lease = await self._store.lease_grant(TTL_S)
         try:
             await self._store.create(keys.LEADER, self._holder.encode(), lease=lease)
         except TransactionFailed:
             await self._store.lease_revoke(lease)
-            return False
-        self._lease = lease
-        return True
+            return None
+        return Term(lease, sent_s + VALID_S)
 
-    async def _renew(self, lost: asyncio.Event) -> None:
-        renewed_at = clock.monotonic_s()
+    async def _renew(self, term: Term) -> None:
+        """Extend the term while it holds the key. After a failed write, that also takes a write that succeeds."""
+        pause_s = RENEW_S
         while True:
-            await asyncio.sleep(RENEW_S)
+            await asyncio.sleep(pause_s)
+            sent_s = clock.monotonic_s()
             try:
-                await self._store.lease_keep_alive(self._lease)
-                held = await self._store.get(keys.LEADER)
-                if held is None or held.lease != self._lease:
-                    break  # another one has it: our job was taken for ended, or somebody removed the key
-                renewed_at = clock.monotonic_s()
+                if term.has_failed_write:
+                    probe = Put(keys.LEADER, self._holder.encode(), term.lease)
+                    await self._store.txn([compare_lease(keys.LEADER, term.lease)], [probe])
+                    term.has_failed_write = False
+                await self._store.lease_keep_alive(term.lease)
+                if not await _holds_key(self._store, term):
+                    return term.end("it no longer holds the leader key")
+                term.valid_until_s, pause_s = sent_s + VALID_S, RENEW_S
             except LeaseNotFound:
-                break
+                return term.end("the lease has expired")
             except ServiceError as error:
-                log.warning("the leader's lease was not renewed: %s", error.message)
-                if clock.monotonic_s() - renewed_at >= TTL_S - RENEW_S:
-                    break
-        log.warning("%s leads no longer", self._holder)
-        lost.set()
+                log.warning("failed to renew the leader's lease: %s", error.message)
+                pause_s = RETRY_S
 
-    async def _give_back(self) -> None:
+    async def _supervise(self, term: Term) -> None:
+        """End the term when it runs out, even if a renewal hangs, or when a healthier controller can take over."""
+        keep_until_s = clock.monotonic_s() + (LAST_RESORT_S if self._reason_to_defer() else 0.0)
+        while term.is_valid():
+            if clock.monotonic_s() >= keep_until_s and (reason := self._reason_to_defer()):
+                term.end(reason)
+            await asyncio.sleep(1.0)
+
+    async def _release(self, term: Term) -> None:
         try:
-            await self._store.lease_revoke(self._lease)
+            await self._store.lease_revoke(term.lease)
         except ServiceError as error:
-            log.info("the leader's lease was not given back: %s", error.message)
+            log.info("failed to release the leader's lease: %s", error.message)

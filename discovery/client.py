@@ -67,6 +67,11 @@ def compare_value(key: str, value: bytes) -> Compare:
     return Compare(key, "VALUE", "EQUAL", value)
 
 
+def compare_lease(key: str, lease: int) -> Compare:
+    """Hold when the key is bound to this lease."""
+    return Compare(key, "LEASE", "EQUAL", lease)
+
+
 class _Asker:
     """What both front doors are: a caller with an address, to be closed."""
 

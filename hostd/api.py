@@ -20,6 +20,7 @@ from discovery.wire import serve
 from discovery.wire.errors import Invalid, ServiceError
 from discovery.wire.serve import Call, Endpoint
 from discovery.wire.version import VERSION
+from hostd.fencing import Fence
 from hostd.jobs import metrics
 from hostd.jobs.attach import attach_client, exec_client
 from hostd.jobs.execs import Execs
@@ -106,7 +107,8 @@ def _start_of(call: Call) -> Start:
 class Api:
     """The handlers, bound to one host."""
 
-    def __init__(self, jobs: Jobs, execs: Execs, host: Host) -> None:
+    def __init__(self, jobs: Jobs, execs: Execs, host: Host, fence: Fence) -> None:
+        self._fence = fence
         self._jobs = jobs
         self._execs = execs
         self._host = host
@@ -115,6 +117,9 @@ class Api:
 
     async def list_jobs(self, call: Call) -> list[Job]:
         return self._jobs.list(labels_of(call), is_active=call.flag("active"))
+
+    async def active_jobs(self, _: Call) -> list[Job]:
+        return self._jobs.list({}, is_active=True)
 
     async def get_job(self, call: Call) -> Job:
         if call.flag("wait"):
@@ -231,7 +236,8 @@ class Api:
 
     def application(self, authorize: serve.Authorize | None = None) -> serve.Application:
         """Make an application that answers the table, for one listener."""
-        return serve.application("hostd", VERSION, self.endpoints(), authorize, api_version=API_VERSION)
+        endpoints = self._fence.protect(self.endpoints())
+        return serve.application("hostd", VERSION, endpoints, authorize, api_version=API_VERSION)
 
     def endpoints(self) -> list[Endpoint]:
         """Return the table."""
@@ -249,6 +255,10 @@ class Api:
             ),
             Endpoint(
                 "GET", "/jobs/{id}", self.get_job, "Show one job", Job, query={"wait": "answer when the job has ended"},
+            ),
+            Endpoint(
+                "POST", "/fence", self.active_jobs,
+                "Wait for the commands of earlier leaders, then list the jobs that have not ended", list[Job],
             ),
             Endpoint("PUT", "/jobs/{id}", self.put_job, "Record a job and have it started", Job, request=JobSpec),
             Endpoint(

@@ -65,8 +65,19 @@ def _job(job_id: str) -> str:
 class HostClient:
     """Speaks to the hostd of one host."""
 
-    def __init__(self, address: str, *, timeout_s: float = 30.0, tls: ssl.SSLContext | None = None) -> None:
-        """Take an address and, for an `https://` one, the context with our certificate (`wire.mutual`)."""
+    def __init__(
+        self,
+        address: str,
+        *,
+        timeout_s: float = 30.0,
+        tls: ssl.SSLContext | None = None,
+        fencing_token: Callable[[], int] = lambda: 0,
+    ) -> None:
+        """Take an address and, for an `https://` one, the context with our certificate (`wire.mutual`).
+
+        `fencing_token` is called for each command. It returns the leader's token, or 0 to send none.
+        """
+        self._fencing_token = fencing_token
         self._caller = Caller(address, timeout_s=timeout_s, tls=tls, prefix=f"/v{API_VERSION}")
         self.address = address
 
@@ -79,6 +90,14 @@ class HostClient:
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+    def _fence(self) -> dict[str, str] | None:
+        token = self._fencing_token()
+        return {"fencing_token": str(token)} if token else None
+
+    async def fence(self, *, timeout_s: float) -> list[Job]:
+        """Wait until the host has applied or rejected the commands of earlier leaders, and return its active jobs."""
+        return await self._caller.request("POST", "/fence", into=list[Job], query=self._fence(), timeout_s=timeout_s)
 
     # jobs
 
@@ -97,12 +116,12 @@ class HostClient:
 
     async def start(self, spec: JobSpec) -> Job:
         """Have the job recorded and started; answers when it is recorded. The same spec again is the same job."""
-        return await self._caller.request("PUT", _job(spec.id), into=Job, body=spec)
+        return await self._caller.request("PUT", _job(spec.id), into=Job, body=spec, query=self._fence())
 
     async def stop(self, job_id: str, *, is_waiting: bool = False, timeout_s: float = 120.0) -> Job:
         """Have the job stopped (deregister, drain, signal, kill); with `is_waiting` answers when it has ended."""
         path = _path(_job(job_id) + "/stop", "wait" if is_waiting else "")
-        return await self._caller.request("POST", path, into=Job, timeout_s=timeout_s)
+        return await self._caller.request("POST", path, into=Job, query=self._fence(), timeout_s=timeout_s)
 
     def attach(self, job_id: str, *, has_logs: bool = False) -> AbstractAsyncContextManager[WebSocket]:
         """Open an attach connection (`wire.attach` frames); releases a job that waits for its first client."""
@@ -144,7 +163,7 @@ class HostClient:
 
     async def remove_volume(self, name: str) -> None:
         """Delete a volume that no job uses, with its content."""
-        await self._caller.request("DELETE", "/volumes/" + quote(name, safe=""), timeout_s=600.0)
+        await self._caller.request("DELETE", "/volumes/" + quote(name, safe=""), query=self._fence(), timeout_s=600.0)
 
     def volume(self, name: str) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
         """Open a volume's content as it is now, a tar; jobs that use it are held still while it is copied."""
@@ -153,7 +172,7 @@ class HostClient:
     async def put_volume(self, name: str, content: AsyncIterator[bytes]) -> None:
         """Make a volume that no job uses what `volume` has read."""
         path = f"/volumes/{quote(name, safe='')}/content"
-        await self._caller.request("PUT", path, data=content, timeout_s=UPLOAD_S)
+        await self._caller.request("PUT", path, data=content, query=self._fence(), timeout_s=UPLOAD_S)
 
     async def images(self) -> list[Image]:
         """Return the images of the host's store."""

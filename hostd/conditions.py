@@ -5,13 +5,15 @@ Conditions are kept in memory only, because a node with a full disk or without t
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import statistics
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import msgspec
 
+from discovery.types import Instance
 from hostd.types import Condition
 
 log = logging.getLogger(__name__)
@@ -25,9 +27,11 @@ class Conditions:
     def __init__(self, node: str) -> None:
         self._node = node
         self._by_kind: dict[str, Condition] = {}
+        self._updated = asyncio.Event()
 
     def set(self, kind: str, condition: Condition | None) -> None:
         """Set or replace the condition of `kind`, or clear it with `None`. Only transitions are logged."""
+        self._updated.set()
         if condition is None:
             if self._by_kind.pop(kind, None):
                 log.info("condition %s cleared", kind)
@@ -47,6 +51,20 @@ class Conditions:
     def current(self) -> tuple[Condition, ...]:
         """Return the conditions, sorted by kind."""
         return tuple(self._by_kind[kind] for kind in sorted(self._by_kind))
+
+    async def publish(self, own: Instance, register: Callable[[Instance], None]) -> None:
+        """Keep the serious conditions in the metadata of this host's service instance, until cancelled.
+
+        Controllers and routers already watch that instance. A message that merely changes causes no write.
+        """
+        published: list[tuple[str, bool]] = []
+        while await self._updated.wait():
+            self._updated.clear()
+            serious = [each for each in self.current() if each.blocks_placement or each.kind == "clock"]
+            if (kinds := [(each.kind, each.blocks_placement) for each in serious]) != published:
+                meta = own.meta | {"conditions": msgspec.json.encode(serious).decode()}
+                register(msgspec.structs.replace(own, meta=meta))
+                published = kinds
 
 
 def clock_condition(

@@ -33,6 +33,7 @@ from hostd import config as settings_of
 from hostd.api import Api
 from hostd.conditions import Conditions
 from hostd.config import Config
+from hostd.fencing import Fence
 from hostd.jobs.canary import Canary
 from hostd.jobs.checks import Checks
 from hostd.jobs.execs import Execs
@@ -78,12 +79,13 @@ class Node:
         self._jobs = Jobs(parts, execs, group)
         self.host = Host(parts, self._jobs)
         self._takeover = Takeover(parts, self._jobs, execs)
-        self.make_app = Api(self._jobs, execs, self.host).application
+        self.fence = Fence(parts.config.host_id, f"unix://{parts.config.discovery_socket}")
+        self.make_app = Api(self._jobs, execs, self.host, self.fence).application
 
     async def open(self) -> None:
         """Take over what lives, and begin to serve."""
         config = self._parts.config
-        own = Instance(
+        self._instance = Instance(
             id=config.host_id,
             service=HOST_SERVICE,
             host=config.host_ip,
@@ -95,7 +97,7 @@ class Node:
                 "cpus": str(os.cpu_count() or 1),
             },
         )
-        self._parts.registry.want(own)
+        self._parts.registry.want(self._instance)
         if self._parts.retirement is not None:
             self._jobs.refuse_all(self._parts.retirement.message)
         await self._takeover.open()
@@ -110,6 +112,7 @@ class Node:
         if parts.retirement is not None:
             group.create_task(self.end_all())
             return
+        group.create_task(parts.conditions.publish(self._instance, parts.registry.want))
         group.create_task(self.host.counts.follow(parts.records))
         group.create_task(parts.network.run())
         group.create_task(places.bound_logs(parts.config))
@@ -269,6 +272,7 @@ async def serve_node(
             async with asyncio.TaskGroup() as group:
                 node = Node(parts, group)
                 async with contextlib.AsyncExitStack() as doors:
+                    doors.push_async_callback(node.fence.close)
                     await doors.enter_async_context(serve.listen_unix(node.make_app(), config.api_socket))
                     is_node = parts.cluster.is_node if parts.cluster else lambda _: False
                     if parts.retirement is None:

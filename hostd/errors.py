@@ -35,6 +35,12 @@ class PortTaken(Conflict):
     code = "port_taken"
 
 
+class StaleLeader(Conflict):
+    """The fencing token of a command belongs to a controller that is no longer the leader."""
+
+    code = "stale_leader"
+
+
 class LaunchFailed(Internal):
     """A launch step failed; `detail["step"]` names it, and every earlier step was undone."""
 

@@ -465,6 +465,14 @@ class Condition(msgspec.Struct, frozen=True):
     app: str = ""
 
 
+def serious_conditions(meta: dict[str, str]) -> tuple[Condition, ...]:
+    """Return the conditions in the metadata of a `hostd` service instance: the blocking ones, and `clock`."""
+    try:
+        return msgspec.json.decode(meta.get("conditions", "[]"), type=tuple[Condition, ...])
+    except msgspec.MsgspecError:
+        return ()
+
+
 class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     """What `hostd status` shows. `obstacles` are what on the machine is in the jobs' way, each with what helps.
 

@@ -25,7 +25,7 @@ from discovery.types import Instance
 from discovery.wire import logging as wire_logging
 from discovery.wire.errors import ServiceError
 from discovery.wire.service_tls import TlsFiles
-from hostd.types import ROUTED_PORTS
+from hostd.types import ROUTED_PORTS, serious_conditions
 from router.client import PROBLEMS, Routes, check, decode
 from router.config import Settings
 from router.errors import InvalidCertificate
@@ -35,6 +35,8 @@ from router.types import Route
 
 log = logging.getLogger(__name__)
 
+CONTROL_SERVICES = frozenset({"controller", "gitreceive"})
+"""These run on every node and need its disk and clock, so their requests avoid nodes with a serious condition."""
 RETRY_S = 1.0
 TELL_S = 20
 SWEEP_S = 10.0
@@ -80,6 +82,10 @@ class Router:
         by_service: dict[str, list[Instance]] = {}
         for instance in self._instances.values():
             by_service.setdefault(instance.service, []).append(instance)
+        unhealthy = {each.host for each in by_service.get("hostd", ()) if serious_conditions(each.meta)}
+        for service in CONTROL_SERVICES & by_service.keys():
+            healthy = [each for each in by_service[service] if each.host not in unhealthy | self._silent]
+            by_service[service] = healthy or by_service[service]
         return build(self._routes.values(), by_service, self._silent, ca_pem=self._ca_pem)
 
     async def run(self) -> None:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 
 from controller.bell import Bell
 from controller.errors import JobNotFound
+from controller.leader import fencing_token
 from controller.scheduler.diff import Group, SeenJob
 from controller.scheduler.fleet import Facts, Fleet, claim_of
 from controller.translate import ORIGIN_BOOTSTRAP, Place, place_of, state_of
@@ -23,13 +24,14 @@ from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.errors import NotFound, ServiceError
 from hostd.client import HostClient, Nodes
-from hostd.types import ENDED, Job, JobSpec, Node
+from hostd.types import ENDED, Condition, Job, JobSpec, Node, serious_conditions
 
 log = logging.getLogger(__name__)
 SERVICE = "hostd"
 _RETRY_S = (0.1, 0.2, 0.5, 1.0, 2.0)
 _REFUSED_MAX = 100
 STARTS_AT_ONCE = 8
+FENCE_TIMEOUT_S = 2.0
 SETTLED_S = 4.0
 """How long after a host is gone its jobs may still run: hostd ends a singleton a little before its lease can end."""
 
@@ -54,6 +56,11 @@ class Host:
     @property
     def id(self) -> str:
         return self.instance.id
+
+    @property
+    def conditions(self) -> tuple[Condition, ...]:
+        """Return the conditions that block placement, and a wrong clock."""
+        return serious_conditions(self.instance.meta)
 
     def facts(self, node: Node | None) -> Facts:
         """Say what the scheduler has to know; a node without a record has no tags."""
@@ -155,6 +162,25 @@ class Hosts:
 
     # acting
 
+    async def fence(self) -> None:
+        """Begin a term as leader: learn of every job that an earlier leader still started on a reachable host.
+
+        A host that does not answer rejects earlier leaders all the same (`hostd.fencing`).
+        """
+
+        async def fence_one(host: Host) -> None:
+            try:
+                jobs = await host.client.fence(timeout_s=FENCE_TIMEOUT_S)
+            except ServiceError as error:
+                log.warning("host %s did not confirm the new leader: %s", host.id, error.message)
+                return
+            for job in jobs:
+                if job.spec.id not in host.jobs and self.all.get(host.id) is host:
+                    self._note(host, job)
+
+        self._lost_at = clock.monotonic_s()  # the list of hosts may be stale too, so singletons wait
+        await asyncio.gather(*(fence_one(host) for host in self.all.values() if host.is_current))
+
     async def start(self, host_id: str, spec: JobSpec) -> Job:
         """Start a job on a host and know of it at once. Raises what hostd raised."""
         host = self.all.get(host_id)
@@ -229,7 +255,11 @@ class Hosts:
             await known.client.close()
         if kind != "down" and url:
             log.info("host %s at %s", instance.id, url)
-            host = Host(instance, HostClient(url), is_awaited=not self._is_listed or known is not None)
+            host = Host(
+                instance,
+                HostClient(url, fencing_token=fencing_token),
+                is_awaited=not self._is_listed or known is not None,
+            )
             self.all[instance.id] = host
             self._tell_facts(host)
             tasks[instance.id] = group.create_task(self._follow(host), name=f"host {instance.id}")

@@ -28,6 +28,7 @@ from controller.types import App, Artifact, ProcessType, Release
 from discovery.types import Put
 from discovery.wire import clock
 from discovery.wire.errors import NotFound, ServiceError
+from hostd.errors import StaleLeader
 from hostd.types import ENDED, Job, JobSpec
 from router.client import Routes
 
@@ -291,6 +292,8 @@ class Scheduler:
                         await self._store.pin_volume(volume, host_id)
                     await self._hosts.start(host_id, spec)
                     return
+                except StaleLeader:
+                    return  # not the job's failure; the next leader decides again
                 except ServiceError as error:
                     attempts += 1
                     is_last = attempts >= START_ATTEMPTS_MAX and not spec.is_singleton  # that one may have started

@@ -69,18 +69,19 @@ class Wanted:
         return [d for d in self.deployments.values() if d.status in ("pending", "running")]
 
     async def run(self) -> None:
-        """Follow until cancelled."""
+        """Load the current state and follow it until cancelled. It can be run again afterwards."""
         while True:
+            # the next watch begins with a snapshot, which does not list what was removed in between
+            for table, _ in self._tables.values():
+                table.clear()
+            self._formations_of.clear()
             try:
                 async for event in self._store.watch(keys.WANTED):
                     self._apply(event)
             except ServiceError as error:
                 log.warning("cannot follow the store: %s", error.message)
-            self.is_current = False
-            # the next watch begins with a snapshot, which does not list what was removed in between
-            for table, _ in self._tables.values():
-                table.clear()
-            self._formations_of.clear()
+            finally:
+                self.is_current = False
             await asyncio.sleep(_RETRY_S)
 
     def _apply(self, event: WatchEvent) -> None:

@@ -24,7 +24,7 @@ from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, NotLeader, Unavailable
 
 DISK_RESERVE_BYTES = 32 * 1024 * 1024
-"""Below this much free space writes are refused, so that the log never meets a full disk in the middle of a record."""
+"""Below this much free space a leader refuses writes, so that its log never meets a full disk within a record."""
 COMMAND_BYTES_MAX = 2 * 1024 * 1024
 _WAITING_MAX = 20_000
 _RETRY_S = 0.05
@@ -81,7 +81,8 @@ class Proposals:
 
     async def propose(self, body: Body, timeout_s: float, as_leader_in: int) -> Outcome:
         """Put a change into the log; see `Member.propose`."""
-        self._check_space()
+        if self._core.is_leader:  # a follower has to store the entry anyway, whichever member proposes it
+            self._check_space()
         command = Command(
             id=self._dice.getrandbits(63), time_ms=int(clock.now_s() * 1000), body=body, after=self._core.applied
         )

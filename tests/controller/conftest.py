@@ -15,6 +15,7 @@ import pytest
 
 from controller import deploy
 from controller.daemon import Controller, Settings
+from controller.leader import FencedStore
 from controller.store import ControllerStore
 from controller.types import App, NewApp, NewArtifact, NewDeployment, NewRelease, ProcessType, Release, Scale
 from discovery.client import Services, Store
@@ -124,7 +125,7 @@ async def running_controller(discovery: Discovery, holder: str = "test") -> Asyn
         bind_address="127.0.0.1",
         holder=holder,
     )
-    async with Store(discovery.address) as store, Services(discovery.address) as services:
+    async with FencedStore(discovery.address) as store, Services(discovery.address) as services:
         controller = Controller(settings, store, services)
         started = asyncio.Event()
         async with asyncio.TaskGroup() as group:

@@ -26,8 +26,9 @@ from discovery.wire import attach, clock
 from discovery.wire.errors import ErrorBody, NotFound, Unavailable
 from discovery.wire.serve import SENT, Call, Endpoint, application, frames, listen_unix, open_websocket, send_events
 from hostd.errors import InvalidSpec, JobNotFound, PortTaken, VolumeInUse
+from hostd.fencing import Fence
 from hostd.node.authority import ensure_node
-from hostd.types import API_VERSION, ENDED, HostStatus, Image, Job, JobEvent, JobSpec, Layer, LogLine
+from hostd.types import API_VERSION, ENDED, Condition, HostStatus, Image, Job, JobEvent, JobSpec, Layer, LogLine
 
 DIGEST = "sha256:" + "a" * 64
 
@@ -172,6 +173,7 @@ class FakeHost:
     def endpoints(self) -> list[Endpoint]:
         table = [
             ("GET", "/jobs", self.list_jobs, None),
+            ("POST", "/fence", self.active_jobs, None),
             ("GET", "/jobs/{id}", self.get_job, None),
             ("PUT", "/jobs/{id}", self.start, JobSpec),
             ("POST", "/jobs/{id}/stop", self.stop, None),
@@ -211,6 +213,9 @@ class FakeHost:
 
     async def list_jobs(self, call: Call) -> list[Job]:
         return [job for job in self._matching(call) if not call.flag("active") or job.status not in ENDED]
+
+    async def active_jobs(self, _: Call) -> list[Job]:
+        return [job for job in self.jobs.values() if job.status not in ENDED]
 
     async def get_job(self, call: Call) -> Job:
         return self._job(call)
@@ -352,14 +357,17 @@ class FakeHost:
         way.parent.mkdir(parents=True, exist_ok=True)
         way.unlink(missing_ok=True)
         way.symlink_to(self.socket)
+        fence = Fence(self.id, self.discoverd)
+        endpoints = fence.protect(self.endpoints())
         async with (
             self._group,
-            listen_unix(application("fake", "0", self.endpoints(), api_version=API_VERSION), self.socket),
+            listen_unix(application("fake", "0", endpoints, api_version=API_VERSION), self.socket),
         ):
             yield
             for task in self._tasks:
                 task.cancel()
             await self.kill_processes()
+            await fence.close()
 
     @asynccontextmanager
     async def registered(self) -> AsyncIterator[None]:
@@ -372,6 +380,13 @@ class FakeHost:
             await services.register(instance, lease=self.lease)
             yield
             await services.deregister("hostd", self.id)
+
+    async def report(self, *conditions: Condition) -> None:
+        """Publish these conditions in place of the earlier ones."""
+        assert self._services is not None
+        own = next(each for each in await self._services.instances("hostd") if each.id == self.id)
+        meta = own.meta | {"conditions": msgspec.json.encode(conditions).decode()}
+        await self._services.register(msgspec.structs.replace(own, meta=meta), lease=self.lease)
 
     async def kill_processes(self) -> None:
         for process in self._processes.values():

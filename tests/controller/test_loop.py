@@ -94,7 +94,7 @@ async def test_a_restarted_controller_adopts_what_runs(
     await running_app(client, host, count=3)
     before = ids(host)
     async with running_controller(discovery, "second") as second:
-        await eventually("it knows", lambda: second.wanted.is_current and second.hosts.is_known(0))
+        await eventually("it knows", lambda: second.hosts.is_known(0))
         await asyncio.sleep(0.3)
     assert ids(host) == before
     assert len(host.starts) == 3

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import shutil
 import signal
@@ -19,6 +20,8 @@ import pytest
 from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire.errors import ServiceError
+from hostd.conditions import Conditions
+from hostd.types import Condition
 from router.client import PREFIX, Routes
 from router.config import Settings
 from router.daemon import Router
@@ -187,3 +190,24 @@ def test_an_instance_of_an_unrouted_service_changes_nothing() -> None:
     from router.table import Table, build
 
     assert build([], {"x": [Instance(id="1", service="x", host="10.0.0.1", port=1)]}) == Table()
+
+
+async def test_pushes_avoid_an_unhealthy_node_unless_all_are_and_app_requests_do_not(folder: Path) -> None:
+    settings = Settings(directory=folder, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1")
+    address, hosts = f"unix://{folder}/d.sock", ["127.0.0.1", "127.0.0.2"]
+    conditions = Conditions("node")
+    conditions.set("disk", Condition("disk", "the disk is full", blocks_placement=True))
+    async with running_discovery(folder), Store(address) as store, Services(address) as services:
+        for service in ("gitreceive", "web"):
+            await Routes(store).add(Route(id=service, kind="http", service=service, domain=f"{service}.test"))
+        for service, host in itertools.product(("hostd", "gitreceive", "web"), hosts):
+            await services.register(Instance(id=host[-1], service=service, host=host, port=1))
+        async with running_router(folder, settings) as router, asyncio.timeout(DEADLINE_S):
+            for own, expected in zip(await services.instances("hostd"), (hosts[1:], hosts), strict=True):
+                published: asyncio.Queue[Instance] = asyncio.Queue()
+                conditions.set("mtu", None)
+                publishing = asyncio.ensure_future(conditions.publish(own, published.put_nowait))
+                await services.register(await published.get())
+                publishing.cancel()
+                while [[s.host for s in each.servers] for each in router.wanted().backends] != [expected, hosts]:
+                    await asyncio.sleep(0.02)

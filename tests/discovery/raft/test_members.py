@@ -371,6 +371,17 @@ class Full(Disk):
         return 1000
 
 
+async def test_a_follower_with_a_full_disk_forwards_writes_to_the_leader(tmp_path: Path) -> None:
+    async with members(tmp_path) as made:
+        id = (await made.all_voting()).member_id
+        await made.stop(id)
+        await made.leader()
+        made.start(id, disk=Full())
+        leader = await made.all_voting()
+        await made.live[id].propose(put("a"))
+        assert await value(leader, "a") == b"v"
+
+
 class Failing(Disk):
     """A disk that refuses to sync once it is told to."""
 

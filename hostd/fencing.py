@@ -1,0 +1,81 @@
+"""Reject commands from a controller that is no longer the leader.
+
+The fencing token of a leader is the ID of the lease that holds `CONTROLLER_LEADER`. The host checks the token of every command
+with a linearizable read of that key, like the sequencer check of Chubby (Burrows 2006, section 2.4).
+
+The usual alternative is to store the highest token seen and reject lower ones. Asking the store is stronger:
+
+- A host that has not heard from the new leader, such as the frozen leader's own node, still rejects the old one.
+- The host stores nothing, so the check survives a restart and works on a full disk.
+- Tokens need no order, so a store that was restored to older data cannot lock out its next leader.
+- A leader of another generation of the cluster holds its lease in another store, and is rejected too.
+
+A host that cannot read the store rejects all commands that carry a token. It loses its lease within seconds anyway.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Any
+
+from discovery.client import Store
+from discovery.wire.errors import Unavailable
+from discovery.wire.serve import Call, Endpoint, Handler
+from hostd.errors import StaleLeader
+from hostd.types import CONTROLLER_LEADER
+
+log = logging.getLogger(__name__)
+CHECK_TIMEOUT_S = 3.0
+
+
+class Fence:
+    """The fencing check of one host."""
+
+    def __init__(self, host_id: str, store_address: str) -> None:
+        self._host_id = host_id
+        self._store = Store(store_address)
+        # Checks finish in the order of their reads, so no old command is admitted after one of the new leader.
+        self._in_order = asyncio.Lock()
+
+    async def close(self) -> None:
+        """Close the connections to the store."""
+        await self._store.close()
+
+    def protect(self, endpoints: Iterable[Endpoint]) -> list[Endpoint]:
+        """Add the `fencing_token` parameter to every endpoint that changes something. Operators send no token."""
+        parameter = {"fencing_token": "the lease ID of the leading controller; any other is rejected"}
+        return [
+            each
+            if each.method == "GET"
+            else replace(each, handler=self._guard(each.handler), query=each.query | parameter)
+            for each in endpoints
+        ]
+
+    def _guard(self, handler: Handler) -> Handler:
+        async def guarded(call: Call) -> Any:
+            if token := call.number("fencing_token", 0, high=2**63):
+                await self.check(token, f"{call.method} {call.target}")
+            return await handler(call)
+
+        return guarded
+
+    async def check(self, token: int, command: str) -> None:
+        """Return if `token` belongs to the current leader.
+
+        Raises:
+            StaleLeader: it does not.
+            Unavailable: the store did not answer.
+        """
+        try:
+            async with asyncio.timeout(CHECK_TIMEOUT_S), self._in_order:
+                leader = await self._store.get(CONTROLLER_LEADER)
+        except (TimeoutError, Unavailable) as error:
+            raise Unavailable(
+                f"node {self._host_id} cannot reach the store to check which controller leads", hint="run hostd doctor"
+            ) from error
+        if leader is None or leader.lease != token:
+            log.warning("rejected %s from a controller that is no longer the leader", command)
+            raise StaleLeader(f"node {self._host_id} rejected {command}: this controller is no longer the leader")
