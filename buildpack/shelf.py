@@ -54,12 +54,16 @@ class Shelf:
         return [self.address] if self.address else []
 
     async def place(self) -> str:
-        """Return the base URL of an instance that answers. Raises `Unavailable`."""
-        failure = Unavailable(f"{self.address} has no instance", hint="the blob store may be starting")
+        """Return the base URL of an instance that answers and has free space. Raises `Unavailable`, `DiskFull`."""
+        failure: ServiceError = Unavailable(f"{self.address} has no instance", hint="the blob store may be starting")
         for place in await self.places():
             try:
-                await self._ping(place)
-                return place
+                if (await self.disk(place)).free_bytes > 0:
+                    return place
+                node = urlsplit(place).hostname
+                failure = DiskFull(
+                    f"the blob store's disk is full on node {node}", hint="free space there, then push again"
+                )
             except Unavailable as error:
                 failure = error
         raise failure

@@ -39,6 +39,12 @@ log = logging.getLogger(__name__)
 TURN_S = 1.0
 LOST_S = 60.0
 """How long the job of a run may be on no node before it counts as lost; its node may only be restarting."""
+REVIEW_S = 10.0
+"""How often due times are checked for having been set by a clock that was ahead."""
+JUMP_S, JUMP_PAUSE_S = 30.0, 15.0
+"""After the clock jumps by `JUMP_S`, nothing starts for `JUMP_PAUSE_S`: if it is wrong, this leader steps down."""
+NO_REPEAT_S = 3 * 3600.0
+"""As in cron(8): after a smaller correction, a schedule with a fixed time of day does not repeat a run."""
 SCHEDULES_MAX = 50
 COMMAND_BYTES_MAX = 4096
 RUNS_MAX = 10
@@ -63,6 +69,20 @@ def _times(schedule: NewSchedule, from_s: float, *, is_backward: bool = False) -
 def next_due(schedule: NewSchedule, after_s: float) -> float:
     """Return the first of a schedule's times after a moment; both are seconds since 1970. Pure."""
     return next(at for at in _times(schedule, after_s) if at > after_s)  # see findings/cronsim-*
+
+
+def corrected_due(schedule: Schedule, now_s: float) -> float:
+    """Return `due_at`, or an earlier time if a clock that was ahead has skipped some that are still to come. Pure."""
+    has_fixed_time = "*" not in "".join(_NICKNAMES.get(schedule.times, schedule.times).split()[:2])
+    no_repeat_until_s = now_s + (NO_REPEAT_S if has_fixed_time else JUMP_S)
+    due_s = next_due(schedule, now_s)
+    while due_s < no_repeat_until_s and _has_run(schedule, due_s):
+        due_s = next_due(schedule, due_s)
+    return min(due_s, schedule.due_at)
+
+
+def _has_run(schedule: Schedule, due_s: float) -> bool:
+    return any(run.due_at == due_s and run.job_id for run in schedule.runs)
 
 
 def checked(new: NewSchedule, app: App, now_s: float) -> Schedule:
@@ -90,7 +110,9 @@ def checked(new: NewSchedule, app: App, now_s: float) -> Schedule:
 
 def with_run(schedule: Schedule, run: Run) -> Schedule:
     """Return the schedule with a new or changed run. Good runs do not push out those that went wrong. Pure."""
-    runs = sorted([run, *(each for each in schedule.runs if each.due_at != run.due_at)], key=lambda each: -each.due_at)
+    runs = [run if (each.due_at, each.state) == (run.due_at, "running") else each for each in schedule.runs]
+    if run not in runs:  # in the order of recording, because a wrong clock leaves runs dated in the future
+        runs.insert(0, run)
     running = [each for each in runs if each.state == "running"]
     wrong = [each for each in runs if each.state in ("failed", "missed")]
     kept = {*runs[:RUNS_MAX], *wrong[:RUNS_MAX], *running}
@@ -139,24 +161,37 @@ class Cron:
         self._jobs = jobs
         self._busy: set[str] = set()
         self._missing_since_s: dict[str, float] = {}
+        self._running_since_s: dict[str, float] = {}
 
     async def run(self) -> None:
         """Look at all schedules each second, until cancelled; one whose node is slow holds up no other."""
+        offset_s, paused_until_s, review_s = clock.now_s() - clock.monotonic_s(), 0.0, 0.0
         async with asyncio.TaskGroup() as group:
             while True:
                 await asyncio.sleep(TURN_S)
+                now_s = clock.monotonic_s()
+                before_s, offset_s = offset_s, clock.now_s() - now_s
+                if abs(offset_s - before_s) > JUMP_S:
+                    paused_until_s = now_s + JUMP_PAUSE_S
+                if now_s < paused_until_s:
+                    continue
                 if not (self._wanted.is_current and self._hosts.is_known(HOSTS_KNOWN_S)):
                     continue
+                if is_review := now_s >= review_s:
+                    review_s = now_s + REVIEW_S
                 for id, schedule in self._wanted.schedules.items():
-                    if id not in self._busy and (schedule.due_at <= clock.now_s() or _running(schedule)):
+                    if id not in self._busy and (is_review or schedule.due_at <= clock.now_s() or _running(schedule)):
                         self._busy.add(id)
                         group.create_task(self._turn(id, schedule), name="cron")
 
     async def _turn(self, id: str, schedule: Schedule) -> None:
         try:
             if (run := _running(schedule)) and (ended := await self._follow(run, schedule.timeout_s)):
-                schedule = await self._record(schedule, ended)
-            if schedule.due_at <= clock.now_s():
+                schedule = await self._record(schedule, ended, due_at=self._due_after(schedule, ended))
+                self._running_since_s.pop(run.job_id, None)
+            if (due_s := corrected_due(schedule, clock.now_s())) < schedule.due_at:
+                await self._swap(schedule, replace(schedule, due_at=due_s))
+            elif schedule.due_at <= clock.now_s():
                 await self._start(await self._skip_missed(schedule))
         except ServiceError as error:
             log.warning("schedule %s is tried again: %s", id, error.message)
@@ -164,6 +199,13 @@ class Cron:
             log.exception("schedule %s broke", id)
         finally:
             self._busy.discard(id)
+
+    def _due_after(self, schedule: Schedule, run: Run) -> float:
+        """Return the run's own time again if its job never started and another node is left to try."""
+        job, failures = self._hosts.job(run.job_id), self._hosts.failures((schedule.app_id, ""))
+        attempts = sum(each.due_at == run.due_at for each in schedule.runs)
+        is_retried = job is not None and job.status == "failed" and self._hosts.all.keys() - failures.keys()
+        return run.due_at if is_retried and attempts < len(self._hosts.all) else schedule.due_at
 
     async def _follow(self, run: Run, timeout_s: float) -> Run | None:
         """Return how a run ended, if it has; stop one that takes too long."""
@@ -174,7 +216,8 @@ class Cron:
                 return replace(run, state="failed", reason="no node knows its job; it may have run in part")
             self._missing_since_s[run.job_id] = missing_since_s
             return None
-        is_overdue = clock.now_s() - run.started_at > timeout_s
+        # A new leader starts the timeout again, because `started_at` is on another node's clock.
+        is_overdue = clock.monotonic_s() - self._running_since_s.setdefault(run.job_id, clock.monotonic_s()) > timeout_s
         if job.status not in ENDED:
             if is_overdue and job.status != "stopping":
                 await self._hosts.stop(run.job_id)
@@ -201,6 +244,10 @@ class Cron:
         return await self._record(schedule, Run(due_at=schedule.due_at, state="missed", reason=reason), due_at=last_s)
 
     async def _start(self, schedule: Schedule) -> None:
+        is_done = any(run.due_at == schedule.due_at and run.state == "done" for run in schedule.runs)
+        if is_done and clock.now_s() - schedule.due_at > JUMP_S:  # a clock that was behind made it due again
+            await self._swap(schedule, replace(schedule, due_at=next_due(schedule, schedule.due_at)))
+            return
         try:
             if _running(schedule):
                 raise Conflict("the run before has not ended")

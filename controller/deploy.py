@@ -151,6 +151,8 @@ class Rollout:
         self._broken_types: set[str] = set()
         self._global_types: dict[str, Mapping[str, str]] = {}
         self._patience_s: dict[str, float] = {}
+        self._began_s = clock.monotonic_s()
+        self._reported_waiting = ""
 
     async def carry_out(self) -> None:
         """Roll forward; on failure roll back. Ends with the deployment's last record written."""
@@ -199,7 +201,9 @@ class Rollout:
         """Return whether the old jobs of a type crash again and again, and none of them lasts."""
         jobs = self._jobs(self._deployment.old_release_id, type)
         crashes = [job for job in jobs if job.exit_status and not job.is_stop_asked]
-        return len(crashes) > 1 and not any(_is_up(job) and clock.now_s() - job.started_at > STEADY_S for job in jobs)
+        return len(crashes) > 1 and not any(
+            _is_up(job) and clock.monotonic_s() - self._hosts.times(job).changed_s > STEADY_S for job in jobs
+        )
 
     # forward
 
@@ -263,23 +267,49 @@ class Rollout:
                 raise StepDidNotWork(await self._why(ended))
             if clock.monotonic_s() >= deadline:
                 raise StepDidNotWork(await self._too_slow(release_id, type))
+            await self._report_waiting(release_id, type)
             await self._hosts.bell.wait(self._hosts.bell.count, LOOK_S)
         await self._tell(release_id, type, "up")
         if count and type not in self._steady_types and self._deployment.old_processes.get(type):
-            self._steady_types.add(type)
             if await self._hosts.bell.until(lambda: not is_sound(), STEADY_S):
                 await self._until_up(release_id, type, count)
+            self._steady_types.add(type)
 
     def _first_end(self, release_id: str, type: str) -> Job | None:
-        """Return the first new job that ended unasked since the deployment began."""
+        """Return the first new job that ended unasked since the rollout began, and that fails the deployment.
+
+        A job that could not start, was lost with its node or ended on a sick one is retried elsewhere. It counts once
+        a second job has ended on the same node.
+        """
         ended = [
             job
             for job in self._jobs(release_id, type)
             if job.status in ENDED
-            and job.created_at >= self._deployment.created_at - 1
+            and self._is_recent(job)
             and not (job.is_stop_asked or self._hosts.was_told(job.spec.id))
         ]
-        return min(ended, key=lambda job: job.ended_at, default=None)
+        tried: set[str] = set()
+        for job in sorted(ended, key=lambda job: self._hosts.times(job).changed_s):
+            host = self._hosts.fleet.hosts.get(job.host_id)
+            is_node_fault = job.status == "failed" or job.end_reason == "lost" or (host and host.facts.is_sick)
+            if job.host_id in tried or not is_node_fault or len(self._hosts.all) == 1:
+                return job
+            tried.add(job.host_id)
+        return None
+
+    def _is_recent(self, job: Job) -> bool:
+        """Return whether this controller saw the job change since the rollout began."""
+        times = self._hosts.times(job)
+        return times.is_live and times.changed_s >= self._began_s
+
+    async def _report_waiting(self, release_id: str, type: str) -> None:
+        """Record why no node takes the next job, whenever the reason changes."""
+        group = Group(self._deployment.app_id, release_id, type)
+        why = self._scheduler.waiting.get(group.app_id, {}).get(group, "")
+        if why and why != self._reported_waiting:
+            event = self._deployments.event(self._deployment, "running", job_type=type, waiting=why)
+            await self._deployments.add_events(self._deployment, [event])
+        self._reported_waiting = why
 
     async def _until_down(self, release_id: str, type: str, count: int, *, is_ended: bool) -> None:
         """Wait until at most `count` jobs take work, or with `is_ended` exist."""
@@ -324,12 +354,11 @@ class Rollout:
 
     async def _tell(self, release_id: str, type: str, word: Literal["up", "down"]) -> None:
         """Record the jobs that came up, or were told to stop, since the last time."""
-        began = self._deployment.created_at - 1
 
         def is_news(job: Job) -> bool:
             if word == "up":
-                return _is_up(job) and job.created_at >= began
-            is_over = job.status in ENDED and job.ended_at < began
+                return _is_up(job) and self._is_recent(job)
+            is_over = job.status in ENDED and not self._is_recent(job)
             return self._hosts.was_told(job.spec.id) and not is_over
 
         ids = [job.spec.id for job in self._jobs(release_id, type) if is_news(job)]
@@ -346,7 +375,7 @@ class Rollout:
         """Say how a new job ended, with its last lines."""
         type = job.spec.labels.get("type", "")
         if job.error is not None:
-            how = f"could not start: {job.error.message}"
+            how = f"could not start: {job.error.message} (node {job.host_id})"
         elif job.exit_status is None:
             how = "ended with an unknown status"
         else:

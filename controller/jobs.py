@@ -18,12 +18,13 @@ from controller import admit, owned, translate
 from controller.errors import JobNotFound, NoHosts, NoRelease
 from controller.scheduler.fleet import claim_of
 from controller.scheduler.hosts import Hosts
-from controller.scheduler.place import Need, place, why_none
+from controller.scheduler.place import Need, is_suspect, place, why_none
 from controller.store import ControllerStore
 from controller.types import ActualJob, App, NewJob, Release
 from discovery.wire import attach, clock
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
 from discovery.wire.serve import Messages, messages
+from hostd.errors import HostFull
 from hostd.types import ENDED, Job, JobSpec, VolumeMount
 
 HOSTS_KNOWN_S = 10.0
@@ -89,6 +90,9 @@ class Jobs:
             NoRelease: the app has none, and no artifacts were given. NoHosts: none can take it. Unavailable: the host
             that was to run it does not answer.
         """
+        for _ in range(len(self._hosts.all) - 1):
+            with suppress(HostFull):  # it has not started, and the next placement avoids that host
+                return translate.actual_job(await self.start(*await self.place(app, new)))
         return translate.actual_job(await self.start(*await self.place(app, new)))
 
     async def place(self, app: App, new: NewJob, *, name: str = "run") -> tuple[str, JobSpec]:
@@ -105,10 +109,17 @@ class Jobs:
         await self._reachable()
         names = [volume.name for volume in new.volumes]
         pins = {name: host for name in names if (host := await self._store.pinned(name))}
-        need = Need((app.id, ""), claim_of((), new.volumes, new.resources), homes=pins)
+        need = Need(
+            (app.id, ""),
+            claim_of((), new.volumes, new.resources),
+            homes=pins,
+            failures=self._hosts.failures((app.id, "")),
+        )
+        home = self._hosts.fleet.hosts.get(pins.get(f"{app.id}.{owned.CACHE}", ""))
+        avoids_cache = home is not None and (home.facts.is_draining or is_suspect(need, home))
         host_id = place(need, self._hosts.fleet.by_load())
-        if host_id is None and pins.pop(cache := f"{app.id}.{owned.CACHE}", ""):
-            host_id = place(need, self._hosts.fleet.by_load())  # `need` has the same `pins`; a build needs no cache
+        if (host_id is None or avoids_cache) and pins.pop(cache := f"{app.id}.{owned.CACHE}", ""):
+            host_id = place(need, self._hosts.fleet.by_load()) or host_id  # `need` shares `pins`; a cache is optional
             await self._store.unpin_volume(cache)
         if host_id is None:
             raise NoHosts(why_none(need, self._hosts.fleet.by_load()), hint="hostd status, on each node")
@@ -130,6 +141,13 @@ class Jobs:
         while True:
             try:
                 return await self._hosts.start(host_id, spec)
+            except HostFull as error:
+                now = clock.now_s()
+                body = error.to_body()
+                self._hosts.refuse(
+                    Job(spec=spec, host_id=host_id, status="failed", created_at=now, ended_at=now, error=body)
+                )
+                raise HostFull(f"node {host_id}: {error.message}", hint=error.hint) from error
             except Unavailable:
                 if clock.monotonic_s() >= until_s:
                     raise

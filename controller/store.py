@@ -225,11 +225,11 @@ class ControllerStore:
     async def all_artifacts(self) -> list[Artifact]:
         return await self.list_of(keys.ARTIFACTS, Artifact)
 
-    async def forget_slugs(self, *, made_before: float) -> int:
-        """Forget the slugs that no release uses, unless they are new; return how many."""
+    async def forget_slugs(self, candidates: Collection[str]) -> int:
+        """Forget those of the `candidates` that are slugs which no release uses; return how many."""
         used = await self._used_artifacts()
         artifacts = await self.all_artifacts()
-        gone = [a for a in artifacts if a.kind == "slug" and a.id not in used and a.created_at < made_before]
+        gone = [a for a in artifacts if a.kind == "slug" and a.id not in used and a.id in candidates]
         for artifact in gone:
             await self.raw.delete(keys.artifact(artifact.id))
             self._cache.pop(keys.artifact(artifact.id), None)
@@ -469,7 +469,8 @@ class ControllerStore:
     async def prune_events(self) -> None:
         """Drop the oldest events beyond `EVENTS_MAX`."""
         found = await self.raw.range(keys.EVENTS)
-        surplus = [Delete(item.key) for item in found.items[: max(0, len(found.items) - EVENTS_MAX)]]
+        oldest_first = sorted(found.items, key=lambda item: item.mod_revision)
+        surplus = [Delete(item.key) for item in oldest_first[: max(0, len(found.items) - EVENTS_MAX)]]
         for start in range(0, len(surplus), 100):
             await self.raw.txn([], surplus[start : start + 100])
 

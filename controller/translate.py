@@ -186,6 +186,8 @@ def job_spec(
     process = release.processes[type]
     config = config_of(artifacts)
     labels = {"app": app.id, "app_name": app.name, "release": release.id, "type": type}
+    if process.is_global:
+        labels["scope"] = "global"
     env = {"PATH": DEFAULT_PATH} | config.env | release.env | process.env
     ports = ports_of(app.name, type, process, tcp_services=tcp_services)
     return JobSpec(

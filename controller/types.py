@@ -316,6 +316,8 @@ class DeploymentEvent(Strict, frozen=True, kw_only=True):
     job_type: str = ""
     job_id: str = ""
     job_state: str = ""
+    waiting: str = ""
+    """Why the next job of `job_type` cannot start yet."""
     error: str = ""
 
 

@@ -1,7 +1,7 @@
 """Reject commands from a controller that is no longer the leader.
 
-The fencing token of a leader is the ID of the lease that holds `CONTROLLER_LEADER`. The host checks the token of every command
-with a linearizable read of that key, like the sequencer check of Chubby (Burrows 2006, section 2.4).
+The fencing token of a leader is the ID of the lease that holds `CONTROLLER_LEADER`. The host checks
+every token with a linearizable read of that key, like the sequencer check of Chubby (Burrows 2006, section 2.4).
 
 The usual alternative is to store the highest token seen and reject lower ones. Asking the store is stronger:
 

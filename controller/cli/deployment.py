@@ -71,6 +71,8 @@ def _watch(session: Session, deployment: Deployment) -> str | None:
                     printed.add(event)
                     if event.job_id:
                         waiting.line(event_line(event))
+                    if event.waiting:
+                        waiting.line(f"{output.time_of_day(event.at)} ==> {event.job_type} waits: {event.waiting}")
                     if event.status == "complete":
                         return None
                     if event.status == "failed":

@@ -52,6 +52,8 @@ class Facts:
     tags: Mapping[str, str] = field(default_factory=dict)
     is_draining: bool = False
     is_reachable: bool = True
+    is_sick: bool = False
+    """It has a condition that blocks placement."""
 
 
 @dataclass

@@ -10,14 +10,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from controller.bell import Bell
 from controller.errors import JobNotFound
 from controller.leader import fencing_token
 from controller.scheduler.diff import Group, SeenJob
-from controller.scheduler.fleet import Facts, Fleet, claim_of
+from controller.scheduler.fleet import Facts, Fleet, Kind, claim_of, kind_of
 from controller.translate import ORIGIN_BOOTSTRAP, Place, place_of, state_of
 from discovery.client import Services
 from discovery.types import Instance
@@ -36,6 +37,28 @@ SETTLED_S = 4.0
 """How long after a host is gone its jobs may still run: hostd ends a singleton a little before its lease can end."""
 
 
+FAILURE_MEMORY_S = 600.0
+"""How long a failed start or an OOM kill counts against a host, for that app and process type only."""
+_FAILURES_MAX = 1000
+
+
+class Times(NamedTuple):
+    """When a job was created and last changed, on this controller's monotonic clock.
+
+    `is_live` is false if we only know the job from a host's first snapshot. The times then come from its age on the
+    host's own clock, and are never in the future.
+    """
+
+    created_s: float = 0.0
+    changed_s: float = 0.0
+    is_live: bool = False
+
+
+def may_be_node_fault(job: Job) -> bool:
+    """Return whether a job ended in a way that another node might avoid."""
+    return job.status == "failed" or job.end_reason == "oom"
+
+
 class Host:
     """One host as seen last. `is_current` while its watch is connected and past the snapshot.
 
@@ -48,6 +71,7 @@ class Host:
         self.place: Place = place_of(instance)
         self.client = client
         self.jobs: dict[str, Job] = {}
+        self.times: dict[str, Times] = {}
         self.is_current = False
         self.was_current = False
         self.since = clock.monotonic_s()
@@ -71,6 +95,7 @@ class Host:
             tags=node.tags if node else {},
             is_draining=node is not None and node.is_draining,
             is_reachable=self.is_current,
+            is_sick=any(each.blocks_placement for each in self.conditions),
         )
 
 
@@ -80,7 +105,7 @@ def group_of(job: Job) -> Group:
     return Group(*(labels.get(name, "") if "app" in labels else "" for name in ("app", "release", "type")))
 
 
-def seen(job: Job, host_id: str) -> SeenJob:
+def seen(job: Job, host_id: str, created_s: float) -> SeenJob:
     """Return what the scheduler has to know of a job that a host has."""
     spec = job.spec
     return SeenJob(
@@ -88,7 +113,7 @@ def seen(job: Job, host_id: str) -> SeenJob:
         group_of(job),
         host_id,
         state_of(job),
-        job.created_at,
+        created_s,
         spec.labels.get("origin") == ORIGIN_BOOTSTRAP,
         spec.is_singleton,
         claim_of(spec.ports, spec.volumes, spec.resources, is_platform=bool(spec.mounts)),
@@ -109,6 +134,8 @@ class Hosts:
         self.all: dict[str, Host] = {}
         self._is_listed = False
         self._refused: deque[Job] = deque(maxlen=_REFUSED_MAX)
+        self._refused_times: dict[str, Times] = {}
+        self._failures: deque[tuple[float, Kind, str]] = deque(maxlen=_FAILURES_MAX)
         self._told: set[str] = set()
         self.bell = Bell()
         self.listener: Callable[[Job | None, Job, bool], None] | None = None
@@ -149,6 +176,16 @@ class Hosts:
             if job_id in host.jobs:
                 return host
         raise JobNotFound(f"no job {job_id[:80]!r}", hint="flynn ps lists the jobs of an app")
+
+    def times(self, job: Job) -> Times:
+        """Return the times of a job. Its own are on its host's wall clock, and must not decide anything here."""
+        host = self.all.get(job.host_id)
+        return (host.times.get(job.spec.id) if host else None) or self._refused_times.get(job.spec.id, Times())
+
+    def failures(self, kind: Kind) -> Counter[str]:
+        """Return by host how many jobs of one app and process type recently failed to start or ran out of memory."""
+        since_s = clock.monotonic_s() - FAILURE_MEMORY_S
+        return Counter(host_id for at_s, each, host_id in self._failures if each == kind and at_s > since_s)
 
     def was_told(self, job_id: str) -> bool:
         """Return whether somebody stopped the job, as far as we saw."""
@@ -202,7 +239,10 @@ class Hosts:
 
     def refuse(self, job: Job) -> None:
         """Remember a job that its host would not take, so that people and the deployer see why."""
+        if len(self._refused) == _REFUSED_MAX:
+            self._refused_times.pop(self._refused[0].spec.id, None)
         self._refused.append(job)
+        self._refused_times[job.spec.id] = Times(clock.monotonic_s(), clock.monotonic_s(), True)
         self._tell(None, job, is_live=True)
 
     # following
@@ -281,7 +321,7 @@ class Hosts:
                         self._forget(host, event.job.spec.id)
                     elif event.job is not None:
                         missing.discard(event.job.spec.id)
-                        self._note(host, event.job, is_live=host.was_current)
+                        self._note(host, event.job, is_live=host.was_current, host_now=event.at)
                 reason = "it ended the stream"
             except ServiceError as error:
                 reason = error.message
@@ -294,24 +334,31 @@ class Hosts:
 
     def _forget(self, host: Host, job_id: str) -> None:
         host.jobs.pop(job_id, None)
+        host.times.pop(job_id, None)
         self.fleet.remove(job_id)
         self._told.discard(job_id)
         self.bell.ring()
 
-    def _note(self, host: Host, job: Job, *, is_live: bool = True) -> None:
+    def _note(self, host: Host, job: Job, *, is_live: bool = True, host_now: float = 0.0) -> None:
         before = host.jobs.get(job.spec.id)
         if before == job or (before is not None and before.status in ENDED and job.status not in ENDED):
             return  # nothing new, or an answer older than what the stream said
         host.jobs[job.spec.id] = job
+        now_s = clock.monotonic_s()
+        created_s = host.times[job.spec.id].created_s if before else now_s - max(0.0, host_now - job.created_at)
+        age_s = 0.0 if is_live else max(0.0, host_now - (job.ended_at or job.started_at or job.created_at))
+        host.times[job.spec.id] = Times(created_s, now_s - age_s, is_live)
         if job.status in ENDED:
             self.fleet.remove(job.spec.id)
         else:
-            self.fleet.put(seen(job, host.id))
+            self.fleet.put(seen(job, host.id, created_s))
         if job.status == "stopping":
             self._told.add(job.spec.id)
         self._tell(before, job, is_live=is_live)
 
     def _tell(self, before: Job | None, job: Job, *, is_live: bool) -> None:
+        if may_be_node_fault(job) and (before is None or before.status not in ENDED):
+            self._failures.append((self.times(job).changed_s, kind_of(group_of(job)), job.host_id))
         if self.listener:
             self.listener(before, job, is_live)
         self.bell.ring()

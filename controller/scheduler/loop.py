@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
@@ -18,17 +18,17 @@ from controller import translate
 from controller.scheduler import backoff
 from controller.scheduler.backoff import Ends
 from controller.scheduler.diff import Group, Plan, SeenJob, Start, Stop, diff
-from controller.scheduler.fleet import claim_of, kind_of
+from controller.scheduler.fleet import Kind, claim_of, kind_of
 from controller.scheduler.hosts import Hosts, group_of
-from controller.scheduler.place import Need, crowded, place, why_none
-from controller.scheduler.removal import Removal
+from controller.scheduler.place import Need, crowded, evens_load, is_suspect, place, why_none
+from controller.scheduler.removal import Ages, Removal
 from controller.scheduler.wanted import Wanted
 from controller.store import ControllerStore, event_put
 from controller.types import App, Artifact, ProcessType, Release
 from discovery.types import Put
 from discovery.wire import clock
 from discovery.wire.errors import NotFound, ServiceError
-from hostd.errors import StaleLeader
+from hostd.errors import HostFull, StaleLeader
 from hostd.types import ENDED, Job, JobSpec
 from router.client import Routes
 
@@ -44,6 +44,11 @@ STOP_S = 10.0
 AGAIN_S = 1.0
 SPREAD_S = 30.0
 """How long all jobs of a group have to be there before one of them moves to a host that has fewer."""
+REBALANCE_S = 3.0
+"""The pause between two moves that even out the load across apps."""
+MOVE_TIMEOUT_S = 120.0
+MOVE_AGAIN_S = 600.0
+"""How long a process type stays put after such a move, whether that worked or not."""
 EVENTS_AT_ONCE = 50
 EVENTS_WAITING_MAX = 2000
 
@@ -72,6 +77,12 @@ class Scheduler:
         self._starting: dict[str, asyncio.Task[None]] = {}
         self._stopping: set[str] = set()
         self._moving: set[str] = set()
+        self._rebalanced: tuple[str, float] = ("", 0.0)
+        """The job that was last chosen to even out the load, and when."""
+        self._rebalance_at = 0.0
+        self._moved_at: dict[Kind, float] = {}
+        self._usable_hosts = Ages()
+        self._orphan_routes = Ages()
         self._later: dict[str, float] = {}
         """Apps to compare again at a time, whatever happens."""
         self._everything_at = 0.0
@@ -125,15 +136,17 @@ class Scheduler:
         """Compare what is due and act; return for how long nothing will change by itself."""
         if not self._wanted.is_current or not self._hosts.is_known(UNKNOWN_HOST_PATIENCE_S):
             return AGAIN_S
-        now = clock.now_s()
+        now = clock.monotonic_s()
         self._tcp_services = None
+        if now >= self._rebalance_at:
+            await self._rebalance(now)
         for app_id in self._due(now):
             await self._compare(app_id, now)
         waiting = {app_id: {group.type: why for group, why in found.items()} for app_id, found in self.waiting.items()}
         if waiting != self._told_waiting:
             await self._store.set_waiting(waiting)
             self._told_waiting = waiting
-        return max(0.05, min([self._everything_at, *self._later.values()]) - clock.now_s())
+        return max(0.05, min([self._everything_at, self._rebalance_at, *self._later.values()]) - clock.monotonic_s())
 
     def _due(self, now: float) -> list[str]:
         """Return the apps to compare: what has changed, what waits for a host if there is room, and at times all."""
@@ -188,11 +201,58 @@ class Scheduler:
             if not is_steady or any(job.is_singleton or job.claim.is_bound for job in jobs):
                 continue
             process = await self._process(group)
-            need = need_of(group, process, self._wanted.pins) if process else None
+            need = need_of(group, process, self._wanted.pins, self._hosts) if process else None
             if need and (mover := crowded(jobs, need, self._fleet.by_load())):
                 log.info("%s moves from %s to a node that has fewer of its kind", mover.id, mover.host_id)
                 self._moving.add(mover.id)
                 self._compare_at(app_id, now)
+
+    async def _rebalance(self, now: float) -> None:
+        """Move one job at a time, of any app, to a much less loaded host. Its successor is up before it stops."""
+        fleet = self._fleet
+        usable = [
+            host.id
+            for host in fleet.hosts.values()
+            if host.facts.is_reachable and not host.facts.is_sick and not host.facts.is_draining
+        ]
+        settled = self._usable_hosts.older_than(SPREAD_S, usable)  # a node that flaps gets nothing
+        self._rebalance_at = now + REBALANCE_S
+        if (last := fleet.jobs.get(self._rebalanced[0])) and last.id in self._moving:
+            if now - self._rebalanced[1] > MOVE_TIMEOUT_S:
+                self._moving.discard(last.id)  # its successor did not come up, and is surplus now
+                self._compare_at(last.group.app_id, now)
+            return
+        self._moved_at = {kind: at for kind, at in self._moved_at.items() if now - at < MOVE_AGAIN_S}
+        if len(settled) > 1 and (job := await self._job_to_rebalance(settled, now)):
+            log.info("moving %s from %s to a less loaded node", job.id, job.host_id)
+            self._moving.add(job.id)
+            self._rebalanced, self._moved_at[kind_of(job.group)] = (job.id, now), now
+            self._compare_at(job.group.app_id, now)
+        else:
+            self._rebalance_at = now + COMPARE_S
+
+    async def _job_to_rebalance(self, settled: Collection[str], now: float) -> SeenJob | None:
+        fleet, load = self._fleet, Counter[str]()
+        jobs = [job for job in fleet.jobs.values() if job.group.type and job.state != "stopping"]
+        for job in jobs:
+            load[job.host_id] += job.claim.cpu_millis
+        per_cpu = {id: load[id] / fleet.hosts[id].facts.cpus for id in settled}
+        lowest = min(per_cpu.values())
+        busy_apps = {each.app_id for each in self._wanted.unfinished()}
+        busy_apps |= {job.group.app_id for job in jobs if job.state != "up" or now - job.created_at < SPREAD_S}
+        for job in sorted(jobs, key=lambda job: (-per_cpu.get(job.host_id, 0), job.id)):
+            if per_cpu.get(job.host_id, 0) <= lowest:
+                break
+            is_fixed = job.is_singleton or job.claim.is_bound or kind_of(job.group) in self._moved_at
+            process = None if is_fixed or job.group.app_id in busy_apps else await self._process(job.group)
+            if process is None or process.is_global or job.id not in fleet.jobs:
+                continue
+            need = need_of(job.group, process, {}, self._hosts)
+            target = fleet.hosts.get(place(need, fleet.by_load()) or "")
+            is_fit = target is not None and target.id in settled and not is_suspect(need, target)
+            if target and is_fit and evens_load(job, fleet.hosts[job.host_id], target, load):
+                return job
+        return None
 
     def _compare_at(self, app_id: str, at: float) -> None:
         self._later[app_id] = min(at, self._later.get(app_id, at))
@@ -259,10 +319,10 @@ class Scheduler:
         group, fleet, process = start.group, self._fleet, source.process
         pins = {} if process.is_global else self._wanted.pins  # what runs on each node has a volume on each
         if process.is_singleton and (unsettled_s := self._hosts.unsettled_s()):
-            self._compare_at(group.app_id, clock.now_s() + unsettled_s)
+            self._compare_at(group.app_id, clock.monotonic_s() + unsettled_s)
             return "it may still run on a node that was lost a moment ago"
         for _ in range(start.count):
-            need = need_of(group, process, pins)
+            need = need_of(group, process, pins, self._hosts)
             host_id = place(need, fleet.by_load(start.host_id))
             if host_id is None:
                 return why_none(need, fleet.by_load(start.host_id))
@@ -277,7 +337,9 @@ class Scheduler:
                 id=translate.job_id(source.app.name, group.type, secrets.token_hex(5)),
                 tcp_services=self._tcp_services or (),
             )
-            fleet.put(SeenJob(spec.id, group, host_id, "pending", clock.now_s(), False, spec.is_singleton, need.claim))
+            fleet.put(
+                SeenJob(spec.id, group, host_id, "pending", clock.monotonic_s(), False, spec.is_singleton, need.claim)
+            )
             self._starting[spec.id] = self._tasks.create_task(self._start(host_id, spec, new_volumes))
         return ""
 
@@ -297,7 +359,7 @@ class Scheduler:
                 except ServiceError as error:
                     attempts += 1
                     is_last = attempts >= START_ATTEMPTS_MAX and not spec.is_singleton  # that one may have started
-                    if spec.id in self._fleet.jobs and (is_last or not error.retry):
+                    if spec.id in self._fleet.jobs and (is_last or not error.retry or isinstance(error, HostFull)):
                         self._refused(host_id, spec, error)
                         return
                     log.warning("start %s: %s", spec.id, error.message)
@@ -336,7 +398,7 @@ class Scheduler:
         except (ServiceError, TimeoutError) as error:
             log.warning("stop %s: %s", stop.job_id, error)
             if job is not None:
-                self._compare_at(job.group.app_id, clock.now_s() + AGAIN_S)
+                self._compare_at(job.group.app_id, clock.monotonic_s() + AGAIN_S)
         finally:
             self._stopping.discard(stop.job_id)
             self._hosts.bell.ring()
@@ -361,7 +423,7 @@ class Scheduler:
         up_s = job.ended_at - job.started_at if job.started_at else 0.0
         ends = self._ends[group.app_id]
         ends[group] = backoff.after_end(
-            ends.get(group, Ends()), up_s=up_s, at=job.ended_at, is_lost=job.end_reason == "lost"
+            ends.get(group, Ends()), up_s=up_s, at=self._hosts.times(job).changed_s, is_lost=job.end_reason == "lost"
         )
 
     async def _write_events(self) -> None:
@@ -392,14 +454,13 @@ class Scheduler:
         for group in [group for group in self._tags_if_global if group.app_id not in self._wanted.apps]:
             del self._tags_if_global[group]
         await self._removal.sweep()
-        for route in await self._routes.list():
-            is_orphan = route.owner and route.owner not in self._wanted.apps
-            if is_orphan and clock.now_s() - route.created_at > SWEEP_S:
-                log.info("route %s belongs to no app", route.id)
-                await self._routes.remove(route.id)
+        orphans = [each.id for each in await self._routes.list() if each.owner and each.owner not in self._wanted.apps]
+        for route_id in self._orphan_routes.older_than(SWEEP_S, orphans):
+            log.info("route %s belongs to no app", route_id)
+            await self._routes.remove(route_id)
 
 
-def need_of(group: Group, process: ProcessType, pins: Mapping[str, str]) -> Need:
+def need_of(group: Group, process: ProcessType, pins: Mapping[str, str], hosts: Hosts) -> Need:
     """Return what a job of a formation wants of its host; `pins` are the hosts of volumes."""
     return Need(
         kind_of(group),
@@ -407,4 +468,5 @@ def need_of(group: Group, process: ProcessType, pins: Mapping[str, str]) -> Need
         process.tags,
         {volume.name: pins[volume.name] for volume in process.volumes if volume.name in pins},
         process.is_global,
+        hosts.failures(kind_of(group)),
     )

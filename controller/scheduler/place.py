@@ -1,7 +1,8 @@
 """Picks the host for a job, or says why none will do; pure. Called by `loop`, and by `jobs` for one-off jobs.
 
-`refusal` has the constraints. Of the hosts that meet them, the one with the fewest jobs of that kind wins,
-then the least loaded, then the lowest id.
+`refusal` has the constraints. Of the hosts that meet them, a healthy one wins, then the one where that kind failed
+least often, then the one with the fewest jobs of that kind, then the least loaded, then the lowest id. Health is only a
+preference, so jobs still start if every node is sick, or if their volume is on a sick one.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from controller.scheduler.diff import Claim, SeenJob
-from controller.scheduler.fleet import Host, Kind
+from controller.scheduler.fleet import Host, Kind, kind_of
 from hostd.types import MIB
 
 NAMED_MAX = 3
@@ -27,6 +28,8 @@ class Need:
     tags: Mapping[str, str] = field(default_factory=dict)
     homes: Mapping[str, str] = field(default_factory=dict)
     is_global: bool = False
+    failures: Mapping[str, int] = field(default_factory=dict)
+    """Recent failures of this kind of job, by host."""
 
 
 def refusal(need: Need, host: Host) -> str:
@@ -37,7 +40,7 @@ def refusal(need: Need, host: Host) -> str:
             return f"volume {volume.removeprefix(need.kind[0] + '.')} is on {home}"
     if not facts.is_reachable:
         return "does not answer"
-    if facts.is_draining and not need.is_global:  # what runs on every host does so until that one goes
+    if facts.is_draining and not need.is_global and not need.homes:  # neither of these can run elsewhere
         return "is being drained"
     for name, value in need.tags.items():
         if facts.tags.get(name) != value:
@@ -52,14 +55,32 @@ def refusal(need: Need, host: Host) -> str:
 def place(need: Need, hosts: Iterable[Host]) -> str | None:
     """Return the id of the host to use, or `None` when none will do. The least loaded of `hosts` has to come first."""
     best: Host | None = None
-    fewest = 0
+    lowest = (False, 0, 0)
     for host in hosts:
-        count = host.by_kind.get(need.kind, 0)
-        if (best is None or count < fewest) and not refusal(need, host):
-            best, fewest = host, count
-            if not count:
+        cost = (host.facts.is_sick, need.failures.get(host.id, 0), host.by_kind.get(need.kind, 0))
+        if (best is None or cost < lowest) and not refusal(need, host):
+            best, lowest = host, cost
+            if not any(cost):
                 break
     return best.id if best is not None else None
+
+
+def is_suspect(need: Need, host: Host) -> bool:
+    """Return whether a host is only a last resort for this job."""
+    return host.facts.is_sick or bool(need.failures.get(host.id))
+
+
+def evens_load(job: SeenJob, source: Host, target: Host, cpu_millis: Mapping[str, int]) -> bool:
+    """Return whether moving a job evens out the load of two hosts; `cpu_millis` is the lasting load by host.
+
+    The source must stay ahead by one more such job, because a deploy alone can leave a gap of two. No move makes the
+    job's own kind less even, and each lowers the sum of load squared per CPU, so moves cannot go in circles.
+    """
+    kind, weight = kind_of(job.group), job.claim.cpu_millis
+    if target.by_kind.get(kind, 0) >= source.by_kind.get(kind, 0):
+        return False
+    after = (cpu_millis.get(target.id, 0) + weight) / target.facts.cpus
+    return weight > 0 and after <= (cpu_millis[source.id] - 2 * weight) / source.facts.cpus
 
 
 def crowded(jobs: Sequence[SeenJob], need: Need, hosts: Iterable[Host]) -> SeenJob | None:
@@ -68,7 +89,7 @@ def crowded(jobs: Sequence[SeenJob], need: Need, hosts: Iterable[Host]) -> SeenJ
     if max(counts.values(), default=0) < 2:
         return None
     most, host_id = max((count, host_id) for host_id, count in counts.items())
-    better = place(need, hosts)
+    better = place(need, (host for host in hosts if not is_suspect(need, host)))
     if better is None or counts[better] > most - 2:
         return None
     return max((job for job in jobs if job.host_id == host_id), key=lambda job: (job.created_at, job.id))

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
-from controller import owned
+from controller import keys, owned
 from controller.scheduler.hosts import Hosts
 from controller.scheduler.wanted import Wanted
 from controller.store import ControllerStore
@@ -40,6 +40,19 @@ def stale(releases: Sequence[Release], slugs: Collection[str], active: Collectio
     return [release for release in releases if of[release.id] in idle[kept_max:]]
 
 
+class Ages:
+    """Measures on the monotonic clock how long things have existed. Their own timestamps come from other nodes."""
+
+    def __init__(self) -> None:
+        self._first_seen_s: dict[str, float] = {}
+
+    def older_than(self, age_s: float, ids: Iterable[str]) -> set[str]:
+        """Return those of `ids` that were in every call for at least `age_s`, and forget all that are not in `ids`."""
+        now_s = clock.monotonic_s()
+        self._first_seen_s = {id: self._first_seen_s.get(id, now_s) for id in ids}
+        return {id for id, seen_s in self._first_seen_s.items() if now_s - seen_s >= age_s}
+
+
 class Removal:
     """What the leading controller removes."""
 
@@ -47,6 +60,7 @@ class Removal:
         self._store = store
         self._wanted = wanted
         self._hosts = hosts
+        self._deleted_apps, self._releases, self._slugs = Ages(), Ages(), Ages()
 
     async def run(self) -> None:
         """Remove until cancelled."""
@@ -61,8 +75,8 @@ class Removal:
     async def turn(self) -> None:
         """Finish with every deleted app whose last job has ended."""
         living = {job.spec.labels.get("app") for job in self._hosts.jobs() if job.status not in ENDED}
-        for app_id, deleted_at in list(self._wanted.deleted_apps.items()):
-            if app_id not in living and clock.now_s() - deleted_at > TURN_S:
+        for app_id in self._deleted_apps.older_than(TURN_S, self._wanted.deleted_apps):
+            if app_id not in living:
                 names = await self._store.left_volumes(app_id)
                 names |= {name for name in self._wanted.pins if owned.is_of(app_id, name)}
                 if all([await self._remove(name) for name in sorted(names)]):
@@ -73,14 +87,16 @@ class Removal:
 
     async def sweep(self) -> None:
         """Forget releases that are too old to roll back to, then the slugs that no release uses."""
-        before = clock.now_s() - SLUG_KEEP_S
+        old = self._releases.older_than(
+            SLUG_KEEP_S, [each.id for each in await self._store.list_of(keys.RELEASES, Release)]
+        )
         slugs = {artifact.id for artifact in await self._store.all_artifacts() if artifact.kind == "slug"}
         for app in list(self._wanted.apps.values()):
             releases = await self._store.releases(app.id)
             for release in stale(releases, slugs, self._active(app), _kept_max(app)):
-                if release.created_at < before and await self._store.remove_release(app, release.id):
+                if release.id in old and await self._store.remove_release(app, release.id):
                     log.info("release v%d of %s is removed: newer ones are kept", release.number, app.name)
-        await self._store.forget_slugs(made_before=before)
+        await self._store.forget_slugs(self._slugs.older_than(SLUG_KEEP_S, slugs))
 
     def _active(self, app: App) -> set[str]:
         formations = [each for each in self._wanted.formations_of(app.id) if each.processes]

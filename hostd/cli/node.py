@@ -13,13 +13,15 @@ from typing import Any
 
 import msgspec
 
+from discovery.wire.blocking import BlockingCaller
 from discovery.wire.config import add_flags
+from discovery.wire.errors import ServiceError
 from discovery.wire.version import VERSION
 from hostd.cli.command import add
 from hostd.cli.connect import caller_of, labels_of, local_config
-from hostd.cli.output import print_json
+from hostd.cli.output import print_json, print_table
 from hostd.config import LEAN_MALLOC, SETTINGS
-from hostd.types import HostStatus, Node
+from hostd.types import HostStatus, Job, JobSpec, Node
 
 _DRAIN = "Jobs with a volume or a fixed port stay where they are until the node goes, and so do one-off jobs."
 
@@ -91,8 +93,32 @@ def drain(arguments: argparse.Namespace) -> None:
     change_node(arguments, lambda node: msgspec.structs.replace(node, is_draining=is_draining))
     if is_draining:
         print(f"{arguments.node_id} gets no new jobs, and those that can run elsewhere move now")
+        _list_staying(arguments)
     else:
         print(f"{arguments.node_id} gets new jobs again")
+
+
+def why_it_stays(spec: JobSpec) -> str:
+    """Return why draining does not move a job, or an empty string if it does."""
+    if spec.labels.get("scope") == "global" or spec.labels.get("origin") == "bootstrap":
+        return "runs on every node"
+    if not spec.labels.get("type"):
+        return "one-off job, runs until it ends"
+    if spec.volumes:
+        return f"its volume at {spec.volumes[0].path} is on this node"
+    fixed = [port.number for port in spec.ports if port.number and not port.is_shared]
+    return f"has the fixed port {fixed[0]}" if fixed else ""
+
+
+def _list_staying(arguments: argparse.Namespace) -> None:
+    node = BlockingCaller(f"unix://{local_config(arguments).api_socket.parent}/nodes/{arguments.node_id}.sock")
+    try:
+        jobs = node.request("GET", "/jobs?active", into=list[Job])
+    except ServiceError:
+        print(f"cannot list the jobs that stay: {arguments.node_id} does not answer", file=sys.stderr)
+        return
+    if rows := [(job.spec.id, why) for job in jobs if (why := why_it_stays(job.spec))]:
+        print_table(("JOB THAT STAYS", "REASON"), rows)
 
 
 def tag(arguments: argparse.Namespace) -> None:

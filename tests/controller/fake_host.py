@@ -25,7 +25,7 @@ from discovery.types import Instance
 from discovery.wire import attach, clock
 from discovery.wire.errors import ErrorBody, NotFound, Unavailable
 from discovery.wire.serve import SENT, Call, Endpoint, application, frames, listen_unix, open_websocket, send_events
-from hostd.errors import InvalidSpec, JobNotFound, PortTaken, VolumeInUse
+from hostd.errors import HostFull, InvalidSpec, JobNotFound, PortTaken, VolumeInUse
 from hostd.fencing import Fence
 from hostd.node.authority import ensure_node
 from hostd.types import API_VERSION, ENDED, Condition, HostStatus, Image, Job, JobEvent, JobSpec, Layer, LogLine
@@ -51,6 +51,7 @@ class FakeHost:
         self.has_stuck_volumes = False
         self.stop_s = 0.0
         self.start_s = 0.0
+        self.is_full = False
         self.starting_up = 0
         self.history: list[tuple[str, str, str]] = []
         self._programs = programs
@@ -223,6 +224,8 @@ class FakeHost:
     async def start(self, call: Call) -> Job:
         spec: JobSpec = call.body
         await asyncio.sleep(self.start_s)
+        if self.is_full:
+            raise HostFull("the disk is full")
         if self.starting_up:
             self.starting_up -= 1
             raise Unavailable("this host is starting up")

@@ -38,6 +38,8 @@ def pass_hours(monkeypatch: pytest.MonkeyPatch) -> Pass:
     offsets_s = [4200 - real() % 3600]
     monkeypatch.setattr(clock, "now_s", lambda: real() + sum(offsets_s))
     monkeypatch.setattr(cron, "TURN_S", 0.02)
+    monkeypatch.setattr(cron, "JUMP_PAUSE_S", 0.0)
+    monkeypatch.setattr(cron, "REVIEW_S", 0.1)
     return lambda hours: offsets_s.append(hours * 3600)
 
 
@@ -124,7 +126,7 @@ async def test_after_an_outage_the_last_time_runs_late_and_the_others_are_missed
 async def test_runs_do_not_overlap_and_one_that_hangs_is_stopped(
     pass_hours: Pass, controller: Controller, client: ControllerClient, host: FakeHost
 ) -> None:
-    hanging = replace(HOURLY, args=("serve",), timeout_s=2.25 * 3600)
+    hanging = replace(HOURLY, args=("serve",), timeout_s=4)
     await Schedules(controller.store).add(await running_app(client, host, 0), hanging)
     pass_hours(1)
     await until(controller, "running")
@@ -133,7 +135,6 @@ async def test_runs_do_not_overlap_and_one_that_hangs_is_stopped(
     pass_hours(1)
     assert (await until(controller, "missed", "running")).runs[0].reason == "the run before has not ended"
     assert len(host.jobs) == 1
-    pass_hours(0.5)
     assert "timeout" in (await until(controller, "running", "missed", "failed")).runs[2].reason
 
 
@@ -170,3 +171,28 @@ async def test_schedules_have_one_name_and_go_with_their_app(client: ControllerC
         await schedules.remove(app, "other")
     await client.delete_app(app.id)
     assert not (await store.raw.range(keys.SCHEDULES)).items
+
+
+@pytest.mark.parametrize(("error_hours", "before"), [(48, ("done", "missed", "done")), (-48, ("done",))])
+async def test_runs_resume_after_a_wrong_clock_is_corrected(
+    pass_hours: Pass,
+    controller: Controller,
+    client: ControllerClient,
+    host: FakeHost,
+    error_hours: int,
+    before: tuple[str, ...],
+) -> None:
+    await Schedules(controller.store).add(await running_app(client, host, 0), HOURLY)
+    pass_hours(1)
+    await until(controller, "done")
+    for hours in (error_hours, -error_hours):
+        pass_hours(hours)
+        await eventually(
+            "the next run is due within the hour",
+            lambda: all(0 < each.due_at - clock.now_s() < 3600 for each in controller.wanted.schedules.values()),
+        )
+        if hours == error_hours:
+            await until(controller, *before)
+    assert len(host.jobs) == before.count("done")
+    pass_hours(1)
+    await eventually("it runs on time", lambda: len(host.jobs) == before.count("done") + 1)

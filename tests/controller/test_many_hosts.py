@@ -18,7 +18,7 @@ from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire.errors import Invalid
 from hostd.client import Nodes
-from hostd.types import ENDED, Node, Port, VolumeMount
+from hostd.types import ENDED, Condition, Node, Port, VolumeMount
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import Discovery, eventually, new_release
 from tests.controller.fake_host import FakeHost
@@ -245,3 +245,65 @@ async def test_a_host_that_returns_empty_gets_its_share_again(
     await asyncio.sleep(1.5)  # nothing moves to and fro
     assert ups(host, other) == (2, 2)
     assert (len(host.starts), len(other.starts)) == (4, 2)
+
+
+async def test_jobs_avoid_a_sick_node_unless_all_are_sick(
+    client: ControllerClient, host: FakeHost, other: FakeHost, controller: Controller
+) -> None:
+    for each, name, expected in ((host, "first", (0, 2)), (other, "second", (1, 3))):
+        await each.report(Condition("disk", "the disk is full", blocks_placement=True))
+        await eventually("it is known", lambda id=each.id: controller.hosts.all[id].conditions)  # type: ignore[misc]
+        await running(client, name, 2)
+        await eventually("they are up", lambda expected=expected: ups(host, other) == expected)  # type: ignore[misc]
+
+
+async def test_failed_starts_are_retried_on_another_node_and_affect_no_other_app(
+    client: ControllerClient, host: FakeHost, other: FakeHost
+) -> None:
+    host.is_full = True
+    app = await running(client, "example", 2)
+    await eventually("both are on the other", lambda: ups(host, other) == (0, 2), 10)
+    assert (await client.run_job(app.id, NewJob(args=("exit",), is_detached=True))).host_id == "two"
+    host.is_full = False
+    await running(client, "second", 2)
+    await eventually("another app uses both", lambda: ups(host, other) == (1, 3))
+
+
+async def test_a_host_whose_clock_is_ahead_does_not_delay_restarts(client: ControllerClient, host: FakeHost) -> None:
+    await running(client, "example", 1)
+    await eventually("it is up", host.up)
+    ended_at = clock.now_s() + 2 * 86400
+    host.emit("ended", msgspec.structs.replace(host.up()[0], status="crashed", is_up=False, ended_at=ended_at))
+    await eventually("it is replaced", host.up, 10)
+
+
+async def test_an_app_with_a_volume_restarts_and_runs_commands_on_its_drained_node(
+    client: ControllerClient, host: FakeHost, nodes: Nodes, controller: Controller
+) -> None:
+    app = await running(client, "data", 1, volumes=(VolumeMount(name="data", path="/data"),))
+    await eventually("it is up", host.up)
+    await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=True))
+    await eventually("it is known", lambda: controller.hosts.fleet.hosts["one"].facts.is_draining)
+    host.end(host.up()[0].spec.id)
+    await eventually("it is replaced", host.up, 10)
+    assert (await client.run_job(app.id, NewJob(args=("exit",), is_detached=True))).host_id == "one"
+
+
+async def test_apps_with_one_job_spread_over_a_node_that_returns(
+    client: ControllerClient, host: FakeHost, other: FakeHost, gone: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("SPREAD_S", "COMPARE_S", "REBALANCE_S"):
+        monkeypatch.setattr(loop, name, 0.2)
+    await gone.aclose()
+    await running(client, "data", 1, volumes=(VolumeMount(name="data", path="/data"),))
+    for number in range(7):
+        await running(client, f"app{number}", 1)
+    await eventually("all on one", lambda: ups(host, other) == (8, 0))
+    await gone.enter_async_context(other.registered())
+    async with asyncio.timeout(30):
+        while ups(host, other) != (5, 3):
+            assert sum(ups(host, other)) in (8, 9)
+            await asyncio.sleep(0.005)
+    await asyncio.sleep(1.5)  # nothing moves back
+    assert (len(host.starts), len(other.starts)) == (8, 3)
+    assert not any(spec.volumes for spec in other.starts)

@@ -25,7 +25,6 @@ from controller.types import (
     Release,
     Scale,
 )
-from discovery.wire import clock
 from hostd.types import MIB, Layer, VolumeMount
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import KEY, Discovery, eventually, new_release, running_controller
@@ -117,13 +116,13 @@ async def test_slugs_that_no_release_names_are_forgotten(client: ControllerClien
     used, unused = [await client.create_artifact(NewArtifact(kind="slug", layers=layers)) for _ in range(2)]
     image = await client.create_artifact(NewArtifact(kind="image", layers=layers))
     await client.create_release(app.id, NewRelease(artifact_ids=(used.id,)))
-    assert await controller.store.forget_slugs(made_before=unused.created_at) == 0  # too new
-    assert await controller.store.forget_slugs(made_before=clock.now_s() + 1) == 1
+    assert await controller.store.forget_slugs(()) == 0  # too new
+    assert await controller.store.forget_slugs({used.id, unused.id, image.id}) == 1
     assert {artifact.id for artifact in await client.artifacts()} == {used.id, image.id}
     with pytest.raises(ArtifactNotFound):
         await client.create_release(app.id, NewRelease(artifact_ids=(unused.id,)))
     await client.delete_app("example")
-    assert await controller.store.forget_slugs(made_before=clock.now_s() + 1) == 1
+    assert await controller.store.forget_slugs({used.id, unused.id, image.id}) == 1
     assert {artifact.id for artifact in await client.artifacts()} == {image.id}
 
 

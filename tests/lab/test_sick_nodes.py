@@ -1,0 +1,97 @@
+"""Three real nodes: the leading controller's node freezes, fills its disk, and gets a wrong clock."""
+
+from __future__ import annotations
+
+import base64
+import json
+
+import pytest
+
+from hostd.types import CONTROLLER_LEADER, Job
+from tests.e2e.lab import wait_until
+from tests.lab.conftest import is_serving
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
+PUSH = """
+cd hello
+export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'
+git commit -q --allow-empty -m Again && git push flynn main
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def three(lab: Lab, node: Machine) -> None:
+    for _ in range(2):
+        lab.add_node()
+    apps = ("controller", "blobstore", "router", "gitreceive")
+    wait_until("c has its layers", lambda: all(any(j.is_up for j in jobs_on(lab["c"], app)) for app in apps), 120)
+    lab["c"].install_clock()
+    for each in lab.machines():
+        wait_until("it serves", lambda each=each: is_serving(each), 90)  # type: ignore[misc]
+
+
+def jobs_on(machine: Machine, app: str) -> list[Job]:
+    jobs = machine.ask("api/hostd.sock", "/jobs?active", list[Job])
+    return [job for job in jobs if job.spec.labels.get("app_name") == app]
+
+
+def leader(machines: list[Machine]) -> Machine | None:
+    request = {"key": base64.b64encode(CONTROLLER_LEADER.encode()).decode()}
+    found = machines[0].ask("discovery/discovery.sock", "/v3/kv/range", dict, request).get("kvs")
+    holder = base64.b64decode(found[0]["value"]).decode() if found else ""
+    return next((each for each in machines if holder in {job.spec.id for job in jobs_on(each, "controller")}), None)
+
+
+def web_jobs(machine: Machine) -> dict[str, str]:
+    listed = json.loads(machine.run("flynn", "-a", "hello", "ps", "--json", timeout_s=30))
+    return {job["id"]: job["host_id"] for job in listed if job["state"] == "up" and job["type"] == "web"}
+
+
+def test_a_thawed_leader_stops_nothing_that_was_deployed_meanwhile(lab: Lab) -> None:
+    wait_until("a controller leads", lambda: leader(lab.machines()), 30)
+    frozen = leader(lab.machines())
+    assert frozen is not None
+    others = [each for each in lab.machines() if each != frozen]
+    frozen.freeze()
+    try:
+        wait_until("another leads", lambda: leader(others), 60)
+        deploy = ("flynn", "-a", "hello", "env", "set", "V=2")
+        wait_until("it is deployed", lambda: others[0].try_run(*deploy, timeout_s=60).status == 0, 90)
+        deployed = web_jobs(others[0])
+    finally:
+        frozen.thaw()
+    wait_until("its old jobs are stopped", lambda: not jobs_on(frozen, "hello"), 60)
+    wait_until("it serves again", lambda: is_serving(frozen), 60)
+    assert len(deployed) == 2
+    assert web_jobs(others[0]) == deployed
+
+
+def test_deploys_scaling_and_pushes_work_while_one_disk_is_full(lab: Lab, node: Machine) -> None:
+    full = leader(lab.machines()[1:]) or lab["b"]
+    full.fill_disk()
+    try:
+        wait_until("a healthy node leads", lambda: leader([each for each in lab.machines() if each != full]), 60)
+        node.run("flynn", "-a", "hello", "scale", "web=3", timeout_s=60)
+        node.run("flynn", "-a", "hello", "env", "set", "V=3", timeout_s=90)
+        for _ in range(3):
+            node.run("bash", "-c", PUSH, timeout_s=120)
+        assert full.name not in web_jobs(node).values()
+    finally:
+        full.free_disk()
+    wait_until("it is used again", lambda: full.name in web_jobs(node).values(), 120)
+
+
+def test_a_wrong_clock_does_not_delay_restarts_or_deploys(lab: Lab, node: Machine) -> None:
+    wait_until("c has a job", lambda: "c" in web_jobs(node).values(), 120)
+    lab["c"].set_clock_offset(2 * 86400)
+    try:
+        victim = jobs_on(lab["c"], "hello")[0]
+        lab["c"].run("kill", "-KILL", str(victim.pid))
+        wait_until("it is replaced", lambda: len(web_jobs(node).keys() - {victim.spec.id}) == 3, 30)
+        wait_until("another node leads", lambda: leader(lab.machines()[:2]), 60)
+    finally:
+        lab["c"].set_clock_offset(0)
+    node.run("flynn", "-a", "hello", "env", "set", "V=4", timeout_s=90)
+    assert "runs on every node" in node.run("hostd", "drain", "c")
