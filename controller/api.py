@@ -112,7 +112,7 @@ class Api:
             version=VERSION,
             domain=self.domain,
             git_address=self.git_address,
-            host_count=len(self.hosts.all),
+            host_count=len(self.hosts.all) + len(self.hosts.down_nodes()),
             member_count=len((await self.store.raw.range(NODES)).items),
         )
 

@@ -24,6 +24,7 @@ from controller.deploy import Deployer
 from controller.jobs import Jobs
 from controller.leader import FencedStore, Leadership
 from controller.missing_blobs import MissingBlobs
+from controller.problems import AppProblems
 from controller.scheduler.hosts import Hosts
 from controller.scheduler.loop import Scheduler
 from controller.scheduler.wanted import Wanted
@@ -138,11 +139,13 @@ class Controller:
             await self.hosts.fence()
             scheduler = Scheduler(self.store, self.wanted, self.hosts, self.routes)
             deployer = Deployer(self.store, self.wanted, self.hosts, scheduler)
+            problems = AppProblems(self.store, self.wanted, self.hosts, lambda: scheduler.waiting)
             acting = [
                 # Loaded for each term: a watch from before the election may lag behind the previous leader.
                 group.create_task(self.wanted.run(), name="wanted"),
                 group.create_task(scheduler.run(), name="scheduler"),
                 group.create_task(deployer.run(), name="deployer"),
+                group.create_task(problems.run(), name="app problems"),
                 group.create_task(Cron(self.store, self.wanted, self.hosts, self.jobs).run(), name="cron"),
             ]
             if self._missing_blobs:

@@ -63,7 +63,12 @@ class Jobs:
         await self.ready()
         jobs = [job for job in self._hosts.jobs() if job.spec.labels.get("app") == app.id]
         jobs = [job for job in jobs if is_all or job.status not in ENDED]
-        return [translate.actual_job(job) for job in sorted(jobs, key=lambda j: (j.created_at, j.spec.id))]
+        shown = [translate.actual_job(job) for job in jobs]
+        for job in self._hosts.jobs_on_down_nodes() if is_all else ():
+            if job.spec.labels.get("app") == app.id:
+                actual = translate.actual_job(job)
+                shown.append(actual if job.status in ENDED else msgspec.structs.replace(actual, state="lost"))
+        return sorted(shown, key=lambda job: (job.created_at, job.id))
 
     async def find(self, app: App, job_id: str) -> Job:
         """Return a job of the app; one that another controller started a moment ago is asked for.
@@ -73,6 +78,9 @@ class Jobs:
         """
         await self.ready()
         job = self._hosts.job(job_id) or await self._asked(job_id)
+        if job is None and (down := self._hosts.down_nodes()):
+            message = f"{app.name} has no job {job_id[:80]!r} on the nodes that are up; node {', '.join(down)} is down"
+            raise JobNotFound(message, hint="a job and its log stay on their node; flynn ps -a shows which one")
         if job is None or job.spec.labels.get("app") != app.id:
             raise JobNotFound(f"{app.name} has no job {job_id[:80]!r}", hint="flynn ps lists the jobs of an app")
         return job

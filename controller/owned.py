@@ -16,8 +16,8 @@ from controller.types import App, Release, service_name
 from discovery.wire.errors import Invalid
 from hostd.types import VolumeMount
 
-SYSTEM_PORTS = frozenset({22, 53, 80, 443, 1111, 1113, 2222, 4001})
-"""Of the host: ssh, DNS, the router, discovery, hostd and git."""
+SYSTEM_PORTS = frozenset({22, 53, 80, 443, 1111, 1113, 1114, 1115, 2222, 4001})
+"""Of the host: ssh, DNS, the router, discovery, hostd (API, joining, peers) and git."""
 JOB_PORTS_LOW = 55000
 CACHE = "build-cache"
 """The volume that `buildpack.build` gives to builds."""

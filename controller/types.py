@@ -194,13 +194,13 @@ class Scale(Strict, frozen=True, kw_only=True):
     release_id: str = ""
 
 
-JobState = Literal["pending", "starting", "up", "stopping", "down", "crashed", "failed"]
+JobState = Literal["pending", "starting", "up", "stopping", "down", "crashed", "failed", "lost"]
 
 
 class ActualJob(Strict, frozen=True, kw_only=True):
     """A job of an app as the controller saw it last. `state` `up` = running and serving (healthy where it has a check).
 
-    `type` is empty for a one-off. `down` ended as told or with status 0.
+    `type` is empty for a one-off. `down` ended as told or with status 0. `lost` was running when its node went down.
     """
 
     id: str

@@ -16,7 +16,7 @@ from typing import TypedDict, TypeVar, cast
 
 from starlette.responses import FileResponse, Response
 
-from discovery.wire import serve
+from discovery.wire import clock, serve
 from discovery.wire.errors import Invalid, ServiceError
 from discovery.wire.serve import Call, Endpoint
 from discovery.wire.version import VERSION
@@ -183,6 +183,9 @@ class Api:
     async def conditions(self, _: Call) -> list[Condition]:
         return list(self._host.conditions.current())
 
+    async def time(self, _: Call) -> float:
+        return clock.now_s()
+
     async def image_user(self, call: Call) -> ImageUser:
         return await self._host.images.user(call.path["name"], call.query.get("user", ""))
 
@@ -302,6 +305,7 @@ class Api:
             ),
             Endpoint("GET", "/status", lambda _: host.status(), "Show the host", HostStatus),
             Endpoint("GET", "/conditions", self.conditions, "List what is wrong with this node", list[Condition]),
+            Endpoint("GET", "/time", self.time, "Read the wall clock, in seconds since the epoch", float),
             Endpoint("GET", "/report", lambda _: host.report(), "Describe this node and the store", NodeReport),
             Endpoint(
                 "GET", "/cluster/report", lambda _: host.cluster_report(), "Collect the reports of all nodes",
@@ -453,7 +457,9 @@ class Merged:
 
     def _merged(self) -> Iterator[LogLine]:
         readers = self._readers.values()
-        lines = heapq.merge(*(reader.iterate() for reader in readers), key=lambda line: line.at)
+        # A line from the future was written under a wrong clock. Key 0 keeps it behind its job's previous line.
+        horizon = clock.now_s() + 10
+        lines = heapq.merge(*(each.iterate() for each in readers), key=lambda line: line.at if line.at < horizon else 0)
         wanted = filter(self._is_wanted, lines)
         return wanted if self._lines is None else iter(list(wanted)[-self._lines :] if self._lines else [])
 

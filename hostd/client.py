@@ -153,6 +153,14 @@ class HostClient:
         """Return what is wrong with the host. It answers from memory, so this is cheap enough to poll."""
         return await self._caller.request("GET", "/conditions", into=list[Condition], timeout_s=timeout_s)
 
+    async def time_s(self, *, timeout_s: float) -> float:
+        """Return the host's wall clock, in seconds since the epoch."""
+        return await self._caller.request("GET", "/time", into=float, timeout_s=timeout_s)
+
+    async def forget(self, job_id: str) -> None:
+        """Remove an ended job and its log. Raises `Conflict` if it has not ended."""
+        await self._caller.request("DELETE", _job(job_id), timeout_s=5.0)
+
     async def report(self, *, timeout_s: float) -> NodeReport:
         """Return the host's description of itself and of the store."""
         return await self._caller.request("GET", "/report", into=NodeReport, timeout_s=timeout_s)

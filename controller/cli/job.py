@@ -14,7 +14,7 @@ from controller.cli.command import argument, command, program_of
 from controller.cli.env import parse_assignments
 from controller.cli.session import Session
 from controller.errors import AppNotFound
-from controller.types import ActualJob, NewJob, Release
+from controller.types import ActualJob, ClusterInfo, NewJob, Release
 from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
 from hostd.types import parse_job_id
 
@@ -50,7 +50,7 @@ def ps(session: Session, arguments: Namespace) -> None:
     header = ["ID", "TYPE", "STATE", "CREATED", "RELEASE"]
     header += (["EXIT"] if arguments.is_all else []) + (["COMMAND"] if arguments.has_command else [])
     rows = [_row(job, releases, arguments) for job in jobs]
-    if len({job.host_id for job in jobs}) > 1:
+    if jobs and session.ask("GET", "/cluster", ClusterInfo).host_count > 1:
         header, rows = [*header, "NODE"], [[*row, job.host_id] for row, job in zip(rows, jobs, strict=True)]
     output.table(header, rows)
     for kind, why in waiting(session).items():

@@ -65,7 +65,9 @@ def log(session: Session, arguments: Namespace) -> None:
         try:
             for line in session.caller.events(session.path("log"), LogLine, query):
                 heard = clock.monotonic_s()
-                if line.sequence > last.get(line.job_id, -1):
+                if not line.job_id:  # a notice from the controller
+                    output.note(line.text)
+                elif line.sequence > last.get(line.job_id, -1):
                     last[line.job_id] = line.sequence
                     _print(line, arguments)
             sys.stdout.flush()

@@ -132,6 +132,7 @@ class Hosts:
         self._lost_at = clock.monotonic_s()
         self._folder = folder
         self.all: dict[str, Host] = {}
+        self._last_jobs: dict[str, list[Job]] = {}
         self._is_listed = False
         self._refused: deque[Job] = deque(maxlen=_REFUSED_MAX)
         self._refused_times: dict[str, Times] = {}
@@ -186,6 +187,14 @@ class Hosts:
         """Return by host how many jobs of one app and process type recently failed to start or ran out of memory."""
         since_s = clock.monotonic_s() - FAILURE_MEMORY_S
         return Counter(host_id for at_s, each, host_id in self._failures if each == kind and at_s > since_s)
+
+    def down_nodes(self) -> list[str]:
+        """Return the nodes that belong to the cluster but are not registered."""
+        return sorted(self._records.keys() - self.all.keys())
+
+    def jobs_on_down_nodes(self) -> list[Job]:
+        """Return the jobs of those nodes as this controller last saw them."""
+        return [job for id in self.down_nodes() for job in self._last_jobs.get(id, ())]
 
     def was_told(self, job_id: str) -> bool:
         """Return whether somebody stopped the job, as far as we saw."""
@@ -291,6 +300,7 @@ class Hosts:
             tasks[instance.id].cancel()
             await asyncio.gather(tasks.pop(instance.id), return_exceptions=True)
             del self.all[instance.id]
+            self._last_jobs[instance.id] = list(known.jobs.values())
             self.fleet.remove_host(instance.id)
             await known.client.close()
         if kind != "down" and url:

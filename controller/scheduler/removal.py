@@ -74,6 +74,7 @@ class Removal:
 
     async def turn(self) -> None:
         """Finish with every deleted app whose last job has ended."""
+        await self._remove_logs()
         living = {job.spec.labels.get("app") for job in self._hosts.jobs() if job.status not in ENDED}
         for app_id in self._deleted_apps.older_than(TURN_S, self._wanted.deleted_apps):
             if app_id not in living:
@@ -84,6 +85,21 @@ class Removal:
                     await self._store.bury(app_id)
         for name in [name for name in self._wanted.pins if owned.is_old_cache(name)]:
             await self._remove(name)
+
+    async def _remove_logs(self) -> None:
+        """Remove ended jobs of apps that do not exist, with their logs. This also covers a node that returns later."""
+        for host in [host for host in self._hosts.all.values() if host.is_current]:
+            for job in list(host.jobs.values()):
+                labels = job.spec.labels
+                is_ours = {"app", "app_name", "release"} <= labels.keys()
+                if not is_ours or job.status not in ENDED or labels["app"] in self._wanted.apps:
+                    continue
+                try:
+                    if await self._store.raw.get(keys.app(labels["app"])) is None:  # the watch may lag
+                        await host.client.forget(job.spec.id)
+                except ServiceError as error:
+                    log.warning("failed to remove the log of %s from %s: %s", job.spec.id, host.id, error.message)
+                    break
 
     async def sweep(self) -> None:
         """Forget releases that are too old to roll back to, then the slugs that no release uses."""

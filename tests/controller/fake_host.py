@@ -182,6 +182,8 @@ class FakeHost:
             ("GET", "/jobs/{id}/log", self.job_log, None),
             ("GET", "/log", self.log, None),
             ("GET", "/events", self.events, None),
+            ("GET", "/time", self.time, None),
+            ("DELETE", "/jobs/{id}", self.forget, None),
             ("GET", "/status", self.status, None),
             ("GET", "/images", self.list_images, None),
             ("DELETE", "/volumes/{name}", self.remove_volume, None),
@@ -322,6 +324,13 @@ class FakeHost:
                 yield await queue.get()
         finally:
             self._queues.discard(queue)
+
+    async def time(self, _: Call) -> float:
+        return clock.now_s()
+
+    async def forget(self, call: Call) -> None:
+        self.emit("removed", self._job(call))
+        del self.jobs[call.path["id"]]
 
     async def status(self, _: Call) -> HostStatus:
         return HostStatus(

@@ -38,6 +38,7 @@ class Controller:
     """State and handlers. `trouble` names what should go wrong; `slow_s` delays every answer."""
 
     def __init__(self) -> None:
+        self.host_count = 1
         self.apps: dict[str, t.App] = {}
         self.releases: dict[str, list[t.Release]] = {}
         self.scales: dict[str, dict[str, int]] = {}
@@ -107,7 +108,9 @@ class Controller:
     # the API
 
     async def cluster(self, call: serve.Call) -> t.ClusterInfo:
-        return t.ClusterInfo(version="1", domain=DOMAIN, git_address="git.example.test:2222", host_count=1)
+        return t.ClusterInfo(
+            version="1", domain=DOMAIN, git_address="git.example.test:2222", host_count=self.host_count
+        )
 
     async def list_apps(self, call: serve.Call) -> list[t.App]:
         return list(self.apps.values())

@@ -48,6 +48,8 @@ def test_ps_is_a_table(flynn: Shell, controller: Controller, app: str) -> None:
 
 def test_ps_names_the_nodes_if_there_are_several(flynn: Shell, controller: Controller, app: str) -> None:
     first, second = controller.add_job(app), controller.add_job(app)
+    controller.host_count = 2
+    assert [line.split()[-1] for line in flynn.ok("ps").splitlines()] == ["NODE", first.host_id, first.host_id]
     controller.jobs[second.id] = msgspec.structs.replace(second, host_id="node-2")
     assert [line.split()[-1] for line in flynn.ok("ps").splitlines()] == ["NODE", first.host_id, "node-2"]
 

@@ -1,0 +1,88 @@
+"""What the operator sees of failing apps and of nodes that are down, and what a deleted app leaves on nodes."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+import pytest
+
+from controller import logs, problems
+from controller.daemon import Controller
+from controller.errors import JobNotFound
+from controller.scheduler import removal
+from controller.types import NewRoute
+from discovery.client import Store
+from hostd.client import Nodes
+from hostd.types import Condition, LogLine, Node
+from router.errors import InvalidRoute
+from tests.controller.client import ControllerClient
+from tests.controller.conftest import Discovery, eventually, running_app
+from tests.controller.fake_host import FakeHost
+from tests.controller.test_many_hosts import running
+
+
+@pytest.fixture(autouse=True)
+def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(removal, "TURN_S", 0.1)
+    monkeypatch.setattr(problems, "INTERVAL_S", 0.05)
+    monkeypatch.setattr(problems, "WAITING_GRACE_S", 0.5)
+
+
+async def test_apps_that_fail_or_wait_are_published(client: ControllerClient, host: FakeHost, raw: Store) -> None:
+    async def until_published(expected: set[tuple[str, str]]) -> None:
+        async with asyncio.timeout(20):
+            async for event in raw.watch(problems.KEY):
+                found = msgspec.json.decode(event.value or b"[]", type=list[Condition])
+                if event.value and {(each.kind, each.app) for each in found} == expected:
+                    return
+
+    await running_app(client, host)
+    await running(client, "picky", 1, tags={"ssd": "true"})
+    await running(client, "broken", 1, args=("crash", "7"))
+    await until_published({("app-waiting", "picky"), ("app-failing", "broken")})
+    await client.delete_app("picky")
+    await client.delete_app("broken")
+    await until_published(set())
+
+
+async def test_a_node_that_is_down_is_named_and_loses_a_deleted_apps_logs_when_it_returns(
+    client: ControllerClient, controller: Controller, host: FakeHost, discovery: Discovery, raw: Store
+) -> None:
+    for id in ("one", "two"):
+        await Nodes(raw).add(Node(id=id, address="127.0.0.1"))
+    other = FakeHost("two", discovery.folder / "two", discovery.address)
+    async with other.served():
+        async with other.registered():
+            await eventually(
+                "both are known", lambda: len(controller.hosts.fleet.with_tags({}, is_reachable=True)) == 2
+            )
+            app = await running(client, "example", 2)
+            await eventually("each has a job", lambda: host.up() and other.up())
+            job_id = other.up()[0].spec.id
+        await eventually("two is gone", lambda: "two" not in controller.hosts.all)
+        assert [line.text async for line in client.log("example")] == [logs.missing_notice("two").text]
+        states = {job.id: job.state for job in await controller.jobs.of_app(app, is_all=True)}
+        assert states[job_id] == "lost"
+        with pytest.raises(JobNotFound, match="node two"):
+            await anext(client.log("example", job=job_id))
+        await client.delete_app("example")
+        await eventually("one has no logs of it", lambda: not host.jobs)
+        await eventually("the app is forgotten", lambda: app.id not in controller.wanted.deleted_apps)
+        async with other.registered():
+            await eventually("two has no logs of it", lambda: not other.jobs)
+
+
+def test_lines_are_ordered_by_corrected_time() -> None:
+    def lines(job_id: str, *times: float) -> list[LogLine]:
+        return [LogLine(job_id=job_id, sequence=n, at=at, stream=1, text=f"{job_id}{n}") for n, at in enumerate(times)]
+
+    sources = [(1000.0, lines("a", 900, 990)), (1000.0, lines("b", 910, 99_000)), (5000.0, lines("c", 4950))]
+    assert [line.text for line in logs.merge(sources)] == ["a0", "b0", "b1", "c0", "a1"]
+
+
+@pytest.mark.parametrize("port", [1113, 1114, 1115, 4001, 55000])
+async def test_a_tcp_route_cannot_take_a_platform_port(client: ControllerClient, host: FakeHost, port: int) -> None:
+    await running_app(client, host, 1)
+    with pytest.raises(InvalidRoute):
+        await client.add_route("example", NewRoute(kind="tcp", port=port))
