@@ -20,6 +20,8 @@ TIMEOUT_S = 15.0
 
 def diagnose(cluster: ClusterReport) -> list[Condition]:
     """Return all findings: first those about nodes, then the store, the platform's services and the apps."""
+    if removed := [each for each in cluster.own.conditions if each.kind == "removed"]:
+        return removed  # this node has no cluster to examine
     found: list[Condition] = []
     store = cluster.store
     for node in cluster.nodes:
@@ -60,7 +62,13 @@ def _of_reachable(cluster: ClusterReport, report: NodeReport) -> Iterator[Condit
 
 def _of_unreachable(cluster: ClusterReport, node: Node) -> Iterator[Condition]:
     store, who = cluster.store, f"Node {node.id} ({node.address})"
-    if node.id in cluster.own.clock_offsets_s:
+    if node.is_superseded:
+        yield Condition(
+            "node-superseded",
+            f"{who} belongs to an earlier generation of the cluster and cannot rejoin by itself.",
+            f"Run `hostd remove {node.id}`. To use the machine again, join it with `hostd token`.",
+        )
+    elif node.id in cluster.own.clock_offsets_s:
         yield Condition(
             "node-unreachable",
             f"{who} does not answer API requests of node {cluster.host_id}, but answered a UDP probe within 10 s.",

@@ -26,7 +26,7 @@ class NodeRow(NodeStatus, frozen=True, kw_only=True):
 
 
 def rows_of(cluster: ClusterReport) -> list[NodeRow]:
-    """Return one row per node. `state` is `up`, `draining`, `down`, or `unreachable` if only this node misses it."""
+    """Return one row per node. `state` is `up`, `draining`, `down`, `unreachable` or `superseded`."""
     store, findings = cluster.store, diagnose(cluster)
     votes = {
         each.id: "leader" if each.is_leader else "voter" if each.is_voter else "learner"
@@ -36,7 +36,9 @@ def rows_of(cluster: ClusterReport) -> list[NodeRow]:
     for node in cluster.nodes:
         report = cluster.reports.get(node.id)
         kinds = dict.fromkeys(each.kind for each in findings if each.node == node.id and not each.app)
-        if report:
+        if node.is_superseded:
+            state = "superseded"
+        elif report:
             state = "draining" if node.is_draining else "up"
         else:
             state = "down" if "node-down" in kinds else "unreachable"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.types import StoreMember
 from hostd.cli.doctor import diagnose
@@ -78,3 +79,13 @@ def test_published_problems_and_a_missing_leader_are_findings() -> None:
     view = store(controller_leader="", problems=(problem,))
     found = diagnose(cluster(a=view, b=view, c=view))
     assert [(each.kind, each.app) for each in found] == [("leader", "controller"), ("app-failing", "shop")]
+
+
+def test_superseded_and_removed_nodes_are_not_called_down() -> None:
+    report = cluster(a=store("ab"), b=store("ab"))
+    report = replace(report, nodes=(*report.nodes[:2], replace(report.nodes[2], is_superseded=True)))
+    assert kinds(report) == [("node-superseded", "c")]
+    assert rows_of(report)[2].state == "superseded"
+    alone = cluster(a=None)
+    removed = replace(alone.own, conditions=(Condition("removed", "a was removed", node="a"),))
+    assert kinds(replace(alone, reports={"a": removed})) == [("removed", "a")]
