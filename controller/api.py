@@ -21,6 +21,7 @@ from controller.jobs import Jobs
 from controller.push_access import PushAccess
 from controller.reviews import Reviews
 from controller.scheduler.hosts import Hosts
+from controller.scheduler.volumes import Volumes
 from controller.store import ControllerStore, event_put
 from controller.translate import actual_job
 from controller.types import (
@@ -37,6 +38,7 @@ from controller.types import (
     Event,
     Formation,
     Key,
+    MoveVolume,
     NewApp,
     NewArtifact,
     NewDeployment,
@@ -86,6 +88,7 @@ class Api:
         self.deployments = Deployments(store)
         self.schedules = Schedules(store)
         self.reviews = Reviews(store, self._create)
+        self.volumes = Volumes(store, hosts)
         self.hosts = hosts
         self.jobs = jobs
         self.routes = routes
@@ -180,7 +183,7 @@ class Api:
 
     async def delete_app(self, call: Call) -> AppDeleted:
         app = await self._changeable(call)
-        volumes = await self.store.volumes(app.id)
+        volumes = [each for each in (await self.store.volumes(app.id)).values() if each.has_data]
         if volumes and not call.flag("volumes"):
             raise AppHasVolumes(
                 f"{app.name} has volumes with data: {', '.join(volume.name for volume in volumes)}",
@@ -194,7 +197,18 @@ class Api:
         return AppDeleted(app_id=app.id, routes=routes, releases=releases, volumes=len(volumes))
 
     async def list_volumes(self, call: Call) -> list[AppVolume]:
-        return await self.store.volumes((await self._app(call)).id)
+        await self.jobs.ready()
+        return await self.volumes.of_app(await self._app(call))
+
+    async def reset_volume(self, call: Call) -> None:
+        app = await self._changeable(call)
+        await self.jobs.ready()
+        await self.volumes.reset(app, call.path["volume"])
+
+    async def move_volume(self, call: Call) -> list[AppVolume]:
+        app = await self._changeable(call)
+        await self.jobs.ready()
+        return await self.volumes.move(app, call.path["volume"], call.body.host_id)
 
     async def reset_repository(self, call: Call) -> None:
         await self.store.reset_repository(await self._changeable(call))
@@ -226,10 +240,12 @@ class Api:
         await self.store.artifacts(release.artifact_ids)
         await self.store.check_services(app, owned.services_of([release]))
         processes = {
-            type: msgspec.structs.replace(process, volumes=await self.store.own_volumes(app.id, process.volumes))
+            type: msgspec.structs.replace(process, volumes=self.store.own_volumes(app.id, process.volumes))
             for type, process in release.processes.items()
         }
-        return await self.store.create_release(msgspec.structs.replace(release, processes=processes))
+        release = msgspec.structs.replace(release, processes=processes)
+        await self.volumes.check_release(app, release)
+        return await self.store.create_release(release)
 
     async def get_release(self, call: Call) -> Release:
         app = await self._app(call)
@@ -281,6 +297,7 @@ class Api:
         if not release.artifact_ids:
             raise Invalid(f"release v{release.number} has nothing to run", hint="git push flynn main makes one")
         admit.counts(Scale(processes=new.processes), release, app, {})
+        await self.volumes.check_deployable(app, release, new.processes)
         return await deploy.begin(self.store, app, release, new)
 
     async def get_deployment(self, call: Call) -> Deployment:
@@ -421,6 +438,7 @@ class Api:
     def endpoints(self) -> list[Endpoint]:
         """Return the whole API, one line an endpoint."""
         app = "/apps/{app}"
+        volume = app + "/volumes/{volume}"
         attach = "Attach to a job (frames: discovery.wire.attach)"
         logs = {"logs": "begin with what the job wrote so far"}
         lines = {"follow": "go on with what comes", "lines": "only the last so many of what is kept"}
@@ -437,6 +455,8 @@ class Api:
             _delete(app, self.delete_app, "Remove an app and all that belongs to it", AppDeleted, query=volumes),
             _get(app + "/volumes", self.list_volumes, "List the volumes that hold its data", list[AppVolume]),
             _delete(app + "/repository", self.reset_repository, "Empty its git repository"),
+            _post(volume + "/reset", self.reset_volume, "Replace a volume with an empty one"),
+            _put(volume + "/node", self.move_volume, "Begin to move a volume", list[AppVolume], request=MoveVolume),
             _get(app + "/reviews", self.list_reviews, "List its review apps", list[App]),
             _put(app + "/reviews", self.ensure_review, "Have a review app for a branch", App, request=NewReview),
             _get("/artifacts", self.list_artifacts, "List images and slugs", list[Artifact]),

@@ -86,6 +86,16 @@ class AppHasVolumes(Conflict):
     code = "app_has_volumes"
 
 
+class VolumeNotFound(NotFound):
+    code = "app_volume_not_found"
+
+
+class VolumeUnavailable(Conflict):
+    """The volume exists, but a job cannot use it now: it is missing, being moved, or on another node."""
+
+    code = "volume_unavailable"
+
+
 class JobNotFound(NotFound):
     code = "app_job_not_found"
 

@@ -15,17 +15,18 @@ import msgspec
 from starlette.websockets import WebSocketDisconnect
 
 from controller import admit, owned, translate
-from controller.errors import JobNotFound, NoHosts, NoRelease
+from controller.errors import JobNotFound, NoHosts, NoRelease, VolumeUnavailable
 from controller.scheduler.fleet import claim_of
 from controller.scheduler.hosts import Hosts
 from controller.scheduler.place import Need, is_suspect, place, why_none
+from controller.scheduler.volumes import Volumes, homes_of
 from controller.store import ControllerStore
 from controller.types import ActualJob, App, NewJob, Release
 from discovery.wire import attach, clock
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
 from discovery.wire.serve import Messages, messages
 from hostd.errors import HostFull
-from hostd.types import ENDED, Job, JobSpec, VolumeMount
+from hostd.types import BUILD_CACHE, ENDED, Job, JobSpec, VolumeMount
 
 HOSTS_KNOWN_S = 10.0
 _LOOK_AGAIN_S = 30.0
@@ -39,6 +40,7 @@ class Jobs:
     def __init__(self, store: ControllerStore, hosts: Hosts) -> None:
         self._store = store
         self._hosts = hosts
+        self._volumes = Volumes(store, hosts)
 
     async def ready(self) -> None:
         """Wait until the hosts are known, as they are a moment after the controller started.
@@ -109,32 +111,31 @@ class Jobs:
         release_id = new.release_id or app.release_id
         release = await self._store.release(app.id, release_id) if release_id else None
         volumes = new.volumes or (_shared_volumes(release) if release and not new.artifact_ids else ())
-        new = msgspec.structs.replace(new, volumes=await self._store.own_volumes(app.id, volumes))
+        new = msgspec.structs.replace(new, volumes=self._store.own_volumes(app.id, volumes))
         ids = new.artifact_ids or (release.artifact_ids if release else ())
         if not ids:
             raise NoRelease(f"{app.name} has no release to run", hint="git push flynn main makes one")
         artifacts = await self._store.artifacts(ids)
         await self._reachable()
-        names = [volume.name for volume in new.volumes]
-        pins = {name: host for name in names if (host := await self._store.pinned(name))}
+        names = [each.name for each in new.volumes if each.name not in owned.per_node_volumes(release)]
+        records = [record for name, record in (await self._store.volumes(app.id)).items() if name in names]
+        if problem := self._volumes.problem(records):
+            raise VolumeUnavailable(problem)
+        pins = homes_of(records)
         need = Need(
             (app.id, ""),
             claim_of((), new.volumes, new.resources),
             homes=pins,
             failures=self._hosts.failures((app.id, "")),
         )
-        home = self._hosts.fleet.hosts.get(pins.get(f"{app.id}.{owned.CACHE}", ""))
+        home = self._hosts.fleet.hosts.get(pins.get(f"{app.id}.{BUILD_CACHE}", ""))
         avoids_cache = home is not None and (home.facts.is_draining or is_suspect(need, home))
         host_id = place(need, self._hosts.fleet.by_load())
-        if (host_id is None or avoids_cache) and pins.pop(cache := f"{app.id}.{owned.CACHE}", ""):
+        if (host_id is None or avoids_cache) and pins.pop(f"{app.id}.{BUILD_CACHE}", ""):
             host_id = place(need, self._hosts.fleet.by_load()) or host_id  # `need` shares `pins`; a cache is optional
-            await self._store.unpin_volume(cache)
         if host_id is None:
             raise NoHosts(why_none(need, self._hosts.fleet.by_load()), hint="hostd status, on each node")
-        for name in names:
-            if name not in pins:
-                await self._store.pin_volume(name, host_id)
-        return host_id, translate.one_off_spec(
+        spec = translate.one_off_spec(
             app=app,
             release=release,
             new=new,
@@ -142,6 +143,7 @@ class Jobs:
             place=self._hosts.all[host_id].place,
             id=translate.job_id(app.name, name, secrets.token_hex(5)),
         )
+        return host_id, await self._volumes.attach(app, host_id, spec, names)
 
     async def start(self, host_id: str, spec: JobSpec) -> Job:
         """Start a job; ask a host that restarts again for a while, as a start is idempotent by its id."""

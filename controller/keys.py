@@ -6,7 +6,7 @@ people read, is beside it.
 
 from __future__ import annotations
 
-from hostd.types import CONTROLLER_LEADER
+from hostd.types import APP_VOLUMES, CONTROLLER_LEADER
 
 ROOT = "/controller/"
 WANTED = ROOT + "wanted/"
@@ -14,7 +14,7 @@ APPS = WANTED + "apps/"
 FORMATIONS = WANTED + "formations/"
 DEPLOYMENTS = WANTED + "deployments/"
 DELETED = WANTED + "deleted/"
-PINS = WANTED + "pins/"
+VOLUMES = APP_VOLUMES
 SCHEDULES = WANTED + "schedules/"
 
 APP_NAMES = ROOT + "app_names/"
@@ -23,7 +23,6 @@ RELEASES = ROOT + "releases/"
 RELEASE_NUMBERS = ROOT + "release_numbers/"
 DEPLOYING = ROOT + "deploying/"
 DEPLOYMENT_EVENTS = ROOT + "deployment_events/"
-LEFT_VOLUMES = ROOT + "left_volumes/"
 SSH_KEYS = ROOT + "ssh_keys/"
 EVENTS = ROOT + "events/"
 LEADER = CONTROLLER_LEADER
@@ -89,14 +88,12 @@ def deleted(app_id: str) -> str:
     return DELETED + app_id
 
 
-def left_volumes(app_id: str) -> str:
-    """The volumes of a deleted app whose names do not contain its id."""
-    return LEFT_VOLUMES + app_id
+def volumes(app_id: str) -> str:
+    return f"{VOLUMES}{app_id}."
 
 
-def pin(volume: str) -> str:
-    """The host that has a volume."""
-    return PINS + volume
+def volume(app_id: str, name: str) -> str:
+    return volumes(app_id) + name
 
 
 def ssh_key(fingerprint: str) -> str:

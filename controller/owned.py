@@ -1,8 +1,8 @@
 """Says which app owns a volume or a service, by its name; pure.
 
-An app's volume is `APPID.NAME` on its host and in its releases, its service `APP-web` or `APP--NAME`, so no other app
-can name them. Names from before this rule, and those of the platform's own apps, are bare: they do not contain an
-owner. An app keeps the bare names that its releases have.
+An app's volume is `APPID.NAME` in its releases, its service `APP-web` or `APP--NAME`, so no other app can name them.
+Service names from before this rule, and those of the platform's own apps, are bare: they do not contain an owner. An
+app keeps the bare service names that its releases have.
 """
 
 from __future__ import annotations
@@ -19,10 +19,7 @@ from hostd.types import VolumeMount
 SYSTEM_PORTS = frozenset({22, 53, 80, 443, 1111, 1113, 1114, 1115, 2222, 4001})
 """Of the host: ssh, DNS, the router, discovery, hostd (API, joining, peers) and git."""
 JOB_PORTS_LOW = 55000
-CACHE = "build-cache"
-"""The volume that `buildpack.build` gives to builds."""
-_OLD_CACHE = re.compile(r"build-cache-[0-9a-f]{32}")
-_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}")
+_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
 
 
 def is_of(app_id: str, name: str) -> bool:
@@ -30,40 +27,28 @@ def is_of(app_id: str, name: str) -> bool:
     return name.startswith(f"{app_id}.")
 
 
-def is_old_cache(name: str) -> bool:
-    """Tell whether a volume is a build cache from before volumes had owners, which no build uses any more."""
-    return _OLD_CACHE.fullmatch(name) is not None
-
-
-def has_owner(app_id: str, mounts: Iterable[VolumeMount]) -> bool:
-    """Tell whether every volume has the name of one of the app's own."""
-    return all(is_of(app_id, mount.name) for mount in mounts)
-
-
-def bare_volumes(app_id: str, releases: Iterable[Release]) -> frozenset[str]:
-    """Return the volumes of the releases that have bare names."""
-    mounts = (mount for release in releases for process in release.processes.values() for mount in process.volumes)
-    return frozenset(mount.name for mount in mounts if not has_owner(app_id, [mount]))
-
-
-def own_volumes(
-    app_id: str, mounts: Iterable[VolumeMount], bare: Collection[str] = (), *, size_bytes: int = 0
-) -> tuple[VolumeMount, ...]:
+def own_volumes(app_id: str, mounts: Iterable[VolumeMount], *, size_bytes: int = 0) -> tuple[VolumeMount, ...]:
     """Return the mounts under the names of the app's own volumes, and with `size_bytes` where none is asked for.
 
-    The app had the `bare` ones before. Raises `Invalid`.
+    Raises `Invalid`.
     """
 
     def own(name: str) -> str:
         plain = name.removeprefix(f"{app_id}.")
         if not _NAME.fullmatch(plain):
-            raise Invalid(f"volume name {name[:80]!r}", hint="1 to 63 letters, digits, dots, dashes, a letter first")
-        return name if name in bare else f"{app_id}.{plain}"
+            raise Invalid(f"volume name {name[:80]!r}", hint="1 to 63 lowercase letters, digits, dots and dashes")
+        return f"{app_id}.{plain}"
 
     return tuple(
         msgspec.structs.replace(mount, name=own(mount.name), size_bytes=mount.size_bytes or size_bytes)
         for mount in mounts
     )
+
+
+def per_node_volumes(release: Release | None) -> frozenset[str]:
+    """Return the volumes of process types that run on every node. Each node has its own, and they have no ID."""
+    processes = release.processes.values() if release else ()
+    return frozenset(mount.name for process in processes if process.is_global for mount in process.volumes)
 
 
 def services_of(releases: Iterable[Release]) -> frozenset[str]:

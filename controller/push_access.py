@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from controller import admit, auth, owned
+from controller import admit, auth
 from controller.deployments import Deployments
 from controller.errors import Forbidden
 from controller.jobs import Jobs
@@ -33,7 +33,7 @@ from controller.types import (
     service_name,
 )
 from discovery.wire.serve import Call, Endpoint
-from hostd.types import Port, VolumeMount
+from hostd.types import BUILD_CACHE, Port, VolumeMount
 
 Rule = Callable[[Call], Awaitable[bool]]
 _PURPOSES = ("build", RELEASE_PROCESS)
@@ -152,7 +152,7 @@ class PushAccess:
         return (
             new.args == BUILD_COMMAND
             and [artifact.kind for artifact in await self._store.artifacts(new.artifact_ids)] == ["image"]
-            and [replace(each, size_bytes=0) for each in new.volumes] == [VolumeMount(name=owned.CACHE, path="/cache")]
+            and [replace(each, size_bytes=0) for each in new.volumes] == [VolumeMount(name=BUILD_CACHE, path="/cache")]
         )
 
 

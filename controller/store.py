@@ -26,7 +26,6 @@ from controller.types import (
     PUSH_KEYS,
     REPOSITORY_KEYS,
     App,
-    AppVolume,
     Artifact,
     Deployment,
     Event,
@@ -38,7 +37,7 @@ from discovery.client import Store, compare_exists, compare_missing, compare_rev
 from discovery.types import Delete, Operation, Put
 from discovery.wire import clock
 from discovery.wire.errors import Conflict
-from hostd.types import MIB, VolumeMount
+from hostd.types import MIB, VolumeMount, VolumeRecord
 
 T = TypeVar("T")
 EVENTS_MAX = 1000
@@ -169,7 +168,6 @@ class ControllerStore:
     async def delete_app(self, app: App) -> int:
         """Remove an app's records, but not its routes; its jobs end soon after. Return how many releases it had."""
         releases = await self.releases(app.id)
-        bare = await self._bare_volumes(app.id)
         deployments = [d for d in await self.list_of(keys.DEPLOYMENTS, Deployment) if d.app_id == app.id]
         done = await self.raw.txn(
             [compare_exists(keys.app(app.id))],
@@ -182,7 +180,6 @@ class ControllerStore:
                 Delete(keys.schedules(app.id), is_prefix=True),
                 Delete(keys.deploying(app.id)),
                 Put(keys.deleted(app.id), encode(clock.now_s())),
-                Put(keys.left_volumes(app.id), encode(sorted(bare))),
                 event_put("app_deleted", app.id, app.id, {"name": app.name}),
                 *without_deployments(deployments),
             ],
@@ -199,14 +196,9 @@ class ControllerStore:
         if not (await self.raw.txn([compare_missing(PUSH_KEYS + app.id)], writes)).succeeded:
             raise Conflict(f"a push to {app.name} is in progress", hint="try again when it has ended")
 
-    async def left_volumes(self, app_id: str) -> set[str]:
-        """Return the volumes of a deleted app whose names do not contain its id."""
-        found = await self.get(keys.left_volumes(app_id), list[str])
-        return set(found[0]) if found else set()
-
     async def bury(self, app_id: str) -> None:
         """Forget a deleted app: its last job has ended, its volumes are removed."""
-        await self.raw.txn([], [Delete(keys.deleted(app_id)), Delete(keys.left_volumes(app_id))])
+        await self.raw.txn([], [Delete(keys.deleted(app_id)), Delete(keys.volumes(app_id), is_prefix=True)])
 
     # artifacts and releases
 
@@ -249,11 +241,9 @@ class ControllerStore:
         """List an app's releases, newest first."""
         return sorted(await self.list_of(keys.releases(app_id), Release), key=lambda r: -r.number)
 
-    async def own_volumes(self, app_id: str, mounts: Sequence[VolumeMount]) -> tuple[VolumeMount, ...]:
+    def own_volumes(self, app_id: str, mounts: Sequence[VolumeMount]) -> tuple[VolumeMount, ...]:
         """Return the mounts with the names of the app's own volumes, see `owned`. Raises `Invalid`."""
-        has_bare = not owned.has_owner(app_id, mounts)
-        bare = owned.bare_volumes(app_id, await self.releases(app_id)) if has_bare else ()
-        return owned.own_volumes(app_id, mounts, bare, size_bytes=self._volume_bytes)
+        return owned.own_volumes(app_id, mounts, size_bytes=self._volume_bytes)
 
     async def check_services(self, app: App, names: Collection[str]) -> None:
         """Refuse services of other apps: whoever registers a service receives its traffic. Raises `Invalid`."""
@@ -432,36 +422,22 @@ class ControllerStore:
 
     # volumes and events
 
-    async def pin_volume(self, volume: str, host_id: str) -> None:
-        """Remember which host has a volume; the first to say so wins."""
-        await self.raw.txn([compare_missing(keys.pin(volume))], [Put(keys.pin(volume), host_id.encode())])
+    async def volumes(self, app_id: str) -> dict[str, VolumeRecord]:
+        """Return an app's volumes by the names that its releases use, `APPID.NAME`."""
+        return {f"{app_id}.{each.name}": each for each in await self.list_of(keys.volumes(app_id), VolumeRecord)}
 
-    async def pinned(self, volume: str) -> str:
-        """Return the host that has a volume, or an empty string."""
-        found = await self.raw.get(keys.pin(volume))
-        return found.value.decode() if found else ""
+    async def swap_volumes(self, *changes: tuple[VolumeRecord | None, VolumeRecord]) -> bool:
+        """Replace volume records atomically, each pair being (expected or `None`, new).
 
-    async def unpin_volume(self, volume: str) -> None:
-        """Forget a volume that is gone."""
-        await self.raw.delete(keys.pin(volume))
-
-    async def volumes(self, app_id: str) -> list[AppVolume]:
-        """List the volumes that hold an app's data: all of its own but the build cache."""
-        bare = await self._bare_volumes(app_id)
-        found = []
-        for item in (await self.raw.range(keys.PINS)).items:
-            name = item.key.removeprefix(keys.PINS)
-            plain = name.removeprefix(f"{app_id}.")
-            if name in bare or (owned.is_of(app_id, name) and plain != owned.CACHE):
-                found.append(AppVolume(name=plain, host_id=item.value.decode()))
-        return found
-
-    async def _bare_volumes(self, app_id: str) -> set[str]:
-        """Return the volumes whose names do not contain this app's id, and that only its releases use."""
-        releases = await self.list_of(keys.RELEASES, Release)
-        own = owned.bare_volumes(app_id, [each for each in releases if each.app_id == app_id])
-        others = (each for each in releases if each.app_id != app_id) if own else ()
-        return set(own) - {v.name for release in others for p in release.processes.values() for v in p.volumes}
+        Returns `False` and changes nothing if a record is not as expected, or if its app was deleted.
+        """
+        guards, writes = [], []
+        for before, after in changes:
+            key = keys.volume(after.app_id, after.name)
+            guards += [compare_value(key, encode(before)) if before else compare_missing(key)]
+            guards += [compare_exists(keys.app(after.app_id))]
+            writes += [Put(key, encode(after)), event_put("volume", after.app_id, after.name, after)]
+        return (await self.raw.txn(guards, writes)).succeeded
 
     async def add_events(self, events: Sequence[Put]) -> None:
         await self.raw.txn([], list(events))

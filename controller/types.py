@@ -101,10 +101,28 @@ class AppDeleted(Strict, frozen=True, kw_only=True):
     volumes: int = 0
 
 
+NodeState = Literal["up", "down", "removed"]
+
+
 class AppVolume(Strict, frozen=True, kw_only=True):
-    """A volume of an app, and the host that has it."""
+    """A volume of an app and its location; `host_id` is empty until a job uses it.
+
+    `problem` says why jobs cannot use it now, and what to do. `error` is why the last move failed.
+    """
 
     name: str
+    host_id: str
+    id: str = ""
+    node_state: NodeState = "up"
+    state: Literal["new", "ready", "missing"] = "ready"
+    moving_to: str = ""
+    problem: str = ""
+    error: str = ""
+
+
+class MoveVolume(Strict, frozen=True, kw_only=True):
+    """The node to move a volume to. Naming the node that it is on cancels a move in progress."""
+
     host_id: str
 
 

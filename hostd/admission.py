@@ -26,6 +26,7 @@ from hostd.types import (
     Resources,
     SecretFile,
     parse_job_id,
+    parse_volume_name,
 )
 from netns.syscalls import CAPABILITIES
 from rootfs.errors import NameInvalid
@@ -145,12 +146,17 @@ def check_files(spec: JobSpec) -> None:
             raise _refuse("volumes.size_bytes", volume.size_bytes, "0 (no bound), or 16 MiB to 16 TiB")
 
 
+def is_volume_name(name: str) -> bool:
+    """Return whether `name` is a plain volume name, or one with an ID (`hostd.types.VolumeName`)."""
+    return bool(VOLUME_NAME.fullmatch(name.partition("+")[0]) and ("+" not in name or parse_volume_name(name)))
+
+
 def check_volume_name(name: str) -> str:
     """Accept a volume's (or snapshot's) name: 1 to 128 of `a-z 0-9 . _ -`, starting with a letter or digit.
 
     Raises `InvalidSpec`.
     """
-    if not VOLUME_NAME.fullmatch(name):
+    if not is_volume_name(name):
         raise InvalidSpec(f"volume name {name[:80]!r}", hint="1 to 128 lowercase letters, digits, dots, dashes")
     return name
 

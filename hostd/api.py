@@ -14,12 +14,15 @@ from functools import partial
 from itertools import islice
 from typing import TypedDict, TypeVar, cast
 
+from msgspec.structs import replace
 from starlette.responses import FileResponse, Response
 
 from discovery.wire import clock, serve
-from discovery.wire.errors import Invalid, ServiceError
+from discovery.wire.errors import Invalid, NotFound, ServiceError
 from discovery.wire.serve import Call, Endpoint
 from discovery.wire.version import VERSION
+from hostd.client import HostClient
+from hostd.errors import HostFull
 from hostd.fencing import Fence
 from hostd.jobs import metrics
 from hostd.jobs.attach import attach_client, exec_client
@@ -58,6 +61,7 @@ from hostd.types import (
     Token,
     Update,
     Volume,
+    VolumeSource,
 )
 
 T = TypeVar("T")
@@ -192,10 +196,38 @@ class Api:
     async def blob(self, call: Call) -> Response:
         return FileResponse(self._host.images.blob(call.path["digest"]), media_type="application/octet-stream")
 
+    async def remove_node(self, call: Call) -> None:
+        cluster, id = self._host.cluster, call.path["id"]
+        if not call.flag("force") and id in cluster.nodes and id != self._host.config.host_id:
+            await cluster.records.check_no_volumes(id)
+        await cluster.remove(id)
+
     # what is stored
 
     async def volumes(self, _: Call) -> list[Volume]:
-        return self._host.volumes.list()
+        # A per-node volume has no app name in its own, so take it from the jobs that used it.
+        specs = (job.spec for job in self._jobs.list({}))
+        apps = {mount.name: spec.labels.get("app_name", "") for spec in specs for mount in spec.volumes}
+        return [replace(each, app=each.app or apps.get(each.name, "")) for each in self._host.volumes.list()]
+
+    async def get_volume(self, call: Call) -> Volume:
+        return self._host.volumes.get(call.path["name"])
+
+    async def reserve_volume(self, call: Call) -> None:
+        try:
+            await asyncio.to_thread(self._host.volumes.store.reserve, call.path["name"])
+        except OSError as error:
+            raise HostFull(f"cannot create volume {call.path['name']}: {error.strerror}", hint="hostd df") from error
+
+    async def rename_volume(self, call: Call) -> None:
+        await asyncio.to_thread(self._host.volumes.store.rename, call.path["name"], call.query.get("to", ""))
+
+    async def pull_volume(self, call: Call) -> None:
+        source: VolumeSource = call.body
+        if source.host_id not in self._host.cluster.nodes:
+            raise NotFound(f"no node {source.host_id[:80]!r}", hint="hostd nodes lists them")
+        async with HostClient(f"unix://{self._host.config.api_socket.parent}/nodes/{source.host_id}.sock") as other:
+            await self._host.volumes.pull(call.path["name"], other, source.name)
 
     async def remove_volume(self, call: Call) -> None:
         await asyncio.to_thread(self._host.volumes.store.remove, call.path["name"])
@@ -338,8 +370,8 @@ class Api:
                 "GET", "/nodes", lambda _: host.cluster.statuses(), "List the nodes of the cluster", list[NodeStatus],
             ),
             Endpoint(
-                "DELETE", "/nodes/{id}", lambda call: host.cluster.remove(call.path["id"]),
-                "Take another node out of the cluster",
+                "DELETE", "/nodes/{id}", self.remove_node, "Take another node out of the cluster",
+                query={"force": "even if the data of apps is on it"},
             ),
             Endpoint("GET", "/program", program.send, "Read the program, for another host", bytes, kind="bytes"),
             Endpoint(
@@ -354,11 +386,25 @@ class Api:
                 request=NewToken,
             ),
             Endpoint("GET", "/volumes", self.volumes, "List volumes", list[Volume]),
+            Endpoint("GET", "/volumes/{name}", self.get_volume, "Show one volume", Volume),
+            Endpoint("PUT", "/volumes/{name}", self.reserve_volume, "Create an empty volume, unless it exists"),
+            Endpoint(
+                "POST", "/volumes/{name}/rename", self.rename_volume, "Rename an unused volume",
+                query={"to": "the new name"},
+            ),
+            Endpoint(
+                "POST", "/volumes/{name}/pull", self.pull_volume, "Copy an unused volume from another node, verified",
+                request=VolumeSource,
+            ),
+            Endpoint(
+                "POST", "/volumes/{name}/digest", lambda call: host.volumes.digest(call.path["name"]),
+                "Compute the SHA-256 of an unused volume's content", str,
+            ),
             Endpoint("DELETE", "/volumes/{name}", self.remove_volume, "Delete an unused volume"),
             Endpoint(
                 "POST", "/volumes/{name}/content", lambda call: host.volumes.send(call, call.path["name"]),
                 "Read a volume as it is now, as a tar; jobs that use it are held still while it is copied", bytes,
-                kind="bytes",
+                kind="bytes", query={"unused": "read it in place, and refuse if a job uses it"},
             ),
             Endpoint(
                 "PUT", "/volumes/{name}/content", lambda call: host.volumes.receive(call, call.path["name"]),

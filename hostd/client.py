@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import secrets
 import ssl
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING
 from urllib.parse import quote, urlencode
@@ -19,8 +19,10 @@ from discovery.errors import TransactionFailed
 from discovery.types import Compare, Delete, Operation, Put
 from discovery.wire.call import Caller
 from discovery.wire.errors import Conflict, NotFound, Unavailable
+from hostd.errors import NodeHasVolumes
 from hostd.types import (
     API_VERSION,
+    APP_VOLUMES,
     NODES,
     ROSTER,
     ClusterRecord,
@@ -34,6 +36,9 @@ from hostd.types import (
     Node,
     NodeReport,
     Roster,
+    Volume,
+    VolumeRecord,
+    VolumeSource,
 )
 
 UPLOAD_S = 24 * 3600.0
@@ -60,6 +65,10 @@ def _tail(is_following: bool, lines: int | None) -> str:
 
 def _job(job_id: str) -> str:
     return "/jobs/" + quote(job_id, safe="")
+
+
+def _volume(name: str) -> str:
+    return "/volumes/" + quote(name, safe="")
 
 
 class HostClient:
@@ -173,9 +182,36 @@ class HostClient:
         """Delete a volume that no job uses, with its content."""
         await self._caller.request("DELETE", "/volumes/" + quote(name, safe=""), query=self._fence(), timeout_s=600.0)
 
-    def volume(self, name: str) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
-        """Open a volume's content as it is now, a tar; jobs that use it are held still while it is copied."""
-        return self._caller.stream("POST", f"/volumes/{quote(name, safe='')}/content")
+    async def volumes(self) -> list[Volume]:
+        """Return all volumes of the host."""
+        return await self._caller.request("GET", "/volumes", into=list[Volume])
+
+    async def get_volume(self, name: str) -> Volume:
+        """Return one volume. Raises `NotFound`."""
+        return await self._caller.request("GET", _volume(name), into=Volume)
+
+    async def reserve_volume(self, name: str) -> None:
+        """Durably create an empty volume, unless it exists."""
+        await self._caller.request("PUT", _volume(name))
+
+    async def rename_volume(self, name: str, new_name: str) -> None:
+        """Durably rename an unused volume; may be repeated. Raises `NotFound`, `VolumeInUse`."""
+        await self._caller.request("POST", _volume(name) + "/rename", query={"to": new_name})
+
+    async def pull_volume(self, name: str, source: VolumeSource) -> None:
+        """Have the host copy an unused volume from another node; returns when the copy is verified and on disk."""
+        await self._caller.request("POST", _volume(name) + "/pull", body=source, timeout_s=UPLOAD_S)
+
+    async def volume_digest(self, name: str) -> str:
+        """Return a SHA-256 (hex) of an unused volume's content."""
+        return await self._caller.request("POST", _volume(name) + "/digest", into=str, timeout_s=UPLOAD_S)
+
+    def volume(self, name: str, *, is_unused: bool = False) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
+        """Open a volume's content as it is now, a tar; jobs that use it are held still while it is copied.
+
+        With `is_unused` it is read in place, and refused with `VolumeInUse` if a job has it.
+        """
+        return self._caller.stream("POST", _volume(name) + "/content", query={"unused": "1"} if is_unused else None)
 
     async def put_volume(self, name: str, content: AsyncIterator[bytes]) -> None:
         """Make a volume that no job uses what `volume` has read."""
@@ -264,6 +300,22 @@ class Nodes:
             except TransactionFailed:
                 continue
             return node
+
+    async def volumes(self, id: str) -> Sequence[VolumeRecord]:
+        """Return the app volumes whose data is on a node, whether it is up or not."""
+        items = (await self._store.range(APP_VOLUMES)).items
+        records = (msgspec.json.decode(item.value, type=VolumeRecord) for item in items)
+        return [each for each in records if each.host_id == id and each.has_data and each.state != "missing"]
+
+    async def check_no_volumes(self, id: str) -> None:
+        """Raise `NodeHasVolumes`, naming each volume and its app, if a node holds the data of apps."""
+        if volumes := await self.volumes(id):
+            names = ", ".join(sorted(f"{each.name} of app {each.app_name}" for each in volumes))
+            raise NodeHasVolumes(
+                f"node {id} has volumes that would be lost: {names}",
+                hint="while it is up, move each with `flynn -a APP volume move NAME NODE`; "
+                f"`hostd remove --force {id}` removes it anyway, and these apps wait until you restore or reset them",
+            )
 
     async def remove(self, id: str) -> None:
         """Remove a node; gone already is fine."""

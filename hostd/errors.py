@@ -27,6 +27,18 @@ class VolumeInUse(Conflict):
     code = "volume_in_use"
 
 
+class VolumeMissing(NotFound):
+    """The host does not have the volume with this ID, and will not create an empty one in its place."""
+
+    code = "volume_missing"
+
+
+class NodeHasVolumes(Conflict):
+    """Removing the node would lose the data of apps."""
+
+    code = "node_has_volumes"
+
+
 class InvalidSpec(Invalid):
     code = "invalid_spec"
 

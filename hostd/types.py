@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from ipaddress import IPv4Address
-from typing import Literal, NewType
+from typing import Literal, NamedTuple, NewType
 
 import msgspec
 
@@ -37,6 +37,11 @@ PLATFORM_SERVICES = {
     "blobstore": "apps cannot be pushed, nor started where they never ran",
 }
 """The platform's services, each with the consequence of having no instance."""
+APP_VOLUMES = "/controller/wanted/volumes/"
+"""Key prefix of each `VolumeRecord`, followed by `APP_ID.NAME`."""
+BUILD_CACHE = "build-cache"
+"""Name of the volume that an app's builds use. Its content can be recreated."""
+_VOLUME_WITH_ID = re.compile(r"([a-z0-9-]{1,40})\.([a-z0-9._-]{1,63})\+([0-9a-f]{16})(?:\.([0-9a-f]{16}))?")
 MIB = 1024 * 1024
 TEMP_DISK_BYTES_MIN, TEMP_DISK_BYTES_MAX = 8 * MIB, 2**20 * MIB
 VOLUME_BYTES_MIN, VOLUME_BYTES_MAX = 16 * MIB, 2**24 * MIB
@@ -193,6 +198,7 @@ class VolumeMount(Strict, frozen=True, kw_only=True):
     bounded by nothing but the host's disk. One that was made without a bound stays so.
     `is_exclusive`: no other job may have it at the same time, as a database needs it. Shared is the default, so that
     a successor can start while its predecessor still runs.
+    A name that contains an ID (`VolumeName`) is never created on first use: the launch fails with `VolumeMissing`.
     """
 
     name: str
@@ -716,6 +722,70 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     used_by: tuple[str, ...] = ()
     size_bytes: int = 0
+    app: str = ""
+
+
+class VolumeName(NamedTuple):
+    """The name of an app's volume on a host: `APP.NAME+ID`, or `APP.NAME+ID.MOVE_ID` while it is being moved away.
+
+    The ID is part of the file name, so the data and its identity are created, renamed and lost in one atomic step.
+    """
+
+    app: str
+    name: str
+    id: str
+    move_id: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.app}.{self.name}+{self.id}" + (f".{self.move_id}" if self.move_id else "")
+
+
+def parse_volume_name(text: str) -> VolumeName | None:
+    """Split a volume's name on a host; return `None` if it contains no ID."""
+    match = _VOLUME_WITH_ID.fullmatch(text)
+    return VolumeName(*match.groups("")) if match else None
+
+
+class VolumeMove(Strict, frozen=True, kw_only=True):
+    """A move in progress: the target host, and the ID that the volume will have there."""
+
+    host_id: str
+    id: str
+
+
+class VolumeRecord(Strict, frozen=True, kw_only=True):
+    """The identity and location of an app's volume. The controller writes it; `hostd remove` reads it.
+
+    `state` is `new` until a host has durably created the volume, and no job mounts it before that. It is `missing`
+    if `host_id` answered and did not have it. `error` is why the last move failed. `obsolete` maps the names of
+    replaced copies that are still to be deleted to their hosts.
+    """
+
+    app_id: str
+    app_name: str
+    name: str
+    id: str
+    host_id: str = ""
+    state: Literal["new", "ready", "missing"] = "new"
+    move: VolumeMove | None = None
+    error: str = ""
+    obsolete: dict[str, str] = {}
+
+    @property
+    def name_on_host(self) -> str:
+        return str(VolumeName(self.app_name, self.name, self.id))
+
+    @property
+    def has_data(self) -> bool:
+        """Whether losing this volume loses something that cannot be recreated."""
+        return self.state != "new" and self.name != BUILD_CACHE
+
+
+class VolumeSource(Strict, frozen=True, kw_only=True):
+    """A volume on another node."""
+
+    host_id: str
+    name: str
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,7 +1,7 @@
 """The file of a backup: a tar, packed by zstd, that can be written to a pipe and opened by anybody.
 
     store/000000                  JSON lines: a key of the store, and its value in base64
-    volumes/NODE/VOLUME/000000…   a tar of the volume: a folder `data`, or a file `data` that holds an ext4 file system
+    volumes/APP/VOLUME/000000…    a tar of the volume: a folder `data`, or a file `data` that holds an ext4 file system
     blobs/HEX/000000…             a slug, or a git bundle of what was pushed, by its SHA-256
     index.json                    an `Index`; it comes last, so that a file without one is not whole
 

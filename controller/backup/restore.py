@@ -21,14 +21,16 @@ from controller import keys, rootcommand
 from controller.admit import is_system
 from controller.backup import archive
 from controller.backup.blobs import Blobs
-from controller.backup.save import Record
+from controller.backup.save import Record, volumes_of
 from controller.bootstrap import MANIFEST, Printer, bootstrap, read_file
 from controller.inception.actions import PREFIX, Inception
 from controller.rootcommand import Sockets, say
+from controller.scheduler.volumes import new_volume_id
 from controller.store import ControllerStore, encode
 from controller.types import Artifact
 from discovery.wire.errors import Conflict, NotFound
 from hostd.client import Nodes
+from hostd.types import VolumeRecord
 from router.client import Routes
 
 MARK = f"{PREFIX}restoring"
@@ -85,8 +87,10 @@ class Restore:
         for record in records:
             if record.key in images:
                 await self._store.put(record.key, await self._with_image(record.value))
-            elif not record.key.startswith((PREFIX, keys.PINS, *_JOBS)):
+            elif not record.key.startswith((PREFIX, keys.VOLUMES, *_JOBS)):
                 await self._store.put(record.key, record.value)
+        for volume in volumes_of(records).values():  # an app whose volume the backup lacks must wait for it
+            await self._store.put(keys.volume(volume.app_id, volume.name), encode(as_missing(volume)))
 
     async def _with_image(self, value: bytes) -> bytes:
         artifact = msgspec.json.decode(value, type=Artifact)
@@ -96,20 +100,19 @@ class Restore:
             return value
         return encode(msgspec.structs.replace(artifact, layers=image.layers, config=image.config))
 
-    async def fill(self, contents: Iterator[tuple[str, Iterator[bytes]]]) -> None:
+    async def fill(self, records: Sequence[Record], contents: Iterator[tuple[str, Iterator[bytes]]]) -> None:
         """Bring volumes and blobs back. Volumes that were on one node are on one again, for jobs may need several."""
         hosts = sorted(instance.id for instance in await self._sockets.services.instances("hostd"))
         blobs = await Blobs.open(self._sockets)
         homes: dict[str, str] = {}
+        volumes = volumes_of(records)
         for name, pieces in contents:
             folder, _, rest = name.partition("/")
             if folder == "volumes":
-                old, _, volume = rest.partition("/")
-                home = homes.setdefault(old, hosts[len(homes) % len(hosts)])
-                async with self._sockets.node(home) as host:
-                    await host.put_volume(volume, _sent(pieces))
-                await self._store.put(keys.pin(volume), home.encode())
-                say(f"volume {volume} is on {home}")
+                home = homes.setdefault(volumes[name].host_id, hosts[len(homes) % len(hosts)])
+                volume = await upload_volume(self._sockets, volumes[name], home, pieces)
+                await self._store.put(keys.volume(volume.app_id, volume.name), encode(volume))
+                say(f"volume {volume.name} of app {volume.app_name} is on {home}")
             elif folder == "blobs":
                 await blobs.keep(rest, _sent(pieces))
 
@@ -119,6 +122,19 @@ class Restore:
             if record.key.startswith(_JOBS):
                 await self._store.put(record.key, record.value)
         await self._store.delete(MARK)
+
+
+def as_missing(volume: VolumeRecord) -> VolumeRecord:
+    """Return the record for a volume that a backup lacks. It keeps its ID, so the original is used if it turns up."""
+    return msgspec.structs.replace(volume, state="missing", move=None, error="", obsolete={})
+
+
+async def upload_volume(sockets: Sockets, saved: VolumeRecord, host_id: str, pieces: Iterator[bytes]) -> VolumeRecord:
+    """Store a volume of a backup on a host under a new ID, and return its record, which the caller writes."""
+    volume = msgspec.structs.replace(as_missing(saved), id=new_volume_id(), host_id=host_id, state="ready")
+    async with sockets.node(host_id) as host:
+        await host.put_volume(volume.name_on_host, _sent(pieces))
+    return volume
 
 
 async def _sent(pieces: Iterator[bytes]) -> AsyncIterator[bytes]:
@@ -139,7 +155,7 @@ async def restore(run_dir: Path, path: Path, *, may_remove: bool) -> None:
             records = [msgspec.json.decode(line, type=Record) for line in b"".join(pieces).splitlines()]
             await work.take_over(records)
             await work.record(records)
-            await work.fill(contents)
+            await work.fill(records, contents)
         await work.start(records)
     apps = sum(record.key.startswith(keys.APPS) for record in records)
     say(f"Restored {apps} apps, which start now; see: flynn apps")

@@ -20,20 +20,21 @@ from typing import IO
 
 import msgspec
 
-from controller import keys, owned, rootcommand
+from controller import keys, rootcommand
 from controller.backup.archive import Index, Writer
 from controller.backup.blobs import Blobs
 from controller.bootstrap import BUCKET
 from controller.inception.actions import PREFIX
 from controller.missing_blobs import find_missing
-from controller.rootcommand import say
-from controller.types import Release
+from controller.rootcommand import Sockets, say
+from controller.scheduler.volumes import problem_of
 from discovery.types import KeyValue
 from discovery.wire.errors import Conflict, Internal, Invalid, NotFound, Unavailable
-from hostd.types import MIB, NODES, Strict
+from hostd.client import Nodes
+from hostd.types import MIB, NODES, Strict, VolumeRecord
 
 _OF_MACHINES = (
-    NODES.removesuffix("nodes/"), keys.DELETED, keys.LEFT_VOLUMES, keys.EVENTS, keys.WAITING, keys.LEADER,
+    NODES.removesuffix("nodes/"), keys.DELETED, keys.EVENTS, keys.WAITING, keys.LEADER,
     PREFIX + BUCKET,  # two clusters in one folder would remove each other's blobs
 )  # fmt: skip
 
@@ -67,22 +68,33 @@ def lasting(items: Sequence[KeyValue]) -> list[Record]:
     ]
 
 
-def volumes_of(records: Iterable[Record]) -> dict[str, str]:
-    """Return the node of each app's volume, also of those with old names, which releases tell; no caches. Pure."""
-    homes, named, apps = {}, set(), set()
-    for record in records:
-        if record.key.startswith(keys.PINS):
-            homes[record.key.removeprefix(keys.PINS)] = record.value.decode()
-        elif record.key.startswith(keys.RELEASES):
-            release = msgspec.json.decode(record.value, type=Release)
-            named |= {volume.name for process in release.processes.values() for volume in process.volumes}
-        elif record.key.startswith(keys.APPS):
-            apps.add(record.key.removeprefix(keys.APPS))
-    return {
-        name: home
-        for name, home in sorted(homes.items())
-        if (name in named or name.partition(".")[0] in apps) and not name.endswith(owned.CACHE)
-    }
+def volumes_of(records: Iterable[Record]) -> dict[str, VolumeRecord]:
+    """Return the volumes that hold data, by their names in the archive, `volumes/APP/NAME`. Pure."""
+    found = (
+        msgspec.json.decode(each.value, type=VolumeRecord) for each in records if each.key.startswith(keys.VOLUMES)
+    )
+    return {f"volumes/{each.app_name}/{each.name}": each for each in found if each.has_data}
+
+
+async def _save_volumes(sockets: Sockets, records: Iterable[Record], archive: Writer) -> None:
+    """Add each volume to the archive, or note why it is missing and what ends that."""
+    members = {node.id for node in await Nodes(sockets.store).list() if not node.is_superseded}
+    for name, volume in volumes_of(records).items():
+        if volume.host_id not in members:
+            archive.miss(problem_of(volume, "removed"))
+            continue
+        async with sockets.node(volume.host_id) as host, AsyncExitStack() as stack:
+            try:
+                content = await stack.enter_async_context(host.volume(volume.name_on_host))
+            except NotFound:
+                archive.miss(problem_of(msgspec.structs.replace(volume, state="missing"), "up"))
+            except Unavailable as error:
+                archive.miss(
+                    f"volume {volume.name} of app {volume.app_name} cannot be read from node {volume.host_id} "
+                    f"({error.message}). Take another backup when that node is working again"
+                )
+            else:
+                await archive.add(name, content)
 
 
 async def _lines(records: Iterable[Record]) -> AsyncIterator[bytes]:
@@ -96,17 +108,7 @@ async def save(run_dir: Path, file: IO[bytes]) -> Index:
     async with rootcommand.opened(run_dir) as sockets:
         records = lasting((await sockets.store.range("")).items)
         await archive.add("store", _lines(records))
-        for name, home in volumes_of(records).items():
-            async with AsyncExitStack() as stack:
-                host = await stack.enter_async_context(sockets.node(home))
-                try:
-                    content = await stack.enter_async_context(host.volume(name))
-                except NotFound:
-                    continue  # its first job has not run yet
-                except Unavailable:
-                    archive.miss(f"volume {name} is on {home}, which is away")
-                    continue
-                await archive.add(f"volumes/{home}/{name}", content)
+        await _save_volumes(sockets, records, archive)
         blobs = await Blobs.open(sockets)
         saved = set()
         for digest, places in (await blobs.list()).items():
@@ -149,7 +151,7 @@ def back_up(run_dir: Path, name: str) -> None:
         index = _save(run_dir, path)
         say(f"{path}: {index}, {path.stat().st_size / MIB:.1f} MiB")
     if index.missing:
-        raise Unavailable("the backup lacks something: " + "; ".join(index.missing), hint="take another one later")
+        raise Unavailable("the backup lacks something: " + "; ".join(index.missing))
 
 
 def main(argv: Sequence[str] | None = None) -> int:

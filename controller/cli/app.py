@@ -109,7 +109,8 @@ def delete(session: Session, arguments: Namespace) -> None:
     Its git repository, releases, routes, schedules, review apps, build cache and volumes go, and the git remote here.
     """
     app = session.ask("GET", session.path(), App)
-    volumes = ", ".join(volume.name for volume in session.ask("GET", session.path("volumes"), list[AppVolume]))
+    found = session.ask("GET", session.path("volumes"), list[AppVolume])
+    volumes = ", ".join(volume.name for volume in found if volume.state != "new")
     if volumes and not arguments.with_volumes:
         raise AppHasVolumes(
             f"{app.name} has volumes with data: {volumes}", hint="flynn delete --with-volumes removes them, too"

@@ -31,7 +31,7 @@ NOUNS: dict[str, tuple[str, str]] = {
     "log": ("log", "show or follow an app's log"),
     "env": ("env", "configure an app: list, get, set, unset"),
     "limit": ("limit", "what processes may use, and when they are up: list, set"),
-    "volume": ("volume", "storage that outlives an app's processes: list, add, remove"),
+    "volume": ("volume", "storage that outlives an app's processes: list, add, remove, move, reset"),
     "route": ("route", "bring traffic to an app: list, add http, add tcp, remove"),
     "release": ("release", "an app's versions: list, show, rollback"),
     "repository": ("repository", "an app's git repository: reset"),

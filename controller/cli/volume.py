@@ -1,38 +1,60 @@
-"""`flynn volume list|add|remove`: folders of an app that outlive its processes and releases."""
+"""`flynn volume list|add|remove|move|reset`: folders of an app that outlive its processes and releases."""
 
 from __future__ import annotations
 
+import time
 from argparse import Namespace
 
 import msgspec
 
 from controller.cli import output
 from controller.cli.app import current_release
-from controller.cli.command import argument, command
-from controller.cli.deployment import change
+from controller.cli.command import YES, Failed, argument, command
+from controller.cli.deployment import AWAY_S, change
 from controller.cli.limit import parse_size, process_of, size, with_processes
 from controller.cli.session import Session
-from controller.types import AppVolume, Release
-from discovery.wire.errors import AlreadyExists, Invalid, NotFound
+from controller.types import AppVolume, MoveVolume, Release
+from discovery.wire import clock
+from discovery.wire.errors import AlreadyExists, Invalid, NotFound, Unavailable
 from hostd.types import VolumeMount
+
+_NAME = argument("name", metavar="NAME", help="as `flynn volume` lists it")
 
 
 @command("volume list", "flynn volume", has_json=True, needs_app=True)
 def show(session: Session, arguments: Namespace) -> None:
-    """List the app's volumes: where its processes see them, and which node has the data."""
-    nodes = {each.name: each.host_id for each in session.ask("GET", session.path("volumes"), list[AppVolume])}
+    """List the app's volumes: where its processes see them, which node has the data, and whether it is up."""
+    volumes = _volumes(session)
     if arguments.is_json:
-        output.print_json(nodes)
+        output.print_json(list(volumes.values()))
         return
     rows = []
     if release := current_release(session):
         for kind, process in sorted(release.processes.items()):
             for mount in process.volumes:
                 name = _plain(release, mount)
-                rows.append((name, mount.path, kind, size(mount.size_bytes), nodes.get(name, "none yet")))
+                where = ("every node", "") if process.is_global else _location(volumes.get(name))
+                rows.append((name, mount.path, kind, size(mount.size_bytes), *where))
     used = {row[0] for row in rows}
-    rows += [(name, "", "none", "", node) for name, node in nodes.items() if name not in used]
-    output.table(("NAME", "PATH", "TYPE", "SIZE", "NODE"), rows)
+    rows += [(name, "", "none", "", *_location(volume)) for name, volume in volumes.items() if name not in used]
+    output.table(("NAME", "PATH", "TYPE", "SIZE", "NODE", "STATE"), rows)
+    for volume in volumes.values():
+        if volume.problem:
+            print(volume.problem)
+        elif volume.error:
+            print(f"the last move of volume {volume.name} failed: {volume.error}")
+
+
+def _volumes(session: Session) -> dict[str, AppVolume]:
+    return {each.name: each for each in session.ask("GET", session.path("volumes"), list[AppVolume])}
+
+
+def _location(volume: AppVolume | None) -> tuple[str, str]:
+    """Return the NODE and STATE columns."""
+    if volume is None or volume.state == "new":
+        return "none yet", ""
+    state = "unavailable" if volume.state == "ready" and volume.node_state != "up" else volume.state
+    return f"{volume.host_id} ({volume.node_state})", f"moving to {volume.moving_to}" if volume.moving_to else state
 
 
 @command(
@@ -66,7 +88,7 @@ def add(session: Session, arguments: Namespace) -> None:
 @command(
     "volume remove",
     "flynn volume remove data",
-    argument("name", metavar="NAME", help="as `flynn volume` lists it"),
+    _NAME,
     needs_app=True,
 )
 def remove(session: Session, arguments: Namespace) -> None:
@@ -84,6 +106,64 @@ def remove(session: Session, arguments: Namespace) -> None:
     if not processes:
         raise NotFound(f"no process has a volume {arguments.name!r}", hint="flynn volume lists them")
     change(session, current, with_processes(current, processes))
+
+
+@command(
+    "volume move",
+    "flynn volume move data node2",
+    _NAME,
+    argument("node", metavar="NODE", help="as `hostd nodes` lists it"),
+    needs_app=True,
+)
+def move(session: Session, arguments: Namespace) -> None:
+    """Move a volume to another node.
+
+    The processes that use it are stopped while it is copied. Other volumes of these processes move with it. The
+    original is deleted only after the copy is verified. If either node fails, the volume stays where it was.
+
+    The move continues if this command is interrupted. To cancel it, move the volume to the node that it is on.
+    """
+    path = session.path("volumes", arguments.name, "node")
+    moving = [each.name for each in session.ask("PUT", path, list[AppVolume], MoveVolume(host_id=arguments.node))]
+    if not moving:
+        print(f"Volume {arguments.name} stays on {arguments.node}")
+        return
+    print(f"Moving {', '.join(moving)} to {arguments.node}; processes are stopped meanwhile", flush=True)
+    for volume in _wait_for_moves(session, moving):
+        if volume.host_id != arguments.node:
+            reason = volume.error or "it was reset"
+            raise Failed(f"volume {volume.name} was not moved: {reason}", "`flynn volume` shows where it is")
+        print(f"Volume {volume.name} is on {volume.host_id}")
+
+
+def _wait_for_moves(session: Session, names: list[str]) -> list[AppVolume]:
+    """Return the volumes once none is moving. Raises `Unavailable` if no controller answers for `AWAY_S`."""
+    heard_s = clock.monotonic_s()
+    with output.Waiting("the copy"):
+        while True:
+            try:
+                found = session.caller.request("GET", session.path("volumes"), into=list[AppVolume])
+                volumes, heard_s = [each for each in found if each.name in names], clock.monotonic_s()
+                if not any(each.moving_to for each in volumes):
+                    return volumes
+            except Unavailable:
+                if clock.monotonic_s() - heard_s > AWAY_S:
+                    raise
+            time.sleep(0.3)
+
+
+@command("volume reset", "flynn volume reset data -y", _NAME, YES, needs_app=True)
+def reset(session: Session, arguments: Namespace) -> None:
+    """Replace a volume with an empty one.
+
+    Use it to start an app whose volume is lost. The processes that use the volume are restarted. If its node is up,
+    the old data is deleted. Otherwise it stays on that node's disk and is never used again.
+    """
+    question = f"Discard all data in volume {arguments.name} of {session.app}?"
+    if not arguments.is_yes and not output.is_asked(question, flag="-y"):
+        raise Failed("nothing was reset")
+    session.ask("POST", session.path("volumes", arguments.name, "reset"))
+    print(f"Volume {arguments.name} is reset; its processes start on an empty one")
 
 
 def _plain(release: Release, mount: VolumeMount) -> str:

@@ -20,6 +20,7 @@ from controller.leader import fencing_token
 from controller.scheduler.diff import Group, SeenJob
 from controller.scheduler.fleet import Facts, Fleet, Kind, claim_of, kind_of
 from controller.translate import ORIGIN_BOOTSTRAP, Place, place_of, state_of
+from controller.types import NodeState
 from discovery.client import Services
 from discovery.types import Instance
 from discovery.wire import clock
@@ -154,6 +155,13 @@ class Hosts:
         return self._is_listed and all(
             host.was_current or not host.is_awaited or now - host.since >= patience_s for host in self.all.values()
         )
+
+    def node_state(self, host_id: str) -> NodeState:
+        """Return whether a node answers, is a member that does not, or is no member of the cluster any more."""
+        if host_id in self.all and self.all[host_id].is_current:
+            return "up"
+        node = self._records.get(host_id)
+        return "removed" if self._records and (node is None or node.is_superseded) else "down"
 
     def unsettled_s(self) -> float:
         """Return for how long a host that is gone may still run a singleton, as one from before our time may."""

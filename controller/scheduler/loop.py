@@ -14,7 +14,8 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from controller import translate
+from controller import owned, translate
+from controller.errors import VolumeUnavailable
 from controller.scheduler import backoff
 from controller.scheduler.backoff import Ends
 from controller.scheduler.diff import Group, Plan, SeenJob, Start, Stop, diff
@@ -22,6 +23,8 @@ from controller.scheduler.fleet import Kind, claim_of, kind_of
 from controller.scheduler.hosts import Hosts, group_of
 from controller.scheduler.place import Need, crowded, evens_load, is_suspect, place, why_none
 from controller.scheduler.removal import Ages, Removal
+from controller.scheduler.volume_keeper import VolumeKeeper
+from controller.scheduler.volumes import Volumes, homes_of
 from controller.scheduler.wanted import Wanted
 from controller.store import ControllerStore, event_put
 from controller.types import App, Artifact, ProcessType, Release
@@ -72,6 +75,9 @@ class Scheduler:
         self._fleet = hosts.fleet
         self._routes = routes
         self._removal = Removal(store, wanted, hosts)
+        self._volumes = Volumes(store, hosts)
+        self._new_homes: dict[str, str] = {}
+        """The hosts chosen for volumes that are being created, so that all jobs of a volume go to the same one."""
         self._ends: defaultdict[str, dict[Group, Ends]] = defaultdict(dict)
         self._tasks = asyncio.TaskGroup()
         self._starting: dict[str, asyncio.Task[None]] = {}
@@ -107,6 +113,7 @@ class Scheduler:
                 group.create_task(self._write_events(), name="scheduler events")
                 group.create_task(self._sweeps(), name="scheduler sweeps")
                 group.create_task(self._removal.run(), name="removal")
+                group.create_task(VolumeKeeper(self._store, self._wanted, self._hosts).run(), name="volumes")
         finally:
             self._hosts.listener = None
             self._hosts.forget_unseen()  # whoever leads now does not wait for what we asked for
@@ -201,7 +208,7 @@ class Scheduler:
             if not is_steady or any(job.is_singleton or job.claim.is_bound for job in jobs):
                 continue
             process = await self._process(group)
-            need = need_of(group, process, self._wanted.pins, self._hosts) if process else None
+            need = need_of(group, process, {}, self._hosts) if process else None
             if need and (mover := crowded(jobs, need, self._fleet.by_load())):
                 log.info("%s moves from %s to a node that has fewer of its kind", mover.id, mover.host_id)
                 self._moving.add(mover.id)
@@ -317,17 +324,19 @@ class Scheduler:
     def _place(self, start: Start, source: Source) -> str:
         """Give missing jobs a host, an id and a spec, and have them started; return why none takes them."""
         group, fleet, process = start.group, self._fleet, source.process
-        pins = {} if process.is_global else self._wanted.pins  # what runs on each node has a volume on each
+        names = [each.name for each in process.volumes if each.name not in owned.per_node_volumes(source.release)]
+        records = [self._wanted.volumes[name] for name in names if name in self._wanted.volumes]
+        if problem := self._volumes.problem(records):
+            return problem
         if process.is_singleton and (unsettled_s := self._hosts.unsettled_s()):
             self._compare_at(group.app_id, clock.monotonic_s() + unsettled_s)
             return "it may still run on a node that was lost a moment ago"
         for _ in range(start.count):
-            need = need_of(group, process, pins, self._hosts)
+            need = need_of(group, process, self._new_homes | homes_of(records), self._hosts)
             host_id = place(need, fleet.by_load(start.host_id))
             if host_id is None:
                 return why_none(need, fleet.by_load(start.host_id))
-            new_volumes = [each.name for each in process.volumes if not process.is_global and each.name not in pins]
-            pins.update(dict.fromkeys(new_volumes, host_id))  # the next one has to know before the store tells us
+            self._new_homes.update(dict.fromkeys(names, host_id))
             spec = translate.job_spec(
                 app=source.app,
                 release=source.release,
@@ -340,22 +349,27 @@ class Scheduler:
             fleet.put(
                 SeenJob(spec.id, group, host_id, "pending", clock.monotonic_s(), False, spec.is_singleton, need.claim)
             )
-            self._starting[spec.id] = self._tasks.create_task(self._start(host_id, spec, new_volumes))
+            self._starting[spec.id] = self._tasks.create_task(self._start(host_id, spec, source.app, names))
         return ""
 
-    async def _start(self, host_id: str, spec: JobSpec, new_volumes: Sequence[str]) -> None:
+    async def _start(self, host_id: str, spec: JobSpec, app: App, volumes: Sequence[str]) -> None:
         """Ask a host to start a job, again and again with the same id, while it is wanted there."""
         log.info("start %s on %s", spec.id, host_id)
         attempts = 0
+        attached: JobSpec | None = None
         try:
             while spec.id in self._fleet.jobs:
                 try:
-                    for volume in new_volumes:
-                        await self._store.pin_volume(volume, host_id)
-                    await self._hosts.start(host_id, spec)
+                    attached = attached or await self._volumes.attach(app, host_id, spec, volumes)
+                    await self._hosts.start(host_id, attached)
                     return
                 except StaleLeader:
                     return  # not the job's failure; the next leader decides again
+                except VolumeUnavailable as error:  # not the job's failure: it waits once the volume's record says why
+                    log.warning("start %s: %s", spec.id, error.message)
+                    await asyncio.sleep(AGAIN_S)
+                    self._fleet.remove(spec.id)
+                    self._hosts.bell.ring()
                 except ServiceError as error:
                     attempts += 1
                     is_last = attempts >= START_ATTEMPTS_MAX and not spec.is_singleton  # that one may have started
@@ -366,6 +380,8 @@ class Scheduler:
                 await asyncio.sleep(0.5 * min(attempts, START_ATTEMPTS_MAX))
         finally:
             self._starting.pop(spec.id, None)
+            for name in volumes:
+                self._new_homes.pop(name, None)
 
     def _refused(self, host_id: str, spec: JobSpec, error: ServiceError) -> None:
         log.error("%s was refused: %s", spec.id, error.message)

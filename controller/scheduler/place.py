@@ -98,6 +98,11 @@ def crowded(jobs: Sequence[SeenJob], need: Need, hosts: Iterable[Host]) -> SeenJ
 def why_none(need: Need, hosts: Iterable[Host]) -> str:
     """Say for people why no host takes a job: `no node can take it: port 80 is taken (one, two)`."""
     refused: defaultdict[str, list[str]] = defaultdict(list)
+    hosts = list(hosts)
+    homes = [host for host in hosts if host.id in need.homes.values()]
+    if len(set(need.homes.values())) == len(homes) == 1:  # the other nodes are no candidates
+        names = ", ".join(sorted(name.removeprefix(need.kind[0] + ".") for name in need.homes))
+        return f"it needs volume {names} on node {homes[0].id}: {refusal(need, homes[0])}"
     for host in hosts:
         refused[refusal(need, host)].append(host.id)
     parts = []

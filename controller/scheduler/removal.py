@@ -17,8 +17,8 @@ from controller.scheduler.wanted import Wanted
 from controller.store import ControllerStore
 from controller.types import App, Release
 from discovery.wire import clock
-from discovery.wire.errors import NotFound, ServiceError
-from hostd.types import ENDED
+from discovery.wire.errors import ServiceError
+from hostd.types import ENDED, parse_volume_name
 
 log = logging.getLogger(__name__)
 TURN_S = 10.0
@@ -78,13 +78,9 @@ class Removal:
         living = {job.spec.labels.get("app") for job in self._hosts.jobs() if job.status not in ENDED}
         for app_id in self._deleted_apps.older_than(TURN_S, self._wanted.deleted_apps):
             if app_id not in living:
-                names = await self._store.left_volumes(app_id)
-                names |= {name for name in self._wanted.pins if owned.is_of(app_id, name)}
-                if all([await self._remove(name) for name in sorted(names)]):
+                if await self._remove_volumes(app_id):
                     await self._store.release_ssh_keys(app_id)
                     await self._store.bury(app_id)
-        for name in [name for name in self._wanted.pins if owned.is_old_cache(name)]:
-            await self._remove(name)
 
     async def _remove_logs(self) -> None:
         """Remove ended jobs of apps that do not exist, with their logs. This also covers a node that returns later."""
@@ -120,22 +116,24 @@ class Removal:
         found = {app.release_id, *(each.release_id for each in formations)}
         return found | {id for each in deployments for id in (each.old_release_id, each.new_release_id)}
 
-    async def _remove(self, volume: str) -> bool:
-        """Remove a volume from its host and forget it; tell whether it is gone."""
-        host = self._hosts.all.get(self._wanted.pins.get(volume, ""))
-        if volume in self._wanted.pins and host is None:
-            return False  # its host is away
-        try:
-            if host is not None:
-                await host.client.remove_volume(volume)
-                log.info("volume %s is removed from %s", volume, host.place.host_id)
-        except NotFound:
-            pass
-        except ServiceError as error:
-            log.warning("volume %s: %s", volume, error.message)
-            return False
-        await self._store.unpin_volume(volume)
-        return True
+    async def _remove_volumes(self, app_id: str) -> bool:
+        """Delete a deleted app's volumes from all hosts that answer; return whether none is left on a member node."""
+        records = (await self._store.volumes(app_id)).values()
+        ids = {each.id for each in records} | {each.move.id for each in records if each.move}
+        obsolete = {name for each in records for name in each.obsolete}
+        homes = {each.host_id for each in records if each.host_id and each.state != "missing"}
+        is_done = all(self._hosts.node_state(home) != "down" for home in homes)
+        for host in [host for host in self._hosts.all.values() if host.is_current]:
+            try:
+                for name in [volume.name for volume in await host.client.volumes()]:
+                    parsed = parse_volume_name(name)
+                    if name in obsolete or (parsed.id in ids if parsed else owned.is_of(app_id, name)):
+                        await host.client.remove_volume(name)
+                        log.info("volume %s is removed from %s", name, host.id)
+            except ServiceError as error:
+                log.warning("volumes of deleted app %s on %s: %s", app_id, host.id, error.message)
+                is_done = False
+        return is_done
 
 
 def _kept_max(app: App) -> int:

@@ -22,6 +22,7 @@ from controller.types import App, Deployment, Formation, Schedule
 from discovery.client import Store
 from discovery.types import WatchEvent
 from discovery.wire.errors import ServiceError
+from hostd.types import VolumeRecord
 
 log = logging.getLogger(__name__)
 _RETRY_S = 0.5
@@ -37,7 +38,7 @@ class Wanted:
         self.deployments: dict[str, Deployment] = {}
         self.schedules: dict[str, Schedule] = {}
         self.deleted_apps: dict[str, float] = {}
-        self.pins: dict[str, str] = {}
+        self.volumes: dict[str, VolumeRecord] = {}
         self.changed: set[str] = set()
         """Apps of which something else is wanted now; whoever compares takes them out."""
         self.is_current = False
@@ -49,7 +50,7 @@ class Wanted:
             keys.DEPLOYMENTS: (self.deployments, Decoder(Deployment).decode),
             keys.SCHEDULES: (self.schedules, Decoder(Schedule).decode),
             keys.DELETED: (self.deleted_apps, Decoder(float).decode),
-            keys.PINS: (self.pins, bytes.decode),
+            keys.VOLUMES: (self.volumes, Decoder(VolumeRecord).decode),
         }
 
     def formations_of(self, app_id: str) -> list[Formation]:
@@ -92,7 +93,7 @@ class Wanted:
         for prefix, (table, decode) in self._tables.items():
             if event.key.startswith(prefix):
                 name = event.key.removeprefix(prefix)
-                app_id = name.partition("/")[0]
+                app_id = name.partition("." if prefix == keys.VOLUMES else "/")[0]
                 self.changed.add(app_id)
                 if prefix == keys.FORMATIONS:
                     names = self._formations_of[app_id]

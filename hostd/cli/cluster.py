@@ -36,7 +36,8 @@ _UNITS_S = {"m": 60, "h": 3600, "d": 86400}
 
 
 def remove_node(arguments: argparse.Namespace) -> None:
-    caller_of(arguments).request("DELETE", "/nodes/" + quote(arguments.node_id, safe=""))
+    query = {"force": "1"} if arguments.force else None
+    caller_of(arguments).request("DELETE", "/nodes/" + quote(arguments.node_id, safe=""), query=query)
     name = arguments.node_id
     print(f"{name} was removed. If it is on, or boots later, it stops its jobs and keeps its volumes.")
     print(f"{name} still has the cluster's keys. Replace them with `hostd rotate`.")
@@ -240,6 +241,7 @@ def declare(commands: Any) -> None:
     token.add_argument("--cloud-init", action="store_true", help="print it as user data for a new cloud machine")
     leave = add(commands, "remove", remove_node, "take another node out of the cluster", "hostd remove node3")
     leave.add_argument("node_id", metavar="NODE")
+    leave.add_argument("--force", action="store_true", help="even if it has volumes of apps, whose data is then lost")
     update = add(
         commands, "update", update_nodes, "give this node's program to the others, one after the other", "hostd update",
         details="After `make up` with a newer checkout, or an older one, on one node. All jobs live on.",

@@ -16,10 +16,16 @@ from hostd.types import MIB, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, DiskUse, Snapsh
 def list_volumes(arguments: argparse.Namespace) -> None:
     volumes = caller_of(arguments).request("GET", "/volumes", into=list[Volume])
     rows = [
-        (v.name, mebibytes(v.size_bytes) if v.size_bytes else "no bound", ",".join(v.used_by) or "-", v.path)
+        (
+            v.name,
+            v.app or "-",
+            mebibytes(v.size_bytes) if v.size_bytes else "no bound",
+            ",".join(v.used_by) or "-",
+            v.path,
+        )
         for v in volumes
     ]
-    print_list(arguments, volumes, ("NAME", "SIZE", "USED BY", "PATH"), rows)
+    print_list(arguments, volumes, ("NAME", "APP", "SIZE", "USED BY", "PATH"), rows)
 
 
 def remove_volume(arguments: argparse.Namespace) -> None:

@@ -78,7 +78,7 @@ class Space:
         store = self._files.volumes
         sizes: dict[str, list[int]] = {"volumes": [], "slugs and git": [], "build caches": []}
         for name in store.names():
-            kind = "build caches" if name.endswith(".build-cache") else "volumes"
+            kind = "build caches" if name.partition("+")[0].endswith(".build-cache") else "volumes"
             size = await asyncio.to_thread(tree_bytes, store.path / name)
             sizes["slugs and git" if name in _OF_PUSHES else kind].append(size)
         return [DiskUse(kind=kind, count=len(each), size_bytes=sum(each)) for kind, each in sizes.items()]

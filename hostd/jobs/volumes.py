@@ -5,21 +5,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
 from typing import ParamSpec, TypeVar
 
 import msgspec
 from starlette.responses import Response
 
-from discovery.wire.errors import Invalid, NotFound, Unavailable
+from discovery.wire.errors import Internal, Invalid, NotFound, Unavailable
 from discovery.wire.serve import Call, parts_of
+from hostd.admission import check_volume_name
+from hostd.client import HostClient
 from hostd.errors import VolumeInUse
 from hostd.node import packing
 from hostd.runtime.cgroup_tree import CgroupStep
 from hostd.runtime.files import FilesStep
-from hostd.runtime.volumes import DATA, READING
-from hostd.types import Snapshot, Volume
+from hostd.runtime.volumes import DATA, READING, digest
+from hostd.types import Snapshot, Volume, parse_volume_name
 from rootfs.removal import remove_tree
+from rootfs.store import sync_dir
 
 _TAR = ("--sparse", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
 P = ParamSpec("P")
@@ -35,18 +39,24 @@ class Volumes:
         self._cgroups = cgroups
 
     def list(self) -> list[Volume]:
-        return [self._get(name) for name in self.store.names()]
+        found = []
+        for name in self.store.names():
+            with contextlib.suppress(NotFound, FileNotFoundError):  # removed meanwhile
+                found.append(self.get(name))
+        return found
 
-    def _get(self, name: str) -> Volume:
-        path, size_bytes = str(self.store.place(name)), self.store.size_bytes(name)
-        return Volume(name=name, path=path, used_by=self.store.users(name), size_bytes=size_bytes)
+    def get(self, name: str) -> Volume:
+        """Return one volume. Raises `NotFound`."""
+        size_bytes, parsed = self.store.size_bytes(name), parse_volume_name(name)
+        path, app = str(self.store.place(name)), parsed.app if parsed else ""
+        return Volume(name=name, path=path, used_by=self.store.users(name), size_bytes=size_bytes, app=app)
 
     async def resize(self, name: str, size_bytes: int) -> Volume:
         """Let a volume that no job uses hold more. Raises `Unavailable`: this kernel has no file systems in files."""
         if self._files.disks.refusal:
             raise Unavailable(f"volumes have no bound here: {self._files.disks.refusal}")
         await asyncio.to_thread(self.store.resize, name, size_bytes)
-        return self._get(name)
+        return self.get(name)
 
     async def snapshot(self, name: str, snapshot: str, *, may_freeze: bool) -> Snapshot:
         """Copy a volume; jobs that write to it are held still meanwhile, if that is allowed. Raises `VolumeInUse`."""
@@ -67,6 +77,9 @@ class Volumes:
 
     async def send(self, call: Call, name: str) -> Response:
         """Answer with a volume as it is now, as a tar of `data`; see `snapshot` for its jobs."""
+        if call.flag("unused"):  # needs no snapshot, so a volume can leave a full disk
+            with self.store.unused(name) as path:
+                return await packing.send(call, path.parent, name, *_TAR, f"--transform=s,^[^/]*,{DATA},S")
         copy = f"{READING}{secrets.token_hex(4)}"
         try:
             await self.snapshot(name, copy, may_freeze=True)
@@ -79,26 +92,63 @@ class Volumes:
         """Make a volume what `send` has sent. Raises `Invalid` (it is not that, or not whole) or `VolumeInUse`."""
         staging = self.store.stage()
         try:
-            tar = await asyncio.create_subprocess_exec(
-                "tar", "-C", str(staging), *_TAR, "-xpf", "-", DATA,
-                stdin=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-            )  # fmt: skip
-            assert tar.stdin is not None
-            try:
-                with contextlib.suppress(BrokenPipeError):  # it says below why it has ended
-                    async for part in parts_of(call):
-                        tar.stdin.write(part)
-                        await tar.stdin.drain()
-                _, said = await tar.communicate()
-            finally:
-                if tar.returncode is None:
-                    tar.kill()
-                    await tar.wait()
-            if tar.returncode:
-                raise Invalid(f"volume {name}: tar: {said[-300:].decode(errors='replace').strip()}")
+            await _extract(name, parts_of(call), staging)
             await _to_its_end(self.store.put, name, staging)
         finally:
             await _to_its_end(remove_tree, staging)
+
+    async def digest(self, name: str) -> str:
+        """Return the digest of an unused volume. Raises `NotFound` or `VolumeInUse`."""
+        with self.store.unused(name) as path:
+            return await _to_its_end(digest, path)
+
+    async def pull(self, name: str, source: HostClient, source_name: str) -> None:
+        """Copy an unused volume from another host. It appears as `name` only once it is verified and on disk.
+
+        Does nothing if `name` exists. Raises `Internal` if the copy differs, or what the other host raised.
+        """
+        if check_volume_name(name) in self.store.names():
+            await _to_its_end(sync_dir, self.store.path)  # the call that created it may have been killed before this
+            return
+        staging = self.store.stage()
+        try:
+            expected = await source.volume_digest(source_name)
+            async with source.volume(source_name, is_unused=True) as content:
+                await _extract(name, content, staging)
+            if await _to_its_end(digest, staging / DATA) != expected:
+                raise Internal(f"the copy of volume {source_name} differs from the original", hint="try again")
+            await _to_its_end(self.store.put, name, staging)
+        finally:
+            await _to_its_end(remove_tree, staging)
+
+
+async def _extract(name: str, content: AsyncIterator[bytes], staging: Path) -> None:
+    """Unpack a volume's tar into `staging`. Raises `Invalid`."""
+    tar = await asyncio.create_subprocess_exec(
+        "tar", "-C", str(staging), *_TAR, "-xpf", "-", DATA,
+        stdin=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    assert tar.stdin is not None
+    assert tar.stderr is not None
+    # Read while writing: on a full disk tar reports every file, and would block on a full pipe.
+    reading = asyncio.ensure_future(tar.stderr.read())
+    try:
+        async for part in content:
+            try:
+                tar.stdin.write(part)
+                await tar.stdin.drain()
+            except ConnectionError:  # tar has exited, and its message says why
+                break
+        tar.stdin.close()
+        complaint = await reading
+        await tar.wait()
+    finally:
+        reading.cancel()
+        if tar.returncode is None:
+            tar.kill()
+            await tar.wait()
+    if tar.returncode:
+        raise Invalid(f"volume {name}: tar: {complaint[-300:].decode(errors='replace').strip()}")
 
 
 async def _to_its_end(function: Callable[P, T], *arguments: P.args, **named: P.kwargs) -> T:

@@ -7,6 +7,10 @@ is made beside, brought to the disk and renamed: it is complete or not there. `o
 Refuses a second job on a volume that one of them wants for itself, and to restore or remove one that is used. Blocking
 but for `hold`; called by `hostd.runtime.files` and, through threads, by the daemon.
 
+A volume whose name contains an ID (`hostd.types.VolumeName`) is never created by a mount. `reserve` creates it as a
+placeholder, an empty directory of mode 0, which the first mount replaces with the real volume. That mount knows the
+size and the image's initial content.
+
 Source: cp(1) of coreutils (`--reflink`, sparse files, xattrs, hard links), ioctl_ficlone(2).
 """
 
@@ -14,20 +18,22 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import hashlib
 import logging
 import os
 import secrets
+import stat
 import tempfile
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
-from discovery.wire.errors import AlreadyExists, NotFound
-from hostd.admission import VOLUME_NAME, check_volume_name
-from hostd.errors import HostFull, VolumeInUse
-from hostd.runtime import volume_disks
+from discovery.wire.errors import AlreadyExists, Conflict, NotFound
+from hostd.admission import check_volume_name, is_volume_name
+from hostd.errors import HostFull, VolumeInUse, VolumeMissing
+from hostd.runtime import loops, volume_disks
 from hostd.runtime.volume_disks import VolumeDisk
-from hostd.types import MIB, Snapshot, VolumeMount
+from hostd.types import MIB, Snapshot, VolumeMount, parse_volume_name
 from rootfs import programs
 from rootfs.removal import remove_tree
 from rootfs.store import sync_dir
@@ -35,6 +41,7 @@ from rootfs.store import sync_dir
 DATA, _NEW, _OLD = "data", ".new-", ".old-"
 READING = "being-read-"
 """Begins the names of snapshots that are read from outside; they go when that ends."""
+_DIGEST_BLOCK_BYTES = 65536
 _log = logging.getLogger(__name__)
 
 
@@ -118,26 +125,62 @@ class Volumes:
     # --- volumes
 
     def names(self) -> tuple[str, ...]:
-        return tuple(sorted(path.name for path in self.path.iterdir() if VOLUME_NAME.fullmatch(path.name)))
+        return tuple(sorted(path.name for path in self.path.iterdir() if is_volume_name(path.name)))
 
     def ensure(self, name: str, size_bytes: int = 0, fill: Callable[[Path], None] | None = None) -> Path:
         """Return where a volume lies, made if it is not there: with a size as a file, else as a directory.
 
-        `fill` puts into a new one what it begins with. Raises `HostFull`.
+        `fill` puts into a new one what it begins with. Raises `HostFull`, or `VolumeMissing` for a name with an ID.
         """
         path = self.path / check_volume_name(name)
         with self._mounting.setdefault(name, threading.Lock()):
-            if path.exists():
+            if path.exists() and not _is_placeholder(path):
                 return path
+            if not path.exists() and (parsed := parse_volume_name(name)):
+                raise VolumeMissing(
+                    f"volume {parsed.name} of app {parsed.app} (ID {parsed.id}) is not on this node",
+                    hint=f"flynn -a {parsed.app} volume shows its state",
+                )
             staging = self.path / f"{_NEW}{secrets.token_hex(6)}"
             try:
                 self._make(staging, size_bytes, fill)
-                staging.rename(path)
+                self._replace(name, staging)
             except BaseException:
                 remove_tree(staging)
                 raise
-            sync_dir(self.path)
         return path
+
+    def reserve(self, name: str) -> None:
+        """Durably create a volume that its first mount will format and fill. Does nothing if the volume exists."""
+        with self._mounting.setdefault(check_volume_name(name), threading.Lock()):
+            with contextlib.suppress(FileExistsError):
+                (self.path / name).mkdir(mode=0)
+            sync_dir(self.path)
+
+    def rename(self, name: str, new_name: str) -> None:
+        """Durably rename an unused volume; repeating the call is harmless. Its snapshots keep the old name.
+
+        Raises `NotFound`, `AlreadyExists` or `VolumeInUse`.
+        """
+        target = self.path / check_volume_name(new_name)
+        with self._one:
+            if target.exists() and (self.path / check_volume_name(name)).exists():
+                raise AlreadyExists(f"volume {new_name} exists", hint="hostd volume list")
+            if not target.exists():
+                with self.unused(name) as path:
+                    path.rename(target)
+            sync_dir(self.path)
+
+    @contextlib.contextmanager
+    def unused(self, name: str) -> Iterator[Path]:
+        """Yield the path of a volume, which does not change inside the block. Raises `NotFound`, `VolumeInUse`."""
+        path = self._existing(name)
+        with self._kept_from_new_jobs(name):
+            # A file system is unmounted in the background after its last job has ended, and writes until then.
+            if path.is_file() and (found := loops.find(path)):
+                os.close(found[0])
+                raise VolumeInUse(f"volume {name} is still mounted", hint="try again in a moment")
+            yield path
 
     @staticmethod
     def _make(path: Path, size_bytes: int, fill: Callable[[Path], None] | None) -> None:
@@ -172,6 +215,8 @@ class Volumes:
         job has it mounted) or `HostFull` (no room; nothing changed).
         """
         path = self._existing(name)
+        if _is_placeholder(path):
+            raise Conflict(f"volume {name} has never been mounted", hint="its first job sets its size")
         with self._one, self._kept_from_new_jobs(name):
             if path.is_file():
                 volume_disks.mount(path, size_bytes).close()
@@ -307,6 +352,49 @@ class Volumes:
     def place(self, name: str, snapshot: str = "") -> Path:
         """Return where a volume, or one of its snapshots, lies."""
         return self._snapshots / name / snapshot / DATA if snapshot else self.path / name
+
+
+def _is_placeholder(path: Path) -> bool:
+    return path.stat().st_mode == stat.S_IFDIR and not any(path.iterdir())
+
+
+def digest(top: Path) -> str:
+    """Return a SHA-256 (hex) of a volume's names, modes, owners, link targets and file contents.
+
+    Equal for a volume and its copy, wherever their holes are. Sockets are left out, because tar(1) skips them.
+    """
+    total, pending = hashlib.sha256(), [top]
+    while pending:
+        path = pending.pop()
+        found = path.lstat()
+        content = ""
+        if stat.S_ISSOCK(found.st_mode):
+            continue
+        if stat.S_ISDIR(found.st_mode):
+            pending += sorted(path.iterdir())
+        elif stat.S_ISLNK(found.st_mode):
+            content = str(path.readlink())
+        elif stat.S_ISREG(found.st_mode):
+            content = f"{found.st_size} {_file_digest(path)}"
+        total.update(ascii((str(path.relative_to(top)), found.st_mode, found.st_uid, found.st_gid, content)).encode())
+    return total.hexdigest()
+
+
+def _file_digest(path: Path) -> str:
+    """Hash the blocks that are not all zeros, with their offsets. Holes are skipped unread (lseek(2), SEEK_DATA)."""
+    total, offset = hashlib.sha256(), 0
+    with path.open("rb", buffering=0) as file:
+        while True:
+            try:
+                offset = file.seek(offset, os.SEEK_DATA) // _DIGEST_BLOCK_BYTES * _DIGEST_BLOCK_BYTES
+            except OSError as error:
+                if error.errno != errno.ENXIO:  # ENXIO: no data follows
+                    raise
+                return total.hexdigest()
+            block = os.pread(file.fileno(), _DIGEST_BLOCK_BYTES, offset)
+            if block != bytes(len(block)):
+                total.update(offset.to_bytes(8) + block)
+            offset += _DIGEST_BLOCK_BYTES
 
 
 def _copy(source: Path, target: Path) -> None:

@@ -17,6 +17,7 @@ from controller.types import (
     Event,
     Formation,
     Key,
+    MoveVolume,
     NewApp,
     NewKey,
     NewRoute,
@@ -51,6 +52,12 @@ class ControllerClient(client.ControllerClient):
     async def volumes(self, app: str) -> list[AppVolume]:
         """List the volumes that hold an app's data."""
         return await self._ask("GET", f"/apps/{quote(app, safe='')}/volumes", list[AppVolume])
+
+    async def reset_volume(self, app: str, name: str) -> None:
+        await self._tell("POST", f"/apps/{app}/volumes/{name}/reset")
+
+    async def move_volume(self, app: str, name: str, host_id: str) -> list[AppVolume]:
+        return await self._ask("PUT", f"/apps/{app}/volumes/{name}/node", list[AppVolume], MoveVolume(host_id=host_id))
 
     async def artifact(self, id: str) -> Artifact:
         return await self._ask("GET", f"/artifacts/{id}", Artifact)

@@ -28,7 +28,21 @@ from discovery.wire.serve import SENT, Call, Endpoint, application, frames, list
 from hostd.errors import HostFull, InvalidSpec, JobNotFound, PortTaken, VolumeInUse
 from hostd.fencing import Fence
 from hostd.node.authority import ensure_node
-from hostd.types import API_VERSION, ENDED, Condition, HostStatus, Image, Job, JobEvent, JobSpec, Layer, LogLine
+from hostd.types import (
+    API_VERSION,
+    ENDED,
+    Condition,
+    HostStatus,
+    Image,
+    Job,
+    JobEvent,
+    JobSpec,
+    Layer,
+    LogLine,
+    Volume,
+    VolumeSource,
+    parse_volume_name,
+)
 
 DIGEST = "sha256:" + "a" * 64
 
@@ -49,6 +63,9 @@ class FakeHost:
         }
         self.volumes: set[str] = set()
         self.has_stuck_volumes = False
+        self.pulls: list[VolumeSource] = []
+        self.pull_may_end = asyncio.Event()
+        self.pull_may_end.set()
         self.stop_s = 0.0
         self.start_s = 0.0
         self.is_full = False
@@ -107,7 +124,7 @@ class FakeHost:
         job = msgspec.structs.replace(self.jobs[spec.id], status="starting")
         self.emit("created", job)
         how = spec.args[0] if spec.args else "serve"
-        if how == "fail":
+        if how == "fail" or any(volume.name not in self.volumes for volume in spec.volumes):
             error = ErrorBody(code="launch_failed", message="no layer", detail={"step": "files"})
             self.emit("ended", msgspec.structs.replace(job, status="failed", error=error, ended_at=clock.now_s()))
             return
@@ -186,6 +203,11 @@ class FakeHost:
             ("DELETE", "/jobs/{id}", self.forget, None),
             ("GET", "/status", self.status, None),
             ("GET", "/images", self.list_images, None),
+            ("GET", "/volumes", self.list_volumes, None),
+            ("GET", "/volumes/{name}", self.get_volume, None),
+            ("PUT", "/volumes/{name}", self.reserve_volume, None),
+            ("POST", "/volumes/{name}/rename", self.rename_volume, None),
+            ("POST", "/volumes/{name}/pull", self.pull_volume, VolumeSource),
             ("DELETE", "/volumes/{name}", self.remove_volume, None),
             ("GET", "/images/{name}", self.get_image, None),
         ]
@@ -242,7 +264,7 @@ class FakeHost:
         if fixed & taken:
             raise PortTaken(f"port {min(fixed & taken)} is taken")
         self.starts.append(spec)
-        self.volumes |= {volume.name for volume in spec.volumes}
+        self.volumes |= {volume.name for volume in spec.volumes if not parse_volume_name(volume.name)}
         is_real = any(program in spec.args for program in self._programs)
         ports = tuple(port.number or (free_port() if is_real else next(self._ports)) for port in spec.ports)
         job = Job(
@@ -344,6 +366,27 @@ class FakeHost:
             jobs_running=len(self.up()),
             discovery="",
         )
+
+    async def list_volumes(self, _: Call) -> list[Volume]:
+        return [Volume(name=name, path="") for name in self.volumes]
+
+    async def get_volume(self, call: Call) -> Volume:
+        if call.path["name"] not in self.volumes:
+            raise NotFound(f"no volume {call.path['name']}")
+        return Volume(name=call.path["name"], path="")
+
+    async def reserve_volume(self, call: Call) -> None:
+        self.volumes.add(call.path["name"])
+
+    async def rename_volume(self, call: Call) -> None:
+        if call.query["to"] not in self.volumes:
+            await self.remove_volume(call)
+            self.volumes.add(call.query["to"])
+
+    async def pull_volume(self, call: Call) -> None:
+        self.pulls.append(call.body)
+        await self.pull_may_end.wait()
+        self.volumes.add(call.path["name"])
 
     async def remove_volume(self, call: Call) -> None:
         name = call.path["name"]

@@ -14,12 +14,12 @@ from controller.backup.restore import Restore
 from controller.backup.save import Record, lasting, volumes_of
 from controller.rootcommand import Sockets
 from controller.store import ControllerStore, encode
-from controller.types import Artifact, ProcessType, Release
+from controller.types import Artifact
 from discovery.client import Services
 from discovery.types import KeyValue
 from discovery.wire.errors import Invalid
 from hostd.client import HostClient
-from hostd.types import Layer, VolumeMount
+from hostd.types import Layer, VolumeRecord
 from tests.controller.conftest import Discovery
 from tests.controller.fake_host import DIGEST, FakeHost
 
@@ -47,17 +47,16 @@ def test_nothing_of_old_machines_and_of_the_platforms_own_apps_is_kept() -> None
         item(keys.deployment("c" * 32), PLATFORM.encode()),
         item(keys.deployment_events("c" * 32) + "1", b"{}"),
         item(keys.deleted(DELETED), b"1"),
-        item(keys.pin(f"{DELETED}.data"), b"a"),
+        item(keys.volume(DELETED, "data"), b"{}"),
     ]
     assert lasting([*gone, *kept]) == [Record(each.key, each.value) for each in kept]
 
 
-def test_volumes_are_those_of_releases_but_no_build_caches() -> None:
-    mounts = tuple(VolumeMount(name=name, path=f"/{name}") for name in ("old", f"{APP}.build-cache"))
-    release = Release(id="r", app_id=APP, number=1, processes={"web": ProcessType(volumes=mounts)}, artifact_ids=("a",))
-    pins = [Record(keys.pin(name), b"b") for name in (f"{APP}.data", "old", f"{APP}.build-cache", "blobstore")]
-    apps = [Record(keys.app(APP), b"{}"), Record(keys.release(APP, "r"), encode(release))]
-    assert volumes_of([*apps, *pins]) == {f"{APP}.data": "b", "old": "b"}
+def test_volumes_are_named_by_app_and_exclude_build_caches_and_new_ones() -> None:
+    data = VolumeRecord(app_id=APP, app_name="shop", name="data", id="0" * 16, host_id="b", state="ready")
+    others = [msgspec.structs.replace(data, name="build-cache"), msgspec.structs.replace(data, name="x", state="new")]
+    records = [Record(keys.volume(APP, each.name), encode(each)) for each in (data, *others)]
+    assert volumes_of(records) == {"volumes/shop/data": data}
 
 
 async def parts(*content: bytes) -> AsyncIterator[bytes]:
@@ -108,10 +107,8 @@ async def test_what_ran_in_an_image_of_the_old_platform_runs_in_this_ones(
     records = [
         Record("/bootstrap/artifact-x", encode({"id": stack.id})),
         *(Record(keys.artifact(each.id), encode(each)) for each in (stack, own)),
-        Record(keys.pin("data"), b"old-node"),
     ]
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
         await Restore(Sockets(discovery.folder, hostd, store.raw, services)).record(records)
     assert [layer.digest for layer in (await store.artifact(stack.id)).layers] == [DIGEST]
     assert await store.artifact(own.id) == own
-    assert await store.pinned("data") == ""

@@ -12,7 +12,7 @@ from controller.scheduler import loop
 from controller.types import ActualJob, NewApp, NewDeployment, ProcessType, Scale
 from discovery.client import Services, Store
 from discovery.wire import clock
-from hostd.types import ENDED, Port, VolumeMount
+from hostd.types import ENDED, Port
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import Discovery, eventually, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
@@ -181,14 +181,6 @@ async def test_a_fixed_port_is_asked_for_once_a_host_and_the_rest_waits(
     await eventually("one is up", lambda: len(host.up()) == 1)
     await asyncio.sleep(0.3)
     assert len(host.starts) == 1
-
-
-async def test_a_volume_is_pinned_to_its_first_host(client: ControllerClient, host: FakeHost, raw: Store) -> None:
-    await scaled(client, "example", ProcessType(args=("serve",), volumes=(VolumeMount(name="data", path="/data"),)))
-    await eventually("it is up", lambda: len(host.up()) == 1)
-    kept = await raw.get(f"/controller/wanted/pins/{(await client.app('example')).id}.data")
-    assert kept is not None
-    assert kept.value == b"one"
 
 
 async def test_ends_that_were_asked_for_are_not_held_against_a_process(

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from controller.daemon import Controller
-from controller.errors import NoHosts
+from controller.errors import VolumeUnavailable
 from controller.scheduler import loop
 from controller.scheduler.hosts import SETTLED_S
 from controller.types import App, NewApp, NewDeployment, NewJob, ProcessType, Scale
@@ -122,7 +122,7 @@ async def test_a_build_goes_on_elsewhere_without_its_cache_and_data_does_not(
     await gone.aclose()
     await eventually("it is gone", lambda: "two" not in controller.hosts.all)
     assert await run("build-cache") == "one"
-    with pytest.raises(NoHosts, match="volume data is on two"):
+    with pytest.raises(VolumeUnavailable, match="volume data of app example is on node two, which is down"):
         await run("data")
 
 

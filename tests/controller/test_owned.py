@@ -16,6 +16,7 @@ from controller.store import ControllerStore
 from controller.types import (
     App,
     AppChange,
+    MoveVolume,
     NewApp,
     NewDeployment,
     NewJob,
@@ -83,6 +84,8 @@ async def test_the_cluster_key_changes_nothing_of_the_platforms_own(
     bodies: dict[tuple[str, str], Any] = {
         ("POST", "/apps/{app}"): AppChange(meta={}),
         ("DELETE", "/apps/{app}"): None,
+        ("POST", "/apps/{app}/volumes/{volume}/reset"): None,
+        ("PUT", "/apps/{app}/volumes/{volume}/node"): MoveVolume(host_id="one"),
         ("POST", "/apps/{app}/releases"): NewRelease(artifact_ids=()),
         ("PUT", "/apps/{app}/release"): ReleaseRef(release_id="old"),
         ("PUT", "/apps/{app}/scale"): Scale(processes={"web": 0}),
@@ -102,7 +105,9 @@ async def test_the_cluster_key_changes_nothing_of_the_platforms_own(
     async with Caller(client.address, key=KEY) as caller:
         for (method, path), body in bodies.items():
             with pytest.raises(AppProtected):
-                await caller.request(method, path.format(app="router", job="x", route="x", schedule="x"), body=body)
+                await caller.request(
+                    method, path.format(app="router", job="x", route="x", schedule="x", volume="x"), body=body
+                )
 
 
 async def test_the_platforms_own_may_be_scaled_up_only_in_their_current_release(
@@ -147,9 +152,10 @@ async def test_no_app_can_name_the_volume_of_another(client: ControllerClient, h
         await client.set_release(other.id, release.id)
         mount = VolumeMount(name=name, path="/data")
         await client.run_job(other.id, NewJob(args=("serve",), volumes=(mount,), is_detached=True))
-        assert [volume.name for volume in host.starts[-1].volumes] == [f"{other.id}.{name}"]
-    with pytest.raises(Invalid):
-        await new_release(client, other, processes=with_volume("../data"))
+        assert [volume.name.partition("+")[0] for volume in host.starts[-1].volumes] == [f"other.{name}"]
+    for name in ("../data", "owner.data+0123456789abcdef"):
+        with pytest.raises(Invalid):
+            await new_release(client, other, processes=with_volume(name))
 
 
 def with_service(name: str, number: int = 0) -> dict[str, ProcessType]:
@@ -176,7 +182,7 @@ async def test_names_from_before_they_had_owners_stay_with_the_app_that_has_them
     web = msgspec.structs.replace(with_volume("data")["web"], ports=(Port(service="postgres"),))
     await store.create_release(msgspec.structs.replace(template, id="old", processes={"web": web}))
     again = await new_release(client, owner, processes={"web": web})
-    assert (volumes(again), again.processes["web"].ports) == (["data"], web.ports)
+    assert (volumes(again), again.processes["web"].ports) == ([f"{owner.id}.data"], web.ports)
     assert volumes(await new_release(client, other, processes=with_volume("data"))) == [f"{other.id}.data"]
     assert (await client.add_route("owner", NewRoute(domain="a.test", service="postgres"))).service == "postgres"
     for refused in (with_service("postgres"), {"web": web}):

@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 
 import asyncssh
-import msgspec
 import pytest
 
-from controller import keys
 from controller.daemon import Controller
 from controller.errors import AppHasVolumes, ArtifactNotFound
 from controller.scheduler import removal
-from controller.store import VOLUME_BYTES, encode
+from controller.store import VOLUME_BYTES
 from controller.types import (
     App,
     NewApp,
@@ -50,15 +48,17 @@ async def app_with_volume(client: ControllerClient, host: FakeHost, name: str = 
 
 
 async def test_volumes_and_caches_have_a_size_and_go_with_their_app(client: ControllerClient, host: FakeHost) -> None:
-    app, other = await app_with_volume(client, host), await app_with_volume(client, host, "other")
-    sizes = {volume.name: volume.size_bytes for spec in host.starts for volume in spec.volumes}
-    assert sizes[f"{app.id}.data"] == VOLUME_BYTES
-    assert sizes[f"{app.id}.build-cache"] == 64 * MIB
+    for name in ("example", "other"):
+        await app_with_volume(client, host, name)
+    of_other = {name for name in host.volumes if name.startswith("other.")}
+    sizes = {volume.name.partition("+")[0]: volume.size_bytes for spec in host.starts for volume in spec.volumes}
+    assert sizes["example.data"] == VOLUME_BYTES
+    assert sizes["example.build-cache"] == 64 * MIB
     assert [volume.name for volume in await client.volumes("example")] == ["data"]
     with pytest.raises(AppHasVolumes, match="volumes with data: data"):
         await client.delete_app("example")
     assert (await client.delete_app("example", has_volumes=True)).volumes == 1
-    of_other = {f"{other.id}.data", f"{other.id}.build-cache"}
+    assert len(of_other) == 2
     await eventually("its volumes are gone", lambda: host.volumes == of_other)
 
 
@@ -75,27 +75,7 @@ async def test_what_a_host_or_a_crash_delays_is_removed_later(discovery: Discove
     async with running_controller(discovery, "successor") as second:
         await eventually("the next controller removes them", lambda: not host.volumes, 30)
         await eventually("the app is forgotten", lambda: app.id not in second.wanted.deleted_apps)
-        assert second.wanted.pins == {}
-
-
-async def test_volumes_from_before_owners_go_unless_another_app_has_them(
-    client: ControllerClient, controller: Controller, host: FakeHost
-) -> None:
-    store = controller.store
-    for name, volumes in (("example", ("mine", "ours")), ("other", ("ours",))):
-        app = await client.create_app(NewApp(name=name))
-        mounts = tuple(VolumeMount(name=volume, path=f"/{volume}") for volume in volumes)
-        release = await new_release(client, app)
-        bare = {"web": ProcessType(args=("serve",), volumes=mounts)}
-        old = msgspec.structs.replace(release, processes=bare)
-        await store.raw.put(keys.release(app.id, release.id), encode(old))
-        cache = f"build-cache-{app.id}"
-        for volume in (*volumes, cache):
-            await store.pin_volume(volume, host.id)
-            host.volumes.add(volume)
-    assert [volume.name for volume in await client.volumes("example")] == ["mine"]
-    await client.delete_app("example", has_volumes=True)
-    await eventually("only what is the other's is left", lambda: host.volumes == {"ours"})
+        assert second.wanted.volumes == {}
 
 
 async def test_a_key_that_was_held_to_a_deleted_app_opens_no_other(client: ControllerClient) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from discovery.wire.errors import AlreadyExists, NotFound
-from hostd.errors import HostFull, InvalidSpec, VolumeInUse
+from hostd.errors import HostFull, InvalidSpec, VolumeInUse, VolumeMissing
 from hostd.runtime import volumes as volumes_module
 from hostd.runtime.volumes import Volumes
 from hostd.types import VolumeMount
@@ -181,3 +181,35 @@ def test_open_puts_back_what_a_restore_had_set_aside(volumes: Volumes) -> None:
     volumes.open()
     assert content(volumes.place("data")) == {"file": "old"}
     assert volumes.names() == ("data",)
+
+
+WITH_ID = "shop.data+0123456789abcdef"
+
+
+def test_volume_with_an_id_is_filled_once_and_never_created_by_a_mount(volumes: Volumes) -> None:
+    def fill(path: Path) -> None:
+        (path / "seed").write_text("image")
+
+    with pytest.raises(VolumeMissing, match="volume data of app shop"):
+        volumes.mount(WITH_ID, 0, fill)
+    assert volumes.names() == ()
+    volumes.reserve(WITH_ID)
+    assert content(volumes.ensure(WITH_ID, 0, fill)) == {"seed": "image"}
+    (volumes.place(WITH_ID) / "seed").write_text("changed")
+    volumes.reserve(WITH_ID)
+    assert content(volumes.ensure(WITH_ID, 0, fill)) == {"seed": "changed"}
+    for _ in range(2):
+        volumes.rename(WITH_ID, f"{WITH_ID}.{'f' * 16}")
+    with pytest.raises(VolumeMissing):
+        volumes.mount(WITH_ID)
+
+
+def test_digest_ignores_holes_and_notices_one_changed_byte(tmp_path: Path) -> None:
+    sparse, dense = tmp_path / "sparse", tmp_path / "dense"
+    with sparse.open("wb") as file:
+        file.seek(1_000_000)
+        file.write(b"x")
+    dense.write_bytes(bytes(1_000_000) + b"x")
+    assert volumes_module.digest(sparse) == volumes_module.digest(dense)
+    dense.write_bytes(b"x" + bytes(999_999) + b"x")
+    assert volumes_module.digest(sparse) != volumes_module.digest(dense)

@@ -1,0 +1,243 @@
+"""Identity and location of app volumes: creating, resetting and beginning to move them.
+
+Invariant: a job mounts a volume only by the ID in its `VolumeRecord`, and only after the record left the state `new`.
+A host never creates a volume with an ID on mount. So a crash during creation leaves at most an empty volume that no job
+has used, and a lost volume is never silently replaced. Every reset, move and restore assigns a new ID, which makes all
+older copies unusable.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection, Iterable, Mapping
+
+from msgspec.structs import replace
+
+from controller import owned
+from controller.errors import VolumeNotFound, VolumeUnavailable
+from controller.scheduler.hosts import Hosts
+from controller.store import SWAP_TRIES, ControllerStore
+from controller.types import App, AppVolume, NodeState, ProcessType, Release
+from discovery.wire.errors import Conflict, Invalid, NotFound
+from hostd.client import HostClient
+from hostd.types import BUILD_CACHE, JobSpec, VolumeMove, VolumeName, VolumeRecord
+
+
+def new_volume_id() -> str:
+    """Return 64 random bits as hex."""
+    return secrets.token_hex(8)
+
+
+def homes_of(records: Iterable[VolumeRecord]) -> dict[str, str]:
+    """Return the host of each volume that has been created, by `APPID.NAME`."""
+    return {f"{each.app_id}.{each.name}": each.host_id for each in records if each.state != "new"}
+
+
+def problem_of(volume: VolumeRecord, node_state: NodeState) -> str:
+    """Return why jobs cannot use a volume and what the operator can do; empty if they can."""
+    if not volume.has_data:
+        return ""
+    app, node = volume.app_name, volume.host_id
+    subject = f"volume {volume.name} of app {app}"
+    exits = f"restore a backup, or start empty with `flynn -a {app} volume reset {volume.name}`"
+    if volume.move:
+        return f"{subject} is being moved from node {node} to {volume.move.host_id}"
+    if node_state == "removed":
+        return f"{subject} was on node {node}, which was removed. Join that machine again with its disk, {exits}"
+    if volume.state == "missing":
+        return f"{subject} is missing from node {node}. Put back the disk that has it, {exits}"
+    if node_state == "down":
+        return f"{subject} is on node {node}, which is down. Start that node. If it is lost, {exits}"
+    return ""
+
+
+def without_move(volume: VolumeRecord, error: str) -> VolumeRecord:
+    """Return the record after giving up its move. A copy that reached the target becomes obsolete."""
+    if volume.move is None:
+        return volume
+    copy = str(VolumeName(volume.app_name, volume.name, volume.move.id))
+    return replace(volume, move=None, error=error, obsolete=volume.obsolete | {copy: volume.move.host_id})
+
+
+def _renewed(volume: VolumeRecord, host_id: str, *, deletes_old: bool) -> VolumeRecord:
+    """Return the record of an empty volume that replaces `volume`."""
+    old = {volume.name_on_host: volume.host_id} if deletes_old and volume.host_id else {}
+    return replace(volume, id=new_volume_id(), host_id=host_id, state="new", error="", obsolete=volume.obsolete | old)
+
+
+class Volumes:
+    """The volumes of all apps. Any controller may call these methods; the leader carries out the moves."""
+
+    def __init__(self, store: ControllerStore, hosts: Hosts) -> None:
+        self._store = store
+        self._hosts = hosts
+
+    def problem(self, records: Collection[VolumeRecord]) -> str:
+        """Return why one job cannot mount all of these volumes now; empty if it can."""
+        for volume in records:
+            if problem := problem_of(volume, self._hosts.node_state(volume.host_id)):
+                return problem
+        placed = [each for each in records if each.has_data]
+        if len({each.host_id for each in placed}) > 1:
+            where = ", ".join(f"{each.name} on {each.host_id}" for each in placed)
+            return f"its volumes are on different nodes ({where}). Bring them together with `flynn volume move`"
+        return ""
+
+    async def of_app(self, app: App) -> list[AppVolume]:
+        """List an app's volumes, without its build cache."""
+        return [self._shown(each) for each in (await self._store.volumes(app.id)).values() if each.name != BUILD_CACHE]
+
+    def _shown(self, volume: VolumeRecord) -> AppVolume:
+        return AppVolume(
+            name=volume.name,
+            id=volume.id,
+            host_id=volume.host_id,
+            node_state=self._hosts.node_state(volume.host_id) if volume.host_id else "up",
+            state=volume.state,
+            moving_to=volume.move.host_id if volume.move else "",
+            problem=self.problem([volume]),
+            error=volume.error,
+        )
+
+    # mounting
+
+    async def attach(self, app: App, host_id: str, spec: JobSpec, names: Collection[str]) -> JobSpec:
+        """Return `spec` with the volumes `names` (`APPID.NAME`) under their names on the host; create new ones there.
+
+        Raises `VolumeUnavailable`, or what the host or the store raised.
+        """
+        if not names:
+            return spec
+        host = self._hosts.all.get(host_id)
+        if host is None:
+            raise NotFound(f"host {host_id} is gone", retry=True)
+        on_host = {name: (await self._ensure(app, name, host_id, host.client)).name_on_host for name in sorted(names)}
+        mounts = tuple(replace(mount, name=on_host.get(mount.name, mount.name)) for mount in spec.volumes)
+        return replace(spec, volumes=mounts)
+
+    async def _ensure(self, app: App, full_name: str, host_id: str, client: HostClient) -> VolumeRecord:
+        name = full_name.removeprefix(f"{app.id}.")
+        for _ in range(SWAP_TRIES):
+            volume = (await self._store.volumes(app.id)).get(full_name)
+            if volume is None:
+                await self._store.app_at(app.id)
+                new = VolumeRecord(app_id=app.id, app_name=app.name, name=name, id=new_volume_id(), host_id=host_id)
+                await self._store.swap_volumes((None, new))
+            elif volume.state == "new" and volume.host_id == host_id:
+                await client.reserve_volume(volume.name_on_host)
+                await self._store.swap_volumes((volume, replace(volume, state="ready")))
+            elif volume.host_id == host_id and not volume.move and await _exists(client, volume):
+                return volume
+            elif not volume.has_data:
+                await self._store.swap_volumes((volume, _renewed(volume, host_id, deletes_old=True)))
+            else:
+                seen = replace(volume, state="missing") if volume.host_id == host_id else volume
+                elsewhere = f"volume {name} of app {app.name} is on node {volume.host_id}"
+                raise VolumeUnavailable(self.problem([seen]) or elsewhere)
+        raise Conflict(f"volume {name} of app {app.name} changes too fast", retry=True)
+
+    # checks before a release is created or deployed
+
+    async def check_release(self, app: App, release: Release) -> None:
+        """Raise `Invalid` if a volume would change between one in the cluster and one per node, and so appear empty."""
+        current = await self._current(app)
+        before, after = owned.per_node_volumes(current), owned.per_node_volumes(release)
+        with_data = {name for name, each in (await self._store.volumes(app.id)).items() if each.has_data}
+        mounted = {mount.name for process in release.processes.values() for mount in process.volumes}
+        if changed := (after & with_data) | ((before - after) & mounted):
+            name = min(changed).removeprefix(f"{app.id}.")
+            raise Invalid(
+                f"volume {name} would start empty: a global process type has a separate volume on each node",
+                hint=f"flynn volume remove {name}, change the process type, then add a volume with another name",
+            )
+
+    async def check_deployable(self, app: App, release: Release, started: Mapping[str, int]) -> None:
+        """Raise `VolumeUnavailable` if a process that has to run needs a lost volume; waiting would not help."""
+        counts = (await self._store.formation(app.id, app.release_id)).processes | dict(started)
+        volumes = await self._store.volumes(app.id)
+        for type, process in release.processes.items():
+            for volume in (volumes[mount.name] for mount in process.volumes if mount.name in volumes):
+                is_lost = volume.state == "missing" or self._hosts.node_state(volume.host_id) == "removed"
+                if counts.get(type) and volume.has_data and is_lost:
+                    raise VolumeUnavailable(f"{type} cannot start: {self.problem([volume])}")
+
+    async def _current(self, app: App) -> Release | None:
+        return await self._store.release(app.id, app.release_id) if app.release_id else None
+
+    # operator commands
+
+    async def reset(self, app: App, name: str) -> None:
+        """Replace a volume with an empty one. Raises `VolumeNotFound`, or `Conflict` during a move.
+
+        The old data is deleted only if it is reachable now. A copy that turns up later may be all that is left of it.
+        """
+        for _ in range(SWAP_TRIES):
+            volume = _named(await self._store.volumes(app.id), app, name)
+            if volume.move:
+                cancel = f"flynn volume move {name} {volume.host_id} cancels that"
+                raise Conflict(f"volume {name} is being moved to node {volume.move.host_id}", hint=cancel)
+            is_reachable = volume.state != "missing" and self._hosts.node_state(volume.host_id) == "up"
+            if await self._store.swap_volumes((volume, _renewed(volume, "", deletes_old=is_reachable))):
+                return
+        raise Conflict(f"volume {name} changes too fast", retry=True)
+
+    async def move(self, app: App, name: str, host_id: str) -> list[AppVolume]:
+        """Begin to move a volume, and all that share a process type with it; return those that are moving.
+
+        Raises `VolumeNotFound`, `VolumeUnavailable`, `NotFound` (no such node) or `Conflict`.
+        """
+        release = await self._current(app)
+        names, users = _mounted_together(f"{app.id}.{name}", release.processes.values() if release else ())
+        for _ in range(SWAP_TRIES):
+            volumes = await self._store.volumes(app.id)
+            if not _named(volumes, app, name).has_data:
+                raise Conflict(f"volume {name} has no data to move", hint="it is created where its first process runs")
+            group = [each for key, each in volumes.items() if key in names and each.has_data]
+            changes = [(each, self._moved(each, host_id, users)) for each in group]
+            if await self._store.swap_volumes(*changes):
+                return [self._shown(after) for _, after in changes if after.move]
+        raise Conflict(f"volume {name} changes too fast", retry=True)
+
+    def _moved(self, volume: VolumeRecord, host_id: str, users: Collection[ProcessType]) -> VolumeRecord:
+        if volume.host_id == host_id:
+            return without_move(volume, "it was cancelled")
+        if volume.move and volume.move.host_id == host_id:
+            return volume
+        if problem := self.problem([volume]):
+            raise VolumeUnavailable(problem)
+        if (state := self._hosts.node_state(host_id)) == "removed":
+            raise NotFound(f"no node {host_id[:80]!r}", hint="hostd nodes lists them")
+        if state == "down":
+            raise Conflict(f"node {host_id[:80]} is down", hint="hostd nodes lists those that are up")
+        facts = self._hosts.fleet.hosts[host_id].facts
+        if facts.is_draining:
+            raise Conflict(f"node {host_id} is being drained", hint=f"hostd undrain {host_id}")
+        if lacking := {tag for process in users for tag in process.tags.items()} - facts.tags.items():
+            tag = "=".join(min(lacking))
+            raise Conflict(f"node {host_id} lacks the tag {tag}, which the volume's processes need", hint="hostd tag")
+        return replace(volume, move=VolumeMove(host_id=host_id, id=new_volume_id()), error="")
+
+
+def _named(volumes: Mapping[str, VolumeRecord], app: App, name: str) -> VolumeRecord:
+    if f"{app.id}.{name}" not in volumes:
+        raise VolumeNotFound(f"{app.name} has no volume {name[:80]!r} on any node", hint="flynn volume lists them")
+    return volumes[f"{app.id}.{name}"]
+
+
+def _mounted_together(name: str, processes: Collection[ProcessType]) -> tuple[set[str], list[ProcessType]]:
+    """Return the volumes that have to be on the same node as `name`, and the process types that mount them."""
+    names = {name}
+    while True:
+        users = [process for process in processes if any(mount.name in names for mount in process.volumes)]
+        found = {mount.name for process in users for mount in process.volumes}
+        if found <= names:
+            return names, users
+        names |= found
+
+
+async def _exists(client: HostClient, volume: VolumeRecord) -> bool:
+    try:
+        await client.get_volume(volume.name_on_host)
+    except NotFound:
+        return False
+    return True

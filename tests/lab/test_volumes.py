@@ -1,0 +1,64 @@
+"""An app's volume on real nodes: moved, deleted, lost with its node, restored and reset."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.lab import wait_until
+from tests.lab.conftest import is_serving
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine, cut_power
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1500)]
+FLYNN = ("flynn", "-a", "hello")
+
+
+def copies(machine: Machine) -> list[Path]:
+    return list(Path(f"/proc/{machine.pid}/root/var/lib/hostd/volumes").glob("hello.data+*"))
+
+
+def in_app(node: Machine, script: str) -> str:
+    return node.run(*FLYNN, "run", "--", "sh", "-c", script)
+
+
+def test_volume_moves_and_is_never_silently_replaced(lab: Lab, node: Machine) -> None:
+    node.run(*FLYNN, "volume", "add", "data:/data", "-s", "64M")
+    checksum = in_app(node, "head -c 8000000 /dev/urandom >/data/file; sha256sum /data/file")
+    assert ["hello"] == [
+        v["app"] for v in json.loads(node.run("hostd", "volume", "list", "--json")) if ".data" in v["name"]
+    ]
+    other = lab.add_node()
+    wait_until(
+        "the node takes volumes", lambda: node.try_run(*FLYNN, "volume", "move", "data", other.name).status == 0, 60
+    )
+    assert in_app(node, "sha256sum /data/file") == checksum
+    wait_until("the original is deleted", lambda: not copies(node), 30)
+    wait_until("the app serves", lambda: is_serving(node), 60)
+
+    node.run(*FLYNN, "scale", "web=0")
+    (path,) = copies(other)
+    path.rename(path.with_name(".aside"))
+    node.run(*FLYNN, "scale", "-n", "web=1")
+    wait_until("it waits", lambda: f"is missing from node {other.name}" in node.run(*FLYNN, "ps"), 30)
+    assert not copies(other)
+    path.with_name(".aside").rename(path)
+    wait_until("the app serves", lambda: is_serving(node), 60)
+    node.run("hostd", "backup", "/root/whole")
+
+    cut_power([other])
+    refused = node.try_run("hostd", "remove", other.name)
+    assert (refused.status, "data of app hello" in refused.text) == (75, True), refused.text
+    node.run("hostd", "remove", "--force", other.name)
+    wait_until("it says so", lambda: f"{other.name} (removed)" in node.try_run(*FLYNN, "volume").text, 90)
+    wait_until(
+        "a backup says so",
+        lambda: "volume reset data" in node.try_run("sh", "-c", "hostd backup - >/dev/null").text,
+        60,
+    )
+    node.run(*FLYNN, "volume", "reset", "data", "-y")
+    wait_until("the app serves", lambda: is_serving(node), 60)
+    assert in_app(node, "ls /data") == ""
+    node.run("hostd", "backup", "/root/after-reset")
