@@ -13,7 +13,7 @@ from typing import TypeVar
 import msgspec
 from starlette.responses import Response
 
-from controller import admit, deploy, logs, owned
+from controller import admit, deploy, logs, owned, rollback
 from controller.cron import Schedules
 from controller.deployments import Deployments
 from controller.errors import AppHasVolumes, AppNotFound, NoRelease
@@ -22,7 +22,7 @@ from controller.push_access import PushAccess
 from controller.reviews import Reviews
 from controller.scheduler.hosts import Hosts
 from controller.scheduler.volumes import Volumes
-from controller.store import ControllerStore, event_put
+from controller.store import ControllerStore, event_put, new_id
 from controller.translate import actual_job
 from controller.types import (
     DEPLOY_TIMEOUT_MAX_S,
@@ -55,7 +55,7 @@ from controller.types import (
     Schedule,
 )
 from discovery.wire import clock
-from discovery.wire.errors import AlreadyExists, Invalid
+from discovery.wire.errors import AlreadyExists, Conflict, Invalid
 from discovery.wire.serve import (
     SENT,
     Application,
@@ -232,7 +232,7 @@ class Api:
 
     async def list_releases(self, call: Call) -> list[Release]:
         app = await self._app(call)
-        return [admit.public_release(release, app) for release in await self.store.releases(app.id)]
+        return [admit.public_release(release, app) for release in await self.store.history(app.id)]
 
     async def create_release(self, call: Call) -> Release:
         app = await self._changeable(call)
@@ -245,7 +245,31 @@ class Api:
         }
         release = msgspec.structs.replace(release, processes=processes)
         await self.volumes.check_release(app, release)
-        return await self.store.create_release(release)
+        reason = rollback.reason(release, await self._current(app) if app.release_id else None)
+        return await self.store.create_release(msgspec.structs.replace(release, reason=reason))
+
+    async def _with_app_settings(self, app: App, ref: ReleaseRef) -> Release:
+        """Return the release to make current. An earlier one is copied, with the app's present volumes and limits.
+
+        Raises `Conflict` if that earlier release failed, or `ReleaseOutdated`.
+        """
+        release = await self.store.release(app.id, ref.release_id)
+        current = await self._current(app) if app.release_id else None
+        if current is None or release.number >= current.number or not release.artifact_ids:
+            return release
+        admit.check_base(ref, app)
+        for each in await self.store.history(app.id):
+            if each.id == release.id and each.outcome == "failed":
+                raise Conflict(f"v{each.number} never served: {each.error}", hint="flynn release lists those that did")
+        copy = msgspec.structs.replace(
+            release,
+            id=new_id(),
+            processes=rollback.processes(release, current),
+            reason=f"rollback to v{release.number}",
+            rollback_to=release.rollback_to or release.number,
+            created_at=clock.now_s(),
+        )
+        return await self.store.create_release(copy)
 
     async def get_release(self, call: Call) -> Release:
         app = await self._app(call)
@@ -263,7 +287,7 @@ class Api:
     async def set_release(self, call: Call) -> Release:
         ref: ReleaseRef = call.body
         app = await self._changeable(call)
-        release = await self.store.release(app.id, ref.release_id)
+        release = await self._with_app_settings(app, ref)
 
         def changed(app: App) -> App:
             admit.check_base(ref, app)
@@ -293,7 +317,9 @@ class Api:
         app = await self._changeable(call)
         if not 0 <= new.timeout_s <= DEPLOY_TIMEOUT_MAX_S:
             raise Invalid(f"timeout_s={new.timeout_s:g}", hint=f"0 (the app's) to {DEPLOY_TIMEOUT_MAX_S:g}")
-        release = await self.store.release(app.id, new.release_id)
+        release = await self._with_app_settings(app, new)
+        if release.id != new.release_id:  # its settings are valid only on top of the release that they came from
+            new = msgspec.structs.replace(new, release_id=release.id, base_id=app.release_id)
         if not release.artifact_ids:
             raise Invalid(f"release v{release.number} has nothing to run", hint="git push flynn main makes one")
         admit.counts(Scale(processes=new.processes), release, app, {})

@@ -13,7 +13,7 @@ import msgspec
 
 from controller import keys
 from controller.errors import DeploymentNotFound
-from controller.store import SWAP_TRIES, ControllerStore, encode, event_put, without_deployments
+from controller.store import SWAP_TRIES, ControllerStore, encode, event_put, outcome_put, without_deployments
 from controller.types import App, Deployment, DeploymentEvent, DeploymentStatus, Formation
 from discovery.client import compare_exists, compare_missing, compare_revision, compare_value
 from discovery.types import Compare, Delete, Operation, Put
@@ -58,7 +58,7 @@ class Deployments:
         writes: list[Operation] = [Put(keys.deploying(app.id), deployment.id.encode())]
         if deployment.finished_at:
             after = msgspec.structs.replace(app, release_id=deployment.new_release_id, updated_at=clock.now_s())
-            writes = [Put(keys.app(app.id), encode(after))]
+            writes = [Put(keys.app(app.id), encode(after)), outcome_put(app.id, deployment.new_release_id)]
             if deployment.old_release_id:
                 writes.append(Delete(keys.formation(app.id, deployment.old_release_id)))
         writes += [
@@ -99,6 +99,7 @@ class Deployments:
                     Put(keys.app(app.id), encode(after)),
                     Put(keys.deployment(ended.id), encode(ended)),
                     Delete(lock),
+                    outcome_put(app.id, deployment.new_release_id, error),
                     *(Delete(keys.formation(app.id, formation.release_id)) for formation in spent),
                     self.event(ended, status=status, error=error),
                     event_put("deployment", app.id, ended.id, ended),

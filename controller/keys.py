@@ -21,6 +21,7 @@ APP_NAMES = ROOT + "app_names/"
 ARTIFACTS = ROOT + "artifacts/"
 RELEASES = ROOT + "releases/"
 RELEASE_NUMBERS = ROOT + "release_numbers/"
+OUTCOMES = ROOT + "release_outcomes/"
 DEPLOYING = ROOT + "deploying/"
 DEPLOYMENT_EVENTS = ROOT + "deployment_events/"
 SSH_KEYS = ROOT + "ssh_keys/"
@@ -48,6 +49,11 @@ def releases(app_id: str) -> str:
 
 def release(app_id: str, release_id: str) -> str:
     return releases(app_id) + release_id
+
+
+def outcomes(app_id: str, release_id: str = "") -> str:
+    """The prefix of an app's outcomes, or of a release's two keys `served` and `failed`."""
+    return f"{OUTCOMES}{app_id}/" + (f"{release_id}/" if release_id else "")
 
 
 def release_number(app_id: str) -> str:

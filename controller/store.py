@@ -64,6 +64,12 @@ def event_put(kind: str, app_id: str = "", object_id: str = "", data: Any = None
     return Put(f"{keys.EVENTS}{int(now * 1e6):017d}-{secrets.token_hex(4)}", encode(event))
 
 
+def outcome_put(app_id: str, release_id: str, error: str = "") -> Put:
+    """Make the write that records that a release served, or with `error` that it failed."""
+    key = keys.outcomes(app_id, release_id) + ("failed" if error else "served")
+    return Put(key, encode(error.partition("\n")[0].removesuffix("; its last lines:")[:300]))
+
+
 def event_from(value: bytes, revision: int) -> Event:
     return msgspec.structs.replace(msgspec.json.decode(value, type=Event), id=revision)
 
@@ -175,6 +181,7 @@ class ControllerStore:
                 Delete(keys.app(app.id)),
                 Delete(keys.app_name(app.name)),
                 Delete(keys.releases(app.id), is_prefix=True),
+                Delete(keys.outcomes(app.id), is_prefix=True),
                 Delete(keys.release_number(app.id)),
                 Delete(keys.formations(app.id), is_prefix=True),
                 Delete(keys.schedules(app.id), is_prefix=True),
@@ -240,6 +247,20 @@ class ControllerStore:
     async def releases(self, app_id: str) -> list[Release]:
         """List an app's releases, newest first."""
         return sorted(await self.list_of(keys.releases(app_id), Release), key=lambda r: -r.number)
+
+    async def history(self, app_id: str) -> list[Release]:
+        """List an app's releases with their outcomes, newest first. One that has ever served counts as served."""
+        outcomes = {item.key: item.value for item in (await self.raw.range(keys.outcomes(app_id))).items}
+
+        def with_outcome(release: Release) -> Release:
+            prefix = keys.outcomes(app_id, release.id)
+            if prefix + "served" in outcomes:
+                return msgspec.structs.replace(release, outcome="served")
+            if error := outcomes.get(prefix + "failed"):
+                return msgspec.structs.replace(release, outcome="failed", error=msgspec.json.decode(error, type=str))
+            return release
+
+        return [with_outcome(release) for release in await self.releases(app_id)]
 
     def own_volumes(self, app_id: str, mounts: Sequence[VolumeMount]) -> tuple[VolumeMount, ...]:
         """Return the mounts with the names of the app's own volumes, see `owned`. Raises `Invalid`."""
@@ -308,6 +329,7 @@ class ControllerStore:
             ],
             [
                 Delete(keys.release(app.id, release_id)),
+                Delete(keys.outcomes(app.id, release_id), is_prefix=True),
                 Delete(keys.formation(app.id, release_id)),
                 event_put("release_deleted", app.id, release_id),
             ],

@@ -182,10 +182,18 @@ class NewRelease(Strict, frozen=True, kw_only=True):
 
 
 class Release(NewRelease, frozen=True, kw_only=True):
-    """A release as it is kept; `number` is from 1."""
+    """A release as it is kept; `number` is from 1.
+
+    `reason` says why it was created. `rollback_to` is the number of the release that it restores, or 0. `outcome` and
+    `error` are filled in only in lists of releases; `outcome` is empty if the release was never deployed.
+    """
 
     app_id: str
     number: int
+    reason: str = ""
+    rollback_to: int = 0
+    outcome: Literal["", "served", "failed"] = ""
+    error: str = ""
     created_at: float = 0
 
 

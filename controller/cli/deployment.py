@@ -29,6 +29,8 @@ def deploy(session: Session, release: Release, base_id: str | UnsetType = UNSET)
     started = clock.monotonic_s()
     new = NewDeployment(release_id=release.id, base_id=base_id)
     deployment = session.ask("POST", session.path("deployments"), Deployment, new)
+    if deployment.new_release_id != release.id:  # a rollback
+        release = session.ask("GET", session.path("releases", deployment.new_release_id), Release)
     error = _watch(session, deployment)
     if error is not None:
         raise Failed(

@@ -7,6 +7,7 @@ import shlex
 import sys
 from argparse import Namespace
 
+from controller import rollback as rollbacks
 from controller.cli import output
 from controller.cli.app import current_release
 from controller.cli.command import YES, Failed, argument, command
@@ -35,10 +36,17 @@ def show_all(session: Session, arguments: Namespace) -> None:
         return
     current = session.ask("GET", session.path(), App).release_id
     rows = [
-        (f"v{one.number}", one.id, output.age(one.created_at), "current" if one.id == current else "")
+        (
+            f"v{one.number}",
+            one.id,
+            output.age(one.created_at),
+            one.meta.get("git.commit", "")[:8],
+            one.reason,
+            "current" if one.id == current else f"failed: {one.error}" if one.error else one.outcome or "not deployed",
+        )
         for one in releases
     ]
-    output.table(("VERSION", "ID", "CREATED", ""), rows)
+    output.table(("VERSION", "ID", "CREATED", "COMMIT", "REASON", "OUTCOME"), rows)
 
 
 @command(
@@ -57,6 +65,10 @@ def show(session: Session, arguments: Namespace) -> None:
         output.print_json(release)
         return
     print(f"Version:  v{release.number}\nID:       {release.id}\nCreated:  {output.utc(release.created_at)}")
+    if release.reason:
+        print(f"Reason:   {release.reason}")
+    if commit := release.meta.get("git.commit"):
+        print(f"Commit:   {commit}")
     if pusher := release.meta.get("git.pusher"):
         print(f"Pushed:   by {pusher}")
     for artifact in release.artifact_ids:
@@ -70,19 +82,25 @@ def show(session: Session, arguments: Namespace) -> None:
 @command(
     "release rollback",
     "flynn release rollback v2",
-    argument("release", metavar="RELEASE", nargs="?", help="id or vN (default: the one before the current)"),
+    argument("release", metavar="RELEASE", nargs="?", help="id or vN (default: the last one that served)"),
     YES,
     needs_app=True,
 )
 def rollback(session: Session, arguments: Namespace) -> None:
     """Deploy an earlier release.
 
+    This creates a new release with its code and variables. The app keeps its volumes and limits.
     New jobs come up before the old ones go. At a terminal it asks first.
     """
     current = current_release(session)
     target = _named(session, arguments.release) if arguments.release else _before(session, current)
     if current is not None and target.id == current.id:
         raise Conflict(f"v{target.number} is the current release", hint="`flynn release` lists the others")
+    if current is not None and target.number < current.number:
+        print(f"Rolling back to v{target.number}; volumes and limits stay as they are")
+        print(f"Variables: {', '.join(rollbacks.changed_variables(current, target)) or 'no change'}", flush=True)
+        for kind in sorted(target.processes.keys() - current.processes.keys() - {"release"}):
+            print(f"Process type {kind} returns with no processes; start one with: flynn scale {kind}=1", flush=True)
     if not arguments.is_yes and sys.stdin.isatty():
         name = f"v{current.number}" if current else "nothing"
         if not output.is_asked(f"Roll back from {name} to v{target.number}?", flag="-y"):
@@ -92,7 +110,7 @@ def rollback(session: Session, arguments: Namespace) -> None:
 
 def _before(session: Session, current: Release | None) -> Release:
     releases = session.ask("GET", session.path("releases"), list[Release])
-    older = [one for one in releases if current is not None and one.number < current.number and one.artifact_ids]
-    if not older:
-        raise NotFound("there is no earlier release to roll back to", hint="`flynn release` lists them")
-    return max(older, key=lambda one: one.number)
+    found = rollbacks.target(releases, current) if current else None
+    if found is None:
+        raise NotFound("there is no earlier release that served", hint="`flynn release` lists them")
+    return found

@@ -26,7 +26,7 @@ from controller.scheduler.removal import Ages, Removal
 from controller.scheduler.volume_keeper import VolumeKeeper
 from controller.scheduler.volumes import Volumes, homes_of
 from controller.scheduler.wanted import Wanted
-from controller.store import ControllerStore, event_put
+from controller.store import ControllerStore, event_put, outcome_put
 from controller.types import App, Artifact, ProcessType, Release
 from discovery.types import Put
 from discovery.wire import clock
@@ -427,6 +427,9 @@ class Scheduler:
             actual = translate.actual_job(job)
             if actual.app_id and not self._events.full():
                 self._events.put_nowait(event_put("job", actual.app_id, actual.id, actual))
+            has_failed = job.status in ENDED and job.exit_status != 0
+            if has_failed and job.spec.labels.get("purpose") == "release" and not self._events.full():
+                self._events.put_nowait(outcome_put(actual.app_id, actual.release_id, "the release command failed"))
 
     def _note_end(self, before: Job | None, job: Job) -> None:
         """Count a job that ended by itself, once."""

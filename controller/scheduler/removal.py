@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Collection, Iterable, Sequence
 
-from controller import keys, owned
+from controller import keys, owned, rollback
 from controller.scheduler.hosts import Hosts
 from controller.scheduler.wanted import Wanted
 from controller.store import ControllerStore
@@ -104,8 +104,11 @@ class Removal:
         )
         slugs = {artifact.id for artifact in await self._store.all_artifacts() if artifact.kind == "slug"}
         for app in list(self._wanted.apps.values()):
-            releases = await self._store.releases(app.id)
-            for release in stale(releases, slugs, self._active(app), _kept_max(app)):
+            releases = await self._store.history(app.id)
+            # Refused pushes must not displace the release that a rollback would go to.
+            previous = [rollback.target(releases, each) for each in releases if each.id == app.release_id]
+            kept = self._active(app) | {each.id for each in previous if each}
+            for release in stale(releases, slugs, kept, _kept_max(app)):
                 if release.id in old and await self._store.remove_release(app, release.id):
                     log.info("release v%d of %s is removed: newer ones are kept", release.number, app.name)
         await self._store.forget_slugs(self._slugs.older_than(SLUG_KEEP_S, slugs))

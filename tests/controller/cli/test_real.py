@@ -13,7 +13,8 @@ import pytest
 
 from controller.daemon import Controller
 from controller.errors import ReleaseOutdated
-from controller.types import NewDeployment, ProcessType, Release, ReleaseRef, Scale
+from controller.types import NewApp, NewDeployment, NewJob, ProcessType, Release, ReleaseRef, Scale
+from hostd.types import Resources, VolumeMount
 from tests.controller.cli.conftest import Done
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import DOMAIN, KEY, Discovery, eventually, new_release, running_controller
@@ -101,10 +102,36 @@ async def test_environment_releases_and_rollback(type_: Flynn, running: Controll
     assert any(line.endswith(" up") and " ==> web " in line for line in changed)
     assert (await type_("env")).out == "COLOUR=blue\nEARLY=1\n"
     assert all(job.spec.env["COLOUR"] == "blue" for job in host.up())
-    assert "Deployed v2 in " in (await type_("release", "rollback")).out
+    assert "Deployed v4 in " in (await type_("release", "rollback")).out
     assert (await type_("env", "get", "COLOUR", code=66)).err
     listed = (await type_("deployment")).out.splitlines()
-    assert [line.split()[3] for line in listed[1:3]] == ["v2", "v3"]
+    assert [line.split()[3] for line in listed[1:3]] == ["v4", "v3"]
+
+
+async def test_rollback_skips_refused_releases_and_keeps_volumes_and_limits(type_: Flynn, running: Controller) -> None:
+    async with ControllerClient(f"http://127.0.0.1:{running.port}", KEY) as client:
+        app = await client.create_app(NewApp(name="example"))
+        first = await new_release(client, app, env={"OLD": "1"})
+        await client.create_deployment(app.id, NewDeployment(release_id=first.id))
+        refused = await new_release(client, app)
+        async with asyncio.timeout(30):
+            while running.hosts.listener is None:  # the leader records the outcome
+                await asyncio.sleep(0.05)
+        command = NewJob(args=("crash", "1"), release_id=refused.id, labels={"purpose": "release"})
+        await client.run_job(app.id, command)
+        limits = Resources(pids_max=77)
+        web = ProcessType(args=("serve",), volumes=(VolumeMount(name="data", path="/data"),), resources=limits)
+        third = await new_release(client, app, processes={"web": web})
+        await client.create_deployment(app.id, NewDeployment(release_id=third.id))
+        assert "Variables: set OLD" in (await type_("release", "rollback", "-y")).out
+        for number in (4, 5):  # by the command, then through the API
+            now = await client.current_release(app.id)
+            assert (now.number, now.artifact_ids, now.processes) == (number, first.artifact_ids, third.processes)
+            await client.create_deployment(app.id, NewDeployment(release_id=first.id))
+    assert "never served" in (await type_("release", "rollback", "v2", code=75)).err
+    listed = (await type_("release")).out
+    assert "failed: the release command failed" in listed
+    assert "rollback to v1" in listed
 
 
 async def test_a_type_that_crashes_is_told(type_: Flynn, running: Controller) -> None:

@@ -12,14 +12,14 @@ from tests.controller.cli.fake import Controller
 def app(controller: Controller, monkeypatch: pytest.MonkeyPatch) -> str:
     controller.add_app("example")
     for number in range(3):
-        controller.add_release("example", env={"N": str(number)})
+        controller.add_release("example", env={"N": str(number)}, outcome="served")
     monkeypatch.setenv("FLYNN_APP", "example")
     return "example"
 
 
 def test_list_is_newest_first(flynn: Shell, app: str) -> None:
     lines = flynn.ok("release").splitlines()
-    assert lines[0].split() == ["VERSION", "ID", "CREATED"]
+    assert lines[0].split() == ["VERSION", "ID", "CREATED", "COMMIT", "REASON", "OUTCOME"]
     assert [line.split()[0] for line in lines[1:]] == ["v3", "v2", "v1"]
     assert lines[1].endswith("current")
     assert [one["number"] for one in json.loads(flynn.ok("releases", "--json"))] == [3, 2, 1]

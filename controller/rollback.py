@@ -1,0 +1,67 @@
+"""Rollbacks and the history of releases; pure.
+
+A rollback is a new release with the code and variables of an earlier one. Volumes, limits, health checks and
+placement belong to the app, so they are taken from its current release.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from controller.types import ProcessType, Release
+
+
+def target(releases: Iterable[Release], current: Release) -> Release | None:
+    """Return the last release that served before `current`. After a rollback, go on from the release it restored."""
+    limit = current.rollback_to or current.number
+    served = [each for each in releases if each.outcome == "served" and each.artifact_ids and each.number < limit]
+    return max(served, key=lambda each: each.number, default=None)
+
+
+def processes(old: Release, current: Release) -> dict[str, ProcessType]:
+    """Return the process types of `old` with the settings of `current`.
+
+    A type that `current` lacks keeps its own limits and volumes, and gains the volumes that all current types share.
+    """
+    first, *others = [process.volumes for process in current.processes.values()] or [()]
+    shared = tuple(mount for mount in first if all(mount in mounts for mounts in others))
+    found = {}
+    for type, process in old.processes.items():
+        if now := current.processes.get(type):
+            found[type] = replace(
+                now, args=process.args, env=process.env, user=process.user, working_dir=process.working_dir
+            )
+        else:
+            own = tuple(mount for mount in process.volumes if all(mount.path != each.path for each in shared))
+            found[type] = replace(process, volumes=shared + own)
+    return found
+
+
+def changed_variables(before: Release, after: Release) -> list[str]:
+    """Return `set NAME`, `unset NAME` or `change NAME` for each variable that differs. Values are secret."""
+    scopes = [("", before.env, after.env)]
+    for type in sorted(before.processes.keys() & after.processes.keys()):
+        scopes.append((f" ({type})", before.processes[type].env, after.processes[type].env))
+    return [
+        f"{'unset' if name not in new else 'change' if name in old else 'set'} {name}{scope}"
+        for scope, old, new in scopes
+        for name in sorted(old.keys() | new.keys())
+        if old.get(name) != new.get(name)
+    ]
+
+
+def reason(release: Release, base: Release | None) -> str:
+    """Say why a release was created, from how it differs from the release that was current."""
+    base = base or replace(release, artifact_ids=(), env={}, processes={})
+    if release.artifact_ids != base.artifact_ids:
+        return "push" if "git.commit" in release.meta else "new code"
+    parts = changed_variables(base, release)
+    for type, process in sorted(release.processes.items()):
+        old = base.processes.get(type, ProcessType())
+        if process.volumes != old.volumes:
+            parts.append(f"volumes of {type}")
+        if replace(process, volumes=old.volumes, env=old.env) != old:
+            parts.append(f"settings of {type}")
+    return ", ".join(parts[:3]) + (f" and {len(parts) - 3} more" if len(parts) > 3 else "") or "no change"
