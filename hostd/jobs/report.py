@@ -97,7 +97,7 @@ async def cluster_report(parts: Parts) -> ClusterReport:
     """Ask every node that this one knows for its report."""
     config = parts.config
     nodes = {config.host_id: Node(id=config.host_id, address=config.host_ip)}
-    nodes |= parts.cluster.nodes if parts.cluster else {}
+    nodes |= parts.cluster.membership.roster.nodes if parts.cluster else {}
     reports: dict[str, NodeReport] = {}
 
     async def ask(name: str) -> None:
