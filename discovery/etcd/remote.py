@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -17,7 +16,7 @@ from pathlib import Path
 
 from discovery.raft.replica import Replica
 from discovery.store.operations import PutRequest, Refused
-from discovery.wire.contexts import server_context
+from discovery.wire.contexts import reloading_server_context
 from discovery.wire.errors import ServiceError, Unavailable
 from discovery.wire.protocol import Front
 from discovery.wire.serve import Application, listen_tcp
@@ -48,7 +47,8 @@ async def listen(where: Listening, make_app: Callable[[], Application], front: F
         Unavailable: the certificates cannot be read, or the address is taken.
     """
     try:
-        async with listen_tcp(make_app(), where.host, where.port, front, _context_of(where)) as port:
+        context = reloading_server_context(where.authority, where.certificate)
+        async with listen_tcp(make_app(), where.host, where.port, front, context) as port:
             log.info("ready on %s:%d for holders of a certificate", where.host, port)
             yield port
     except OSError as error:
@@ -89,27 +89,3 @@ def addresses_of(member: Replica, name: str) -> list[str]:
     """Return where clients find a member, as far as it has said so."""
     value = member.state.value(ADDRESSES + name.encode())
     return [] if value is None else value.decode("utf-8", "replace").split(",")
-
-
-def _context_of(where: Listening) -> Callable[[], ssl.SSLContext]:
-    """Return what each handshake asks for its context: of newer files, once there are any. Raises `OSError`."""
-    seen = _stamps(where)
-    context = server_context(where.authority, where.certificate)
-
-    def newest() -> ssl.SSLContext:
-        nonlocal seen, context
-        if (found := _stamps(where)) != seen:
-            seen = found
-            try:
-                context = server_context(where.authority, where.certificate)
-                log.info("%s is new, and is used from now on", where.certificate)
-            except OSError as error:  # perhaps half of it is there: the old one is still good
-                log.warning("%s cannot be used: %s", where.certificate, error)
-        return context
-
-    return newest
-
-
-def _stamps(where: Listening) -> list[tuple[int, int, int]]:
-    found = [path.stat() for path in (where.authority, where.certificate) if path.exists()]
-    return [(status.st_mtime_ns, status.st_size, status.st_ino) for status in found]

@@ -16,18 +16,19 @@ until a majority can talk.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import random
 import socket
 import ssl
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
 from discovery.raft import peerwire
 from discovery.raft.peerwire import LENGTH, Hello, Message, Ping, Unreadable
 from discovery.wire import clock, door, roles
+from discovery.wire.contexts import ReloadingContext, explain_refusal
 from discovery.wire.door import Door
 from discovery.wire.errors import Unavailable
 
@@ -66,9 +67,9 @@ class Credentials:
     certificate: Path
     key: Path
 
-    def changed_ns(self) -> int:
-        """Return a number that changes when a file is replaced."""
-        return sum(path.stat().st_mtime_ns for path in (self.ca, self.certificate, self.key))
+    def reloading(self, *, is_server: bool) -> ReloadingContext:
+        """Return a `context` that follows the files. Raises `OSError`."""
+        return ReloadingContext(lambda: self.context(is_server=is_server), (self.ca, self.certificate, self.key))
 
     def context(self, *, is_server: bool) -> ssl.SSLContext:
         """Return the TLS context of one end.
@@ -253,8 +254,8 @@ class Peers:
         self.listener = listener
         self.batch = Batch()
         self._address = split_address(address)
-        self._credentials = credentials
-        self._changed_ns = 0
+        self._server = credentials.reloading(is_server=True)
+        self._client = credentials.reloading(is_server=False)
         self.refused: set[str] = set()
         self._recorded: dict[str, str] = {}
         self._moved: dict[str, str] = {}
@@ -265,7 +266,6 @@ class Peers:
         self._outgoing: dict[str, _Connection] = {}
         self._incoming: dict[str, _Connection] = {}
         self._tasks: asyncio.TaskGroup | None = None
-        self._load()
 
     # As Member calls it
 
@@ -376,16 +376,9 @@ class Peers:
 
     # Tasks
 
-    def _load(self) -> None:
-        """Read the certificates if they have changed."""
-        changed_ns = self._credentials.changed_ns()
-        if changed_ns == self._changed_ns:
-            return
-        self._server, self._client = (self._credentials.context(is_server=is_server) for is_server in (True, False))
-        self._changed_ns = changed_ns
-
     def _door(self, listening: socket.socket) -> Door:
-        return Door(listening, lambda: self._server, lambda: _Connection(self, None), HANDSHAKES_MAX, tune=_tune)
+        make = partial(_Connection, self, None)
+        return Door(listening, self._server, make, HANDSHAKES_MAX, tune=_tune, entered=self._server.track)
 
     async def _dial(self, id: str, address: str) -> None:
         pause_s = _RETRY_S
@@ -393,6 +386,8 @@ class Peers:
             began_s = clock.monotonic_s()
             try:
                 await self._connect(id, address)
+            except ssl.SSLCertVerificationError as error:
+                self.complain(f"the certificate of {id} at {address} is refused: {explain_refusal(error)}")
             except (OSError, TimeoutError, ValueError) as error:
                 log.debug("%s at %s cannot be reached: %s", id, address, error)
             if clock.monotonic_s() - began_s > 5.0:
@@ -407,8 +402,9 @@ class Peers:
         made = await self._reach(address)
         try:
             async with asyncio.timeout(door.HANDSHAKE_S):
-                await loop.create_connection(lambda: connection, sock=made, ssl=self._client, server_hostname="")
+                await loop.create_connection(lambda: connection, sock=made, ssl=self._client(), server_hostname="")
             if not connection.closed.done():
+                self._client.track(connection.transport)
                 self._outgoing[id] = connection
                 if connection.hello is not None:
                     self.greeted(connection)
@@ -434,7 +430,7 @@ class Peers:
         return made
 
     async def _sweep(self) -> None:
-        """Close silent connections, send pings on idle ones, and read renewed certificates."""
+        """Close silent connections and those of a dropped CA, and send pings on idle ones."""
         while True:
             await asyncio.sleep(1.0)
             now = clock.monotonic_s()
@@ -448,5 +444,5 @@ class Peers:
                     connection.close()
                 elif now - connection.said_s > PING_S:
                     connection.say(Ping())
-            with contextlib.suppress(OSError):
-                self._load()
+            self._server.close_distrusted()
+            self._client.close_distrusted()

@@ -32,6 +32,7 @@ from starlette.types import Receive, Scope, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from discovery.wire import attach
+from discovery.wire.contexts import TRUST_CHECK_S, ReloadingContext
 from discovery.wire.door import Door
 from discovery.wire.errors import DeadlineExceeded, ErrorBody, Internal, Invalid, NotFound, ServiceError
 from discovery.wire.filepart import FilePart
@@ -527,7 +528,7 @@ async def listen_tcp(
     """Serve on TCP and yield the port (useful with port 0), with TLS if there is a `context`.
 
     Strangers are in nobody's way (`wire.door`, `wire.limit`). `context` is asked for every connection, so that
-    certificates and whom they are from may change.
+    certificates and whom they are from may change. With a `ReloadingContext`, connections end when their CA is dropped.
 
     Raises:
         OSError: the address is taken or not ours.
@@ -542,9 +543,24 @@ async def listen_tcp(
         limit = ConnectionLimit(min(CONNECTIONS_MAX, files_max // 2), FIRST_REQUEST_S)
         async with asyncio.TaskGroup() as group, running(app, limit, front) as made:
             limit.count = lambda: len(made.connections)
-            door = Door(listening, context, made, HANDSHAKES_MAX, entered=limit.opened)
-            accepting = group.create_task(door.serve())
+
+            def entered(transport: asyncio.Transport) -> None:
+                limit.opened(transport)
+                if isinstance(context, ReloadingContext):
+                    context.track(transport)
+
+            tasks = [group.create_task(Door(listening, context, made, HANDSHAKES_MAX, entered=entered).serve())]
+            if isinstance(context, ReloadingContext):
+                tasks.append(group.create_task(keep_closing_distrusted(context)))
             try:
                 yield listening.getsockname()[1]
             finally:
-                accepting.cancel()
+                for task in tasks:
+                    task.cancel()
+
+
+async def keep_closing_distrusted(context: ReloadingContext) -> None:
+    """Close connections whose CA is no longer trusted, until cancelled."""
+    while True:
+        await asyncio.sleep(TRUST_CHECK_S)
+        context.close_distrusted()

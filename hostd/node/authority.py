@@ -1,10 +1,17 @@
 """The cluster's certificate authority: who may reach the nodes' APIs over TCP, and what a node shows them.
 
-In `state_dir/tls` of every node: `ca.pem` and `ca.key` (made once by the first node, ten years; whoever joins gets
-them), `server.pem` (what the node shows its callers) and `member.pem` (what it is to the other nodes), each with its
-key, made anew by themselves when a third of their life is left or the node's names have changed. Client certificates
-are printed and kept nowhere. Whoever holds one of this authority is root on all nodes; one whose organizational unit is
-`read-only` may only look. There is no list of revoked ones: a fresh authority ends all of them.
+In `state_dir/tls` of every node:
+
+    ca.pem      the trusted CA certificates: one, or several while `hostd rotate` replaces the CA
+    ca.key      the key of one of them, the signing CA; the first node creates it, and a joining node receives it
+    server.pem  the certificate and key that the node presents to clients
+    member.pem  the certificate and key that the node presents to other nodes
+
+The CA and the certificates of nodes and jobs are valid at any date, so a wrong clock can neither issue a bad one nor
+reject a good one. Expiry would protect nothing, because each of them is stored on a node that also has the CA key.
+
+Client certificates do expire. They are printed and not stored. One gives root on all nodes, unless its organizational
+unit is `read-only`. There is no revocation list: replacing the CA revokes all certificates.
 
 A job whose spec grants prefixes of the store gets one for these (`hostd.node.grants`), which is printed and kept
 nowhere, too; it counts as long as the store has its grant.
@@ -36,10 +43,11 @@ from discovery.wire import clock, roles, service_tls
 from discovery.wire.errors import Invalid, NotFound
 from rootfs.store import write_durably
 
-AUTHORITY_DAYS, SERVER_DAYS, CLIENT_DAYS = 3650, 90, 365
-_SKEW = timedelta(minutes=5)
-"""Certificates count from a little earlier on, for clients whose clock is behind."""
-_SERVICE_BEGIN, _SERVICE_DAYS = datetime(2000, 1, 1, tzinfo=UTC), 1000 * 365
+CLIENT_DAYS, CLIENT_DAYS_MAX = 365, 3650
+_EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
+"""What a machine without a hardware clock boots with."""
+_NO_EXPIRY = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
+"""RFC 5280, section 4.1.2.5."""
 _MEMBER_ID = re.compile(r"[A-Za-z0-9\[][A-Za-z0-9:._@\[\]-]{0,62}")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9 ._@-]{0,62}")
 
@@ -98,10 +106,11 @@ def _usage(*, is_authority: bool) -> x509.KeyUsage:
 
 
 class Authority:
-    """An authority that can certify."""
+    """A CA with its key. `trusted` is the PEM of all CA certificates that the node trusts, this one included."""
 
-    def __init__(self, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
+    def __init__(self, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey, trusted: bytes = b"") -> None:
         self.certificate = certificate
+        self.trusted = trusted or certificate.public_bytes(Encoding.PEM)
         self._key = key
 
     @classmethod
@@ -123,15 +132,20 @@ class Authority:
     def open(cls, folder: Path) -> Authority:
         """Read the authority of `folder`. Raises `NotFound` or `Invalid`."""
         try:
-            certificate = x509.load_pem_x509_certificate(authority_file(folder).read_bytes())
-            key = load_pem_private_key((folder / "ca.key").read_bytes(), None)
+            return cls.parse(authority_file(folder).read_bytes(), (folder / "ca.key").read_bytes())
         except FileNotFoundError as error:
             raise NotFound(f"no certificate authority in {folder}", hint="hostd tls init") from error
         except ValueError as error:
             raise Invalid(f"{folder}: {error}", hint="`hostd tls init --fresh` makes a new authority") from error
-        if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
-            raise Invalid(f"{folder}: ca.key is not the key of ca.pem", hint="hostd tls init --fresh")
-        return cls(certificate, key)
+
+    @classmethod
+    def parse(cls, trusted: bytes, key_pem: bytes) -> Authority:
+        """Return the CA among `trusted` (PEM) that has this key. Raises `ValueError`: bad PEM, or none has."""
+        key = load_pem_private_key(key_pem, None)
+        for certificate in x509.load_pem_x509_certificates(trusted):
+            if isinstance(key, ec.EllipticCurvePrivateKey) and key.public_key() == certificate.public_key():
+                return cls(certificate, key, trusted)
+        raise ValueError("the CA key belongs to no certificate in ca.pem")
 
     @classmethod
     def make(cls) -> Authority:
@@ -139,13 +153,13 @@ class Authority:
         key = ec.generate_private_key(ec.SECP256R1())
         name = _name("hostd authority " + os.urandom(4).hex())
         builder = (
-            _builder(name, name, key.public_key(), days=AUTHORITY_DAYS)
+            _builder(name, name, key.public_key(), _EARLIEST, _NO_EXPIRY)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(_usage(is_authority=True), critical=True)
         )
         return cls(builder.sign(key, hashes.SHA256()), key)
 
-    def server(self, names: Iterable[str], *, days: float = SERVER_DAYS, begin: datetime | None = None) -> bytes:
+    def server(self, names: Iterable[str], *, days: float | None = None, begin: datetime | None = None) -> bytes:
         """Return a certificate for these host names and addresses, and its key, as PEM."""
         wanted = [_general_name(name) for name in names]
         return self._issue(_name("hostd"), [ExtendedKeyUsageOID.SERVER_AUTH], wanted, days, begin)
@@ -171,12 +185,12 @@ class Authority:
             raise Invalid("a job's certificate has to name the prefixes that it grants, and no other can")
         if not _NAME.fullmatch(name):
             raise Invalid(f"name {name[:80]!r}", hint="1 to 63 letters, digits, spaces and ._@-")
-        if not 0 < days <= AUTHORITY_DAYS:
-            raise Invalid(f"{days:g} days", hint=f"up to {AUTHORITY_DAYS}")
+        if not 0 < days <= CLIENT_DAYS_MAX:
+            raise Invalid(f"{days:g} days", hint=f"up to {CLIENT_DAYS_MAX}")
         subject = _name(name, roles.READ_ONLY if is_read_only else role)
         granted = [x509.UniformResourceIdentifier(roles.prefix_uri(prefix)) for prefix in prefixes]
         made = self._issue(subject, [ExtendedKeyUsageOID.CLIENT_AUTH], granted, days, begin)
-        return made + self.certificate.public_bytes(Encoding.PEM)
+        return made + self.trusted
 
     def job(self, host_id: str, job_id: str, serial: int, prefixes: Sequence[str]) -> bytes:
         """Return a job's bundle, like a client's; it counts while the store has this host's grant for the job.
@@ -186,11 +200,11 @@ class Authority:
         uris = [*map(roles.prefix_uri, prefixes), roles.grant_uri(host_id, job_id)]
         granted = [x509.UniformResourceIdentifier(uri) for uri in uris]
         subject, purposes = _name(job_id, roles.JOB), [ExtendedKeyUsageOID.CLIENT_AUTH]
-        made = self._issue(subject, purposes, granted, AUTHORITY_DAYS, None, serial)
-        return made + self.certificate.public_bytes(Encoding.PEM)
+        made = self._issue(subject, purposes, granted, serial=serial)
+        return made + self.trusted
 
     def member(
-        self, id: str, *, names: Sequence[str] = (), days: float = SERVER_DAYS, begin: datetime | None = None
+        self, id: str, *, names: Sequence[str] = (), days: float | None = None, begin: datetime | None = None
     ) -> bytes:
         """Return a certificate for a member of discovery, which is a server and a client, and its key, as PEM.
 
@@ -209,25 +223,28 @@ class Authority:
         """
         name = service_tls.server_name(service)
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH]
-        return self._issue(_name(name, roles.SERVICE), purposes, [x509.DNSName(name)], _SERVICE_DAYS, _SERVICE_BEGIN)
+        return self._issue(_name(name, roles.SERVICE), purposes, [x509.DNSName(name)])
 
     def _issue(
         self,
         subject: x509.Name,
         purposes: Iterable[x509.ObjectIdentifier],
         names: Sequence[x509.GeneralName],
-        days: float,
-        begin: datetime | None,
+        days: float | None = None,
+        begin: datetime | None = None,
         serial: int = 0,
     ) -> bytes:
-        """Return a new certificate and its key, as PEM."""
+        """Return a new certificate and its key, as PEM.
+
+        It is valid whenever the CA is, but not before `begin`, and for at most `days` from `begin` or from now.
+        """
         key = ec.generate_private_key(ec.SECP256R1())
         own = self.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
-        last = self.certificate.not_valid_after_utc
+        first, last = begin or self.certificate.not_valid_before_utc, self.certificate.not_valid_after_utc
+        if days is not None:
+            last = min(last, (begin or _now()) + timedelta(days=days))
         builder = (
-            _builder(
-                subject, self.certificate.subject, key.public_key(), days=days, begin=begin, last=last, serial=serial
-            )
+            _builder(subject, self.certificate.subject, key.public_key(), first, last, serial=serial)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_usage(is_authority=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
@@ -242,14 +259,11 @@ def _builder(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePublicKey,
+    first: datetime,
+    last: datetime,
     *,
-    days: float,
-    begin: datetime | None = None,
-    last: datetime | None = None,
     serial: int = 0,
 ) -> x509.CertificateBuilder:
-    first = _now() - _SKEW if begin is None else begin
-    end = first + timedelta(days=days)
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -257,7 +271,7 @@ def _builder(
         .public_key(key)
         .serial_number(serial or x509.random_serial_number())
         .not_valid_before(first)
-        .not_valid_after(end if last is None else min(end, last))
+        .not_valid_after(last)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 
@@ -270,9 +284,10 @@ def _general_name(name: str) -> x509.GeneralName:
 
 
 def ensure_node(folder: Path, host_id: str, names: Sequence[str]) -> bool:
-    """Make sure that the host has its certificates, with life in them; return whether any was made."""
-    authority = Authority.ensure(folder)
+    """Make sure that the host has certificates from the signing CA; return whether any was issued."""
+    Authority.ensure(folder)
     with _alone(folder):
+        authority = Authority.open(folder)  # under the lock, because a rotation may be replacing it
         server, member = server_file(folder), member_file(folder)
         is_server_old = not _is_good(server, authority, names=names)
         if is_server_old:
@@ -312,8 +327,12 @@ def _is_good(path: Path, authority: Authority, *, names: Sequence[str] = (), com
             is_as_wanted &= certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value == common
     except Exception:  # noqa: BLE001 — missing, torn, or another authority's: whatever it is, make a new one
         return False
-    begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
-    return is_as_wanted and begin <= _now() < end - (end - begin) / 3
+    issuer = authority.certificate
+    return (
+        is_as_wanted
+        and certificate.not_valid_before_utc == issuer.not_valid_before_utc
+        and certificate.not_valid_after_utc == issuer.not_valid_after_utc
+    )
 
 
 def expiry(path: Path) -> datetime:

@@ -12,8 +12,8 @@ import asyncio
 import contextlib
 import logging
 import socket
-import ssl
 from collections.abc import Awaitable, Callable
+from functools import cached_property
 from ipaddress import IPv4Address
 from pathlib import Path
 from weakref import WeakKeyDictionary
@@ -24,8 +24,9 @@ from discovery.client import Services, Store
 from discovery.types import StoreStatus
 from discovery.wire import roles
 from discovery.wire.call import Caller
-from discovery.wire.contexts import client_context
+from discovery.wire.contexts import ReloadingContext, client_context
 from discovery.wire.errors import Conflict, NotFound, ServiceError
+from discovery.wire.serve import keep_closing_distrusted
 from discovery.wire.silence import SILENCE_S, notice_loss
 from hostd.client import Nodes
 from hostd.config import Config
@@ -129,6 +130,7 @@ class Cluster:
         """Follow the store, for ever."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_mesh())
+            group.create_task(keep_closing_distrusted(self._context))
             await self.membership.run()
 
     async def follow_routed(self, set_routed: Callable[[list[int]], Awaitable[None]]) -> None:
@@ -211,14 +213,16 @@ class Cluster:
             node.address, port, ssl=self._context(), server_hostname=node.uuid + roles.NODE_DOMAIN
         )
         self._connections[writer.transport] = node.uuid
+        self._context.track(writer.transport)
         link = writer.get_extra_info("socket")
         notice_loss(link)
         link.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENCE_S * 1000)
         return reader, writer
 
-    def _context(self) -> ssl.SSLContext:
-        own = str(self._config.member_pem)
-        return client_context(own, own, (self._config.tls_dir / "ca.pem").read_text())
+    @cached_property
+    def _context(self) -> ReloadingContext:
+        own, ca = self._config.member_pem, self._config.tls_dir / "ca.pem"
+        return ReloadingContext(lambda: client_context(str(own), str(own), ca.read_text()), (ca, own))
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

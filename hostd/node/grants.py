@@ -134,9 +134,9 @@ def files_of(bundle: bytes, uid: int, gid: int) -> tuple[SecretFile, ...]:
     Raises `Internal`.
     """
     parts = _PEM.findall(bundle)
-    if len(parts) != 3:
+    if len(parts) < 3:
         raise Internal(f"a bundle of {len(parts)} parts")
-    named = zip(("STORE_CERT", "STORE_KEY", "STORE_CA"), parts, strict=True)
+    named = zip(("STORE_CERT", "STORE_KEY", "STORE_CA"), (*parts[:2], b"".join(parts[2:])), strict=True)
     return tuple(
         SecretFile(path=STORE_FILES[name], content=part.decode(), mode=0o440, uid=uid, gid=gid) for name, part in named
     )

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import logging
 import socket
-import ssl
 import sys
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -19,7 +18,7 @@ from pathlib import Path
 from starlette.requests import HTTPConnection
 
 from discovery.wire import roles
-from discovery.wire.contexts import server_context
+from discovery.wire.contexts import ReloadingContext, reloading_server_context
 from discovery.wire.errors import ServiceError, Unauthorized, Unavailable
 from discovery.wire.serve import Application, Authorize, listen_tcp, transport_of
 from discovery.wire.service_tls import CERTIFICATE_FILE, PLATFORM_SERVICES, SERVICES_DIR
@@ -115,17 +114,13 @@ async def ensure_certificate(config: Config) -> bool:
     return bool(said)
 
 
-async def keep_certificate(config: Config, context: ssl.SSLContext) -> None:
-    """Look after the certificate for ever; the context is given a new one.
-
-    Discovery takes up a new one by itself.
-    """
+async def keep_certificate(config: Config) -> None:
+    """Reissue certificates that are missing or have the wrong names, at once and then periodically."""
     while True:
         try:
-            if await ensure_certificate(config):
-                context.load_cert_chain(server_pem(config))
+            await ensure_certificate(config)
             pause_s = RENEWAL_CHECK_S
-        except (ServiceError, OSError) as error:  # where there is one already, it is good for weeks yet
+        except (ServiceError, OSError) as error:
             log.error("%s; trying again in a minute", error)
             pause_s = 60.0
         await asyncio.sleep(pause_s)
@@ -136,7 +131,7 @@ def server_pem(config: Config) -> Path:
     return config.tls_dir / "server.pem"
 
 
-async def open_certificates(config: Config) -> ssl.SSLContext:
+async def open_certificates(config: Config) -> ReloadingContext:
     """Return the context of the API, with the host's certificate; only the first time does that take long.
 
     Raises:
@@ -146,9 +141,9 @@ async def open_certificates(config: Config) -> ssl.SSLContext:
     services = (config.tls_dir / SERVICES_DIR / name / CERTIFICATE_FILE for name in PLATFORM_SERVICES)
     if all(path.exists() for path in (config.member_pem, *services)):
         with contextlib.suppress(OSError):  # torn by a power cut
-            return server_context(authority, server_pem(config))
+            return reloading_server_context(authority, server_pem(config))
     await ensure_certificate(config)
-    return server_context(authority, server_pem(config))
+    return reloading_server_context(authority, server_pem(config))
 
 
 @contextlib.asynccontextmanager
@@ -170,12 +165,12 @@ async def listen(
             host, port = address_of(config.at_host(config.api_listen))
             app = make_app(authorize_with(is_node))
             try:
-                chosen = await stack.enter_async_context(listen_tcp(app, host, port, context=lambda: context))
+                chosen = await stack.enter_async_context(listen_tcp(app, host, port, context=context))
             except OSError as error:
                 raise Unavailable(f"api_listen {config.api_listen}: {error.strerror or error}") from error
             log.info("API for holders of a certificate on %s port %d", host, chosen)
         async with asyncio.TaskGroup() as group:
-            keeping = group.create_task(keep_certificate(config, context))
+            keeping = group.create_task(keep_certificate(config))
             try:
                 yield chosen
             finally:

@@ -206,6 +206,29 @@ async def test_another_authority_counts_once_its_file_is_there(api: Remote) -> N
             await _serial(api.port, old)
 
 
+async def test_dropping_a_ca_closes_only_its_connections(api: Remote) -> None:
+    ca, old, new = api.folder / "ca.pem", api.authority, Authority.make()
+    ca.write_bytes(old.trusted + new.trusted)
+    where = remote.Listening("127.0.0.1", 0, ca, api.folder / "server.pem")
+    async with remote.listen(where, api.daemon.application, api.daemon.front) as port, asyncio.timeout(DEADLINE_S):
+        links = []
+        for authority in (old, new):
+            context = api.context(role="host", authority=authority)
+            links.append(await asyncio.open_connection("127.0.0.1", port, ssl=context))
+
+        async def ping(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            writer.write(b"GET /ping HTTP/1.1\r\nHost: store\r\n\r\n")
+            await reader.readuntil(b"ok\n")
+
+        for link in links:
+            await ping(*link)
+        ca.write_bytes(new.trusted)
+        assert await links[0][0].read() == b""
+        await ping(*links[1])
+        for _, writer in links:
+            writer.transport.abort()
+
+
 async def test_a_stranger_is_not_let_in(api: Remote) -> None:
     with pytest.raises(OSError):
         async with Session(tls=UNCHECKED).get(f"https://127.0.0.1:{api.port}/version"):

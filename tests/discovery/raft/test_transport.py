@@ -223,3 +223,32 @@ def test_random_bytes_are_no_message() -> None:
                 raw[dice.randrange(len(raw))] = dice.randrange(256)
         with contextlib.suppress(Unreadable):
             assert isinstance(peerwire.decode(bytes(raw)), msgspec.Struct)
+
+
+async def test_dropping_a_ca_closes_its_connections(tmp_path: Path) -> None:
+    old, new, addresses = Authority.make(), Authority.make(), two()
+    for id in "ab":
+        (tmp_path / id).mkdir()
+    async with (
+        serving(tmp_path / "a", old, "a", addresses) as (_, told_a),
+        serving(tmp_path / "b", old, "b", addresses) as (_, told_b),
+    ):
+        await told_a.until(lambda: told_a.connected == ["b"])
+        await told_b.until(lambda: told_b.connected == ["a"])
+        certify(new, tmp_path / "a", "a")
+        await told_a.until(lambda: told_a.gone == ["b"])
+        await told_b.until(lambda: told_b.gone == ["a"])
+        certify(new, tmp_path / "b", "b")
+        await told_a.until(lambda: told_a.connected == ["b", "b"])
+
+
+async def test_log_names_the_clock_when_a_certificate_is_out_of_date(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    authority, addresses = Authority.make(), two()
+    async with serving(tmp_path, authority, "b", addresses):
+        _, bundle = certify(authority, tmp_path, "b")
+        bundle.write_bytes(authority.member("b", begin=datetime.now(UTC) + timedelta(days=2)))
+        async with serving(tmp_path, authority, "a", addresses), asyncio.timeout(DEADLINE_S):
+            while "not yet valid; check this node's clock" not in caplog.text:
+                await asyncio.sleep(0.05)

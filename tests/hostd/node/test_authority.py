@@ -11,8 +11,11 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
+from discovery.wire import clock
+from discovery.wire.contexts import client_context, server_context
 from discovery.wire.errors import Invalid, NotFound
 from hostd.node.authority import Authority, authority_file, ensure_node, expiry, member_file, server_file
+from tests.hostd.node.test_remote import handshake
 
 
 def test_it_is_made_once_and_only_root_may_read_it(tmp_path: Path) -> None:
@@ -125,3 +128,39 @@ def test_member_certificate_is_reissued_for_another_node_id(tmp_path: Path) -> N
     assert list(extensions.get_extension_for_class(x509.SubjectAlternativeName).value) == [
         x509.DNSName("2222.node.hostd")
     ]
+
+
+WRONG_CLOCKS_DAYS = [-20000, -100, 2, 100, 20000]
+
+
+def shift_clock(monkeypatch: pytest.MonkeyPatch, days: int) -> None:
+    """Shift the clock of the issuer only. OpenSSL verifies at the true time."""
+    shifted_s = clock.now_s() + days * 86400
+    monkeypatch.setattr(clock, "now_s", lambda: shifted_s)
+
+
+@pytest.mark.parametrize("days", WRONG_CLOCKS_DAYS)
+def test_wrong_clock_replaces_no_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, days: int) -> None:
+    ensure_node(tmp_path, "a", ["192.0.2.1"])
+    shift_clock(monkeypatch, days)
+    assert not ensure_node(tmp_path, "a", ["192.0.2.1"])
+
+
+@pytest.mark.parametrize("days", WRONG_CLOCKS_DAYS)
+def test_certificates_issued_under_a_wrong_clock_are_valid(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, days: int
+) -> None:
+    shift_clock(monkeypatch, days)
+    ensure_node(tmp_path, "a", ["192.0.2.1"])
+    job, ca = tmp_path / "job.pem", authority_file(tmp_path)
+    job.write_bytes(Authority.open(tmp_path).job("a", "job-1", 1, ["/app/"]))
+    for client in map(str, (member_file(tmp_path), job)):
+        assert handshake(server_context(ca, server_file(tmp_path)), client_context(client, client, ca.read_text()))
+
+
+@pytest.mark.parametrize("days", WRONG_CLOCKS_DAYS)
+def test_node_with_a_wrong_clock_accepts_its_peers(tmp_path: Path, days: int) -> None:
+    ensure_node(tmp_path, "a", ["192.0.2.1"])
+    at = str(int(clock.now_s()) + days * 86400)
+    verify = ["openssl", "verify", "-x509_strict", "-attime", at, "-CAfile", str(authority_file(tmp_path))]
+    subprocess.run([*verify, server_file(tmp_path), member_file(tmp_path)], check=True)

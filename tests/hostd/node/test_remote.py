@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from discovery.wire.contexts import client_context, server_context
+from discovery.wire.contexts import client_context, reloading_server_context
 from hostd.config import load
 from hostd.node import remote
 from hostd.node.authority import Authority
@@ -137,7 +137,7 @@ def test_after_a_restart_the_same_certificates_count(node: Node, bundle: Path) -
     wait_until("the API answers again", lambda: node.hostd(*far, "ps").returncode == 0)
     shown = json.loads(node.hostd("tls", "show", "--json").stdout)
     assert shown["api_listen"] == "192.0.2.1:1113"
-    assert shown["server_expires"] < shown["authority_expires"]
+    assert shown["server_expires"] == shown["authority_expires"]
 
 
 async def test_a_renewed_certificate_counts_from_the_next_handshake(
@@ -151,14 +151,14 @@ async def test_a_renewed_certificate_counts_from_the_next_handshake(
     await remote.ensure_certificate(config)
     bundle = tmp_path / "client.pem"
     bundle.write_bytes(Authority.open(config.tls_dir).client("alice"))
-    server = server_context(config.tls_dir / "ca.pem", remote.server_pem(config))
+    server = reloading_server_context(config.tls_dir / "ca.pem", remote.server_pem(config))
     client = client_context(str(bundle), str(bundle), (config.tls_dir / "ca.pem").read_text())
-    before = handshake(server, client)
-    assert handshake(server, client) == before
+    before = handshake(server(), client)
+    assert handshake(server(), client) == before
     remote.server_pem(config).unlink()
     async with asyncio.timeout(30 * SLOWNESS), asyncio.TaskGroup() as group:
-        keeping = group.create_task(remote.keep_certificate(config, server))
-        while handshake(server, client) == before:
+        keeping = group.create_task(remote.keep_certificate(config))
+        while handshake(server(), client) == before:
             await asyncio.sleep(0.05)
         keeping.cancel()
 
