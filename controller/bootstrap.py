@@ -69,6 +69,19 @@ async def settle_domain(inception: Inception, domain: str) -> str:
     return kept
 
 
+async def cluster_outputs(inception: Inception) -> dict[str, str]:
+    """Return the values of the manifest's `{{cluster.*}}`. Raises `StepFailed` if no domain was chosen yet."""
+    status = inception.status
+    outside_ip = status.outside_ip or status.host_ip  # an older hostd does not say it
+    return {
+        "domain": (await inception.kept("cluster"))["domain"],
+        "host_ip": status.host_ip,
+        "outside_ip": outside_ip,
+        "git_address": f"{outside_ip}:{GIT_PORT}",
+        "bucket": (await inception.once(BUCKET, lambda: {"access": ""}))["access"],
+    }
+
+
 async def run_steps(inception: Inception, manifest: Manifest, printer: Printer) -> None:
     """Carry out every step in order, but apps that follow each other side by side; what fails ends it."""
 
@@ -112,15 +125,8 @@ async def bootstrap(
     """
     async with rootcommand.opened(run_dir, store_timeout_s=HOST_PATIENCE_S) as sockets:
         inception = await Inception.open(sockets)
-        status = inception.status
-        outside_ip = status.outside_ip or status.host_ip  # an older hostd does not say it
-        inception.outputs["cluster"] = {
-            "domain": await settle_domain(inception, domain),
-            "host_ip": status.host_ip,
-            "outside_ip": outside_ip,
-            "git_address": f"{outside_ip}:{GIT_PORT}",
-            "bucket": (await inception.once(BUCKET, lambda: {"access": ""}))["access"],
-        }
+        await settle_domain(inception, domain)
+        inception.outputs["cluster"] = await cluster_outputs(inception)
         if has_steps:
             await run_steps(inception, manifest, printer)
         else:

@@ -32,7 +32,7 @@ from hostd.jobs.jobs import Jobs
 from hostd.logs import pieces
 from hostd.logs.pieces import Pieces
 from hostd.logs.reader import Reader
-from hostd.node import program
+from hostd.node import program, rotation
 from hostd.types import (
     API_VERSION,
     ENDED,
@@ -50,6 +50,7 @@ from hostd.types import (
     JobEvent,
     JobSpec,
     LogLine,
+    NewAuthority,
     NewToken,
     NodeReport,
     NodeStatus,
@@ -384,6 +385,18 @@ class Api:
             Endpoint(
                 "POST", "/tokens", lambda call: host.joining.issue(call.body.valid_s), "Let one new node join", Token,
                 request=NewToken,
+            ),
+            Endpoint(
+                "POST", "/authority", lambda _: rotation.generate(host.config), "Generate a CA without storing it",
+                NewAuthority,
+            ),
+            Endpoint(
+                "POST", "/authority/{step}", lambda call: rotation.run_step(host.config, call.path["step"], call.body),
+                "Run one step of replacing the CA: trust, switch, drop or verify", request=NewAuthority,
+            ),
+            Endpoint(
+                "POST", "/cli-config", lambda _: rotation.configure_cli(host.config),
+                "Write the cluster's current key to root's flynn configuration",
             ),
             Endpoint("GET", "/volumes", self.volumes, "List volumes", list[Volume]),
             Endpoint("GET", "/volumes/{name}", self.get_volume, "Show one volume", Volume),

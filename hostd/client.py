@@ -33,14 +33,17 @@ from hostd.types import (
     JobEvent,
     JobSpec,
     LogLine,
+    NewAuthority,
     Node,
     NodeReport,
+    NodeStatus,
     Roster,
     Volume,
     VolumeRecord,
     VolumeSource,
 )
 
+_AUTHORITY_S = 150.0
 UPLOAD_S = 24 * 3600.0
 
 if TYPE_CHECKING:
@@ -173,6 +176,25 @@ class HostClient:
     async def report(self, *, timeout_s: float) -> NodeReport:
         """Return the host's description of itself and of the store."""
         return await self._caller.request("GET", "/report", into=NodeReport, timeout_s=timeout_s)
+
+    async def generate_authority(self) -> NewAuthority:
+        """Return a new CA with its key. The host stores neither."""
+        return await self._caller.request("POST", "/authority", into=NewAuthority, timeout_s=_AUTHORITY_S)
+
+    async def change_authority(self, step: str, new: NewAuthority) -> None:
+        """Run one step of replacing the CA: `trust`, `switch`, `drop` or `verify`.
+
+        Raises `Conflict` if the host has not run the previous step, or fails the verification.
+        """
+        await self._caller.request("POST", f"/authority/{step}", body=new, timeout_s=_AUTHORITY_S)
+
+    async def configure_cli(self) -> None:
+        """Write the cluster's current key and pin to root's `flynn` configuration on the host."""
+        await self._caller.request("POST", "/cli-config", timeout_s=_AUTHORITY_S)
+
+    async def nodes(self) -> list[NodeStatus]:
+        """Return all nodes of the host's cluster."""
+        return await self._caller.request("GET", "/nodes", into=list[NodeStatus])
 
     async def image(self, name: str) -> Image:
         """Return one image."""

@@ -664,6 +664,17 @@ class Token(msgspec.Struct, frozen=True, kw_only=True):
     ends_at: float
 
 
+class NewAuthority(Strict, frozen=True, kw_only=True):
+    """A CA that is to replace the cluster's. All fields are PEM.
+
+    `probe` is a certificate with its key from the CA that is being replaced, to verify that nodes refuse it afterwards.
+    """
+
+    certificate: str
+    key: str = ""
+    probe: str = ""
+
+
 class Newcomer(Strict, frozen=True, kw_only=True):
     """A machine that wants to join, with the name that it would like, and what a mesh has to know of it.
 

@@ -29,7 +29,7 @@ test_packages=(etcd-server postgresql haproxy nginx-light skopeo docker-registry
     tcpdump)
 vm_packages=(qemu-system-x86 qemu-utils)
 program=(hostd netns discovery controller router buildpack rootfs)
-commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-blobstore flynn)
+commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rotate hostd-blobstore flynn)
 
 say() { printf '%s\n' "----- $*"; }
 
@@ -152,6 +152,7 @@ install_program() {
         install_command hostd-bootstrap controller.bootstrap
         install_command hostd-backup controller.backup.save
         install_command hostd-restore controller.backup.restore
+        install_command hostd-rotate controller.rotate
         install_command hostd-blobstore controller.blobstore
         install_command flynn controller.cli.main
         sync -f "$site"

@@ -102,14 +102,14 @@ class Inception:
         """Run one step and return its outputs; `tell` prints text for people."""
         match step:
             case GenRandom():
-                made = await self.once(step.id, lambda: {"value": dice.token_hex(step.size_bytes)})
+                made = await self.once(step.id, lambda: secrets.generate(step))
                 if step.is_shown:
                     tell(made["value"])
                 return made
             case GenSshKey():
-                return await self.once(step.id, secrets.ssh_key)
+                return await self.once(step.id, lambda: secrets.generate(step))
             case GenTlsCert():
-                made = await self.once(step.id, lambda: secrets.tls_certificate(step.hosts, clock.now_s()))
+                made = await self.once(step.id, lambda: secrets.generate(step))
                 tell(f"pin: {made['pin']}")
                 return made
             case RunApp():
@@ -331,12 +331,13 @@ class Inception:
         await self._until_all_up(new.id, wanted.id, plan)
         return {"id": new.id, "release_id": wanted.id}
 
-    async def change_environment(self, name: str, variables: dict[str, str]) -> None:
-        """Deploy one of the platform's own apps with other variables, and wait until its jobs are up."""
+    async def change_environment(self, name: str, variables: dict[str, str], *, unset: str = "") -> None:
+        """Deploy a platform app with other variables and without `unset`; wait until its jobs are up."""
         app = await self._records.app((await self.app(name)).id)
         now = await self._records.release(app.id, app.release_id)
         count = (await self._records.formation(app.id, now.id)).processes
-        plan = AppPlan(name=name, image="", env=now.env | variables, processes=now.processes, scale=count)
+        env = {key: value for key, value in (now.env | variables).items() if key != unset}
+        plan = AppPlan(name=name, image="", env=env, processes=now.processes, scale=count)
         wanted = self._release(app, plan, now.artifact_ids[0])
         if wanted.id != now.id:
             await self._deploy(app, await self._records.create_release(wanted))
@@ -388,7 +389,8 @@ class Inception:
         wanted = (new.kind, new.domain, new.path, new.port)
         there = [each for each in await routes.list(app.id) if (each.kind, each.domain, each.path, each.port) == wanted]
         route = there[0] if there else await routes.add(admit.route(new, app, clock.now_s()))
-        await routes.change(route.id, proxy_token=step.proxy_token)
+        certificate = {"certificate": new.certificate, "private_key": new.private_key} if new.certificate else {}
+        await routes.change(route.id, proxy_token=step.proxy_token, **certificate)
         return route.id
 
     # waiting

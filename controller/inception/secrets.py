@@ -4,16 +4,30 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Sequence
+from secrets import token_hex
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.x509.oid import NameOID
 
+from controller.inception.steps import GenRandom, GenSshKey, GenTlsCert, SecretStep
+from discovery.wire import clock
 from discovery.wire.blocking import certificate_pin
 
 VALID_DAYS = 3650
 _CN_MAX = 64
+
+
+def generate(step: SecretStep) -> dict[str, str]:
+    """Return a new output for a step."""
+    match step:
+        case GenRandom():
+            return {"value": token_hex(step.size_bytes)}
+        case GenSshKey():
+            return ssh_key()
+        case GenTlsCert():
+            return tls_certificate(step.hosts, clock.now_s())
 
 
 def ssh_key() -> dict[str, str]:

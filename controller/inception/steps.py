@@ -99,6 +99,10 @@ class Log(Step, frozen=True, kw_only=True, tag="log"):
 AnyStep = GenRandom | GenSshKey | GenTlsCert | RunApp | AddApp | DeployApp | CreateArtifact | AddRoute | Wait | Log
 
 
+SecretStep = GenRandom | GenSshKey | GenTlsCert
+"""The steps whose output `hostd rotate` and `hostd restore --new-keys` replace."""
+
+
 class Manifest(Strict, frozen=True, kw_only=True):
     steps: tuple[AnyStep, ...]
 
@@ -118,6 +122,11 @@ def read_manifest(raw: bytes) -> Manifest:
                 raise Invalid(f"step {step.id} refers to {name}, which does not come before it")
         known.add(step.id)
     return manifest
+
+
+def references(text: str) -> set[str]:
+    """Return the ids of the steps that a string refers to."""
+    return {name for name, _ in _REFERENCE.findall(text)}
 
 
 def filled(step: AnyStep, outputs: Outputs) -> AnyStep:

@@ -62,7 +62,7 @@ _WITH_VALUE = frozenset({"--config", "--run-dir", "--host", "--cert", "--key", "
 
 
 _ENVIRONMENT = "HOSTD_HOST, HOSTD_CERT, HOSTD_KEY and HOSTD_CA stand for --host, --cert, --key and --ca."
-_OTHERS = "More commands, each with --help: backup, restore, blobstore, bootstrap."
+_OTHERS = "More commands, each with --help: backup, restore, rotate, blobstore, bootstrap."
 
 
 def parser(nouns: Iterable[str] = NOUNS) -> argparse.ArgumentParser:

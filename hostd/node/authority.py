@@ -25,6 +25,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import ipaddress
+import json
 import os
 import re
 import sys
@@ -40,7 +41,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from discovery.wire import clock, roles, service_tls
-from discovery.wire.errors import Invalid, NotFound
+from discovery.wire.errors import Conflict, Invalid, NotFound
 from rootfs.store import write_durably
 
 CLIENT_DAYS, CLIENT_DAYS_MAX = 365, 3650
@@ -335,6 +336,38 @@ def _is_good(path: Path, authority: Authority, *, names: Sequence[str] = (), com
     )
 
 
+def generate(folder: Path) -> dict[str, str]:
+    """Return the fields of a `hostd.types.NewAuthority`. Nothing is written."""
+    new, probe = Authority.make(), Authority.open(folder).member("rotation-probe")
+    return {"certificate": new.trusted.decode(), "key": _pem(new._key).decode(), "probe": probe.decode()}
+
+
+def rotate(folder: Path, step: str, certificate: bytes, key: bytes = b"") -> None:
+    """Run the step `trust`, `switch` or `drop` for a new CA (PEM). Call `ensure_node` afterwards.
+
+    Each step replaces one file atomically and can be repeated. Only `switch` needs the key.
+
+    Raises:
+        Conflict: the previous step has not run for this CA.
+        ValueError: bad PEM.
+    """
+    new = x509.load_pem_x509_certificate(certificate)
+    certificate = new.public_bytes(Encoding.PEM)
+    with _alone(folder):
+        current = Authority.open(folder)
+        is_trusted = new in x509.load_pem_x509_certificates(current.trusted)
+        if step == "trust":
+            if not is_trusted:
+                write_durably(authority_file(folder), current.trusted + certificate, mode=0o600)
+        elif step == "switch" and is_trusted:
+            Authority.parse(certificate, key)
+            write_durably(folder / "ca.key", key, mode=0o600)
+        elif step == "drop" and current.certificate == new:
+            write_durably(authority_file(folder), certificate, mode=0o600)
+        else:
+            raise Conflict(f"cannot run the step {step}: this node has not run the previous step for the new CA")
+
+
 def expiry(path: Path) -> datetime:
     """Return when the (first) certificate of a file ends. Raises `OSError`, `ValueError`."""
     return x509.load_pem_x509_certificate(path.read_bytes()).not_valid_after_utc
@@ -347,6 +380,16 @@ def main(arguments: Sequence[str]) -> int:
         host_id, job_id, serial, *prefixes = rest
         bundle = Authority.ensure(Path(folder)).job(host_id, job_id, int(serial), prefixes)
         sys.stdout.write(bundle.decode())
+    elif what == "generate":
+        json.dump(generate(Path(folder)), sys.stdout)
+    elif what == "rotate":
+        new = json.load(sys.stdin)  # not on the command line, where `ps` would show the key
+        try:
+            rotate(Path(folder), rest[0], new["certificate"].encode(), new["key"].encode())
+        except Conflict as error:
+            sys.stderr.write(error.message)
+            return error.exit_code
+        ensure_node(Path(folder), rest[1], rest[2:])
     elif ensure_node(Path(folder), rest[0], rest[1:]):
         sys.stdout.write("certificates for " + ", ".join(rest) + "\n")
     return 0

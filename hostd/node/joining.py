@@ -34,7 +34,7 @@ from hostd.config import Config, kept_mesh
 from hostd.node import mesh, program
 from hostd.node import roster as rosters
 from hostd.node.cluster import Cluster
-from hostd.node.remote import ensure_certificate, server_pem
+from hostd.node.remote import ensure_certificate, is_rotating, server_pem
 from hostd.types import Admitted, Newcomer, Node, Roster, Token
 
 log = logging.getLogger(__name__)
@@ -87,6 +87,8 @@ class Joining:
         """Return a token for one new node. Raises `Unavailable`: this host cannot let anybody in."""
         if not self._config.member_ports:
             raise Unavailable("this host's API is not for other nodes", hint="set api_listen to host:1113")
+        if is_rotating(self._config):
+            raise Conflict("the cluster's CA is being replaced", hint="let `hostd rotate` finish, or run it again")
         program.check()
         await ensure_certificate(self._config)  # the line says its key, and this host may have a new address
         token = secrets.token_urlsafe(18)

@@ -19,7 +19,7 @@ from starlette.requests import HTTPConnection
 
 from discovery.wire import roles
 from discovery.wire.contexts import ReloadingContext, reloading_server_context
-from discovery.wire.errors import ServiceError, Unauthorized, Unavailable
+from discovery.wire.errors import Conflict, ServiceError, Unauthorized, Unavailable
 from discovery.wire.serve import Application, Authorize, listen_tcp, transport_of
 from discovery.wire.service_tls import CERTIFICATE_FILE, PLATFORM_SERVICES, SERVICES_DIR
 from hostd.config import ANY_ADDRESS, Config
@@ -77,26 +77,30 @@ def authorize_with(is_node: Callable[[asyncio.Transport], bool]) -> Authorize:
     return authorize
 
 
-async def ask_authority(*words: str) -> bytes:
+async def ask_authority(*words: str, stdin: bytes = b"") -> bytes:
     """Run `hostd.node.authority` and return what it prints.
 
     Raises:
+        Conflict: the CA files are not in the state that a rotation step requires.
         Unavailable: it failed; the message says why.
     """
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", "hostd.node.authority", *words),
+        stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )
     try:
         async with asyncio.timeout(_AUTHORITY_S):
-            said, complaint = await process.communicate()
+            said, complaint = await process.communicate(stdin)
     except TimeoutError:
         raise Unavailable(f"the certificate was not made within {_AUTHORITY_S:g} s") from None
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
+    if process.returncode == Conflict.exit_code:
+        raise Conflict(complaint.decode(errors="replace").strip())
     if process.returncode != 0:
         raise Unavailable(f"the certificate: {complaint.decode(errors='replace').strip()[-500:]}")
     return said
@@ -129,6 +133,11 @@ async def keep_certificate(config: Config) -> None:
 def server_pem(config: Config) -> Path:
     """Return where the host's certificate and key are; `hostd.node.authority` puts them there."""
     return config.tls_dir / "server.pem"
+
+
+def is_rotating(config: Config) -> bool:
+    """Return whether this node trusts several CAs, as it does while `hostd rotate` replaces the CA."""
+    return (config.tls_dir / "ca.pem").read_text().count("BEGIN CERTIFICATE") > 1
 
 
 async def open_certificates(config: Config) -> ReloadingContext:

@@ -1,0 +1,129 @@
+"""A node's part in `hostd rotate`: replace the cluster's CA without a moment in which two nodes distrust each other.
+
+Every node must finish a step before any node begins the next:
+
+    trust    add the new CA to `ca.pem`
+    switch   replace `ca.key`, and reissue the node's certificates
+    drop     remove every other CA from `ca.pem`; listeners close the connections that those had authenticated
+    verify   check that each listener presents a new certificate and refuses an old one
+
+Invariant: every node trusts the signing CA of every node. `trust` only adds to `ca.pem`, so a rotation to yet another
+CA may begin from any intermediate state. That is how an interrupted rotation is completed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import ssl
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+
+from discovery.client import Store
+from discovery.wire.errors import Conflict, NotFound, Unavailable
+from hostd.config import ANY_ADDRESS, Config
+from hostd.node.joining import TOKENS
+from hostd.node.remote import address_of, ask_authority, names_of
+from hostd.types import NewAuthority
+
+log = logging.getLogger(__name__)
+
+_PROBE_TIMEOUT_S = 10.0
+_CLI_TIMEOUT_S = 120.0
+_PING = b"GET /ping HTTP/1.1\r\nHost: probe\r\n\r\n"
+
+
+async def generate(config: Config) -> NewAuthority:
+    """Return a new CA without storing it. Raises `Unavailable`."""
+    return msgspec.json.decode(await ask_authority("generate", str(config.tls_dir)), type=NewAuthority)
+
+
+async def run_step(config: Config, step: str, new: NewAuthority) -> None:
+    """Run one step on this node.
+
+    Raises:
+        Conflict: the previous step has not run, or the verification failed.
+        NotFound: there is no such step.
+        Unavailable: the files cannot be written, or the store or a listener does not answer.
+    """
+    if step == "verify":
+        return await _verify(config, new)
+    if step not in ("trust", "switch", "drop"):
+        raise NotFound(f"no rotation step {step[:40]!r}", hint="trust, switch, drop or verify")
+    words = ("rotate", str(config.tls_dir), step, config.host_id, *names_of(config))
+    await ask_authority(*words, stdin=msgspec.json.encode(new))
+    log.info("CA rotation: finished the step %s", step)
+    if config.has_discovery:
+        await _revoke_tokens(config)  # a token is exchanged for the CA key
+
+
+async def _revoke_tokens(config: Config) -> None:
+    async with Store(f"unix://{config.discovery_socket}") as store:
+        for item in (await store.range(TOKENS)).items:
+            await store.delete(item.key)
+
+
+async def _verify(config: Config, new: NewAuthority) -> None:
+    if (config.tls_dir / "ca.pem").read_text() != new.certificate:
+        raise Conflict("this node does not trust exactly the new CA")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.load_verify_locations(cadata=new.certificate)
+    with os.fdopen(os.memfd_create("probe"), "w") as file:  # `ssl` loads a key only from a path
+        file.write(new.probe)
+        file.flush()
+        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+    has_raft = config.has_discovery and not config.store
+    for name, listen, request in (
+        ("hostd's API", config.at_host(config.api_listen), _PING),
+        ("the store's API", config.discovery_api, _PING),
+        ("the Raft port", config.at_host(config.raft_address) if has_raft else "", b""),  # a member speaks first
+    ):
+        if listen:
+            host, port = address_of(listen)
+            await check_refused(name, config.host_ip if host == ANY_ADDRESS else host, port, context, request)
+
+
+async def check_refused(name: str, host: str, port: int, context: ssl.SSLContext, request: bytes) -> None:
+    """Check that `context` accepts a listener's certificate, and that the listener refuses the context's.
+
+    Raises:
+        Conflict: either is not so.
+        Unavailable: the listener does not answer.
+    """
+    writer = None
+    try:
+        async with asyncio.timeout(_PROBE_TIMEOUT_S):
+            reader, writer = await asyncio.open_connection(host, port, ssl=context)
+            writer.write(request)
+            answer = await reader.read(1)  # in TLS 1.3 the client learns of a refusal only after its handshake
+    except ssl.SSLCertVerificationError as error:
+        raise Conflict(f"{name} does not present a certificate from the new CA: {error.verify_message}") from error
+    except (ssl.SSLError, ConnectionResetError, BrokenPipeError):
+        return
+    except OSError as error:
+        raise Unavailable(f"{name} at {host}:{port} cannot be verified: {str(error) or 'timeout'}") from error
+    finally:
+        if writer is not None:
+            writer.transport.abort()
+    if answer:
+        raise Conflict(f"{name} still accepts a certificate from the old CA")
+
+
+async def configure_cli(config: Config) -> None:
+    """Write the cluster's current key and pin to root's `flynn` configuration. Raises `Unavailable`."""
+    program = Path(sys.executable).with_name("hostd-bootstrap")
+    command = (program, f"--run-dir={config.run_dir}", "--no-steps", "--configure-cli")
+    environment = {"HOME": "/root", **os.environ, "HOSTD_CGROUP_PARENT": config.cgroup_parent}
+    try:
+        done = await asyncio.to_thread(
+            subprocess.run, command, env=environment, capture_output=True, text=True, timeout=_CLI_TIMEOUT_S
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise Unavailable(f"cannot update root's flynn configuration: {error}") from error
+    if done.returncode:
+        raise Unavailable(f"cannot update root's flynn configuration: {done.stderr.strip()[-500:]}")

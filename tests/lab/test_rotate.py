@@ -1,0 +1,140 @@
+"""`hostd rotate` on three nodes under load: no app request fails, and every old key and certificate is refused."""
+
+from __future__ import annotations
+
+import json
+import time
+
+import pytest
+
+from hostd.node.authority import Authority
+from hostd.types import HostStatus, Job
+from tests.e2e.lab import wait_until
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine, cut_power
+from tests.lab.observers import visitors
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1500)]
+TLS = "/var/lib/hostd/tls"
+PUSH = """
+set -e
+cd hello
+date +%N >index.html
+EMAIL=me@lab.test git commit -qam Again
+rm -f ~/.ssh/known_hosts
+GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new' git push -q flynn main
+test "$(curl -s -H 'Host: hello.flynn.test' http://127.0.0.1)" = "$(cat index.html)"
+"""
+KILLED = """
+hostd rotate >log 2>&1 &
+until grep -qF "$1" log; do kill -0 $! || { cat log; exit 1; }; sleep 0.02; done
+sleep 0.3
+kill -9 $!
+"""
+HANDSHAKE = """
+import socket, ssl, sys
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+context.load_cert_chain("/root/probe.pem")
+link = socket.create_connection((sys.argv[1], int(sys.argv[2])), 10)
+try:
+    link = context.wrap_socket(link)
+    if sys.argv[2] != "4001":
+        link.sendall(b"GET /ping HTTP/1.1\\r\\nHost: x\\r\\n\\r\\n")
+    print(bool(link.recv(1)))
+except (ssl.SSLError, ConnectionError):
+    print(False)
+"""
+
+
+@pytest.fixture(scope="module")
+def nodes(lab: Lab, node: Machine) -> list[Machine]:
+    machines = [node, lab.add_node(), lab.add_node()]
+    for machine in machines:
+        wait_until("the platform runs", lambda machine=machine: len(platform_jobs(machine)) == 4, 180)  # type: ignore[misc]
+    return machines
+
+
+def platform_jobs(machine: Machine) -> dict[str, Job]:
+    jobs = {job.spec.id.split("-")[0]: job for job in machine.ask("api/hostd.sock", "/jobs", list[Job]) if job.is_up}
+    return {name: job for name, job in jobs.items() if name in ("controller", "blobstore", "gitreceive", "router")}
+
+
+def keys_of(machine: Machine) -> list[tuple[str, str, str]]:
+    """Return the cluster key, git-receive's key and the blob store key, each with a service and path that take it."""
+    env = {name: job.spec.env for name, job in platform_jobs(machine).items()}
+    return [
+        ("controller", "/apps/hello", env["controller"]["CONTROLLER_KEY"]),
+        ("controller", "/apps/hello", env["gitreceive"]["CONTROLLER_KEY"]),
+        ("blobstore", "/sha256", env["blobstore"]["BLOBSTORE_KEY"]),
+    ]
+
+
+def key_statuses(machine: Machine, keys: list[tuple[str, str, str]]) -> list[str]:
+    statuses = []
+    for service, path, key in keys:
+        instances = machine.ask("discovery/discovery.sock", f"/services/{service}/instances", list[dict[str, object]])
+        url = next(f"https://{i['host']}:{i['port']}{path}" for i in instances if i["host"] == machine.address)
+        statuses.append(machine.run("curl", "-sko", "/dev/null", "-w", "%{http_code}", "-u", f":{key}", url))
+    return statuses
+
+
+def ports_accepting(machine: Machine, certificate: str) -> list[int]:
+    """Return which of hostd's API, the store's API and the Raft port answer the holder of a certificate."""
+    (machine.root / "root/probe.pem").write_text(certificate)
+    gateway = machine.ask("api/hostd.sock", "/status", HostStatus).gateway
+    listeners = ((machine.address, 1113), (gateway, 1111), (machine.address, 4001))
+    return [port for host, port in listeners if machine.run("python3", "-c", HANDSHAKE, host, str(port)) == "True\n"]
+
+
+def test_rotation_under_load_refuses_everything_old(nodes: list[Machine]) -> None:
+    a, b, c = nodes
+    keys, member = keys_of(a), c.run("cat", f"{TLS}/member.pem")
+    old_ca = Authority.parse(*(a.run("cat", f"{TLS}/{name}").encode() for name in ("ca.pem", "ca.key")))
+    host_key = platform_jobs(a)["gitreceive"].spec.env["SSH_PRIVATE_KEYS"]
+    token = json.loads(a.run("hostd", "token", "--json"))["url"]
+    a.run("cp", ".flynnrc", "old.flynnrc")
+    assert key_statuses(a, keys) == ["200"] * 3
+    assert ports_accepting(a, member) == [1113, 1111, 4001]
+
+    addresses, began_s = [machine.address for machine in nodes], time.monotonic()
+    with visitors("hello", addresses) as fresh, visitors("hello", addresses, is_kept=True) as kept:
+        printed = b.run("hostd", "rotate")
+    print(printed, f"{len(fresh + kept)} requests in {time.monotonic() - began_s:.0f} s")
+    assert len(fresh) > 100
+    assert [visit for visit in fresh + kept if visit.failure] == []
+
+    for machine in nodes:
+        assert key_statuses(machine, keys) == ["401"] * 3
+        assert key_statuses(machine, keys_of(machine)) == ["200"] * 3
+        for certificate in (member, old_ca.member(c.name).decode(), old_ca.client("x", role="controller").decode()):
+            assert ports_accepting(machine, certificate) == []
+        assert "hello" in machine.run("flynn", "apps")
+    assert platform_jobs(a)["gitreceive"].spec.env["SSH_PRIVATE_KEYS"] != host_key
+    assert a.try_run("curl", "-fskm", "5", token).status != 0
+    a.run("cp", "old.flynnrc", ".flynnrc")
+    assert a.try_run("flynn", "apps").status != 0
+    a.run("sh", "-c", printed.splitlines()[-1])
+    a.run("bash", "-c", PUSH)
+
+
+def test_killed_rotations_are_completed_from_another_node(nodes: list[Machine]) -> None:
+    a, b, c = nodes
+    keys = keys_of(a)
+    with visitors("hello", [machine.address for machine in nodes]) as visits:
+        a.run("bash", "-c", KILLED, "-", "[2/7]")
+        assert "being replaced" in b.try_run("hostd", "token").text
+        b.run("bash", "-c", KILLED, "-", "[5/7]")
+        c.run("hostd", "rotate")
+    assert [visit for visit in visits if visit.failure] == []
+    assert key_statuses(a, keys) == ["401"] * 3
+    a.run("bash", "-c", PUSH)
+
+
+def test_node_that_is_down_stops_the_rotation_before_any_change(nodes: list[Machine]) -> None:
+    a, _, c = nodes
+    before = a.run("cat", f"{TLS}/ca.pem")
+    cut_power([c])
+    refused = a.try_run("hostd", "rotate")
+    assert (refused.status, f"hostd remove {c.name}" in refused.text) == (69, True), refused.text
+    assert a.run("cat", f"{TLS}/ca.pem") == before
