@@ -22,6 +22,7 @@ from typing import IO, Any
 import msgspec
 import zstandard
 
+from controller.backup.encryption import decrypting
 from discovery.wire import clock
 from discovery.wire.errors import Invalid
 from discovery.wire.version import VERSION
@@ -97,7 +98,7 @@ class Writer:
 
 
 @contextmanager
-def _opened(path: Path) -> Iterator[Iterator[tuple[str, bytes]]]:
+def _opened(path: Path, identity: Path | None) -> Iterator[Iterator[tuple[str, bytes]]]:
     """Yield the names and contents of the pieces, the index among them. Raises `Invalid`."""
 
     def pieces(tar: tarfile.TarFile) -> Iterator[tuple[str, bytes]]:
@@ -107,8 +108,8 @@ def _opened(path: Path) -> Iterator[Iterator[tuple[str, bytes]]]:
 
     try:
         with (
-            path.open("rb") as file,
-            zstandard.ZstdDecompressor().stream_reader(file) as plain,
+            decrypting(path, identity) as file,
+            zstandard.ZstdDecompressor().stream_reader(file, closefd=False) as plain,
             tarfile.open(fileobj=plain, mode="r|") as tar,
         ):
             yield pieces(tar)
@@ -118,11 +119,11 @@ def _opened(path: Path) -> Iterator[Iterator[tuple[str, bytes]]]:
         raise Invalid(f"{path}: {error.strerror}") from error
 
 
-def check(path: Path) -> Index:
+def check(path: Path, identity: Path | None = None) -> Index:
     """Read a backup from beginning to end, and return its index. Raises `Invalid`: it is not what was written."""
     found: list[Piece] = []
     last = b""
-    with _opened(path) as pieces:
+    with _opened(path, identity) as pieces:
         for name, last in pieces:
             found.append(Piece(name, len(last), hashlib.sha256(last).hexdigest()))
     if not found or found.pop().name != _INDEX:
@@ -137,8 +138,8 @@ def check(path: Path) -> Index:
 
 
 @contextmanager
-def contents(path: Path) -> Iterator[Iterator[tuple[str, Iterator[bytes]]]]:
+def contents(path: Path, identity: Path | None = None) -> Iterator[Iterator[tuple[str, Iterator[bytes]]]]:
     """Yield each content's name and its pieces, which have to be read before the next."""
-    with _opened(path) as pieces:
+    with _opened(path, identity) as pieces:
         grouped = itertools.groupby(pieces, key=lambda piece: piece[0].rpartition("/")[0])
         yield ((name, (piece for _, piece in group)) for name, group in grouped if name)

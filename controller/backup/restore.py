@@ -24,7 +24,9 @@ from controller.backup.blobs import Blobs
 from controller.backup.save import Record, volumes_of
 from controller.bootstrap import MANIFEST, Printer, bootstrap, read_file
 from controller.inception.actions import PREFIX, Inception
+from controller.inception.steps import SecretStep
 from controller.rootcommand import Sockets, say
+from controller.rotate import UNFINISHED, configure_clis
 from controller.scheduler.volumes import new_volume_id
 from controller.store import ControllerStore, encode
 from controller.types import Artifact
@@ -68,16 +70,20 @@ class Restore:
             await asyncio.sleep(_LOOK_S)
         await self._store.put(MARK, backup_id.encode())
 
-    async def take_over(self, records: Sequence[Record]) -> None:
-        """Give the platform the old cluster's domain, keys and certificate, and start it with these."""
+    async def take_over(self, records: Sequence[Record], *, has_new_keys: bool = False) -> None:
+        """Start the platform with the old cluster's domain, and with its keys and certificate or with new ones."""
+        steps = read_file(MANIFEST).steps if has_new_keys else ()
+        replaced = {PREFIX + step.id for step in steps if isinstance(step, SecretStep)}
         inception = await Inception.open(self._sockets)
         controller = await inception.app("controller")
         await inception.stop_all(controller.id)  # they only listen to the key that they were started with
         await Nodes(self._store).new_generation()
         await self._routes.remove_owned(controller.id)  # one has the certificate
         for record in records:
-            if record.key.startswith(PREFIX) and not record.key.startswith((_IMAGE, MARK)):
+            if record.key.startswith(PREFIX) and not record.key.startswith((_IMAGE, MARK, *replaced)):
                 await self._store.put(record.key, record.value)
+        for key in replaced:  # this cluster's own keys may be the backup's too, so the bootstrap generates new ones
+            await self._store.delete(key)
         await bootstrap(self._sockets.run_dir, "", Printer(is_json=False), manifest=read_file(MANIFEST), has_cli=True)
 
     async def record(self, records: Sequence[Record]) -> None:
@@ -87,7 +93,7 @@ class Restore:
         for record in records:
             if record.key in images:
                 await self._store.put(record.key, await self._with_image(record.value))
-            elif not record.key.startswith((PREFIX, keys.VOLUMES, *_JOBS)):
+            elif not record.key.startswith((PREFIX, UNFINISHED, keys.VOLUMES, *_JOBS)):
                 await self._store.put(record.key, record.value)
         for volume in volumes_of(records).values():  # an app whose volume the backup lacks must wait for it
             await self._store.put(keys.volume(volume.app_id, volume.name), encode(as_missing(volume)))
@@ -143,20 +149,24 @@ async def _sent(pieces: Iterator[bytes]) -> AsyncIterator[bytes]:
             yield piece
 
 
-async def restore(run_dir: Path, path: Path, *, may_remove: bool) -> None:
+async def restore(
+    run_dir: Path, path: Path, *, may_remove: bool, identity: Path | None = None, has_new_keys: bool = False
+) -> None:
     """Restore a backup. Raises `Invalid` (it is damaged) or `Conflict` (there are apps) before it changes anything."""
-    index = await asyncio.to_thread(archive.check, path)
+    index = await asyncio.to_thread(archive.check, path, identity)
     say(f"{path} is whole; {index}" + "".join(f"\nmissing: {what}" for what in index.missing))
     async with rootcommand.opened(run_dir) as sockets:
         work = Restore(sockets)
         await work.make_room(index.id, may_remove=may_remove)
-        with archive.contents(path) as contents:
+        with archive.contents(path, identity) as contents:
             _, pieces = next(contents)
             records = [msgspec.json.decode(line, type=Record) for line in b"".join(pieces).splitlines()]
-            await work.take_over(records)
+            await work.take_over(records, has_new_keys=has_new_keys)
             await work.record(records)
             await work.fill(records, contents)
         await work.start(records)
+        if has_new_keys:
+            await configure_clis(sockets)
     apps = sum(record.key.startswith(keys.APPS) for record in records)
     say(f"Restored {apps} apps, which start now; see: flynn apps")
 
@@ -172,8 +182,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     )
     made.add_argument("file", metavar="FILE", type=Path, help="what `hostd backup` wrote")
     made.add_argument("--remove-apps", action="store_true", help="first remove the apps that are here, with their data")
+    made.add_argument("--identity", type=Path, metavar="FILE", help="the private key for a backup encrypted with age")
+    made.add_argument(
+        "--new-keys", action="store_true", help="generate new platform keys instead of using the backup's"
+    )
     given = made.parse_args(argv)
-    work = restore(given.run_dir, given.file, may_remove=given.remove_apps)
+    work = restore(
+        given.run_dir, given.file, may_remove=given.remove_apps, identity=given.identity, has_new_keys=given.new_keys
+    )
     return rootcommand.status_of("restore", lambda: asyncio.run(work))
 
 

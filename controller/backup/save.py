@@ -23,6 +23,7 @@ import msgspec
 from controller import keys, rootcommand
 from controller.backup.archive import Index, Writer
 from controller.backup.blobs import Blobs
+from controller.backup.encryption import encrypting
 from controller.bootstrap import BUCKET
 from controller.inception.actions import PREFIX
 from controller.missing_blobs import find_missing
@@ -121,14 +122,15 @@ async def save(run_dir: Path, file: IO[bytes]) -> Index:
     return archive.finish()
 
 
-def _save(run_dir: Path, path: Path) -> Index:
+def _save(run_dir: Path, path: Path, recipients: Sequence[str]) -> Index:
     """Write beside, sync, rename: the file is there as a whole or not at all."""
     if path.exists():
         raise Conflict(f"{path} exists", hint="choose another name")
     draft = path.with_name(f".{path.name}.{os.getpid()}.draft")
     try:
         with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            index = asyncio.run(save(run_dir, file))
+            with encrypting(file, recipients) as stream:
+                index = asyncio.run(save(run_dir, stream))
             file.flush()
             os.fsync(file.fileno())
         draft.rename(path)
@@ -139,16 +141,17 @@ def _save(run_dir: Path, path: Path) -> Index:
     return index
 
 
-def back_up(run_dir: Path, name: str) -> None:
+def back_up(run_dir: Path, name: str, recipients: Sequence[str] = ()) -> None:
     """Write a backup to a file or `-`. Raises `Unavailable` afterwards if it lacks something."""
     if name == "-":
         if sys.stdout.isatty():
             raise Invalid("a backup is nothing for a terminal", hint="hostd backup - | ssh other 'cat >FILE'")
-        index = asyncio.run(save(run_dir, sys.stdout.buffer))
+        with encrypting(sys.stdout.buffer, recipients) as stream:
+            index = asyncio.run(save(run_dir, stream))
         sys.stdout.buffer.flush()
     else:
         path = Path(name)
-        index = _save(run_dir, path)
+        index = _save(run_dir, path, recipients)
         say(f"{path}: {index}, {path.stat().st_size / MIB:.1f} MiB")
     if index.missing:
         raise Unavailable("the backup lacks something: " + "; ".join(index.missing))
@@ -163,8 +166,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         statuses="64 bad input, 69 volumes or blobs are missing,\n70 the disk fails, 75 the file exists",
     )
     made.add_argument("file", metavar="FILE", help="a new file, or - for the standard output")
+    made.add_argument(
+        "--encrypt-to", action="append", default=[], metavar="RECIPIENT",
+        help="encrypt with age to this age or SSH public key; may be repeated",
+    )  # fmt: skip
     given = made.parse_args(argv)
-    return rootcommand.status_of("backup", lambda: back_up(given.run_dir, given.file))
+    return rootcommand.status_of("backup", lambda: back_up(given.run_dir, given.file, given.encrypt_to))
 
 
 if __name__ == "__main__":

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -10,6 +12,7 @@ import pytest
 
 from controller import keys
 from controller.backup import archive
+from controller.backup.encryption import encrypting
 from controller.backup.restore import Restore
 from controller.backup.save import Record, lasting, volumes_of
 from controller.rootcommand import Sockets
@@ -112,3 +115,39 @@ async def test_what_ran_in_an_image_of_the_old_platform_runs_in_this_ones(
         await Restore(Sockets(discovery.folder, hostd, store.raw, services)).record(records)
     assert [layer.digest for layer in (await store.artifact(stack.id)).layers] == [DIGEST]
     assert await store.artifact(own.id) == own
+
+
+def age_key(path: Path) -> str:
+    """Create an identity and return its recipient."""
+    subprocess.run(["age-keygen", "-o", path], check=True, capture_output=True)
+    return subprocess.check_output(["age-keygen", "-y", path], text=True).strip()
+
+
+async def test_encrypted_backup_needs_its_identity_and_every_byte(tmp_path: Path) -> None:
+    path, identity, other = (tmp_path / name for name in ("backup.age", "identity", "other"))
+    recipient, _, content = age_key(identity), age_key(other), os.urandom(300_000)
+    with path.open("wb") as file, encrypting(file, [recipient]) as stream:
+        writer = archive.Writer(stream)
+        await writer.add("store", parts(content))
+        writer.finish()
+    whole = path.read_bytes()
+    assert content[1000:1032] not in whole  # zstd stores random bytes as they are
+    assert len(archive.check(path, identity).pieces) == 1
+    with archive.contents(path, identity) as contents:
+        assert b"".join(next(contents)[1]) == content
+    with pytest.raises(Invalid, match="is encrypted"):
+        archive.check(path)
+    with pytest.raises(Invalid, match="cannot decrypt"):
+        archive.check(path, other)
+    for damaged in (b"", whole[:100], whole[:150_000], whole[:-1], whole + b"x"):
+        path.write_bytes(damaged)
+        with pytest.raises(Invalid, match="cannot decrypt"):
+            archive.check(path, identity)
+
+
+@pytest.mark.parametrize("recipient", ["age1nonsense", "--output=/x", "AGE-SECRET-KEY-1MARKER"])
+def test_bad_recipient_is_refused_before_anything_is_written(tmp_path: Path, recipient: str) -> None:
+    with (tmp_path / "backup").open("wb") as file, pytest.raises(Invalid) as refusal, encrypting(file, [recipient]):
+        pass
+    assert "MARKER" not in refusal.value.message
+    assert (tmp_path / "backup").read_bytes() == b""

@@ -10,6 +10,7 @@ import pytest
 from hostd.node.authority import Authority
 from hostd.types import HostStatus, Job
 from tests.e2e.lab import wait_until
+from tests.lab.conftest import is_serving
 from tests.lab.lab import Lab
 from tests.lab.machine import Machine, cut_power
 from tests.lab.observers import visitors
@@ -93,6 +94,7 @@ def test_rotation_under_load_refuses_everything_old(nodes: list[Machine]) -> Non
     old_ca = Authority.parse(*(a.run("cat", f"{TLS}/{name}").encode() for name in ("ca.pem", "ca.key")))
     host_key = platform_jobs(a)["gitreceive"].spec.env["SSH_PRIVATE_KEYS"]
     token = json.loads(a.run("hostd", "token", "--json"))["url"]
+    assert a.try_run("curl", "-skm", "5", token).status == 0
     a.run("cp", ".flynnrc", "old.flynnrc")
     assert key_statuses(a, keys) == ["200"] * 3
     assert ports_accepting(a, member) == [1113, 1111, 4001]
@@ -111,11 +113,28 @@ def test_rotation_under_load_refuses_everything_old(nodes: list[Machine]) -> Non
             assert ports_accepting(machine, certificate) == []
         assert "hello" in machine.run("flynn", "apps")
     assert platform_jobs(a)["gitreceive"].spec.env["SSH_PRIVATE_KEYS"] != host_key
-    assert a.try_run("curl", "-fskm", "5", token).status != 0
+    assert a.try_run("curl", "-skm", "5", token).status == 7  # without a token the port is closed
     a.run("cp", "old.flynnrc", ".flynnrc")
     assert a.try_run("flynn", "apps").status != 0
     a.run("sh", "-c", printed.splitlines()[-1])
     a.run("bash", "-c", PUSH)
+
+
+def test_encrypted_backup_is_restored_with_new_keys(nodes: list[Machine]) -> None:
+    node = nodes[0]
+    keys = keys_of(node)
+    node.run("sh", "-ec", 'age-keygen -o id; age-keygen -o other; hostd backup --encrypt-to "$(age-keygen -y id)" all')
+    node.run("sh", "-c", "head -c -1 all >cut")
+    for identity, file in (("other", "all"), ("id", "cut")):
+        assert node.try_run("hostd", "restore", "--remove-apps", "--identity", identity, file).status == 64
+    assert is_serving(node)
+    node.run("hostd", "restore", "--remove-apps", "--new-keys", "--identity", "id", "all")
+    wait_until("the app serves", lambda: is_serving(node), 60)
+    assert key_statuses(node, keys) == ["401"] * 3
+    assert key_statuses(node, keys_of(node)) == ["200"] * 3
+    for machine in nodes:
+        assert "hello" in machine.run("flynn", "apps")
+    node.run("bash", "-c", PUSH)
 
 
 def test_killed_rotations_are_completed_from_another_node(nodes: list[Machine]) -> None:

@@ -1,0 +1,76 @@
+"""Encrypt and decrypt backups with age(1), through pipes, so that no plaintext is written to a file."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import subprocess
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import IO
+
+from discovery.wire.errors import Internal, Invalid, Unavailable
+
+_HEADERS = (b"age-encryption.org/", b"-----BEGIN AGE")
+
+
+def _age() -> str:
+    if (program := shutil.which("age")) is None:
+        raise Unavailable("the program age is not installed", hint="apt-get install age")
+    return program
+
+
+def _reason(stderr: bytes) -> str:
+    return stderr.decode(errors="replace").partition("\n")[0][:300]
+
+
+@contextlib.contextmanager
+def encrypting(target: IO[bytes], recipients: Sequence[str]) -> Iterator[IO[bytes]]:
+    """Yield a stream that is written to `target`, encrypted to age or SSH public keys; without any, `target` itself.
+
+    Raises `Invalid` (a bad recipient, before anything is written), `Unavailable` (no age) or `Internal` (age failed).
+    """
+    if not recipients:
+        yield target
+        return
+    if not all(recipient.startswith(("age1", "ssh-")) for recipient in recipients):  # never pass on a private key
+        raise Invalid("--encrypt-to takes a public key", hint="age1... from age-keygen, or an SSH public key")
+    command = [_age(), "--encrypt", *(f"--recipient={recipient}" for recipient in recipients)]
+    if (trial := subprocess.run(command, input=b"", capture_output=True)).returncode:
+        raise Invalid(f"--encrypt-to: {_reason(trial.stderr)}")
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=target, stderr=subprocess.PIPE) as age:
+        assert age.stdin is not None
+        with contextlib.suppress(BrokenPipeError):  # age has failed, and says why below
+            yield age.stdin
+        _, stderr = age.communicate()
+    if age.returncode:
+        raise Internal(f"cannot write the encrypted backup: {_reason(stderr)}")
+
+
+@contextlib.contextmanager
+def decrypting(path: Path, identity: Path | None) -> Iterator[IO[bytes]]:
+    """Yield the plaintext of a file; without `identity`, the file itself.
+
+    Raises `Invalid` (no identity or a wrong one, or a damaged or truncated file), `Unavailable` (no age) or `OSError`.
+    """
+    with path.open("rb", buffering=0) as file:
+        if identity is None:
+            if file.read(32).startswith(_HEADERS):
+                raise Invalid(f"{path} is encrypted", hint="pass the private key with --identity FILE")
+            file.seek(0)
+            yield file
+            return
+        command = [_age(), "--decrypt", f"--identity={identity.absolute()}"]
+        with subprocess.Popen(command, stdin=file, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as age:
+            assert age.stdout is not None
+            assert age.stderr is not None
+            try:
+                yield age.stdout
+            except Exception:
+                if age.stdout.read(1) or not age.wait():
+                    raise  # age did not cause it
+            while age.stdout.read(1024 * 1024):  # age detects truncation only at the end
+                pass
+            if age.wait():
+                reason = _reason(age.stderr.read())
+                raise Invalid(f"cannot decrypt {path}: {reason}", hint="check --identity, or use another backup")
