@@ -161,6 +161,7 @@ def _global(settings: Settings, descriptors: Mapping[int, int]) -> list[str]:
         *(f"    clitcpka-{what}" for what in ("idle 60s", "intvl 10s", "cnt 6")),
         *(f"    srvtcpka-{what}" for what in ("idle 4s", "intvl 2s", "cnt 3")),  # as soon as a lost host's lease ends
         "    timeout http-keep-alive 75s",
+        "    option idle-close-on-response",  # else a reload closes idle connections, and their next request fails
         "    timeout tunnel 1h",
         "    timeout queue 30s",
         f"    errorfile 503 {settings.unavailable_file}",
