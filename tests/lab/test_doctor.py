@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from hostd.types import Condition
+from hostd.types import Condition, Job
 from tests.e2e.lab import wait_until
 from tests.lab.lab import Lab
 from tests.lab.machine import Machine, cut_power
@@ -111,3 +111,27 @@ def test_no_quorum(cluster: Lab) -> None:
     finally:
         cluster["b"].power_on()
         cluster["c"].power_on()
+
+
+def test_logs_of_a_node_that_is_down_are_named_and_removed_with_their_app(cluster: Lab) -> None:
+    a, c = cluster["a"], cluster["c"]
+
+    def jobs_on(machine: Machine) -> list[str]:
+        jobs = machine.ask("api/hostd.sock", "/jobs", list[Job])
+        return [job.spec.id for job in jobs if job.spec.labels.get("app_name") == "hello"]
+
+    a.run("flynn", "-a", "hello", "scale", "web=6")
+    wait_until("c has a job", lambda: jobs_on(c), 60)
+    job_id = jobs_on(c)[-1]
+    cut_power([c])
+    try:
+        assert "node c" in a.try_run("flynn", "-a", "hello", "log").err
+        expect(a, "c", "node-down")
+        assert job_id in a.run("flynn", "-a", "hello", "ps", "-a")
+        a.run("flynn", "-a", "hello", "delete", "-y")
+        wait_until("the other nodes have no logs of it", lambda: not jobs_on(a) + jobs_on(cluster["b"]), 60)
+    finally:
+        c.power_on()
+    wait_until("c answers", lambda: c.try_run("hostd", "status").status == 0, 60)
+    wait_until("c has no logs of it", lambda: not jobs_on(c), 90)
+    assert not list(c.root.glob("var/lib/hostd/logs/hello*"))
