@@ -16,7 +16,7 @@ from collections.abc import Mapping
 import msgspec
 
 from controller.errors import AppProtected, NoRelease, ReleaseOutdated, UnknownProcessType
-from controller.owned import SYSTEM_PORTS
+from controller.owned import JOB_PORTS_LOW, SYSTEM_PORTS
 from controller.types import (
     App,
     Artifact,
@@ -145,8 +145,11 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
     if process.is_singleton and (process.is_global or process.restart != "never"):
         raise Invalid(f"process type {name}: a singleton runs once, and only the scheduler starts it again")
     for port in process.ports:
-        if not 0 <= port.number <= 65535 or (port.number in SYSTEM_PORTS and not is_system(owner)):
-            raise Invalid(f"process type {name}: port {port.number}", hint="0 (any) to 65535, none of the host's own")
+        if not 0 <= port.number < JOB_PORTS_LOW or (port.number in SYSTEM_PORTS and not is_system(owner)):
+            hint = f"0 (any) to {JOB_PORTS_LOW - 1}, none of the host's own"
+            raise Invalid(f"process type {name}: port {port.number}", hint=hint)
+        if port.ranges:
+            raise Invalid(f"process type {name}: the scheduler assigns port ranges", hint="leave out `ranges`")
 
 
 def release(new: NewRelease, owner: App, now_s: float) -> Release:

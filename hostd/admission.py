@@ -15,6 +15,7 @@ from pathlib import PurePosixPath
 
 from hostd.errors import InvalidSpec
 from hostd.types import (
+    APP_PORTS,
     MIB,
     TEMP_DISK_BYTES_MAX,
     TEMP_DISK_BYTES_MIN,
@@ -300,6 +301,10 @@ def _check_ports(ports: tuple[Port, ...], *, has_host_network: bool) -> None:
 def _check_port(port: Port, *, has_host_network: bool) -> None:
     if not 0 <= port.number <= 65535:
         raise _refuse("ports.number", port.number, "0 (any) to 65535")
+    if port.number in APP_PORTS:
+        raise _refuse("ports.number", port.number, f"ports from {APP_PORTS.start} on are reserved for apps")
+    if not all(first in APP_PORTS and last in APP_PORTS and first <= last for first, last in port.ranges):
+        raise _refuse("ports.ranges", port.ranges, f"pairs of first and last port, {APP_PORTS.start} to 65535")
     if isinstance(port.target, int) and (has_host_network or not 1 <= port.target <= 65535):
         raise _refuse("ports.target", port.target, "1 to 65535, and only in a network of the job's own")
     if isinstance(port.check.status, int) and (

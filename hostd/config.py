@@ -19,6 +19,7 @@ import msgspec
 from discovery.wire import config
 from discovery.wire.config import Setting
 from discovery.wire.errors import Invalid, Unavailable
+from hostd.types import APP_PORTS
 from rootfs.types import DEBIAN_SUITE
 
 DEFAULT_FILE = Path("/etc/hostd/hostd.toml")
@@ -129,7 +130,7 @@ SETTINGS: tuple[Setting, ...] = (
     Setting("peer_port", 1115, _PORT, "where nodes announce a new address to each other; the same on all nodes"),
     Setting("mesh_port", 51820, _PORT, "where nodes on a mesh (`hostd token --mesh`) reach this one, by UDP"),
     Setting("port_low", 55000, _PORT, "lowest port given to a job that asks for any"),
-    Setting("port_high", 65535, _PORT, "highest port given to a job"),
+    Setting("port_high", APP_PORTS.start - 1, _PORT, "highest such port; the ports above 56999 are reserved for apps"),
     Setting("default_registry", "", str, "the registry of images whose name does not say one; empty: none"),
     Setting("raft_address", "host:4001", _listen, "where the store's members speak to each other"),
     Setting("store", "", _urls, "https://HOST:PORT,… of an etcd (3.4 or later) in place of the nodes' own store"),
@@ -325,6 +326,8 @@ def load(flags: Mapping[str, Any] | None = None, *, file: Path | None = None) ->
         raise Invalid("store needs store_ca and store_cert", hint="who reaches it without a certificate is root here")
     if read.port_low > read.port_high:
         raise Invalid(f"port_low {read.port_low} is above port_high {read.port_high}")
+    if read.port_high in APP_PORTS:
+        raise Invalid(f"port_high {read.port_high} is in the range for apps", hint=f"set it below {APP_PORTS.start}")
     if len(str(read.discovery_socket)) > _UNIX_PATH_MAX:
         raise Invalid(f"run_dir {read.run_dir} is too long", hint="socket paths have at most 107 bytes")
     return read

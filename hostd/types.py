@@ -42,6 +42,8 @@ APP_VOLUMES = "/controller/wanted/volumes/"
 BUILD_CACHE = "build-cache"
 """Name of the volume that an app's builds use. Its content can be recreated."""
 _VOLUME_WITH_ID = re.compile(r"([a-z0-9-]{1,40})\.([a-z0-9._-]{1,63})\+([0-9a-f]{16})(?:\.([0-9a-f]{16}))?")
+APP_PORTS = range(57000, 65536)
+"""Host ports that the controller reserves for apps. hostd assigns one only to a `Port` whose `ranges` contain it."""
 MIB = 1024 * 1024
 TEMP_DISK_BYTES_MIN, TEMP_DISK_BYTES_MAX = 8 * MIB, 2**20 * MIB
 VOLUME_BYTES_MIN, VOLUME_BYTES_MAX = 16 * MIB, 2**24 * MIB
@@ -114,7 +116,8 @@ class Port(Strict, frozen=True, kw_only=True):
     """A port that the job listens on, published as `host_ip:number`.
 
     The program listens on the same number, or on `target`: then that is in its environment, and the start takes longer.
-    `number=0` takes the next free from 55000 on. The first port is `PORT` in the environment, each is `PORT_i`.
+    `number=0` takes a free port from `ranges` (inclusive pairs within `APP_PORTS`), or without them the next free one
+    from 55000 on. The first port is `PORT` in the environment, each is `PORT_i`.
     `service` registers the instance under that name once `check` passes. `is_public` opens it to everyone.
     `is_shared`: the program listens with SO_REUSEPORT and drains by itself when told to stop, so that a successor may
     take over the same fixed number while this job still has it; only on the host's network.
@@ -126,6 +129,7 @@ class Port(Strict, frozen=True, kw_only=True):
     check: HealthCheck = HealthCheck()
     is_public: bool = False
     is_shared: bool = False
+    ranges: tuple[tuple[int, int], ...] = ()
     target: int | msgspec.UnsetType = msgspec.UNSET  # left out if unset, so that older nodes can read the rest
 
 

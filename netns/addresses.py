@@ -6,9 +6,9 @@ and a client that still has the port of an ended job would talk to another one. 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from ipaddress import IPv4Address, IPv4Network
-from itertools import chain
+from itertools import chain, count
 
 from netns.errors import Exhausted, Taken
 
@@ -85,6 +85,8 @@ class PortPool:
         self._last = high
         self._owners: dict[int, str] = {}
         self._sharers: dict[int, set[str]] = {}
+        self._turns = count(1)
+        self._taken_in_turn: dict[int, int] = {}
 
     def take_next(self, owner: str, *, is_free: Callable[[int], bool] = lambda _: True) -> int:
         """Take the next number after the last one given, going round, that nobody has and that `is_free`.
@@ -97,6 +99,15 @@ class PortPool:
                 self._owners[number] = owner
                 return number
         raise Exhausted(f"no free port from {self.low} to {self.high}")
+
+    def take_from(self, numbers: Iterable[int], owner: str, *, is_free: Callable[[int], bool] = lambda _: True) -> int:
+        """Take the least recently taken of these numbers that has no owner and `is_free`. Raises `Exhausted`."""
+        for number in sorted(numbers, key=lambda number: self._taken_in_turn.get(number, 0)):
+            if number not in self._owners and number not in self._sharers and is_free(number):
+                self._taken_in_turn[number] = next(self._turns)
+                self._owners[number] = owner
+                return number
+        raise Exhausted("no free port among those reserved for the job")
 
     def take(self, number: int, owner: str, *, is_shared: bool = False) -> bool:
         """Take this very number; the owner may take it again (the other protocol). Return whether it is alone.

@@ -23,9 +23,15 @@ def to(value: str) -> Wanted:
     return lambda _present: value
 
 
-def including(ports: str) -> Wanted:
-    """Want a list of port ranges that has this one, too."""
-    return lambda present: present if ports in present.split(",") else ",".join(filter(None, (present, ports)))
+def including(*ranges: range) -> Wanted:
+    """Want a list of port ranges that covers these. The kernel merges adjacent ranges when it prints the list."""
+
+    def extend(present: str) -> str:
+        listed = [(int(part.split("-")[0]), int(part.split("-")[-1])) for part in present.split(",") if part]
+        missing = [r for r in ranges if not any(first <= r[0] and r[-1] <= last for first, last in listed)]
+        return ",".join(filter(None, (present, *(f"{r[0]}-{r[-1]}" for r in missing))))
+
+    return extend
 
 
 def read(name: str) -> str | None:
@@ -55,7 +61,7 @@ def ensure(wanted: Mapping[str, Wanted], memory: Path) -> dict[str, str]:
         _remember(memory, {name: present[name] for name in changes} | before)
     for name, value in changes.items():
         write(name, value)
-    return present | changes
+    return present | {name: read(name) or value for name, value in changes.items()}
 
 
 def restore(memory: Path) -> None:

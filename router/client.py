@@ -17,7 +17,7 @@ from typing import NoReturn
 import msgspec
 
 from discovery.client import Store, compare_revision
-from discovery.types import Put, WatchEvent
+from discovery.types import Delete, Put, WatchEvent
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNotFound
 from router.types import Route, RouteStatus
 
@@ -28,6 +28,10 @@ LAST_ADDED = "/router/last_added"
 """Changes with every new route, so that two that clash cannot be added at the same time."""
 PROBLEMS = "/router/problems/"
 """Under it each router that cannot serve all routes has one key, bound to a lease: problems by the id of the route."""
+PORTS_REQUEST = "/router/ports_request"
+"""A random ID. When it changes, every router reports the ports of its backends."""
+PORTS_REPLIES = "/router/ports_replies/"
+"""By host address: the request's ID and the ports, as a JSON pair."""
 TCP_PORT_LOW, TCP_PORT_HIGH = 3000, 3500
 RESERVED_TCP_PORTS = frozenset({80, 443})
 _LABEL = r"(?!-)[a-z0-9-]{1,63}(?<!-)"
@@ -234,3 +238,18 @@ class Routes:
 def decode(value: bytes) -> Route:
     """Read a stored route."""
     return msgspec.json.decode(value, type=Route)
+
+
+async def request_backend_ports(store: Store, request_id: str) -> None:
+    """Ask every router which ports its backends have; `backend_ports` reads the replies. Raises `Unavailable`."""
+    await store.txn([], [Delete(PORTS_REPLIES, is_prefix=True), Put(PORTS_REQUEST, request_id.encode())])
+
+
+async def backend_ports(store: Store, request_id: str) -> dict[str, frozenset[int]]:
+    """Return the replies to a request so far, by the address of the router's host. Raises `Unavailable`."""
+    found = {}
+    for item in (await store.range(PORTS_REPLIES)).items:
+        answered_id, ports = msgspec.json.decode(item.value, type=tuple[str, frozenset[int]])
+        if answered_id == request_id:
+            found[item.key.removeprefix(PORTS_REPLIES)] = ports
+    return found

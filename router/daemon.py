@@ -26,7 +26,7 @@ from discovery.wire import logging as wire_logging
 from discovery.wire.errors import ServiceError
 from discovery.wire.service_tls import TlsFiles
 from hostd.types import ROUTED_PORTS, serious_conditions
-from router.client import PROBLEMS, Routes, check, decode
+from router.client import PORTS_REPLIES, PORTS_REQUEST, PROBLEMS, Routes, check, decode
 from router.config import Settings
 from router.errors import InvalidCertificate
 from router.haproxy import Haproxy
@@ -104,6 +104,7 @@ class Router:
                     group.create_task(self._follow_ca(self._ca_file))
                 if self._host_ip:
                     group.create_task(self._tell_ports())
+                    group.create_task(self._report_backend_ports())
         finally:
             try:
                 await self._haproxy.drain(DRAIN_S)
@@ -187,6 +188,18 @@ class Router:
                 except ServiceError:
                     told = None
                     await asyncio.sleep(RETRY_S)
+
+    async def _report_backend_ports(self) -> None:
+        """Report on request which ports this router may connect to, so that the controller does not reassign them."""
+        async for event in self._store.watch(PORTS_REQUEST):
+            if event.value is not None:
+                ports = {server.port for backend in self._haproxy.running.backends for server in backend.servers}
+                ports |= {instance.port for instance in self._instances.values()}
+                reply = msgspec.json.encode((event.value.decode(), sorted(ports)))
+                try:
+                    await self._store.put(PORTS_REPLIES + self._host_ip, reply)
+                except ServiceError as error:  # the controller asks again
+                    log.warning("failed to report backend ports: %s", error.message)
 
     async def _follow_instances(self) -> None:
         async for event in self._services.watch():

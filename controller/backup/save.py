@@ -28,6 +28,7 @@ from controller.bootstrap import BUCKET
 from controller.inception.actions import PREFIX
 from controller.missing_blobs import find_missing
 from controller.rootcommand import Sockets, say
+from controller.scheduler import ports
 from controller.scheduler.volumes import problem_of
 from discovery.types import KeyValue
 from discovery.wire.errors import Conflict, Internal, Invalid, NotFound, Unavailable
@@ -35,7 +36,7 @@ from hostd.client import Nodes
 from hostd.types import MIB, NODES, Strict, VolumeRecord
 
 _OF_MACHINES = (
-    NODES.removesuffix("nodes/"), keys.DELETED, keys.EVENTS, keys.WAITING, keys.LEADER,
+    NODES.removesuffix("nodes/"), keys.DELETED, keys.EVENTS, keys.WAITING, keys.LEADER, ports.PREFIX,
     PREFIX + BUCKET,  # two clusters in one folder would remove each other's blobs
 )  # fmt: skip
 

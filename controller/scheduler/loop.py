@@ -14,7 +14,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from controller import owned, translate
+from controller import admit, owned, translate
 from controller.errors import VolumeUnavailable
 from controller.scheduler import backoff
 from controller.scheduler.backoff import Ends
@@ -22,6 +22,7 @@ from controller.scheduler.diff import Group, Plan, SeenJob, Start, Stop, diff
 from controller.scheduler.fleet import Kind, claim_of, kind_of
 from controller.scheduler.hosts import Hosts, group_of
 from controller.scheduler.place import Need, crowded, evens_load, is_suspect, place, why_none
+from controller.scheduler.ports import PortReservations
 from controller.scheduler.removal import Ages, Removal
 from controller.scheduler.volume_keeper import VolumeKeeper
 from controller.scheduler.volumes import Volumes, homes_of
@@ -31,6 +32,7 @@ from controller.types import App, Artifact, ProcessType, Release
 from discovery.types import Put
 from discovery.wire import clock
 from discovery.wire.errors import NotFound, ServiceError
+from hostd.client import Nodes
 from hostd.errors import HostFull, StaleLeader
 from hostd.types import ENDED, Job, JobSpec
 from router.client import Routes
@@ -76,6 +78,7 @@ class Scheduler:
         self._routes = routes
         self._removal = Removal(store, wanted, hosts)
         self._volumes = Volumes(store, hosts)
+        self._ports = PortReservations(store.raw)
         self._new_homes: dict[str, str] = {}
         """The hosts chosen for volumes that are being created, so that all jobs of a volume go to the same one."""
         self._ends: defaultdict[str, dict[Group, Ends]] = defaultdict(dict)
@@ -360,7 +363,9 @@ class Scheduler:
         try:
             while spec.id in self._fleet.jobs:
                 try:
-                    attached = attached or await self._volumes.attach(app, host_id, spec, volumes)
+                    if attached is None:  # a retry has to send the same spec
+                        with_ports = await self._with_ports(app, host_id, spec)
+                        attached = await self._volumes.attach(app, host_id, with_ports, volumes)
                     await self._hosts.start(host_id, attached)
                     return
                 except StaleLeader:
@@ -382,6 +387,13 @@ class Scheduler:
             self._starting.pop(spec.id, None)
             for name in volumes:
                 self._new_homes.pop(name, None)
+
+    async def _with_ports(self, app: App, host_id: str, spec: JobSpec) -> JobSpec:
+        """Confine an app's job to the ports reserved for it. The platform's services prove their identity instead."""
+        if not spec.ports or admit.is_system(app):
+            return spec
+        host = self._fleet.hosts.get(host_id)
+        return await self._ports.assign(spec, host.by_kind.get((app.id, spec.labels["type"]), 1) if host else 1)
 
     def _refused(self, host_id: str, spec: JobSpec, error: ServiceError) -> None:
         log.error("%s was refused: %s", spec.id, error.message)
@@ -477,6 +489,9 @@ class Scheduler:
         for route_id in self._orphan_routes.older_than(SWEEP_S, orphans):
             log.info("route %s belongs to no app", route_id)
             await self._routes.remove(route_id)
+        addresses = [node.address for node in await Nodes(self._store.raw).list()]
+        if self._wanted.is_current:
+            await self._ports.release_unused({*self._wanted.apps, *self._wanted.deleted_apps}, addresses)
 
 
 def need_of(group: Group, process: ProcessType, pins: Mapping[str, str], hosts: Hosts) -> Need:

@@ -28,7 +28,7 @@ from hostd.errors import HostFull
 from hostd.runtime import subnet
 from hostd.runtime.ports import Ports
 from hostd.runtime.process import Spawner
-from hostd.types import Port
+from hostd.types import APP_PORTS, Port
 from netns import nat_legacy, nat_nft, sysctls
 from netns.addresses import AddressPool
 from netns.errors import Exhausted, KernelError
@@ -533,7 +533,7 @@ def _wanted_sysctls(config: Config) -> dict[str, sysctls.Wanted]:
     """
     return {
         "ipv4/ip_forward": sysctls.to("1"),
-        "ipv4/ip_local_reserved_ports": sysctls.including(f"{config.port_low}-{config.port_high}"),
+        "ipv4/ip_local_reserved_ports": sysctls.including(range(config.port_low, config.port_high + 1), APP_PORTS),
         "ipv4/tcp_migrate_req": sysctls.to("1"),
         "netfilter/nf_conntrack_tcp_timeout_close_wait": sysctls.to("3600"),
         "bridge/bridge-nf-call-iptables": sysctls.to("0"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import socket
 from contextlib import suppress
+from functools import partial
 from typing import Literal
 
 from hostd.errors import HostFull, PortTaken
@@ -71,8 +72,12 @@ class Ports:
 
     def _take_next(self, job_id: str, port: Port) -> int:
         """Take the next number that neither a job nor a process of the host has."""
+        is_free = partial(_is_free, protocol=port.protocol)
         try:
-            return self._pool.take_next(job_id, is_free=lambda number: _is_free(number, port.protocol))
+            if port.ranges:
+                numbers = (number for first, last in port.ranges for number in range(first, last + 1))
+                return self._pool.take_from(numbers, job_id, is_free=is_free)
+            return self._pool.take_next(job_id, is_free=is_free)
         except Exhausted as error:
             raise HostFull(str(error)) from error
 

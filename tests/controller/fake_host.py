@@ -39,6 +39,7 @@ from hostd.types import (
     JobSpec,
     Layer,
     LogLine,
+    Port,
     Volume,
     VolumeSource,
     parse_volume_name,
@@ -266,7 +267,7 @@ class FakeHost:
         self.starts.append(spec)
         self.volumes |= {volume.name for volume in spec.volumes if not parse_volume_name(volume.name)}
         is_real = any(program in spec.args for program in self._programs)
-        ports = tuple(port.number or (free_port() if is_real else next(self._ports)) for port in spec.ports)
+        ports = tuple(port.number or (free_port() if is_real else self._pick(port, taken)) for port in spec.ports)
         job = Job(
             spec=spec,
             host_id=self.id,
@@ -278,6 +279,12 @@ class FakeHost:
         self.jobs[spec.id] = job
         self._tasks.append(self._group.create_task(self._live(spec)))
         return job
+
+    def _pick(self, port: Port, taken: set[int]) -> int:
+        reserved = (number for first, last in port.ranges for number in range(first, last + 1))
+        number = next(number for number in (reserved if port.ranges else self._ports) if number not in taken)
+        taken.add(number)
+        return number
 
     async def stop(self, call: Call) -> Job:
         job = self._job(call)

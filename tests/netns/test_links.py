@@ -177,7 +177,7 @@ def test_sysctls_remember_what_was_and_restore_it(tmp_path: Path) -> None:
     sysctls.write("ipv4/ip_local_reserved_ports", "8080")
     wanted = {
         "ipv4/ip_forward": sysctls.to("1"),
-        "ipv4/ip_local_reserved_ports": sysctls.including("55000-65535"),
+        "ipv4/ip_local_reserved_ports": sysctls.including(range(55000, 57000), range(57000, 65536)),
         "ipv4/no_such_switch": sysctls.to("1"),
     }
     for _ in range(2):

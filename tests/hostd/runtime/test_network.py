@@ -361,3 +361,14 @@ async def test_a_shared_port_is_handed_over_without_a_moment_closed(step: Networ
 async def published(step: NetworkStep, number: int) -> set[str]:
     assert step._nat is not None
     return {p.job_id for p in await step._nat.publications() if p.number == number}
+
+
+async def test_a_job_with_port_ranges_gets_no_port_outside_them(step: NetworkStep) -> None:
+    ports = (Port(ranges=((57008, 57009), (57016, 57016))),)
+    assert (await step.apply("first", ports, False)).numbers == (57008,)
+    await step.undo("first")
+    taken = [(await step.apply(f"web-{index}", ports, False)).numbers for index in range(3)]
+    assert taken == [(57009,), (57016,), (57008,)]
+    with pytest.raises(HostFull):
+        await step.apply("one-too-many", ports, False)
+    assert (await step.apply("without-ranges", (Port(),), False)).numbers == (55000,)

@@ -1,0 +1,136 @@
+"""Reserve host ports for one app across the whole cluster, so that a stale address never leads to another app.
+
+A router knows a backend only as `HOST_IP:PORT`, and it keeps its table while it cannot reach the store. The invariant
+is that every port in any router's table belongs to the same app on every host:
+
+- A process type gets blocks of `APP_PORTS` before its first job starts, and hostd picks its ports only from them. A
+  fixed TCP port is reserved for the app that first uses it.
+- Reservations are in the store, so they survive a reboot, a rebuilt node and a reused IP address.
+- A reservation ends only after its app is deleted and the router of every node has confirmed that its table no longer
+  has the port. A node that is down delays this until it returns or is removed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Collection, Container
+
+import msgspec
+
+from discovery.client import Store, compare_missing, compare_value
+from discovery.types import Delete, Put
+from discovery.wire.errors import Conflict
+from hostd.types import APP_PORTS, JobSpec
+from router.client import backend_ports, request_backend_ports
+
+log = logging.getLogger(__name__)
+
+PREFIX = "/ports/"
+"""Reservations by first port. Backups leave them out: they describe the routers of this cluster only."""
+BLOCK_PORTS = 8
+
+
+class Reservation(msgspec.Struct, frozen=True, kw_only=True):
+    """The ports `first` to `last`, inclusive. `type` is the process type, or empty for a fixed port."""
+
+    first: int
+    last: int
+    app_id: str
+    type: str = ""
+
+    @property
+    def key(self) -> str:
+        return f"{PREFIX}{self.first}"
+
+
+class PortReservations:
+    """The cluster's port reservations, as the leading controller manages them."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._cache: dict[int, Reservation] = {}
+        self._lock = asyncio.Lock()
+        self._request_id = ""
+        self._releasable: list[Reservation] = []
+
+    async def assign(self, spec: JobSpec, jobs_on_host: int) -> JobSpec:
+        """Return the spec with its automatic ports confined to the blocks of its process type.
+
+        `jobs_on_host` counts the jobs of that type on the target host, this one included.
+
+        Raises:
+            Conflict: another app has reserved a fixed port, or no block is free.
+            Unavailable: the store cannot be written.
+        """
+        app_id, type = spec.labels["app"], spec.labels["type"]
+        automatic = sum(not port.number for port in spec.ports)
+        async with self._lock:
+            if not self._cache:
+                await self._load()
+            for port in spec.ports:
+                if port.number and port.protocol == "tcp":
+                    await self._reserve_fixed(app_id, port.number)
+            # One spare job: a host may not yet have freed the ports of a job that has just ended.
+            while len(blocks := self._blocks(app_id, type)) * BLOCK_PORTS < automatic * (jobs_on_host + 1):
+                await self._reserve_block(app_id, type)
+        ranges = tuple((block.first, block.last) for block in blocks)
+        ports = tuple(port if port.number else msgspec.structs.replace(port, ranges=ranges) for port in spec.ports)
+        return msgspec.structs.replace(spec, ports=ports)
+
+    async def release_unused(self, app_ids: Container[str], node_addresses: Collection[str]) -> None:
+        """Free the reservations of apps other than `app_ids` that no router uses. Raises `Unavailable`.
+
+        Call it periodically: one call asks the routers, and the next one reads their replies.
+        """
+        async with self._lock:
+            if self._releasable:
+                replies = await backend_ports(self._store, self._request_id)
+                if replies.keys() >= set(node_addresses):
+                    await self._release(app_ids, frozenset().union(*replies.values()))
+            await self._load()
+            self._releasable = [each for each in self._cache.values() if each.app_id not in app_ids]
+            if self._releasable:
+                self._request_id = secrets.token_hex(8)
+                await request_backend_ports(self._store, self._request_id)
+
+    async def _release(self, app_ids: Container[str], in_use: frozenset[int]) -> None:
+        for each in self._releasable:
+            if each.app_id not in app_ids and in_use.isdisjoint(range(each.first, each.last + 1)):
+                self._cache.pop(each.first, None)
+                await self._store.txn([compare_value(each.key, msgspec.json.encode(each))], [Delete(each.key)])
+                log.info("released ports %d to %d of deleted app %s", each.first, each.last, each.app_id)
+
+    def _blocks(self, app_id: str, type: str) -> list[Reservation]:
+        return [each for each in self._cache.values() if (each.app_id, each.type) == (app_id, type)]
+
+    async def _reserve_fixed(self, app_id: str, number: int) -> None:
+        while number not in self._cache:
+            await self._reserve(Reservation(first=number, last=number, app_id=app_id))
+        if self._cache[number].app_id != app_id:
+            raise Conflict(
+                f"port {number} is reserved for another app",
+                hint="use another port, or port 0 with a TCP route; a deleted app's ports are free after two minutes",
+            )
+
+    async def _reserve_block(self, app_id: str, type: str) -> None:
+        starts = range(APP_PORTS.start, APP_PORTS.stop - BLOCK_PORTS + 1, BLOCK_PORTS)
+        first = next((first for first in starts if first not in self._cache), None)
+        if first is None:
+            raise Conflict(
+                f"all app ports ({APP_PORTS[0]} to {APP_PORTS[-1]}) are reserved",
+                hint="delete unused apps; their ports are released once every node is up or removed (hostd nodes)",
+            )
+        await self._reserve(Reservation(first=first, last=first + BLOCK_PORTS - 1, app_id=app_id, type=type))
+
+    async def _reserve(self, new: Reservation) -> None:
+        """Store a reservation. If its ports are taken, the cache was out of date and is reloaded instead."""
+        if (await self._store.txn([compare_missing(new.key)], [Put(new.key, msgspec.json.encode(new))])).succeeded:
+            self._cache[new.first] = new
+        else:
+            await self._load()
+
+    async def _load(self) -> None:
+        stored = (msgspec.json.decode(item.value, type=Reservation) for item in (await self._store.range(PREFIX)).items)
+        self._cache = {each.first: each for each in stored}
