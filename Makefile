@@ -48,8 +48,8 @@ apps: images ## Push some thirty small apps of all kinds to a node, and see each
 lab: images ## A cluster of machines on this one, to cut their power and pull their cables: make lab N=3 (root)
 	@$(VENV)/bin/python -m tests.lab up $(or $(N),3)
 
-plug-test: images ## Cut the power of machines at random moments, and see all come back: make plug-test ROUNDS=20 SEED=1 NODES=3 STORE=etcd (root)
-	@$(VENV)/bin/python -m tests.lab.plug --rounds $(or $(ROUNDS),20) --seed $(or $(SEED),1) --nodes $(or $(NODES),3) --store $(or $(STORE),own)
+plug-test: images ## Inject random faults and check that the cluster recovers: make plug-test ROUNDS=20 SEED=1 NODES=3 STORE=etcd FAULTS="power disk" (root)
+	@$(VENV)/bin/python -m tests.lab.plug --rounds $(or $(ROUNDS),20) --seed $(or $(SEED),1) --nodes $(or $(NODES),3) --store $(or $(STORE),own) $(if $(FAULTS),--faults $(FAULTS))
 
 scenario-test: images ## Fault scenarios on multi-node labs: removal, rotation, updates, sick nodes (root, an hour; ONLY=PATTERN)
 	@$(PYTEST) -m scenario tests/lab $(if $(ONLY),-k '$(ONLY)')

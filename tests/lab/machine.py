@@ -131,10 +131,10 @@ class Machine:
         """Undo `fill_disk`."""
         self.run("sh", "-c", f"rm -f {FILLER} {FILLER}-rest; sync -f /var/lib/hostd")
 
-    def install_clock(self) -> None:
-        """Make the wall clock of the daemons and the platform's jobs adjustable. The first call reboots the machine."""
+    def install_clock(self) -> bool:
+        """Make the wall clock of the daemons and the platform's jobs adjustable; return whether that took a reboot."""
         if not (missing := [root for root in self._clock_roots() if not (root / CLOCK_OFFSET).exists()]):
-            return
+            return False
         for root in missing:
             (root / "etc").mkdir(exist_ok=True)
             sh("gcc", "-O2", "-Wall", "-shared", "-fPIC", "-o", str(root / CLOCK_LIBRARY), str(CLOCK_SOURCE))
@@ -142,6 +142,7 @@ class Machine:
             (root / "etc/ld.so.preload").write_text(f"/{CLOCK_LIBRARY}\n")
         self.run("sync", "-f", "/var/lib/hostd")
         self.power_on()
+        return True
 
     def set_clock_offset(self, offset_s: int) -> None:
         """Shift the machine's wall clock; 0 corrects it. The offset survives a reboot. Calls `install_clock`."""
@@ -153,7 +154,8 @@ class Machine:
 
     def _clock_roots(self) -> list[Path]:
         """Return the machine's root, and the unpacked image layers that hold the platform's code."""
-        return [self.root, *(code.parents[2] for code in self.root.glob("var/lib/hostd/layers/*/opt/hostd/code"))]
+        layers = (ready.with_suffix("") for ready in self.root.glob("var/lib/hostd/layers/*.ready"))
+        return [self.root, *(layer for layer in layers if (layer / "opt/hostd/code").exists())]
 
     def is_dead(self) -> bool:
         """Tell whether nothing of it uses its disk any more."""

@@ -56,6 +56,7 @@ class Witness:
     def __init__(self, address: str) -> None:
         self.lives: dict[bytes, tuple[str, float, float]] = {}
         """The node, the first and the last tick of each process that ever ran."""
+        self._ignored_until_s: dict[str, float] = {}
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._socket.bind((address, 0))
         self._socket.settimeout(0.5)
@@ -70,10 +71,15 @@ class Witness:
                 with suppress(TimeoutError):
                     life, (node, _) = self._socket.recvfrom(16)
                     now = time.monotonic()
-                    self.lives[life] = (node, self.lives.get(life, ("", now))[1], now)
+                    if now >= self._ignored_until_s.get(node, 0):
+                        self.lives[life] = (node, self.lives.get(life, ("", now))[1], now)
 
         with self._socket, _threads([listen], is_over):
             yield
+
+    def ignore(self, address: str, duration_s: float) -> None:
+        """Discard the ticks of one node for a while."""
+        self._ignored_until_s[address] = time.monotonic() + duration_s
 
     def is_silent(self) -> bool:
         """Tell whether no tick has come for a second."""

@@ -1,12 +1,16 @@
-"""Cuts the power of a cluster's machines at random moments, again and again: `make plug-test ROUNDS=20 SEED=1 NODES=3`.
+"""Inject faults into a cluster at random moments, round after round: `make plug-test ROUNDS=20 SEED=1 NODES=3`.
 
-All the time visitors ask for a page and write into a diary, and an operator sets variables, scales, deploys and pushes.
-The power goes at any moment, or on purpose in the middle of one of these commands. After each boot, with nothing typed,
-the cluster has to be whole within `WHOLE_S`: every node well, every page served, every formation as asked, nothing left
-over. No acknowledged command or line of the diary may be lost, and the clock may never have run twice at a time.
+Visitors request pages and append to a diary on a volume, while an operator sets variables, scales, deploys and pushes.
+Each round injects one of `FAULTS`, at a random moment or in the middle of one of those commands. A round passes if:
 
-Now and then one node never returns. The others have to be whole without it, except for the diary if that was in a
-volume there. Then a fresh machine joins in its place, and the power goes in the middle of that.
+- `hostd doctor` on an unaffected node names the fault while it lasts.
+- Within `WHOLE_S` after the fault ends, without operator action, every node is healthy and serves the page, every
+  formation is as requested, and nothing is left over.
+- No acknowledged command or diary line is lost, every response came from the requested app, and the singleton never ran
+  twice.
+
+Sometimes a node never returns from a power cut. The others must recover without it, and the diary must wait if its
+volume was there. In the next round a fresh machine joins, and the power is cut in the middle of that.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -36,7 +40,7 @@ from hostd.types import Job
 from tests.discovery.crash.history import Operation, Seen
 from tests.discovery.crash.linearizable import check
 from tests.discovery.etcd.cluster import EtcdCluster, etcd_cluster
-from tests.e2e.lab import ROOT, sh
+from tests.e2e.lab import ROOT, sh, wait_until
 from tests.lab.lab import Lab
 from tests.lab.machine import Machine, cut_power
 from tests.lab.observers import Witness
@@ -44,11 +48,17 @@ from tests.lab.test_etcd import set_store
 
 WHOLE_S = 180.0
 COMMAND_S = 90.0
+DIAGNOSIS_S = 60.0
+THAW_S = 3.0
+"""How long a frozen singleton may run after the thaw before it is killed."""
+CLOCK_OFFSETS_S = (60, 2 * 86400, -100 * 86400)
+UNREACHABLE = ("node-down", "node-unreachable")
+ROUTER_ERRORS = (502, 503, 504)
 APP = Path(__file__).with_name("page")
 SETUP = """
 set -e
 flynn key-add - <<<"$1"
-for app in page diary notes; do flynn create -r '' $app; done
+for app in page diary other notes; do flynn create -r '' $app; done
 flynn -a page env set "WITNESS=$2"
 """
 PUSH = """
@@ -65,20 +75,6 @@ git commit -q -m "$3"
 git push -q -f "ssh://git@$4:2222/$5.git" main
 rm -r "$OLDPWD"
 """
-VOLUME = """
-import msgspec
-from controller.cli.app import current_release
-from controller.cli.deployment import deploy
-from controller.cli.session import Session
-from controller.types import NewRelease, Release
-from hostd.types import VolumeMount
-session = Session("diary")
-now = current_release(session)
-web = msgspec.structs.replace(now.processes["web"], volumes=(VolumeMount(name="diary", path="/data"),))
-new = NewRelease(artifact_ids=now.artifact_ids, env=now.env, processes={"web": web}, meta=now.meta)
-deploy(session, session.ask("POST", session.path("releases"), Release, new))
-"""
-
 
 ORDERS = {"scale": 2, "deploy": 2, "push": 1, "set": 4, "get": 3}
 """What an operator types, and how often."""
@@ -119,6 +115,8 @@ class Life:
         """The node that never returned."""
         self.answers: list[float] = []
         self.failures = 0
+        self.misrouted: list[str] = []
+        self.diagnoses_s: list[float] = []
         self.has_diary = True
         self.diary: list[str] = []
         self.scale, self.version, self.pushed = Wish("3"), Wish("0"), Wish("0")
@@ -152,11 +150,14 @@ class Life:
             time.sleep(0.05)
 
     def ask(self, machine: Machine, app: str, path: str = "/", method: str = "GET") -> str:
-        """Return what an app answers at a machine; empty if it does not."""
+        """Return what an app answers at a machine; empty if it does not. Record a response from anything else."""
         connection = http.client.HTTPConnection(machine.address, timeout=10)
         try:
             connection.request(method, path, headers={"Host": f"{app}.flynn.test"})
             answer = connection.getresponse()
+            sender = answer.getheader("X-App")
+            if sender != app and (sender or answer.status not in ROUTER_ERRORS):
+                self.misrouted.append(f"{machine.name} answered for {app} with {answer.status} from {sender}")
             return answer.read().decode() or "done" if answer.status == 200 else ""
         except (OSError, http.client.HTTPException):
             return ""
@@ -164,7 +165,7 @@ class Life:
             connection.close()
 
     def _visit(self, machine: Machine) -> None:
-        if self.ask(machine, "page"):
+        if self.ask(machine, self.dice.choice(("page", "other"))):
             self.answers.append(time.monotonic())
         else:
             self.failures += 1
@@ -212,7 +213,7 @@ class Life:
     def invite(self) -> None:
         """Take the node that is gone out of the cluster; have a new machine, and the line that lets it join."""
         nodes = self.nodes()
-        nodes[0].run("hostd", "remove", self.gone)
+        nodes[0].run("hostd", "remove", "--force", self.gone)
         self.line = json.loads(nodes[-1].run("hostd", "token", "--json"))["line"]
         self.newcomer, self.gone = self.lab.add(), ""
 
@@ -221,10 +222,21 @@ class Life:
         if self.newcomer:
             is_done, said = typed(self.newcomer, "bash", "-o", "pipefail", "-c", self.line)
             assert is_done, f"{self.newcomer.name} has not joined: {said}"
-            self.newcomer, self.has_diary = None, True
+            self.newcomer = None
+
+    def reset_diary(self) -> None:
+        """Start the diary on an empty volume, as the operator must after its node is lost."""
+        node = self.nodes()[0]
+        volumes = json.loads(node.run("flynn", "-a", "diary", "volume", "--json", timeout_s=COMMAND_S))
+        if self.ask(node, "diary", "/diary"):
+            self.misrouted.append("the diary answers although its volume is lost")
+        assert volumes[0]["problem"], f"flynn volume reports no problem: {volumes}"
+        self.diary.clear()
+        self.has_diary = True
+        node.run("flynn", "-a", "diary", "volume", "reset", "diary", "-y", timeout_s=COMMAND_S)
 
     def homes_of_diary(self) -> list[str]:
-        """Return which nodes have its volume; it is made anew when that node is gone for good."""
+        """Return which nodes have the diary's volume."""
         volumes = "root/var/lib/hostd/volumes"
         return [node.name for node in self.nodes() if any(Path("/proc", str(node.pid), volumes).glob("*diary*"))]
 
@@ -234,7 +246,6 @@ class Life:
         self.gone = machine.name
         if machine.name in homes_of_diary:
             self.has_diary = False
-            self.diary.clear()
 
     def has_two_copies(self) -> bool:
         """Tell whether all that was pushed lies on two disks, so that one may be lost."""
@@ -271,7 +282,9 @@ class Life:
         """Say what was acknowledged and is not so, or ran twice."""
         for violation in check(self.notes):
             yield f"variables: {violation}"
-        answered = set(self.diary)  # before it is read: the writing goes on
+        if self.misrouted:
+            yield f"{len(self.misrouted)} responses came from the wrong app, such as: {self.misrouted[0]}"
+        answered = set(self.diary if self.has_diary else ())  # before it is read: the writing goes on
         written = self.ask(self.nodes()[0], "diary", "/diary").split()
         if missing := sorted(answered - set(written)):
             yield f"the diary lacks {len(missing)} of {len(answered)} lines, such as {missing[:3]}"
@@ -291,6 +304,20 @@ def jobs_on(machine: Machine) -> list[Job]:
     return machine.ask("api/hostd.sock", "/jobs", list[Job])
 
 
+def serves_an_app(machine: Machine) -> bool:
+    with suppress(ServiceError):
+        return any(job.is_up and (is_of("page", job) or is_of("other", job)) for job in jobs_on(machine))
+    return False
+
+
+def findings_of(machine: Machine) -> list[dict[str, str]]:
+    done = machine.try_run("hostd", "doctor", "--json", timeout_s=COMMAND_S)
+    assert done.out, done.text
+    assert "force-new-cluster" not in done.out
+    found: list[dict[str, str]] = json.loads(done.out)
+    return found
+
+
 def unwell(life: Life) -> Iterator[str]:
     """Say what the cluster has not got back yet, or has too much; what takes long to ask comes last."""
     machines = life.lab.machines()
@@ -304,6 +331,8 @@ def unwell(life: Life) -> Iterator[str]:
         for tree in ("memory", ""):  # of cgroup v1 or v2
             left |= {path.name for path in Path("/sys/fs/cgroup", tree, machine.link, "hostd").glob("*/")}
         yield from (f"{machine.name} has something left of {name}" for name in left - set(jobs))
+    if not life.has_diary and not life.gone:
+        life.reset_diary()
     if life.has_diary and not life.ask(machines[0], "diary", "/diary"):
         yield "the diary does not answer"
     wanted = json.loads(machines[0].run("flynn", "-a", "page", "scale", "--json", timeout_s=COMMAND_S))
@@ -315,8 +344,9 @@ def unwell(life: Life) -> Iterator[str]:
     if not (life.version.may_be(version) and life.pushed.may_be(pushed)):
         yield f"the page says {version} and {pushed}; deployed was {life.version}, pushed {life.pushed}"
     for machine in machines:
-        for trouble in json.loads(machine.try_run("hostd", "doctor", "--json").out):
-            if not (life.gone and trouble["node"] == life.gone):
+        for trouble in findings_of(machine):
+            is_expected = trouble["node"] == life.gone or (trouble["app"] == "diary" and not life.has_diary)
+            if not (life.gone and is_expected):
                 yield f"{machine.name}: {trouble['message']}"
 
 
@@ -325,11 +355,11 @@ def is_of(app: str, job: Job) -> bool:
 
 
 def choose(life: Life, dice: random.Random, whom: str) -> list[Machine]:
-    """Choose whose power goes."""
+    """Choose the machines that the fault hits; at least one of them is a node."""
     machines, nodes = life.lab.machines(), life.nodes()
     match whom:
         case "one":
-            return [dice.choice(machines)]
+            return [dice.choice(nodes)]
         case "two":
             return dice.sample(machines, min(2, len(machines)))
         case "the store's leader" if life.etcd:
@@ -348,24 +378,133 @@ def choose(life: Life, dice: random.Random, whom: str) -> list[Machine]:
 
 
 @dataclass(frozen=True)
-class Cut:
-    """Whose power goes, in the middle of which command, and whether one of them never returns."""
+class Round:
+    """Which fault hits which machines during which command, and whether one of them never returns."""
 
+    fault: str
     whom: str
     during: str = ""
     loses_one: bool = False
 
     def __str__(self) -> str:
-        return self.whom + f" during a {self.during}" * bool(self.during) + ", and one never returns" * self.loses_one
+        during = f" during a {self.during}" if self.during else ""
+        return f"{self.fault} ({self.whom}){during}" + ", and one never returns" * self.loses_one
 
 
-def draw(dice: random.Random, life: Life) -> Cut:
-    """Think of the next round."""
+def draw(dice: random.Random, life: Life, faults: Sequence[str]) -> Round:
+    """Choose the next round."""
     whom = dice.choice(("one", "the store's leader", "the controller", "two", "all"))
     if life.gone:
-        return Cut(whom, "join")
+        return Round("power", whom, "join")
+    during = dice.choice(("", "scale", "deploy", "push"))
     can_lose = len(life.nodes()) > 2 and life.has_two_copies()
-    return Cut(whom, dice.choice(("", "scale", "deploy", "push")), can_lose and dice.random() < LOSSES)
+    fault = dice.choices(faults, [3 if each == "power" else 1 for each in faults])[0]
+    if fault == "power" or (fault == "rebuild" and not can_lose):
+        return Round("power", whom, during, can_lose and dice.random() < LOSSES)
+    return Round(fault, "one" if whom in ("two", "all") else whom, during)
+
+
+def expect_diagnosis(life: Life, victims: Sequence[Machine], kinds: Collection[str]) -> None:
+    """Wait until doctor, on a node that is not a victim, reports one of these kinds for every victim."""
+    observer = next(node for node in life.nodes() if node not in victims)
+    names = {victim.name for victim in victims if victim != life.newcomer}
+
+    def is_named() -> bool:
+        found = findings_of(observer)
+        assert names <= {each["node"] for each in found if each["kind"] in kinds}, found
+        return True
+
+    life.diagnoses_s.append(wait_until(f"doctor on {observer.name} reports {kinds} for {names}", is_named, DIAGNOSIS_S))
+
+
+@contextmanager
+def power_cut(life: Life, dice: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+    homes_of_diary = life.homes_of_diary()
+    cut_power(victims)
+    off = dice.sample(victims, len(victims))
+    lost = [off.pop()] if round.loses_one else []
+    if not life.nodes():  # doctor needs a node to run on
+        first = next(machine for machine in off if machine != life.newcomer)
+        first.power_on()
+        off.remove(first)
+    expect_diagnosis(life, off + lost, UNREACHABLE)
+    for machine in lost:
+        life.lose(machine, homes_of_diary)
+    yield
+    for machine in off:
+        machine.power_on()
+        time.sleep(dice.uniform(0, 2))
+
+
+@contextmanager
+def freeze(life: Life, dice: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+    victims[0].freeze()
+    expect_diagnosis(life, victims, UNREACHABLE)
+    time.sleep(dice.choice((0, 12)))  # shorter or longer than a lease
+    yield
+    # No timer fires while everything is stopped. A singleton resumes together with the spawner, which then kills it.
+    life.witness.ignore(victims[0].address, THAW_S)
+    victims[0].thaw()
+
+
+@contextmanager
+def full_disk(life: Life, dice: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+    victims[0].fill_disk()
+    expect_diagnosis(life, victims, ("disk",))
+    yield
+    victims[0].free_disk()
+
+
+@contextmanager
+def wrong_clock(life: Life, dice: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+    victims[0].set_clock_offset(dice.choice(CLOCK_OFFSETS_S))
+    expect_diagnosis(life, victims, ("clock",))
+    yield
+    victims[0].set_clock_offset(0)
+
+
+@contextmanager
+def store_cut(life: Life, dice: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+    """Cut a node off from the store, so that its router's table is stale while another node reassigns its ports."""
+    life.lab.cut_store(victims[0].name)
+    expect_diagnosis(life, victims, ("store",))
+    rebooted = dice.choice([node for node in life.nodes() if node not in victims])
+    rebooted.power_on()
+    with suppress(AssertionError):  # whether jobs return to that node is up to the scheduler
+        wait_until("the rebooted node runs an app", lambda: serves_an_app(rebooted), 20)
+    yield
+    life.lab.heal()
+
+
+@contextmanager
+def rebuild(life: Life, dice: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+    """Replace a node with an empty machine of the same name and join that; the operator's steps are part of it."""
+    homes_of_diary = life.homes_of_diary()
+    cut_power(victims)
+    life.lose(victims[0], homes_of_diary)
+    expect_diagnosis(life, victims, UNREACHABLE)
+    yield
+    life.invite()
+
+
+@contextmanager
+def new_address(life: Life, dice: random.Random, round: Round, victims: list[Machine]) -> Iterator[None]:
+    cut_power(victims)
+    expect_diagnosis(life, victims, UNREACHABLE)
+    yield
+    victims[0].change_address()
+
+
+FAULTS = {
+    "power": power_cut,
+    "freeze": freeze,
+    "disk": full_disk,
+    "clock": wrong_clock,
+    "store": store_cut,
+    "rebuild": rebuild,
+    "address": new_address,
+}
+"""Each one injects its fault and checks doctor's diagnosis on entry, and ends the fault on exit."""
 
 
 @dataclass
@@ -382,40 +521,48 @@ class Times:
         )
 
 
-def play(life: Life, dice: random.Random, cut: Cut, times: Times) -> list[str]:
+def recover(life: Life, deadline_s: float) -> tuple[list[str], str]:
+    """Wait until the cluster is whole; return what is still wrong at the deadline, and what was last to recover."""
+    wrong, last = ["nothing"], ""
+    while wrong and time.monotonic() < deadline_s:
+        last = wrong[0]
+        try:
+            life.join()
+            wrong = list(itertools.islice(unwell(life), 1))
+        except (AssertionError, ServiceError, OSError, ValueError, subprocess.TimeoutExpired) as error:
+            wrong = [str(error)]
+        time.sleep(0.5 * len(wrong))
+    return wrong, last
+
+
+def play(life: Life, dice: random.Random, round: Round, times: Times) -> list[str]:
     """Play one round; return what is wrong after it."""
-    print(cut, end=": ", flush=True)
-    if cut.during == "join":
+    print(round, end=": ", flush=True)
+    if round.during == "join":
         life.invite()
-    victims = choose(life, dice, cut.whom)
-    if cut.during:
-        life.wait_for(cut.during, dice)
-    else:
-        time.sleep(dice.uniform(0, 8))
-    homes_of_diary = life.homes_of_diary()
-    cut_power(victims)
-    if cut.loses_one:
-        life.lose(victims.pop(), homes_of_diary)
-    time.sleep(dice.uniform(0, 10))
-    life.asked = "nothing"  # more, so that what was asked for stays the same
-    began = time.monotonic()
-    for machine in dice.sample(victims, len(victims)):
-        machine.power_on()
-        time.sleep(dice.uniform(0, 2))
     with life.operator:
-        wrong = ["not looked yet"]
-        while wrong and time.monotonic() < began + WHOLE_S:
-            last = wrong[0]
-            try:
-                life.join()
-                wrong = list(unwell(life))
-            except (AssertionError, ServiceError, OSError, ValueError) as error:
-                wrong = [str(error)]
+        for machine in life.nodes() if round.fault == "clock" else ():
+            if machine.install_clock() and (wrong := recover(life, time.monotonic() + WHOLE_S)[0]):
+                return wrong
+    victims = choose(life, dice, round.whom)
+    if round.during:
+        life.wait_for(round.during, dice)
+    else:
+        time.sleep(dice.uniform(0, 4))
+    with FAULTS[round.fault](life, dice, round, victims):
+        time.sleep(dice.uniform(0, 10))
+        life.asked = "nothing"  # from here on the desired state stays the same
+        began = time.monotonic()
+    with life.operator:
+        wrong, last = recover(life, began + WHOLE_S)
         life.asked = ""
         times.whole_s.append(time.monotonic() - began)
         times.first_s.append(next((at - began for at in life.answers if at > began), WHOLE_S))
+        names = "".join(victim.name for victim in victims)
         print(
-            f"{times.first_s[-1]:.1f} s to an answer, {times.whole_s[-1]:.1f} s to whole; last came: {last}", flush=True
+            f"[{names}] diagnosed in {life.diagnoses_s[-1]:.1f} s, {times.first_s[-1]:.1f} s to an answer, "
+            f"{times.whole_s[-1]:.1f} s to whole; last to recover: {last[:200]}",
+            flush=True,
         )
         return wrong or list(life.lost())
 
@@ -428,23 +575,34 @@ def begin(life: Life, count: int) -> None:
     while len(nodes := life.lab.machines()) < count:
         life.lab.add_node()
     nodes[0].run("bash", "-c", SETUP, "bash", life.key.with_suffix(".pub").read_text(), life.witness.address)
-    for app in ("page", "diary"):
+    for app in ("page", "diary", "other"):
         nodes[0].run(*life.push(app, "0", nodes[0]))
     nodes[0].run("flynn", "-a", "page", "scale", "web=3", "clock=singleton")
-    nodes[0].run("/opt/hostd/venv/bin/python", "-c", VOLUME)
-    nodes[0].run("flynn", "-a", "diary", "scale", "web=1")
+    nodes[0].run("flynn", "-a", "other", "scale", "web=2")
+    nodes[0].run("flynn", "-a", "diary", "volume", "add", "diary:/data")
 
 
-def run(lab: Lab, cuts: Iterable[Cut | None], *, seed: int, nodes: int, etcd: EtcdCluster | None = None) -> list[str]:
+def run(
+    lab: Lab,
+    rounds: Iterable[Round | None],
+    *,
+    seed: int,
+    nodes: int,
+    etcd: EtcdCluster | None = None,
+    faults: Sequence[str] = (*FAULTS,),
+) -> list[str]:
     """Make a cluster and play the rounds, `None` at random; return what was wrong after the last."""
     dice, times, life = random.Random(seed), Times(), Life(lab, seed, etcd)
     begin(life, nodes)
     with life.going_on():
-        for number, cut in enumerate(cuts, 1):
+        with life.operator:
+            if wrong := recover(life, time.monotonic() + WHOLE_S)[0]:
+                return wrong
+        for number, round in enumerate(rounds, 1):
             print(f"round {number}: ", end="")
-            if wrong := play(life, dice, cut or draw(dice, life), times):
+            if wrong := play(life, dice, round or draw(dice, life, faults), times):
                 break
-    print(f"{number} rounds; {times}")
+    print(f"{number} rounds; {times}; slowest diagnosis: {max(life.diagnoses_s):.1f} s")
     print(
         f"requests answered: {len(life.answers)}, not: {life.failures}; lines in the diary: {len(life.diary)}; ", end=""
     )
@@ -457,14 +615,21 @@ def main() -> int:
     for name, default in (("rounds", 20), ("seed", 1), ("nodes", 3)):
         parser.add_argument(f"--{name}", type=int, default=default)
     parser.add_argument("--store", choices=("own", "etcd"), default="own", help="etcd: the nodes follow Debian's")
+    parser.add_argument("--faults", nargs="+", choices=FAULTS, default=[*FAULTS], help="default: all")
     arguments = parser.parse_args()
     lab = Lab()
     if lab.folder.exists():
         parser.error("there is a lab: python -m tests.lab down")
     lab.open()
     is_on_etcd = arguments.store == "etcd"
+    # With etcd, nodes exchange no Raft traffic that the fault "store" could drop.
+    faults = [each for each in arguments.faults if not (is_on_etcd and each == "store")]
+    if arguments.nodes < 3:  # the other faults need a majority of healthy nodes
+        faults = ["power"]
     with etcd_cluster(lab.folder, f"198.18.{lab.number}.1") if is_on_etcd else nullcontext() as etcd:
-        wrong = run(lab, [None] * arguments.rounds, seed=arguments.seed, nodes=arguments.nodes, etcd=etcd)
+        wrong = run(
+            lab, [None] * arguments.rounds, seed=arguments.seed, nodes=arguments.nodes, etcd=etcd, faults=faults
+        )
     if wrong:
         print("\n".join(["wrong:", *wrong, "the lab stays as it is: python -m tests.lab status"]))
         return 1

@@ -6,15 +6,21 @@ import pytest
 
 from tests.lab import plug
 from tests.lab.lab import Lab
-from tests.lab.plug import Cut
+from tests.lab.plug import Round
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
-CUTS = (
-    Cut("all", "push"),
-    Cut("the store's leader", "deploy", loses_one=True),
-    Cut("the controller", "join"),
+ROUNDS = (
+    Round("power", "all", "push"),
+    Round("power", "the store's leader", "deploy", loses_one=True),
+    Round("power", "the controller", "join"),
 )
 
 
 def test_a_cluster_comes_back_whole_each_time_its_power_is_cut(lab: Lab) -> None:
-    assert plug.run(lab, CUTS, seed=1, nodes=3) == []
+    assert plug.run(lab, ROUNDS, seed=1, nodes=3) == []
+
+
+@pytest.mark.scenario
+def test_a_cluster_recovers_from_every_kind_of_fault(lab: Lab) -> None:
+    rounds = [Round(fault, "the controller", "deploy") for fault in plug.FAULTS]
+    assert plug.run(lab, rounds, seed=1, nodes=3) == []

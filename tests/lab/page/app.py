@@ -35,6 +35,7 @@ class Page(BaseHTTPRequestHandler):
     def answer(self, text: str) -> None:
         self.send_response(200)
         self.send_header("Content-Length", str(len(text)))
+        self.send_header("X-App", os.environ["FLYNN_APP_NAME"])
         self.end_headers()
         self.wfile.write(text.encode())
 
