@@ -128,7 +128,7 @@ class BlobStore:
     def _endpoints(self) -> list[Endpoint]:
         """Return the table. The endpoints marked public accept more than the key, and authorize requests themselves."""
         kept, held = "/sha256/{hex}", "/temp/{name}"
-        before = {"kept_before": "a time: one that was kept later stays"}
+        before = {"min_age_s": "a blob that was stored more recently, by this instance's clock, stays"}
         copy = {"kept_at": "when another instance has kept it: this is the second copy"}
         ticket = {"ticket": "the token of a ticket, instead of the key"}
         app = {"app": "the ID of the app whose budget the blob counts against"}
@@ -251,8 +251,8 @@ class BlobStore:
         return blob
 
     async def _remove(self, call: Call) -> None:
-        hexadecimal, before = blobs.parse_hex(call.path["hex"]), call.number("kept_before", -1, low=-1)
-        kept_before = math.inf if before < 0 else before
+        hexadecimal, min_age_s = blobs.parse_hex(call.path["hex"]), call.number("min_age_s", 0)
+        kept_before = clock.now_s() - min_age_s if min_age_s else math.inf
         if self._bucket:
             await self._bucket.drop(hexadecimal, kept_before=kept_before)
         if not self._bucket or self._blobs.has(hexadecimal):

@@ -328,10 +328,9 @@ class GitServer:
         named = {layer.digest for artifact in await self._controller.artifacts() for layer in artifact.layers}
         for recorded in (await self._history.all()).values():
             named |= {*recorded.files, *(bundle.digest for bundle in recorded.bundles)}
-        before = clock.now_s() - UNNAMED_KEEP_S
         for place, digests in kept.items():
             for digest in sorted(digests - named):
-                await self._shelf.drop_kept(place, digest, kept_before=before)
+                await self._shelf.drop_kept(place, digest, min_age_s=UNNAMED_KEEP_S)
         return set().union(*kept.values())
 
     async def _look_after(self, id: str, recorded: Recorded | None, blobs: set[str]) -> None:

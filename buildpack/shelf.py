@@ -206,11 +206,11 @@ class Shelf:
                 found |= {blob.digest for blob in await self.kept(place)}
         return found
 
-    async def drop_kept(self, place: str, digest: str, *, kept_before: float) -> None:
-        """Remove a kept blob, unless it was kept again since; gone already is fine."""
+    async def drop_kept(self, place: str, digest: str, *, min_age_s: float) -> None:
+        """Remove a blob unless the instance stored it within `min_age_s`, by its own clock. A missing one is fine."""
         with contextlib.suppress(NotFound):
             path = _path(digest)
-            await self._ask(place, "DELETE", path, query={"kept_before": str(int(kept_before))})
+            await self._ask(place, "DELETE", path, query={"min_age_s": str(int(min_age_s))})
 
     async def drop(self, place: str, name: str) -> None:
         """Remove a temporary blob and revoke its tickets; gone already is fine."""

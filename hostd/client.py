@@ -214,15 +214,17 @@ class HostClient:
 
     async def reserve_volume(self, name: str) -> None:
         """Durably create an empty volume, unless it exists."""
-        await self._caller.request("PUT", _volume(name))
+        await self._caller.request("PUT", _volume(name), query=self._fence())
 
     async def rename_volume(self, name: str, new_name: str) -> None:
         """Durably rename an unused volume; may be repeated. Raises `NotFound`, `VolumeInUse`."""
-        await self._caller.request("POST", _volume(name) + "/rename", query={"to": new_name})
+        await self._caller.request("POST", _volume(name) + "/rename", query={"to": new_name, **(self._fence() or {})})
 
     async def pull_volume(self, name: str, source: VolumeSource) -> None:
         """Have the host copy an unused volume from another node; returns when the copy is verified and on disk."""
-        await self._caller.request("POST", _volume(name) + "/pull", body=source, timeout_s=UPLOAD_S)
+        await self._caller.request(
+            "POST", _volume(name) + "/pull", body=source, query=self._fence(), timeout_s=UPLOAD_S
+        )
 
     async def volume_digest(self, name: str) -> str:
         """Return a SHA-256 (hex) of an unused volume's content."""

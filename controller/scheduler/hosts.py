@@ -38,8 +38,11 @@ SETTLED_S = 4.0
 """How long after a host is gone its jobs may still run: hostd ends a singleton a little before its lease can end."""
 
 
-FAILURE_MEMORY_S = 600.0
-"""How long a failed start or an OOM kill counts against a host, for that app and process type only."""
+FAILURE_MEMORY_S, FAILURE_MEMORY_MAX_S = 45.0, 600.0
+"""How long a failed start or an OOM kill counts against a host, for that app and process type only.
+
+The time doubles with each further failure, so a single one, such as during a reboot, does not keep a node empty.
+"""
 _FAILURES_MAX = 1000
 
 
@@ -193,8 +196,17 @@ class Hosts:
 
     def failures(self, kind: Kind) -> Counter[str]:
         """Return by host how many jobs of one app and process type recently failed to start or ran out of memory."""
-        since_s = clock.monotonic_s() - FAILURE_MEMORY_S
-        return Counter(host_id for at_s, each, host_id in self._failures if each == kind and at_s > since_s)
+        now_s = clock.monotonic_s()
+        recent = sorted(
+            (at_s, host_id)
+            for at_s, each, host_id in self._failures
+            if each == kind and now_s - at_s < FAILURE_MEMORY_MAX_S
+        )
+        counts = Counter(host_id for _, host_id in recent)
+        for host_id, last_s in {host_id: at_s for at_s, host_id in recent}.items():
+            if now_s - last_s >= FAILURE_MEMORY_S * 2 ** (counts[host_id] - 1):
+                del counts[host_id]
+        return counts
 
     def down_nodes(self) -> list[str]:
         """Return the nodes that belong to the cluster but are not registered."""

@@ -148,14 +148,13 @@ async def test_a_blob_that_was_kept_again_is_not_removed(place: str, tmp_path: P
         await shelf.put(place, "some-slug", _body(TEXT))
         await shelf.keep(place, "some-slug")
         (path,) = (tmp_path / "sha256").glob("*/*")
-        kept_at = path.stat().st_mtime
-        await shelf.drop_kept(place, f"sha256:{HEX}", kept_before=kept_at - 10)
+        await shelf.drop_kept(place, f"sha256:{HEX}", min_age_s=600)
         assert len(await shelf.kept(place)) == 1
         os.utime(path, (0, 0))
     os.utime(path, (0, 0))
-    await shelf.drop_kept(place, f"sha256:{HEX}", kept_before=kept_at - 10)
+    await shelf.drop_kept(place, f"sha256:{HEX}", min_age_s=600)
     assert await shelf.kept(place) == []
-    await shelf.drop_kept(place, f"sha256:{HEX}", kept_before=kept_at - 10)
+    await shelf.drop_kept(place, f"sha256:{HEX}", min_age_s=600)
 
 
 @asynccontextmanager

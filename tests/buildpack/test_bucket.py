@@ -57,10 +57,9 @@ async def test_blobs_are_in_the_bucket_alone_and_every_instance_serves_them(
         url = ADDRESS + await stores.readable_path(DIGEST)
         path = await Artifacts(Store(tmp_path / name / "host"), resolve=stores.resolve).fetch(url, DIGEST, len(CONTENT))
         assert path.read_bytes() == CONTENT
-    kept_at = int(next(name.rpartition("/")[2] for name in s3.objects() if DIGEST[7:] in name))
-    await shelf.drop_kept(shelf.address, DIGEST, kept_before=kept_at)
+    await shelf.drop_kept(shelf.address, DIGEST, min_age_s=600)
     await shelf.fetch(DIGEST, tmp_path / "blob")
-    await shelf.drop_kept(shelf.address, DIGEST, kept_before=kept_at + 1)
+    await shelf.drop_kept(shelf.address, DIGEST, min_age_s=0)
     with pytest.raises(BlobNotFound):
         await shelf.fetch(DIGEST, tmp_path / "blob")
 

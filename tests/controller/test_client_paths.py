@@ -20,4 +20,4 @@ async def test_app_id_cannot_select_another_endpoint(client: ControllerClient) -
 
 async def test_digest_cannot_add_a_query() -> None:
     with pytest.raises(Invalid, match="invalid blob digest"):
-        await Shelf("http://127.0.0.1:1", "key").drop_kept("http://127.0.0.1:1", "sha256:0?a=b", kept_before=0)
+        await Shelf("http://127.0.0.1:1", "key").drop_kept("http://127.0.0.1:1", "sha256:0?a=b", min_age_s=0)

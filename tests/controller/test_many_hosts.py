@@ -269,6 +269,19 @@ async def test_failed_starts_are_retried_on_another_node_and_affect_no_other_app
     await eventually("another app uses both", lambda: ups(host, other) == (1, 3))
 
 
+async def test_a_node_is_used_again_soon_after_a_single_failed_start(
+    client: ControllerClient, host: FakeHost, other: FakeHost, controller: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host.is_full = True
+    app = await running(client, "example", 1)
+    await eventually("it is on the other", lambda: ups(host, other) == (0, 1), 10)
+    host.is_full = False
+    monkeypatch.setattr("controller.scheduler.hosts.FAILURE_MEMORY_S", 1.0)
+    await eventually("the failure is forgotten", lambda: not controller.hosts.failures((app.id, "job")))
+    await client.scale(app.id, Scale(processes={"job": 2}))
+    await eventually("both are used", lambda: ups(host, other) == (1, 1), 10)
+
+
 async def test_a_host_whose_clock_is_ahead_does_not_delay_restarts(client: ControllerClient, host: FakeHost) -> None:
     await running(client, "example", 1)
     await eventually("it is up", host.up)
