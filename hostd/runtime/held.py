@@ -121,8 +121,21 @@ def _jobs_end(ours: int) -> int:
 
 
 def make_userns(base: int) -> int:
-    """Make a user namespace and return its fd: a stub of a child is in it until its maps are written."""
-    with _stub(syscalls.CLONE_NEWUSER, lambda: None) as pid:
+    """Create a user namespace that maps IDs from 0 to the host's IDs from `base`, and return its fd.
+
+    The kernel charges inotify instances, namespaces and pending signals to the namespace's owner, which is the
+    effective UID of its creator. The owner is therefore `base`, so that a job cannot use up the quota of the host's
+    root or of another job. Source: namespaces(7), "The /proc/sys/user directory". Raises `KernelError`.
+    """
+
+    def create() -> None:
+        # Keep the capabilities: some distributions deny user namespaces to unprivileged processes.
+        syscalls.prctl(syscalls.PR_SET_SECUREBITS, syscalls.SECBIT_NO_SETUID_FIXUP)
+        os.setegid(base)
+        os.seteuid(base)
+        syscalls.unshare(syscalls.CLONE_NEWUSER)
+
+    with _stub(create) as pid:
         for kind in ("uid_map", "gid_map"):
             with open(f"/proc/{pid}/{kind}", "w") as file:
                 file.write(f"0 {base} {USER_IDS}")
@@ -136,15 +149,15 @@ def make_netns_of(userns: int) -> int:
         syscalls.setns(userns, syscalls.CLONE_NEWUSER)
         syscalls.unshare(syscalls.CLONE_NEWNET)
 
-    with _stub(0, enter) as pid:
+    with _stub(enter) as pid:
         return os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
 
 
 @contextlib.contextmanager
-def _stub(flags: int, act: Callable[[], None]) -> Iterator[int]:
+def _stub(act: Callable[[], None]) -> Iterator[int]:
     """Have a child of ours do something, and keep it for the body, which looks at it under its pid."""
     here, there = socket.socketpair()
-    pid, pidfd = syscalls.clone3(flags, signal.SIGCHLD)
+    pid, pidfd = syscalls.clone3(0, signal.SIGCHLD)
     if pid == 0:
         try:
             here.close()

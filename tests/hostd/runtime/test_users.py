@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
+import struct
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +17,47 @@ from hostd.errors import InvalidSpec
 from hostd.runtime.users import HIGH, LOW, Ranges
 from hostd.types import BindMount, JobSpec, Port, Resources, VolumeMount
 from tests.hostd.lab import Node, sh, up_node, wait_until
+
+NS_GET_OWNER_UID = 0xB704  # ioctl_nsfs(2)
+
+# Runs below a private user namespace with a low limit, so that the machine's real quota is never exhausted.
+COUNT_INOTIFY_INSTANCES = """
+import ctypes, os
+from hostd.runtime.held import make_userns
+from netns import syscalls
+
+with open("/proc/sys/user/max_inotify_instances", "w") as limit:
+    limit.write("5")
+released, release = os.pipe()
+for userns in (make_userns(65536), make_userns(131072), None):
+    counted, count = os.pipe()
+    if os.fork() == 0:
+        os.close(release)
+        if userns is not None:
+            syscalls.setns(userns, syscalls.CLONE_NEWUSER)
+            os.setuid(0)
+        os.write(count, b"%d" % sum(ctypes.CDLL(None).inotify_init() >= 0 for _ in range(10)))
+        os.read(released, 1)
+        os._exit(0)
+    os.close(count)
+    print(os.read(counted, 10).decode(), flush=True)
+os.close(release)
+for _ in range(3):
+    os.wait()
+"""
+
+
+@pytest.mark.needs_root
+def test_a_job_that_exhausts_inotify_leaves_the_quota_of_other_jobs_and_root() -> None:
+    wait_for_maps = 'echo; read line; exec "$@"'
+    command = ["unshare", "--user", "sh", "-c", wait_for_maps, "sh", sys.executable, "-c", COUNT_INOTIFY_INSTANCES]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        process.stdout.readline()
+        for kind in ("uid_map", "gid_map"):
+            Path(f"/proc/{process.pid}/{kind}").write_text(f"0 0 1\n65536 {HIGH + 1} {2 * RANGE_IDS}")
+        counts, _ = process.communicate("\n", timeout=60)
+    assert counts.split() == ["5", "5", "5"]
 
 
 def test_every_job_has_a_range_of_its_own_inside_the_containers_part() -> None:
@@ -97,6 +142,14 @@ class TestOnANode:
         assert Path(f"/proc/{pids[0]}").stat().st_uid == maps[0][1]
         for job_id in ("one", "two"):
             machine.stop(job_id)
+
+    def test_a_jobs_user_namespace_is_owned_by_its_own_range(self, machine: Node) -> None:
+        machine.start(machine.spec("owner", "sleep", "600"))
+        pid = wait_until("it runs", lambda: machine.job("owner").pid)
+        with open(f"/proc/{pid}/ns/user") as namespace:
+            (owner,) = struct.unpack("I", fcntl.ioctl(namespace, NS_GET_OWNER_UID, bytes(4)))
+        assert owner == uid_map(pid)[1]
+        machine.stop("owner")
 
     def test_root_inside_owns_its_files_and_they_are_roots_on_the_disk(self, machine: Node) -> None:
         script = (
