@@ -59,9 +59,9 @@ def router_ports(manifest: Manifest) -> list[int]:
     return sorted({p.number for plan in plans for t in plan.processes.values() for p in t.ports if p.number})
 
 
-async def settle_domain(inception: Inception, domain: str) -> str:
+async def settle_domain(inception: Inception, domain: str, default: str = DEFAULT_DOMAIN) -> str:
     """Return the domain that the first bootstrap chose. Raises `DomainFixed` if another one is asked for now."""
-    kept = (await inception.once("cluster", lambda: {"domain": domain or DEFAULT_DOMAIN}))["domain"]
+    kept = (await inception.once("cluster", lambda: {"domain": domain or default}))["domain"]
     if domain and domain != kept:
         raise DomainFixed(
             f"this cluster is {kept}, not {domain}", hint="`hostd purge` starts over; domains cannot change"
@@ -117,7 +117,14 @@ def configure_cli(inception: Inception, host_socket: Path) -> None:
 
 
 async def bootstrap(
-    run_dir: Path, domain: str, printer: Printer, *, manifest: Manifest, has_cli: bool = False, has_steps: bool = True
+    run_dir: Path,
+    domain: str,
+    printer: Printer,
+    *,
+    manifest: Manifest,
+    has_cli: bool = False,
+    has_steps: bool = True,
+    default_domain: str = DEFAULT_DOMAIN,
 ) -> None:
     """Start the platform on the host whose sockets are in `run_dir`. A step that failed has been printed.
 
@@ -125,7 +132,7 @@ async def bootstrap(
     """
     async with rootcommand.opened(run_dir, store_timeout_s=HOST_PATIENCE_S) as sockets:
         inception = await Inception.open(sockets)
-        await settle_domain(inception, domain)
+        await settle_domain(inception, domain, default_domain)
         inception.outputs["cluster"] = await cluster_outputs(inception)
         if has_steps:
             await run_steps(inception, manifest, printer)
@@ -168,6 +175,12 @@ def parser() -> argparse.ArgumentParser:
         help=f"apps are at APP.DOMAIN (default: what it was the first time, else {DEFAULT_DOMAIN})",
     )
     parser.add_argument(
+        "--default-domain",
+        default=DEFAULT_DOMAIN,
+        metavar="DOMAIN",
+        help="for a new cluster without --domain",
+    )
+    parser.add_argument(
         "--manifest",
         default=MANIFEST,
         type=Path,
@@ -187,7 +200,12 @@ def carry_out(given: argparse.Namespace) -> None:
     ports.check(router_ports(manifest), os.environ)
     if not given.check:
         printer, has_cli, has_steps = Printer(is_json=given.is_json), given.configure_cli, not given.no_steps
-        asyncio.run(bootstrap(given.run_dir, domain, printer, manifest=manifest, has_cli=has_cli, has_steps=has_steps))
+        asyncio.run(
+            bootstrap(
+                given.run_dir, domain, printer, manifest=manifest, has_cli=has_cli, has_steps=has_steps,
+                default_domain=check_domain(given.default_domain),
+            )
+        )  # fmt: skip
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -32,7 +32,7 @@ from hostd.jobs.jobs import Jobs
 from hostd.logs import pieces
 from hostd.logs.pieces import Pieces
 from hostd.logs.reader import Reader
-from hostd.node import program, rotation
+from hostd.node import program, rotation, updates
 from hostd.types import (
     API_VERSION,
     ENDED,
@@ -60,7 +60,6 @@ from hostd.types import (
     Snapshot,
     Stats,
     Token,
-    Update,
     Volume,
     VolumeSource,
 )
@@ -374,10 +373,18 @@ class Api:
                 "DELETE", "/nodes/{id}", self.remove_node, "Take another node out of the cluster",
                 query={"force": "even if the data of apps is on it"},
             ),
-            Endpoint("GET", "/program", program.send, "Read the program, for another host", bytes, kind="bytes"),
+            Endpoint("GET", "/programs/{id}", program.send, "Download an installed program", bytes, kind="bytes"),
             Endpoint(
-                "POST", "/update", lambda call: program.update_from(host.config, call.body.host_id),
-                "Begin to take over another host's program", request=Update,
+                "GET", "/update", lambda _: updates.status(host.config), "Show this node's programs and last update",
+                updates.UpdateStatus,
+            ),
+            Endpoint(
+                "POST", "/update", lambda call: updates.start(host.config, call.body),
+                "Start to switch this node to another program", request=updates.UpdateRequest,
+            ),
+            Endpoint(
+                "GET", "/update/store", lambda _: updates.check_store(host.config),
+                "Check that this node's store is in a quorum",
             ),
             Endpoint(
                 "POST", "/mesh", lambda _: host.enter_mesh(), "Put this host, and all that join later, on WireGuard",

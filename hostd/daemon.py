@@ -44,7 +44,7 @@ from hostd.jobs.records import Records
 from hostd.jobs.store import Store
 from hostd.jobs.takeover import Takeover
 from hostd.logs.logs import Logs
-from hostd.node import identity, mesh, places, program, remote, systemd
+from hostd.node import identity, mesh, places, program, remote, systemd, updates
 from hostd.node.cluster import Cluster
 from hostd.node.discovery_process import DiscoveryProcess
 from hostd.node.grants import Grants
@@ -135,6 +135,7 @@ class Node:
             group.create_task(parts.cluster.run())
             group.create_task(parts.cluster.follow_routed(parts.network.set_routed))
             group.create_task(parts.joining.run())
+            group.create_task(updates.catch_up(parts.config))
             group.create_task(self.host.images.copy_from(parts.cluster.others))
 
     def _granted(self) -> set[str]:
@@ -161,7 +162,7 @@ async def open_parts(config: Config) -> AsyncIterator[Parts]:
         await records.load()
         logs = Logs(config.logs_dir, segment_bytes=config.log_segment_bytes)
         stack.callback(logs.close)
-        spawner = await Spawner.open(config.run_dir)
+        spawner = await Spawner.open(config.run_dir, is_outdated=program.is_spawner_outdated)
         stack.push_async_callback(spawner.close)
         retirement = identity.retirement(config)
         conditions.set("removed", retirement)

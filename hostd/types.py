@@ -654,12 +654,6 @@ class NewToken(Strict, frozen=True, kw_only=True):
     valid_s: int = 3600
 
 
-class Update(Strict, frozen=True, kw_only=True):
-    """Have a host take over the program of another one."""
-
-    host_id: str
-
-
 class Token(msgspec.Struct, frozen=True, kw_only=True):
     """What lets one new machine into the cluster until `ends_at`: a URL and the password for it."""
 

@@ -5,7 +5,9 @@
 #   provision.sh venv DIR [EXTRA]   make or refresh a virtual environment with the pinned libraries
 #   provision.sh up                 packages, program, images, daemon, bootstrap, CLI: a working one-node cluster
 #   provision.sh join               the same for a machine that joins a cluster; the line of `hostd token` calls it
-#   provision.sh update             take over another node's program; hostd calls it, for `hostd update` there
+#   provision.sh install            install this program beside the running one; `hostd update` calls it and the next two
+#   provision.sh activate           make this program the one that the node boots
+#   provision.sh platform           build this program's images and deploy the platform's apps
 #   provision.sh down               stop everything that runs and remove every trace in the kernel
 #   provision.sh purge              down, and remove the data and the program as well
 #
@@ -15,7 +17,7 @@ set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 prefix=${HOSTD_PREFIX:-/opt/hostd}
-venv=$prefix/venv
+venv=$prefix/venv # a symlink to the boot program; hostd/node/program.py describes the layout
 has_no_images= # yes: this node gets them from the others
 links=${HOSTD_BIN_DIR:-/usr/local/bin}
 domain=${CLUSTER_DOMAIN:-flynn.test}
@@ -29,6 +31,7 @@ test_packages=(etcd-server postgresql haproxy nginx-light skopeo docker-registry
     tcpdump)
 vm_packages=(qemu-system-x86 qemu-utils)
 program=(hostd netns discovery controller router buildpack rootfs)
+sources=("${program[@]}" vagrant/provision.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)
 commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rotate hostd-blobstore flynn)
 
 say() { printf '%s\n' "----- $*"; }
@@ -97,7 +100,6 @@ make_venv() {
     if [ "$(cat "$dir/.stamp" 2>/dev/null)" != "$stamp" ]; then
         say "Installing the pinned libraries into $dir"
         $python -m venv --without-pip "$dir" # also over one of an older Debian, whose libraries the new Python does not see
-        rm -f "$dir/.program"
         # Unpacking Debian's own pip does what ensurepip does, in a tenth of the time.
         [ -d "$(site_of "$dir")/pip" ] || $python -m zipfile -e /usr/share/python-wheels/pip-*.whl "$(site_of "$dir")"
         # From Python 3.12 on a new environment has no setuptools. It comes first, so that nothing is built with another one.
@@ -114,7 +116,7 @@ make_venv() {
 
 # Debian's packages take longest, and need only two libraries: they are installed while pip gets the others, and go first.
 begin_images() {
-    PYTHONPATH=$here PYTHONDONTWRITEBYTECODE=1 nice -n -10 "$venv/bin/python" -P -m hostd.cli image build stack >/dev/null 2>&1 &
+    PYTHONPATH=$here PYTHONDONTWRITEBYTECODE=1 nice -n -10 "$libraries/bin/python" -P -m hostd.cli image build stack >/dev/null 2>&1 &
     trap 'kill %1 2>/dev/null || true' EXIT
 }
 
@@ -122,89 +124,139 @@ begin_images() {
 install_legacy_backend() {
     case "$(iptables --version 2>/dev/null)" in
     *legacy*)
-        "$venv/bin/python" -c 'import iptc' 2>/dev/null && return
+        "$libraries/bin/python" -c 'import iptc' 2>/dev/null && return
         say "iptables is legacy here: installing python-iptables"
         apt-get install -y -qq --no-install-recommends gcc libc6-dev python3-dev >/dev/null
-        pip_install "$venv" --no-build-isolation -r "$here/vagrant/legacy.lock"
+        pip_install "$libraries" --no-build-isolation -r "$here/vagrant/legacy.lock"
         ;;
     esac
 }
 
-# The program: our packages, copied beside the libraries, and only when they differ from the checkout.
-install_program() {
-    local new stamp=$venv/.program site name
-    new=$(cd "$here" && find -L "${program[@]}" -type f ! -name '*.pyc' -print0 | sort -z | xargs -0 sha256sum | sha256sum)
-    if [ "$(cat "$stamp" 2>/dev/null)" != "$new" ]; then
-        say "Installing hostd and flynn into $prefix"
-        site=$(site_of "$venv")
-        rm -rf "$site"/new-program "$site"/hostd-*.dist-info
-        mkdir "$site/new-program"
-        (cd "$here" && tar -ch --exclude=__pycache__ "${program[@]}") | tar -x --no-same-owner -C "$site/new-program"
-        "$venv/bin/python" -m compileall -q -j 0 -s "$site/new-program" -p "$site" "$site/new-program"
-        sync -f "$site"
-        for name in "${program[@]}"; do
-            rm -rf "${site:?}/$name"
-            mv "$site/new-program/$name" "$site/"
-        done
-        rmdir "$site/new-program"
-        keep_source
-        install_command hostd hostd.cli.main
-        install_command hostd-bootstrap controller.bootstrap
-        install_command hostd-backup controller.backup.save
-        install_command hostd-restore controller.backup.restore
-        install_command hostd-rotate controller.rotate
-        install_command hostd-blobstore controller.blobstore
-        install_command flynn controller.cli.main
-        sync -f "$site"
-        printf '%s' "$new" >"$stamp"
-    fi
-    mkdir -p "$links"
-    for name in "${commands[@]}"; do ln -sfn "$venv/bin/$name" "$links/$name"; done
+# Sets `id` and `own`, this program's ID and directory, and `libraries`, the directory of its libraries.
+identify() {
+    id=$(cd "$here" && find -L "${sources[@]}" -type f ! -path '*/__pycache__/*' -print0 | LC_ALL=C sort -z | xargs -0 sha256sum | sha256sum)
+    id=${id:0:12}
+    own=$prefix/programs/$id
+    libraries=$(cat "$here/vagrant/build.lock" "$here/requirements.lock" "$here/pyproject.toml" <($python --version) | sha256sum)
+    libraries=$prefix/libraries/${libraries:0:12}
 }
 
-# What another machine needs to join (hostd.node.joining gives it away).
-keep_source() {
-    [ "$here" != "$prefix/source" ] || return 0
-    rm -rf "$prefix/source.new"
-    mkdir -p "$prefix/source.new"
-    (cd "$here" && tar -ch --exclude=__pycache__ "${program[@]}" vagrant requirements.lock pyproject.toml README.md) |
-        tar -x --no-same-owner -C "$prefix/source.new"
-    rm -rf "$prefix/source"
-    mv "$prefix/source.new" "$prefix/source"
+# Installs this program into a directory of its own. Nothing uses it until it is activated or an update starts it.
+install_program() {
+    local site
+    [ "$(cat "$own/.program" 2>/dev/null)" != "$libraries" ] || return 0
+    say "Installing hostd and flynn (program $id) into $prefix"
+    rm -rf "$own"
+    $python -m venv --without-pip "$own"
+    site=$(site_of "$own")
+    site_of "$libraries" >"$site/libraries.pth"
+    ln -s "$libraries" "$own/libraries"
+    mkdir "$own/source"
+    (cd "$here" && tar -ch --exclude=__pycache__ "${sources[@]}" README.md) | tar -x --no-same-owner -C "$own/source"
+    (cd "$own/source" && cp -a "${program[@]}" "$site/")
+    "$own/bin/python" -m compileall -q -j 0 "$site"
+    install_command hostd hostd.cli.main
+    install_command hostd-bootstrap controller.bootstrap
+    install_command hostd-backup controller.backup.save
+    install_command hostd-restore controller.backup.restore
+    install_command hostd-rotate controller.rotate
+    install_command hostd-blobstore controller.blobstore
+    install_command flynn controller.cli.main
+    sync -f "$own"
+    printf '%s' "$libraries" >"$own/.program"
+    sync "$own/.program" "$own"
 }
 
 install_command() {
-    printf '#!%s\nimport sys\nfrom %s import main\nsys.exit(main())\n' "$venv/bin/python3" "$2" >"$venv/bin/$1.new"
-    chmod 755 "$venv/bin/$1.new"
-    mv "$venv/bin/$1.new" "$venv/bin/$1"
+    printf '#!%s\nimport sys\nfrom %s import main\nsys.exit(main())\n' "$own/bin/python3" "$2" >"$own/bin/$1"
+    chmod 755 "$own/bin/$1"
+}
+
+# Keeps this program, the boot program, the one before it, and any that a process still runs.
+remove_unused_programs() {
+    local dir used
+    for dir in "$prefix"/programs/*; do
+        [ "$dir" != "$own" ] && [ ! "$dir" -ef "$venv" ] && [ ! "$dir" -ef "$prefix/previous" ] || continue
+        pgrep -f "/programs/${dir##*/}/bin/" >/dev/null || { rm -f "$dir/.program" && rm -rf "$dir"; }
+    done
+    used=$(readlink "$prefix"/programs/*/libraries || true)
+    for dir in "$prefix"/libraries/*; do
+        grep -qxF "$dir" <<<"$used" || { rm -f "$dir/.stamp" && rm -rf "$dir"; }
+    done
+}
+
+install_all() {
+    install_packages
+    identify
+    [ -z "${JOIN_URL:-}" ] || [ -x "$libraries/bin/python" ] || take_libraries
+    make_venv "$libraries"
+    install_legacy_backend
+    install_program
+    remove_unused_programs
+}
+
+# The rename of the symlink is the only step that changes what the node boots.
+activate() {
+    local name
+    identify
+    [ -e "$own/.program" ] || die "program $id is not installed"
+    [ -L "$venv" ] || rm -rf "$venv"
+    if [ ! "$own" -ef "$venv" ]; then
+        [ ! -L "$venv" ] || ln -sfn "$(readlink "$venv")" "$prefix/previous"
+        ln -sfn "programs/$id" "$venv.new"
+        mv -T "$venv.new" "$venv"
+        sync "$prefix"
+    fi
+    mkdir -p "$links"
+    for name in "${commands[@]}"; do
+        [ "$(readlink "$links/$name")" = "$venv/bin/$name" ] || ln -sfn "$venv/bin/$name" "$links/$name"
+    done
+    sync "$links"
+    if has_systemd; then
+        sed "s|@VENV@|$venv|g" "$here/vagrant/hostd.service" >/etc/systemd/system/hostd.service.new
+        sync /etc/systemd/system/hostd.service.new
+        mv /etc/systemd/system/hostd.service.new /etc/systemd/system/hostd.service
+        rm -f /run/systemd/system/hostd.service.d/update.conf
+        systemctl daemon-reload
+        systemctl enable --quiet hostd
+        sync -f /etc/systemd/system
+    fi
 }
 
 # HOSTD_NO_SYSTEMD: the tests bring up a node of their own beside the one that systemd may run.
 has_systemd() { [ -z "${HOSTD_NO_SYSTEMD:-}" ] && [ -d /run/systemd/system ]; }
 
-# A daemon that is older than the program is restarted; its jobs live on.
+is_daemon_running() {
+    local lock=${HOSTD_STATE_DIR:-/var/lib/hostd}/hostd.lock
+    [ -e "$lock" ] && ! flock --nonblock "$lock" true
+}
+
 start_daemon() {
-    local pid_file=${HOSTD_RUN_DIR:-/run/hostd}/hostd.pid is_old=
-    if [ -e "$pid_file" ] && [ "$venv/.program" -nt "$pid_file" ]; then is_old=yes; fi
     if has_systemd; then
-        sed "s|@VENV@|$venv|g" "$here/vagrant/hostd.service" >/etc/systemd/system/hostd.service
-        sync /etc/systemd/system/hostd.service
-        systemctl daemon-reload
-        systemctl enable --quiet hostd
-        if [ -n "$is_old" ]; then systemctl restart hostd; else systemctl start hostd; fi
-        local tries=0
-        until "$venv/bin/hostd" status >/dev/null 2>&1; do
-            tries=$((tries + 1))
-            [ $tries -lt 90 ] || die "hostd does not come up; see: journalctl -u hostd"
-            sleep 1
-        done
+        # A daemon that keeps failing in its start must not hold on to the previous program.
+        is_daemon_running || timeout 300 systemctl restart hostd || die "hostd does not come up; see: journalctl -u hostd"
     else
-        if [ -n "$is_old" ] && kill -TERM "$(cat "$pid_file")" 2>/dev/null; then
-            say "Restarting hostd with the new program; its jobs live on"
-            while [ -e "/proc/$(cat "$pid_file" 2>/dev/null || echo none)" ]; do sleep 0.1; done
-        fi
         "$venv/bin/hostd" up
     fi
+}
+
+# Starts a stopped node with this program. If that fails, the node keeps its previous boot program.
+start_stopped_node() {
+    local before
+    before=$(readlink "$venv" || true)
+    activate
+    (start_daemon) && return
+    if [ -n "$before" ] && [ "$before" != "programs/$id" ]; then
+        bash "$prefix/$before/source/vagrant/provision.sh" activate
+        die "program $id did not start. The node keeps program ${before##*/}; \`hostd up\` starts it."
+    fi
+    exit 1
+}
+
+platform() {
+    identify
+    "$own/bin/hostd" image build | draw
+    "$own/bin/hostd-bootstrap" --default-domain "$domain"
 }
 
 # Two at once would install the program over each other. The lock is not passed on: hostd would keep it.
@@ -212,7 +264,7 @@ take_lock() {
     local lock=${HOSTD_RUN_DIR:-/run/hostd}.lock
     [ -z "${PROVISION_HAS_LOCK:-}" ] || return 0
     flock --nonblock "$lock" true || say "Waiting for another make up, down or purge to end"
-    PROVISION_HAS_LOCK=yes exec flock --close "$lock" "${BASH_SOURCE[0]}" "$1"
+    PROVISION_HAS_LOCK=yes exec flock --close "$lock" bash "${BASH_SOURCE[0]}" "$1"
 }
 
 up() {
@@ -221,21 +273,26 @@ up() {
     take_lock up
     local is_upgrade=
     [ ! -x "$venv/bin/hostd" ] || is_upgrade=yes
-    install_packages
-    make_venv "$venv"
-    install_legacy_backend
-    install_program
-    "$venv/bin/hostd-bootstrap" --check --domain "$domain"
-    # `begin_images` keeps only one core busy: hostd unpacks its own image on the other. An old one runs on until all is built.
-    if [ -z "$is_upgrade" ] && [ -n "$(jobs -r)" ]; then
-        "$venv/bin/hostd" image build system | draw
-        start_daemon
-        "$venv/bin/hostd" image build | draw
+    if [ ! -L "$venv" ] && is_daemon_running; then die "this node was installed without support for updates: run make down first"; fi
+    has_no_images=$is_upgrade install_all
+    "$own/bin/hostd-bootstrap" --check --domain "$domain"
+    if [ -n "$is_upgrade" ]; then
+        is_daemon_running || start_stopped_node
+        "$venv/bin/hostd" update --local "$id" # run by the boot program, which can undo the update
+        "$own/bin/hostd-bootstrap" --no-steps --configure-cli
     else
-        "$venv/bin/hostd" image build | draw
-        start_daemon
+        activate
+        # `begin_images` keeps only one core busy: hostd unpacks its own image on the other.
+        if [ -n "$(jobs -r)" ]; then
+            "$venv/bin/hostd" image build system | draw
+            start_daemon
+            "$venv/bin/hostd" image build | draw
+        else
+            "$venv/bin/hostd" image build | draw
+            start_daemon
+        fi
+        "$venv/bin/hostd-bootstrap" --domain "$domain" --configure-cli
     fi
-    "$venv/bin/hostd-bootstrap" --domain "$domain" --configure-cli
     wait %1 2>/dev/null || true # `begin_images` tidies up; the commands above have said what went wrong
     cat <<EOF
 
@@ -254,15 +311,15 @@ EOF
 }
 
 # The libraries come from the cluster, too, unless this machine has another Python; all of them or none.
-take_venv() {
-    local fitting new=$prefix/venv.new
-    fitting=$($python -c "import platform, sys; print('%d.%d-%s-$venv' % (*sys.version_info[:2], platform.machine()))")
-    rm -rf "$venv" "$new"
-    mkdir "$new"
+take_libraries() {
+    local fitting new=$prefix/libraries.new
+    fitting=$($python -c "import platform, sys; print('%d.%d-%s-$prefix' % (*sys.version_info[:2], platform.machine()))")
+    rm -rf "$libraries" "$new"
+    mkdir -p "$new" "$prefix/libraries"
     if echo "user=join:$JOIN_TOKEN" | curl -fsS -K - --speed-time 60 --cacert "$JOIN_CA" "$JOIN_URL/venv?for=$fitting" 2>/dev/null |
-        tar --zstd -x -C "$new" 2>/dev/null; then
+        tar --zstd -x -C "$new" 2>/dev/null && [ -d "$new/${libraries##*/}" ]; then
         sync -f "$new"
-        mv "$new/venv" "$venv"
+        mv "$new/${libraries##*/}" "$libraries"
     fi
     rm -rf "$new"
 }
@@ -272,11 +329,8 @@ join() {
     need_root join
     [ -n "${JOIN_URL:-}" ] || die "this is for the line that \`hostd token\` prints on a node of the cluster"
     take_lock join
-    install_packages
-    [ -x "$venv/bin/python" ] || take_venv
-    has_no_images=yes make_venv "$venv"
-    install_legacy_backend
-    install_program
+    has_no_images=yes install_all
+    is_daemon_running || activate
     "$venv/bin/hostd" join --ca "$JOIN_CA" "$JOIN_URL"
     unset JOIN_TOKEN # or the daemon would inherit it
     start_daemon
@@ -284,24 +338,12 @@ join() {
     "$venv/bin/hostd" nodes || true # it has joined, also if it is too busy with its images to say so
 }
 
-# The new program installs itself, with what it needs; the one that runs here may not know that.
-update() {
-    need_root update
-    rm -rf "$prefix/update"
-    mkdir "$prefix/update"
-    curl -fsS --unix-socket "${UPDATE_FROM:?a socket}" http://node/program | tar --zstd -x -C "$prefix/update"
-    exec "$prefix/update/source/vagrant/provision.sh" replace
-}
-
-replace() {
+# The new program installs itself, because the running one may not know what it needs.
+install_for_update() {
     need_debian
-    take_lock replace
-    install_packages
-    has_no_images=yes make_venv "$venv"
-    install_legacy_backend
-    install_program
-    start_daemon
-    rm -rf "$prefix/update"
+    need_root install
+    take_lock install
+    has_no_images=yes install_all
 }
 
 down() {
@@ -313,7 +355,7 @@ down() {
     if [ -x "$venv/bin/hostd" ]; then "$venv/bin/hostd" down; else say "hostd is not installed: nothing to stop"; fi
     if has_systemd && [ -e /etc/systemd/system/hostd.service ]; then
         systemctl stop hostd 2>/dev/null || true
-        rm -f /etc/systemd/system/hostd.service
+        rm -f /etc/systemd/system/hostd.service /run/systemd/system/hostd.service.d/update.conf
         systemctl daemon-reload
     fi
 }
@@ -333,9 +375,10 @@ purge() {
 case "${1:-}" in
 packages) need_debian; install_packages "${2:-}" ;;
 venv) make_venv "${2:?directory}" "${3:-}" ;;
-up | join | update | replace | down | purge) "$1" ;;
+install) install_for_update ;;
+up | join | activate | platform | down | purge) "$1" ;;
 *)
-    sed -n '2,14s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"
+    sed -n '2,15s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"
     exit 64
     ;;
 esac

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -146,21 +147,54 @@ def _dismiss_keeper(config: Config) -> None:
         if pid := _keeper(config):
             os.kill(pid, signal.SIGTERM)
             deadline = clock.monotonic_s() + UP_S
-            while _has_daemon(pid) and not is_running(config) and clock.monotonic_s() < deadline:
+            while _daemon_in(pid) and not is_running(config) and clock.monotonic_s() < deadline:
                 time.sleep(_POLL_S)
     config.keeper_file.unlink(missing_ok=True)
 
 
-def _has_daemon(session: int) -> bool:
-    """Tell whether a daemon lives that a keeper started, whose session has the keeper's number."""
+def daemon_pid(config: Config) -> int:
+    """Return the pid of the running daemon; 0 if there is none."""
+    with contextlib.suppress(OSError, ValueError):
+        if is_running(config):
+            return int(config.pid_file.read_text())
+    return 0
+
+
+def stop_daemon(config: Config, grace_s: float) -> None:
+    """End the daemon and its keeper, and leave the jobs running.
+
+    The keeper's pid file stays, because it also says that the node is meant to be up.
+    """
+    if keeper := _keeper(config):
+        terminate(keeper, grace_s)
+    # A daemon that hangs early in its start has no pid file yet.
+    if pid := daemon_pid(config) or (keeper and _daemon_in(keeper)):
+        terminate(pid, grace_s)
+
+
+def terminate(pid: int, grace_s: float) -> None:
+    """Send SIGTERM, then SIGKILL after `grace_s`, and wait up to `grace_s` more for the process to exit."""
+    with contextlib.suppress(ProcessLookupError):
+        pidfd = os.pidfd_open(pid)
+        try:
+            for number in (signal.SIGTERM, signal.SIGKILL):
+                signal.pidfd_send_signal(pidfd, number)
+                if select.select([pidfd], [], [], grace_s)[0]:
+                    return
+        finally:
+            os.close(pidfd)
+
+
+def _daemon_in(session: int) -> int:
+    """Return the pid of the daemon that a keeper started, whose session has the keeper's number; 0 if none."""
     for entry in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             if os.getsid(int(entry.name)) == session:
                 words = (entry / "cmdline").read_bytes()
                 # A process has no command line in the middle of execve(2), and a daemon begins with two of these.
                 if b"\0hostd.cli\0daemon\0" in words or (not words and (entry / "exe").exists()):
-                    return True
-    return False
+                    return int(entry.name)
+    return 0
 
 
 def _ask(config: Config, progress: Callable[[str], None]) -> None:

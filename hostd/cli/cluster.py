@@ -22,15 +22,14 @@ import msgspec
 from discovery.types import StoreStatus
 from discovery.wire import clock
 from discovery.wire.blocking import BlockingCaller
-from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
+from discovery.wire.errors import Conflict, Invalid, Unavailable
 from hostd import config as settings_of
 from hostd.cli.command import add
 from hostd.cli.connect import caller_of, local_config
 from hostd.cli.output import print_json
 from hostd.config import Config
-from hostd.types import Admitted, HostStatus, Newcomer, NewToken, NodeStatus, Token, Update
+from hostd.types import Admitted, Newcomer, NewToken, NodeStatus, Token
 
-_UPDATE_S = 600.0
 _MESH_S = 60.0
 _UNITS_S = {"m": 60, "h": 3600, "d": 86400}
 
@@ -41,36 +40,6 @@ def remove_node(arguments: argparse.Namespace) -> None:
     name = arguments.node_id
     print(f"{name} was removed. If it is on, or boots later, it stops its jobs and keeps its volumes.")
     print(f"{name} still has the cluster's keys. Replace them with `hostd rotate`.")
-
-
-def update_nodes(arguments: argparse.Namespace) -> None:
-    """Have the other nodes take over this one's program, one after the other."""
-    config = local_config(arguments)
-    own = caller_of(arguments).request("GET", "/status", into=HostStatus)
-    for node in caller_of(arguments).request("GET", "/nodes", into=list[NodeStatus]):
-        if node.id == own.host_id or (arguments.node_ids and node.id not in arguments.node_ids):
-            continue
-        other = BlockingCaller(f"unix://{config.api_socket.parent}/nodes/{node.id}.sock")
-        if other.request("GET", "/status", into=HostStatus).program == own.program:
-            print(f"{node.id} has this program")
-            continue
-        other.request("POST", "/update", body=Update(host_id=own.host_id))
-        deadline_s = clock.monotonic_s() + _UPDATE_S
-        while not _has(other, own.program):
-            if clock.monotonic_s() > deadline_s:
-                raise Unavailable(
-                    f"{node.id} is not updated after {_UPDATE_S:g} s; the nodes after it were left as they are",
-                    hint=f"{config.state_dir}/update.log there says why",
-                )
-            time.sleep(1)
-        print(f"{node.id} is updated")
-
-
-def _has(host: BlockingCaller, program: str) -> bool:
-    try:
-        return host.request("GET", "/status", into=HostStatus).program == program
-    except ServiceError:  # it is being restarted
-        return False
 
 
 def _seconds(text: str) -> int:
@@ -242,11 +211,6 @@ def declare(commands: Any) -> None:
     leave = add(commands, "remove", remove_node, "take another node out of the cluster", "hostd remove node3")
     leave.add_argument("node_id", metavar="NODE")
     leave.add_argument("--force", action="store_true", help="even if it has volumes of apps, whose data is then lost")
-    update = add(
-        commands, "update", update_nodes, "give this node's program to the others, one after the other", "hostd update",
-        details="After `make up` with a newer checkout, or an older one, on one node. All jobs live on.",
-    )  # fmt: skip
-    update.add_argument("node_ids", metavar="NODE", nargs="*", help="only these (default: all others)")
     entry = add(
         commands, "join", join, "become a node of a cluster; the line of `hostd token` calls it",
         "hostd join --ca cluster.pem https://192.0.2.1:1114/join",

@@ -49,7 +49,7 @@ NOUNS: dict[str, str] = {
     "remove": "cluster",
     "leave": "leave",
     "purge": "leave",
-    "update": "cluster",
+    "update": "update",
     "tls": "tls",
     "discovery": "discovery",
     "image": "image",

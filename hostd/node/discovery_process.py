@@ -16,6 +16,7 @@ from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from hostd.config import ANY_ADDRESS, LEAN_MALLOC, Config
 from hostd.errors import JobNotFound
+from hostd.node import program
 from hostd.node.identity import node_uuid
 from hostd.node.roster import read_nodes
 from hostd.runtime import adoption
@@ -31,7 +32,18 @@ _END_S = 10.0
 
 def beginning(config: Config) -> tuple[str, ...]:
     """Return what the daemon's command line begins with, whatever the settings of the hostd that started it."""
-    return (sys.executable, "-I", "-m", "discovery.daemon", f"--state-dir={config.discovery_state_dir}")
+    id = program.store_program(config)
+    python = str(program.directory(id) / "bin/python3") if id else sys.executable
+    return (python, "-I", "-m", "discovery.daemon", f"--state-dir={config.discovery_state_dir}")
+
+
+def find_pid(config: Config) -> int:
+    """Return the pid of this node's discovery daemon, whichever program it runs; 0 if there is none."""
+    living = adoption.find_command(beginning(config), any_executable=True)
+    if living is None:
+        return 0
+    os.close(living.pidfd)
+    return living.pid
 
 
 def command(config: Config) -> tuple[str, ...]:
@@ -97,6 +109,8 @@ class DiscoveryProcess:
 
     def is_as_wanted(self) -> bool:
         """Tell whether the process has our settings."""
+        if program.of_process(self.pid) == program.store_program(self._config) != program.fingerprint():
+            return True  # during an update the old store keeps running; it may not know the new program's flags
         return adoption.has_command(self.pid, command(self._config))
 
     def on_exit(self, exited: Exited) -> None:
@@ -129,7 +143,7 @@ class DiscoveryProcess:
     async def _start(self) -> None:
         await self._spawner.ack(NAME)
         self._ended.clear()
-        if living := adoption.find_command(beginning(self._config)):  # of a spawner that is no more
+        if living := adoption.find_command(beginning(self._config), any_executable=True):  # of a dead spawner
             self.pid = living.pid
             return await self._spawner.adopt(living, NAME, Belongings())
         self._config.discovery_state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)

@@ -7,6 +7,7 @@ prefix=${HOSTD_PREFIX:-/opt/hostd}
 # Every user can read a process's arguments, so the token is passed in the environment and through pipes only.
 export JOIN_URL=@URL@ JOIN_CA=$prefix/cluster.pem JOIN_TOKEN=@TOKEN@
 mkdir -p "$prefix"
+rm -rf "$prefix/source"
 cat >"$JOIN_CA" <<'EOF'
 @AUTHORITY@
 EOF

@@ -15,7 +15,6 @@ import hashlib
 import logging
 import secrets
 import ssl
-import sys
 from pathlib import Path
 
 import msgspec
@@ -184,7 +183,7 @@ class Joining:
         """Send the virtual environment. Raises `Conflict`: it is for another Python, machine or place."""
         if call.query.get("for", "") != program.fitting():
             raise Conflict(f"the libraries here are for {program.fitting()}", hint="take them from the package index")
-        return await program.send(call, Path(sys.prefix).name)
+        return await program.send_libraries(call)
 
     async def _admit(self, call: Call) -> Admitted:
         """Make a node of a machine: one for a token, but that one may ask again.

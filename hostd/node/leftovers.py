@@ -39,5 +39,5 @@ async def remove_leftovers(config: Config) -> None:
 def _kill_orphans(config: Config) -> None:
     """Kill what a spawner that died left running outside of the jobs' cgroups."""
     adoption.kill_stragglers(config.run_dir)
-    while living := adoption.find_command(beginning(config)):
+    while living := adoption.find_command(beginning(config), any_executable=True):
         adoption.kill(living)

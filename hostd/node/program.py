@@ -1,36 +1,103 @@
-"""The program as it is installed on this host, and as other hosts get it: to join, and to be updated.
+"""The programs that are installed on this node, and how other nodes download them.
 
-`make up` keeps the source beside the virtual environment that hostd runs in. Called by `hostd.node.joining` and by
-`hostd.api`; `vagrant/provision.sh` unpacks and installs it.
+A program is one build of the platform, identified by a hash of its source. `vagrant/provision.sh` installs it:
+
+    PREFIX/programs/ID          a virtual environment with our packages; `source` in it is what other nodes download
+    PREFIX/libraries/HASH       the pinned libraries, shared by all programs with the same lock file
+    PREFIX/venv                 a symlink to the boot program: the one that the node starts after a reboot
+
+An installed program is never modified, so the old one still works while the new one is being checked.
 """
 
 from __future__ import annotations
 
-import asyncio
 import functools
-import os
 import platform
+import re
 import sys
 from pathlib import Path
 
 from starlette.responses import Response
 
-from discovery.wire.errors import Unavailable
+from discovery.wire.errors import Invalid, NotFound, Unavailable
 from discovery.wire.serve import Call
 from discovery.wire.version import VERSION
 from hostd.config import Config
 from hostd.node import packing
 
-SOURCE = Path(sys.prefix).parent / "source"
-"""Where `make up` keeps the program for others."""
+_OWN = Path(sys.prefix).resolve()
+PREFIX = _OWN.parent.parent
+SOURCE = _OWN / "source"
+SPAWNER_FILES = (
+    *(f"hostd/runtime/{name}.py" for name in ("child", "connection", "ending", "held", "parent", "root", "seed")),
+    *("hostd/runtime/spawner.py", "hostd/runtime/table.py", "netns/errors.py", "netns/syscalls.py"),
+)
+"""The modules that the spawner runs."""
 
 
 def fingerprint() -> str:
-    """Return what tells this program from another version of it; empty where it runs from a checkout."""
+    """Return the ID of the running program; empty if hostd runs from a checkout."""
+    return _OWN.name if (_OWN / ".program").exists() else ""
+
+
+def directory(id: str) -> Path:
+    """Return where a program is or would be installed. Raises `Invalid` for a malformed ID."""
+    if not re.fullmatch(r"[0-9a-f]{12}", id):
+        raise Invalid(f"{id[:40]!r} is not a program ID", hint="`hostd status` shows the ID of the running program")
+    return PREFIX / "programs" / id
+
+
+def is_installed(id: str) -> bool:
+    """Return whether a program is completely installed."""
+    return (directory(id) / ".program").exists()
+
+
+def boot_program() -> str:
+    """Return the ID of the program that starts after a reboot; empty if hostd runs from a checkout."""
+    return (PREFIX / "venv").readlink().name if fingerprint() else ""
+
+
+def of_process(pid: int) -> str:
+    """Return the ID of the program whose interpreter a process runs; empty if there is none."""
     try:
-        return (Path(sys.prefix) / ".program").read_text()[:12]
-    except FileNotFoundError:
+        executable = Path(f"/proc/{pid}/cmdline").read_bytes().partition(b"\0")[0].decode(errors="replace")
+    except OSError:
         return ""
+    match = re.search(r"/programs/([0-9a-f]{12})/bin/[^/]+$", executable)
+    return match[1] if match else ""
+
+
+def store_trial_file(config: Config) -> Path:
+    """Return the file that names a program whose store may run although it is not the boot program."""
+    return config.run_dir / "store-trial"
+
+
+def store_program(config: Config) -> str:
+    """Return the program that the store must run from.
+
+    That is the boot program until an update is ready to check the new store. An update therefore restarts hostd
+    and the store separately, and can postpone the store while the quorum depends on it.
+    """
+    try:
+        is_on_trial = store_trial_file(config).read_text() == fingerprint()
+    except FileNotFoundError:
+        is_on_trial = False
+    return fingerprint() if is_on_trial else boot_program()
+
+
+def is_spawner_outdated(pid: int) -> bool:
+    """Return whether a spawner runs other code than this program's.
+
+    An unchanged spawner is kept, because its successor cannot read the exit status of jobs that it did not start.
+    """
+    other = of_process(pid)
+    if not fingerprint() or other in ("", fingerprint()):
+        return False
+    theirs = directory(other) / "source"
+    try:
+        return any((theirs / name).read_bytes() != (SOURCE / name).read_bytes() for name in SPAWNER_FILES)
+    except FileNotFoundError:
+        return True
 
 
 @functools.cache
@@ -40,8 +107,8 @@ def version() -> str:
 
 
 def fitting() -> str:
-    """Return what has to be the same for a virtual environment to be moved: Python, machine, place."""
-    return f"{sys.version_info.major}.{sys.version_info.minor}-{platform.machine()}-{sys.prefix}"
+    """Return what must be equal on two machines for the libraries to be copied: Python, architecture, prefix."""
+    return f"{sys.version_info.major}.{sys.version_info.minor}-{platform.machine()}-{PREFIX}"
 
 
 def check() -> None:
@@ -50,21 +117,20 @@ def check() -> None:
         raise Unavailable(f"there is no {SOURCE} to give to others", hint="`make up` installs the program there")
 
 
-async def send(call: Call, name: str = "source") -> Response:
-    """Answer with a packed folder that lies beside the source, or with the source. Raises `Unavailable`."""
+async def send(call: Call) -> Response:
+    """Send the source of the program in the path parameter `id` (default: the running one) as a tar.zst.
+
+    Raises `Unavailable` (hostd runs from a checkout), `Invalid` or `NotFound`.
+    """
     check()
-    return await packing.send(call, SOURCE.parent, name, "--exclude=__pycache__", "--zstd")
+    id = call.path.get("id", fingerprint())
+    if not is_installed(id):
+        raise NotFound(f"program {id} is not installed on this node")
+    return await packing.send(call, directory(id), "source", "--exclude=__pycache__", "--zstd")
 
 
-async def update_from(config: Config, host_id: str) -> None:
-    """Begin to take over another node's program; it restarts hostd, and all jobs live on. Raises `Unavailable`."""
+async def send_libraries(call: Call) -> Response:
+    """Send the running program's libraries as a tar.zst. Raises `Unavailable`."""
     check()
-    socket = config.api_socket.parent / "nodes" / f"{host_id}.sock"
-    if not socket.exists():
-        raise Unavailable(f"there is no way to node {host_id[:80]!r}", hint="hostd nodes")
-    with (config.state_dir / "update.log").open("wb") as log:
-        await asyncio.create_subprocess_exec(
-            "bash", str(SOURCE / "vagrant" / "provision.sh"), "update",
-            env={"HOME": "/root", **os.environ, "UPDATE_FROM": str(socket)},
-            stdin=asyncio.subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
-        )  # fmt: skip
+    libraries = (_OWN / "libraries").resolve()
+    return await packing.send(call, libraries.parent, libraries.name, "--exclude=__pycache__", "--zstd")

@@ -56,15 +56,16 @@ def has_command(pid: int, args: Sequence[str]) -> bool:
     return _command_line(pid) == b"".join(os.fsencode(arg) + b"\0" for arg in args)
 
 
-def find_command(args: Sequence[str]) -> Living | None:
+def find_command(args: Sequence[str], *, any_executable: bool = False) -> Living | None:
     """Return the process whose command line begins with these: one of our own user, and of no job.
 
-    A process may give itself any command line.
+    A process may give itself any command line. With `any_executable`, the first argument is not compared.
     """
-    wanted = b"".join(os.fsencode(arg) + b"\0" for arg in args)
+    wanted = b"".join(os.fsencode(arg) + b"\0" for arg in args[any_executable:])
 
     def is_it(pid: int) -> bool:
-        return _command_line(pid).startswith(wanted) and _is_own_user(pid) and len(_namespace_pids(pid)) == 1
+        line = _command_line(pid).partition(b"\0")[2] if any_executable else _command_line(pid)
+        return line.startswith(wanted) and _is_own_user(pid) and len(_namespace_pids(pid)) == 1
 
     for pid in _all_pids():
         if found := _hold_if(pid, is_it):

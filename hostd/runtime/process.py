@@ -79,11 +79,13 @@ class Spawner:
         self._attach(connection)
 
     @classmethod
-    async def open(cls, run_dir: Path, *, may_start: bool = True) -> Spawner:
+    async def open(
+        cls, run_dir: Path, *, may_start: bool = True, is_outdated: Callable[[int], bool] = lambda _: False
+    ) -> Spawner:
         """Connect to the spawner of `run_dir`, starting one if none answers and `may_start`.
 
         One of another version hands everything over to a new one of ours, and is ended. Raises `SpawnerUnavailable`:
-        none answers and none could be started; the message says why.
+        none answers and none could be started; the message says why. A spawner is also replaced if `is_outdated(pid)`.
         """
 
         async def connect() -> socket.socket:
@@ -93,7 +95,7 @@ class Spawner:
         self._run_dir, self._start_again = run_dir, connect
         try:
             protocol = await self._greet()
-            if may_start and protocol != PROTOCOL and protocol >= _OUTLIVED_SINCE:
+            if may_start and (protocol != PROTOCOL or is_outdated(self.pid)) and protocol >= _OUTLIVED_SINCE:
                 await self._replace()
                 protocol = await self._greet()
             if protocol != PROTOCOL:

@@ -90,7 +90,7 @@ class Lab:
         """Make and boot one more machine; an empty one has no program and no images, as a new server."""
         name = name or next(name for name in NAMES if not (self.folder / name).exists())
         machine = Machine(name, self.folder / name, self.number, self.switch)
-        known = Path("/", CACHE, "lab.img")
+        known = Path("/", CACHE, "machine.img")
         if not known.exists() or is_empty:
             known = self.folder / "empty.img"
             make_begin(known, own=(*OWN, CACHE) if is_empty else OWN)
@@ -162,7 +162,7 @@ def make_begin(image: Path, *, own: Iterable[str] = OWN, node: Machine | None = 
 
 def keep_ready(node: Machine) -> None:
     """Keep program, images and unpacked layers for new machines, unless others with the same libraries are kept."""
-    image = Path("/", CACHE, "lab.img")
+    image = Path("/", CACHE, "machine.img")
     stack = node.ask("api/hostd.sock", "/images/stack", Image).digest
     kept, now = image.with_suffix(".txt"), f"{stack}\n{(ROOT / 'requirements.lock').read_text()}"
     if not image.exists() or not kept.exists() or kept.read_text() != now:

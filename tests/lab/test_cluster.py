@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 from hostd.types import NodeStatus
-from tests.e2e.lab import ROOT, Done, wait_until
+from tests.e2e.lab import Done, wait_until
 from tests.lab.conftest import is_serving
 from tests.lab.lab import Lab
 from tests.lab.machine import Machine, cut_power
@@ -126,14 +126,3 @@ def test_a_cluster_comes_back_from_a_power_cut(nodes: Sequence[Machine]) -> None
         node.power_on()
     wait_until("the app serves", lambda: is_serving(nodes[0]), 120)
     wait_until("every process is back", lambda: len(hosts_of_app(nodes[0])) == 4, 120)
-
-
-def test_a_nodes_program_goes_to_the_others(nodes: Sequence[Machine]) -> None:
-    wait_until("its jobs are spread", lambda: len(set(hosts_of_app(nodes[0]))) > 1, 120)
-    before = hosts_of_app(nodes[0])
-    copy = "mkdir /tmp/new && tar -c --exclude=./.venv --exclude=./.git . | tar -x -C /tmp/new && cd /tmp/new"
-    change = "echo '# another' >>hostd/config.py && vagrant/provision.sh replace"
-    nodes[0].run("sh", "-c", f"{copy} && {change}", cwd=str(ROOT))
-    said = nodes[0].run("hostd", "update")
-    assert [line for line in said.splitlines() if line.endswith("is updated")] == ["b is updated", "c is updated"]
-    assert hosts_of_app(nodes[0]) == before

@@ -1,0 +1,230 @@
+"""The state of program updates, on this node and in the store, and the catch-up of a node that missed one.
+
+The update itself runs in a separate process (`hostd.cli.switch`), because it restarts hostd.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import subprocess
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from discovery.client import Store
+from discovery.errors import TransactionFailed
+from discovery.types import StoreStatus
+from discovery.wire.call import Caller
+from discovery.wire.errors import Conflict, ServiceError
+from hostd.config import Config
+from hostd.node import program
+from hostd.types import Strict
+from rootfs.store import try_lock, write_durably
+
+log = logging.getLogger(__name__)
+
+CLUSTER_PROGRAM = "/update/program"
+"""The ID of the last program whose rollout completed. A failed rollout returns to it."""
+PENDING = "/update/pending/"
+"""Below it, by node name, the ID of the program that a node must switch to as soon as it can."""
+LOCK = "/update/lock"
+"""The name of the node that is restarting, under a lease."""
+_INSTANCES = "/discoverd/instances/hostd/"
+PROBE_S = 3.0
+_POLL_S, _RETRY_S = 3.0, 60.0
+
+Outcome = Literal["running", "updated", "postponed", "rolled-back", "failed"]
+
+
+class UpdateRequest(Strict, frozen=True, kw_only=True):
+    """Switch a node to `program`. Repeating a request with the same `id` starts nothing."""
+
+    id: str
+    program: str
+
+
+class Attempt(msgspec.Struct, frozen=True, kw_only=True):
+    """One update of one node.
+
+    `postponed`: hostd is updated, but the store cannot restart without losing the quorum.
+    `rolled-back`: a check failed, and the node runs its boot program again.
+    `failed`: the update ended before it restarted anything, was killed, or could not roll back.
+    """
+
+    id: str = ""
+    program: str = ""
+    outcome: Outcome = "failed"
+    steps: tuple[str, ...] = ()
+    error: str = ""
+
+
+class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The program that hostd runs, the one that the node boots, and the last attempt since the node booted."""
+
+    running: str
+    boot: str
+    last: Attempt
+
+
+def _lock_file(config: Config) -> Path:
+    return config.run_dir / "update.lock"
+
+
+def log_path(config: Config) -> Path:
+    """Return the log of the last update."""
+    return config.state_dir / "update.log"
+
+
+def save_attempt(config: Config, attempt: Attempt) -> None:
+    """Publish the progress of an update."""
+    write_durably(config.run_dir / "update.json", msgspec.json.encode(attempt))
+
+
+def last_attempt(config: Config) -> Attempt:
+    """Return the last update since boot; an empty `Attempt` if there was none."""
+    try:
+        # Test the lock first. In the other order, an update that ends in between would look killed.
+        with _lock_file(config).open("a") as lock:
+            is_alive = not try_lock(lock)
+        attempt = msgspec.json.decode((config.run_dir / "update.json").read_bytes(), type=Attempt)
+    except FileNotFoundError:
+        return Attempt()
+    if attempt.outcome == "running" and not is_alive:
+        return msgspec.structs.replace(attempt, outcome="failed", error="the update process was killed")
+    return attempt
+
+
+async def status(config: Config) -> UpdateStatus:
+    """Return this node's programs and its last update."""
+    return UpdateStatus(running=program.fingerprint(), boot=program.boot_program(), last=last_attempt(config))
+
+
+async def start(config: Config, request: UpdateRequest) -> None:
+    """Start an update in a process that runs the boot program and outlives both hostd and the caller.
+
+    Raises `Conflict` (another update is running), `Invalid` or `Unavailable` (hostd runs from a checkout).
+    """
+    program.check()
+    program.directory(request.program)
+    if last_attempt(config).id == request.id:
+        return
+    with _lock_file(config).open("a") as lock:
+        if not try_lock(lock):
+            raise Conflict(f"node {config.host_id} is already being updated", hint=f"see {log_path(config)} there")
+        save_attempt(config, Attempt(id=request.id, program=request.program, outcome="running"))
+        python = program.directory(program.boot_program()) / "bin/python3"
+        with log_path(config).open("wb") as output:
+            await asyncio.to_thread(
+                subprocess.run, ["setsid", "--fork", str(python), "-I", "-m", "hostd.cli.switch", *config.flags()],
+                stdin=subprocess.DEVNULL, stdout=output, stderr=output, pass_fds=[lock.fileno()], cwd="/", check=True,
+            )  # fmt: skip
+
+
+def open_store(config: Config) -> Store:
+    """Return a client of this node's store with a short timeout."""
+    return Store(f"unix://{config.discovery_socket}", timeout_s=PROBE_S)
+
+
+def node_address(config: Config, node_id: str) -> str:
+    """Return the address of any node's API."""
+    return f"unix://{config.api_socket.parent}/nodes/{node_id}.sock"
+
+
+async def check_store(config: Config) -> None:
+    """Read through this node's store. Reads are linearizable, so success means that it has caught up with a leader.
+
+    Raises `ServiceError`.
+    """
+    async with open_store(config) as store:
+        await store.get(CLUSTER_PROGRAM)
+
+
+async def host_lease(store: Store, node_id: str) -> int:
+    """Return the lease under which a node and its jobs are registered; 0 if there is none. Raises `ServiceError`."""
+    instance = await store.get(_INSTANCES + node_id)
+    return instance.lease if instance else 0
+
+
+async def keep_registered(store: Store, node_id: str) -> None:
+    """Renew a node's lease until cancelled, so that its jobs keep receiving requests while its daemons restart."""
+    while True:
+        with contextlib.suppress(ServiceError):
+            if lease := await host_lease(store, node_id):
+                await store.lease_keep_alive(lease)
+        await asyncio.sleep(1)
+
+
+def is_needed_for_quorum(node_id: str, voters: set[str], healthy: set[str]) -> bool:
+    """Return whether the other healthy voters are too few for a quorum.
+
+    A sole voter is exempt: no later moment is better, so writes wait for its restart.
+    """
+    return len(voters) > 1 and node_id in voters and len(healthy & voters - {node_id}) <= len(voters) // 2
+
+
+async def quorum_blockers(config: Config) -> list[str]:
+    """Return the voters that must come back before this node's store may restart; empty if it may restart now."""
+    try:
+        await check_store(config)
+        async with Caller(f"unix://{config.discovery_socket}", timeout_s=PROBE_S) as caller:
+            seen = await caller.request("GET", "/status", into=StoreStatus)
+    except ServiceError:
+        return []  # this member is not part of a quorum, and the update may be the repair
+    voters = {member.id for member in seen.members if member.is_voter}
+    healthy = {config.host_id}
+
+    async def probe(node_id: str) -> None:
+        with contextlib.suppress(ServiceError):
+            async with Caller(node_address(config, node_id), timeout_s=2 * PROBE_S) as node:
+                await node.request("GET", "/update/store")
+            healthy.add(node_id)
+
+    await asyncio.gather(*map(probe, voters - healthy))
+    return sorted(voters - healthy) if is_needed_for_quorum(config.host_id, voters, healthy) else []
+
+
+async def catch_up(config: Config) -> None:
+    """Carry out each update that is recorded for this node below `PENDING`, until cancelled."""
+    if not program.fingerprint():
+        return
+    key = PENDING + config.host_id
+    async with open_store(config) as store:
+        async for event in store.watch(key):
+            while event.is_current or (event.key == key and event.value):
+                try:
+                    if event.is_current and await store.get(CLUSTER_PROGRAM) is None:  # the cluster's first start
+                        with contextlib.suppress(TransactionFailed):
+                            await store.create(CLUSTER_PROGRAM, program.boot_program().encode())
+                    if not await _advance(config, store, key):
+                        break
+                except (ServiceError, OSError) as error:
+                    log.warning("pending update: %s", error)
+                await asyncio.sleep(_POLL_S)
+
+
+async def _advance(config: Config, store: Store, key: str) -> bool:
+    """Take the next step of the pending update, and return whether one is still pending."""
+    pending = await store.get(key)
+    if pending is None:
+        return False
+    target, now = pending.value.decode(), await status(config)
+    prefix = f"pending-{pending.mod_revision}-"
+    is_ours = now.last.id.startswith(prefix)
+    if now.last.outcome == "running":
+        return True
+    if now.running == now.boot == target or (is_ours and now.last.outcome == "rolled-back"):
+        # A program that failed its checks is not tried again. The `version` condition reports the difference.
+        await store.remove(key, mod_revision=pending.mod_revision)
+        return False
+    if is_ours and now.last.outcome == "failed":
+        log.warning("the update to program %s failed and will be retried: %s", target, now.last.error)
+        await asyncio.sleep(_RETRY_S)
+        if await store.get(key) != pending:
+            return True
+    if now.running != target or not await quorum_blockers(config):
+        await start(config, UpdateRequest(id=prefix + secrets.token_hex(4), program=target))
+    return True

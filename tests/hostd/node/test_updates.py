@@ -1,0 +1,37 @@
+"""The decisions of an update that need no cluster."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from discovery.wire.errors import Invalid
+from hostd.node import program
+from hostd.node.updates import is_needed_for_quorum
+
+ROOT = Path(__file__).parents[3]
+
+
+@pytest.mark.parametrize(
+    ("voters", "healthy", "is_needed"),
+    [("a", "a", False), ("abc", "abc", False), ("abc", "ab", True), ("abc", "abd", True), ("bcd", "abc", False),
+     ("abcde", "abcd", False), ("abcde", "abc", True)],
+)  # fmt: skip
+def test_store_restarts_only_if_the_other_voters_have_a_quorum(voters: str, healthy: str, is_needed: bool) -> None:
+    assert is_needed_for_quorum("a", set(voters), set(healthy)) == is_needed
+
+
+@pytest.mark.parametrize("id", ["", "..", "../../../etc", "0123456789ab/", "0123456789ab\n"])
+def test_malformed_program_id_never_becomes_a_path(id: str) -> None:
+    with pytest.raises(Invalid):
+        program.directory(id)
+
+
+def test_spawner_files_are_the_modules_that_the_spawner_imports() -> None:
+    code = "import sys, hostd.runtime.spawner; print(*(getattr(m, '__file__', None) for m in sys.modules.values()))"
+    printed = subprocess.run([sys.executable, "-S", "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
+    files = [Path(name) for name in printed.stdout.split() if not name.endswith("__init__.py")]
+    assert {str(file.relative_to(ROOT)) for file in files if file.is_relative_to(ROOT)} == set(program.SPAWNER_FILES)

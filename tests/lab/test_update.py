@@ -1,0 +1,164 @@
+"""Updates of a three-node cluster: broken programs are rolled back, and a node that was down catches up."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+
+import pytest
+
+from discovery.types import StoreStatus
+from discovery.wire.errors import ServiceError
+from hostd.node.updates import UpdateStatus
+from hostd.types import NodeStatus
+from tests.e2e.lab import ROOT, Done, wait_until
+from tests.lab.conftest import is_serving
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine, cut_power
+from tests.lab.observers import visitors
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
+
+LIMIT_S = 90
+HOSTD, STORE = "hostd/daemon.py", "discovery/daemon.py"
+FAIL = "raise RuntimeError('planted failure')"
+FAIL_IF_JOINED = f"if os.uname().nodename != 'a': {FAIL}"
+CHECKOUT = "/root/checkout"
+
+
+@pytest.fixture(scope="module")
+def cluster(lab: Lab, node: Machine) -> Sequence[Machine]:
+    for _ in range(2):
+        lab.add_node()
+    machines = lab.machines()
+    node.run("flynn", "-a", "hello", "scale", "web=3")
+    wait_until("every node serves the app", lambda: all(map(is_serving, machines)), 240)
+    wait_until("every node votes", lambda: all(each.vote in ("leader", "voter") for each in node_list(node)), 60)
+    return machines
+
+
+@pytest.fixture(autouse=True)
+def print_logs(cluster: Sequence[Machine]) -> Iterator[None]:
+    yield
+    for machine in cluster:
+        if machine.pid:
+            print(machine.name, machine.try_run("sh", "-c", "cd /var/lib/hostd; tail -n 25 *.log").text)
+
+
+def node_list(machine: Machine) -> list[NodeStatus]:
+    return machine.ask("api/hostd.sock", "/nodes", list[NodeStatus])
+
+
+def make_checkout(machine: Machine, path: str, statement: str) -> None:
+    """Copy the checkout, and add a statement to the start of one daemon's `main`."""
+    copy = f"rm -rf {CHECKOUT}; mkdir {CHECKOUT}; tar -c --exclude='./.*' --exclude=./tests . | tar -x -C {CHECKOUT}"
+    machine.run("sh", "-c", copy, cwd=str(ROOT))
+    file, anchor = machine.root / CHECKOUT[1:] / path, "    wire_logging.configure()\n"
+    assert anchor in file.read_text()
+    file.write_text(file.read_text().replace(anchor, f"{anchor}    {statement}\n"))
+
+
+def run(machine: Machine, *command: str) -> Done:
+    began_s = time.monotonic()
+    done = machine.try_run(*command, cwd=CHECKOUT, timeout_s=300)
+    print(f"$ {' '.join(command)}  # {time.monotonic() - began_s:.1f} s\n{done.text}")
+    return done
+
+
+def programs(machine: Machine) -> tuple[str, str, str]:
+    """Return the program of hostd, of the store's process, and the one that the node boots."""
+    try:
+        status = machine.ask("api/hostd.sock", "/update", UpdateStatus)
+    except ServiceError as error:
+        raise AssertionError(error.message) from error
+    store = machine.run("pgrep", "-af", "discovery[.]daemon").split("/programs/")[1][:12]
+    return status.running, store, status.boot
+
+
+def assert_whole(cluster: Sequence[Machine], program: str) -> None:
+    for machine in cluster:
+        assert programs(machine) == (program,) * 3, machine.name
+        assert machine.ask("discovery/discovery.sock", "/status", StoreStatus).leader_id
+    assert all(node.is_up for node in node_list(cluster[0]))
+
+
+def app_jobs(machine: Machine) -> set[str]:
+    return {job["id"] for job in json.loads(machine.run("flynn", "-a", "hello", "ps", "--json"))}
+
+
+@contextmanager
+def app_undisturbed(cluster: Sequence[Machine]) -> Iterator[None]:
+    before = app_jobs(cluster[0])
+    with visitors("hello", [machine.address for machine in cluster]) as visits:
+        yield
+    print(f"{len(visits)} requests")
+    assert visits
+    assert not [visit for visit in visits if visit.failure]
+    assert app_jobs(cluster[0]) == before
+
+
+@pytest.mark.parametrize("path", [HOSTD, STORE])
+@pytest.mark.parametrize("statement", [FAIL, FAIL_IF_JOINED], ids=["everywhere", "on-joined-nodes"])
+def test_broken_program_is_rolled_back_on_every_node(cluster: Sequence[Machine], path: str, statement: str) -> None:
+    first = cluster[0]
+    old = programs(first)[0]
+    make_checkout(first, path, statement)
+    with app_undisturbed(cluster):
+        began_s = time.monotonic()
+        done = run(first, "make", "up")
+        if statement == FAIL_IF_JOINED:
+            assert done.status == 0
+            assert old not in programs(first)
+            began_s = time.monotonic()
+            done = run(first, "hostd", "update")
+        took_s = time.monotonic() - began_s
+    assert done.status != 0
+    assert "planted failure" in done.err
+    assert ("hostd did not start" if path == HOSTD else "the store exited") in done.err
+    assert_whole(cluster, old)
+    assert took_s < LIMIT_S
+
+
+def test_power_cut_during_an_update_boots_the_old_program(cluster: Sequence[Machine]) -> None:
+    machine = cluster[0]
+    old = programs(machine)[0]
+    make_checkout(machine, STORE, "signal.pause()")
+    command = machine.command("make", "up", cwd=CHECKOUT)
+    with subprocess.Popen(command, env=machine.environment(), stdout=subprocess.DEVNULL):
+        wait_until("the new store hangs", lambda: old not in programs(machine)[:2], 120)
+        cut_power([machine])
+    machine.power_on()
+    wait_until("the cluster is whole", lambda: assert_whole(cluster, old) is None, 120)  # type: ignore[func-returns-value]
+
+
+def test_node_that_was_down_updates_itself_and_the_quorum_is_kept(cluster: Sequence[Machine]) -> None:
+    first, second, down = cluster
+    old = programs(first)[0]
+    cut_power([down])
+    wait_until("c is down", lambda: not node_list(first)[2].is_up, 60)
+    make_checkout(first, HOSTD, "pass")
+    assert run(first, "make", "up").status == 0
+    done = run(first, "hostd", "update")
+    assert done.status == 0
+    assert "c is down and was skipped" in done.out
+    new = programs(first)[0]
+    assert new != old
+    assert programs(first) == programs(second) == (new, old, old), "a store restarted, and two of three were down"
+    down.power_on()
+    for machine in reversed(cluster):
+        wait_until(f"{machine.name} is updated", partial(lambda m: programs(m) == (new,) * 3, machine), 240)
+    assert_whole(cluster, new)
+
+
+def test_make_up_reports_a_store_without_quorum(cluster: Sequence[Machine]) -> None:
+    make_checkout(cluster[0], HOSTD, "pass")
+    cut_power(cluster[1:])
+    began_s = time.monotonic()
+    done = run(cluster[0], "make", "up")
+    assert done.status != 0
+    assert "the store is down" in done.err
+    assert time.monotonic() - began_s < LIMIT_S
