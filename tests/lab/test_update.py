@@ -38,6 +38,7 @@ def cluster(lab: Lab, node: Machine) -> Sequence[Machine]:
     node.run("flynn", "-a", "hello", "scale", "web=3")
     wait_until("every node serves the app", lambda: all(map(is_serving, machines)), 240)
     wait_until("every node votes", lambda: all(each.vote in ("leader", "voter") for each in node_list(node)), 60)
+    wait_until("the scheduler has spread the app", lambda: len(set(app_jobs(node).values())) == 3, 120)
     return machines
 
 
@@ -86,8 +87,10 @@ def assert_whole(cluster: Sequence[Machine], program: str) -> None:
     assert all(node.is_up for node in node_list(cluster[0]))
 
 
-def app_jobs(machine: Machine) -> set[str]:
-    return {job["id"] for job in json.loads(machine.run("flynn", "-a", "hello", "ps", "--json"))}
+def app_jobs(machine: Machine) -> dict[str, str]:
+    """Return the node of each job that is up."""
+    jobs = json.loads(machine.run("flynn", "-a", "hello", "ps", "--json"))
+    return {job["id"]: job["host_id"] for job in jobs if job["state"] == "up"}
 
 
 @contextmanager
