@@ -67,7 +67,8 @@ from discovery.wire.serve import (
     send_events,
 )
 from discovery.wire.version import VERSION
-from hostd.types import NODES, LogLine
+from hostd.client import Nodes
+from hostd.types import LogLine
 from router.client import Routes
 from router.errors import InvalidRoute, RouteExists, RouteNotFound
 from router.types import Route, RouteStatus
@@ -76,6 +77,9 @@ AnyRoute = TypeVar("AnyRoute", bound=Route)
 
 _get, _put, _post, _delete = (partial(Endpoint, method) for method in ("GET", "PUT", "POST", "DELETE"))
 _sse = partial(Endpoint, "GET", kind="sse")
+
+_GIT_HOST_KEY = "/bootstrap/gitreceive-key"
+"""Where the manifest's step of that name stores git-receive's host key."""
 
 
 class Api:
@@ -111,12 +115,16 @@ class Api:
     # the cluster and its apps
 
     async def cluster(self, _: Call) -> ClusterInfo:
+        nodes = await Nodes(self.store.raw).list()
+        host_key = await self.store.get(_GIT_HOST_KEY, dict[str, str])
         return ClusterInfo(
             version=VERSION,
             domain=self.domain,
             git_address=self.git_address,
             host_count=len(self.hosts.all) + len(self.hosts.down_nodes()),
-            member_count=len((await self.store.raw.range(NODES)).items),
+            member_count=len(nodes),
+            addresses=tuple(node.endpoint.rpartition(":")[0] or node.address for node in nodes),
+            git_host_keys=tuple(host_key[0]["public_key"].splitlines()) if host_key else (),
         )
 
     async def list_apps(self, _: Call) -> list[App]:

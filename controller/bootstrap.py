@@ -22,7 +22,8 @@ import msgspec
 
 from controller import rootcommand
 from controller.cli import config
-from controller.cli.cluster import GIT_PORT, make_cluster
+from controller.cli.cluster import CHECK_TIMEOUT_S, GIT_PORT, make_cluster
+from controller.cli.session import ControllerCaller, refresh
 from controller.errors import DomainFixed
 from controller.inception import ports
 from controller.inception.actions import HOST_PATIENCE_S, Inception
@@ -113,6 +114,7 @@ def configure_cli(inception: Inception, host_socket: Path) -> None:
     known = make_cluster("default", cluster["domain"], key, f"{cluster['host_ip']}:{GIT_PORT}", pin, cluster["host_ip"])
     known = msgspec.structs.replace(known, host_socket=str(host_socket))
     config.save(config.load().added(known, is_default=True, is_forced=True))
+    refresh(known, ControllerCaller(known, CHECK_TIMEOUT_S))
     print("Cluster 'default' added (default)")
 
 

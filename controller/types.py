@@ -412,6 +412,10 @@ class ClusterInfo(Strict, frozen=True, kw_only=True):
     host_count: int = 0
     member_count: int = 0
     """All nodes that belong to the cluster, including those that are down."""
+    addresses: tuple[str, ...] = ()
+    """The IP address at which clients reach each node."""
+    git_host_keys: tuple[str, ...] = ()
+    """git-receive's public keys, each as `TYPE BASE64`."""
 
     def url_of(self, app: App) -> str:
         """Return the address that an app has from the start."""

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import os
 import re
+import socket
 import sys
 from argparse import Namespace
 from urllib.parse import urlsplit
 
 import msgspec
 
-from controller.cli import config, output
+from controller.cli import config, output, ssh
 from controller.cli.command import argument, command
-from controller.cli.session import ControllerCaller, Session, is_clear
+from controller.cli.session import ControllerCaller, Session, is_clear, refresh
 from controller.types import ClusterInfo
-from discovery.wire.errors import Invalid, Unavailable
+from discovery.wire.errors import Invalid, ServiceError, Unavailable
+from discovery.wire.silence import notice_loss
 
 GIT_PORT = 2222
 CHECK_TIMEOUT_S = 5.0
@@ -72,6 +75,8 @@ def add(session: Session, arguments: Namespace) -> None:
     cluster = _check(cluster, has_git=bool(arguments.git))
     changed = msgspec.structs.replace(changed, clusters=(*changed.clusters[:-1], cluster))
     config.save(changed)
+    if cluster.url.startswith("https:"):
+        refresh(cluster, ControllerCaller(cluster, CHECK_TIMEOUT_S))
     print(f"Cluster {cluster.name!r} added" + (" (default)" if changed.default == cluster.name else ""))
 
 
@@ -116,6 +121,36 @@ def _check(cluster: config.Cluster, *, has_git: bool) -> config.Cluster:
 
 
 @command(
+    "cluster connect",
+    "flynn cluster connect default",
+    argument("name", metavar="NAME", help="the cluster"),
+    needs_cluster=False,
+)
+def connect(session: Session, arguments: Namespace) -> None:
+    """Connect ssh to a node that is up.
+
+    You do not need to run this. flynn sets it as ssh's ProxyCommand for the cluster's git address.
+    """
+    cluster = session.config.find(arguments.name)
+    caller = ControllerCaller(msgspec.structs.replace(cluster, host_socket=""))
+    host, _, port = cluster.git_address.rpartition(":")
+    try:
+        caller.connect_to_router().close()  # a frozen node accepts connections, but fails the TLS handshake
+        refresh(cluster, caller)
+        host = caller.connect_to or host
+    except ServiceError as error:  # the host key still protects the push
+        output.note(f"flynn: warning: {error.message}")
+    try:
+        with socket.create_connection((host.strip("[]"), int(port)), CHECK_TIMEOUT_S) as connection:
+            connection.settimeout(None)
+            notice_loss(connection)
+            with socket.socket(fileno=os.dup(1)) as to_ssh:
+                socket.send_fds(to_ssh, [b"\0"], [connection.fileno()])  # ProxyUseFdpass in ssh_config(5)
+    except OSError as error:
+        raise Unavailable(f"cannot connect ssh to {host}:{port}: {error}", hint="hostd doctor") from error
+
+
+@command(
     "cluster remove",
     "flynn cluster remove staging",
     argument("name", metavar="NAME", help="the cluster"),
@@ -123,7 +158,9 @@ def _check(cluster: config.Cluster, *, has_git: bool) -> config.Cluster:
 )
 def remove(session: Session, arguments: Namespace) -> None:
     """Forget a cluster."""
-    config.save(session.config.removed(arguments.name))
+    remaining = session.config.removed(arguments.name)
+    config.save(remaining)
+    ssh.install(remaining)
     print(f"Cluster {arguments.name!r} removed")
 
 

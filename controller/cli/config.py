@@ -10,6 +10,8 @@ pin = "base64 SHA-256 of the certificate"
 git_address = "example.test:2222"
 address = "IP to dial when the domain is not in DNS"
 host_socket = "on a node: hostd's socket, to reach a controller there without the router"
+addresses = ["the IP of each node, learned from the cluster; the one that answered last comes first"]
+git_host_keys = ["git-receive's public keys, learned from the cluster"]
 """
 
 from __future__ import annotations
@@ -34,6 +36,8 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     git_address: str = ""
     address: str = ""
     host_socket: str = ""
+    addresses: tuple[str, ...] = ()
+    git_host_keys: tuple[str, ...] = ()
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename={"clusters": "cluster"}):

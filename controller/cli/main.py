@@ -111,7 +111,9 @@ def run(argv: list[str]) -> int:
     session = Session(
         app=getattr(arguments, "app", None) or app, cluster=getattr(arguments, "cluster", None) or cluster
     )
-    return command.run(session, arguments) or 0
+    status = command.run(session, arguments) or 0
+    session.refresh()
+    return status
 
 
 def _globals(argv: list[str]) -> tuple[str, str, list[str]]:

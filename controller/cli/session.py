@@ -14,20 +14,26 @@ import socket
 import time
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeVar, overload
+from typing import Annotated, Any, TypeVar, overload
 from urllib.parse import quote, urlsplit
 
-from controller.cli.config import Cluster, Config, load
+import msgspec
+
+from controller.cli import ssh
+from controller.cli.config import Cluster, Config, load, save
 from controller.cli.output import Waiting
 from discovery.wire import clock
 from discovery.wire.blocking import BlockingCaller
-from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unavailable
+from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unauthorized, Unavailable
 from discovery.wire.service_tls import CA_FILE, TlsFiles, server_name
 
 T = TypeVar("T")
+IPv4 = Annotated[str, msgspec.Meta(pattern=r"^\d{1,3}(\.\d{1,3}){3}\Z")]
 REMOTE = "flynn"
 HERE_TIMEOUT_S = 2.0
 """How long hostd and a controller on this machine may take to answer."""
+FAILOVER_S, SLOW_LINK_S = 2.0, 6.0
+"""How long each node may take to connect, in the first and in the second round."""
 TRY_AGAIN_S = 5.0
 """How long a controller that restarts is waited for."""
 _LOOPBACK = re.compile(r"127(\.\d{1,3}){3}|::1|localhost")
@@ -83,8 +89,13 @@ class Session:
         return None
 
     @cached_property
-    def caller(self) -> BlockingCaller:
+    def caller(self) -> ControllerCaller:
         return ControllerCaller(self.cluster)
+
+    def refresh(self) -> None:
+        """Store the cluster's current node addresses and host keys, if this command has reached it."""
+        if "caller" in vars(self) and self.caller.has_connected and self.cluster.url.startswith("https:"):
+            refresh(self.cluster, self.caller)
 
     def path(self, *parts: str) -> str:
         """Return the path of something of the app: `path("jobs", id)` is `/apps/APP/jobs/ID`."""
@@ -114,6 +125,32 @@ class Session:
                     time.sleep(0.25)
 
 
+class _Endpoints(msgspec.Struct, frozen=True):
+    """The part of `controller.types.ClusterInfo` that clients store. That module takes too long to import."""
+
+    addresses: tuple[IPv4, ...] = ()
+    git_host_keys: tuple[str, ...] = ()
+
+
+def refresh(cluster: Cluster, caller: ControllerCaller) -> None:
+    """Learn the node addresses and host keys, store them, and configure ssh. On failure the old ones stay."""
+    with contextlib.suppress(ServiceError, msgspec.MsgspecError):
+        told = caller.request("GET", "/cluster", into=_Endpoints, timeout_s=SLOW_LINK_S)
+        # The address that the user gave may be the only one that is reachable from here, behind NAT for example.
+        addresses = told.addresses
+        if caller.connect_to in (*addresses, cluster.address):
+            addresses = tuple(dict.fromkeys((caller.connect_to, *addresses)))
+        keys = tuple(key for key in told.git_host_keys if ssh.HOST_KEY.fullmatch(key))
+        learned = msgspec.structs.replace(cluster, addresses=addresses, git_host_keys=keys)
+        known = load()
+        if learned != cluster:
+            known = msgspec.structs.replace(
+                known, clusters=tuple(learned if c == cluster else c for c in known.clusters)
+            )
+            save(known)
+        ssh.install(known)
+
+
 def is_clear(cluster: Cluster) -> bool:
     """Tell whether the key goes to the cluster in clear. Raises `Invalid` if it would leave this machine."""
     parts = urlsplit(cluster.url)
@@ -136,6 +173,9 @@ class ControllerCaller(BlockingCaller):
         is_clear(cluster)
         super().__init__(cluster.url, key=cluster.key, pin=cluster.pin, connect_to=cluster.address, timeout_s=timeout_s)
         self._host_socket = cluster.host_socket
+        self._addresses = cluster.addresses
+        self._configured = cluster.address
+        self.has_connected = False
 
     def connect(self) -> socket.socket:
         for address in self._addresses_here() if self._host_socket else []:
@@ -144,8 +184,31 @@ class ControllerCaller(BlockingCaller):
                 plain = socket.create_connection(address, HERE_TIMEOUT_S)
                 connection = context.wrap_socket(plain, server_hostname=server_name("controller"))
                 connection.settimeout(self.timeout_s)
+                self.has_connected = True
                 return connection
-        return super().connect()
+        return self.connect_to_router()
+
+    def connect_to_router(self) -> socket.socket:
+        """Connect to the first node that completes the TLS handshake, and leave its address in `connect_to`.
+
+        Nothing has been sent at this point, so trying another node never repeats a request.
+        Raises `Unauthorized` or `Unavailable` if no node does.
+        """
+        last_used = (self.connect_to,) if self.has_connected else ()
+        addresses = list(dict.fromkeys((*last_used, *self._addresses, self._configured)))
+        errors: list[ServiceError] = []
+        for timeout_s in (FAILOVER_S, SLOW_LINK_S) if len(addresses) > 1 else (self.timeout_s,):
+            self.connect_timeout_s = timeout_s
+            for self.connect_to in addresses:
+                try:
+                    connection = super().connect()
+                except (Unavailable, Unauthorized) as error:  # a former node's address may have a new owner
+                    errors.append(error)
+                    continue
+                connection.settimeout(self.timeout_s)
+                self.has_connected = True
+                return connection
+        raise next((error for error in errors if isinstance(error, Unauthorized)), errors[0])
 
     def _addresses_here(self) -> list[tuple[str, int]]:
         from hostd.types import API_VERSION, Job

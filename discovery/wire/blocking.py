@@ -22,7 +22,7 @@ from urllib.parse import urlencode, urlsplit
 import msgspec
 
 from discovery.wire.errors import DeadlineExceeded, Unauthorized, Unavailable, error_of
-from discovery.wire.silence import notice_loss
+from discovery.wire.silence import limit_retransmission, notice_loss
 
 T = TypeVar("T")
 _STREAM_BYTES = 256 * 1024
@@ -56,6 +56,7 @@ class BlockingCaller:
         self.timeout_s = timeout_s
         self.tls = tls
         self.prefix = prefix
+        self.connect_timeout_s = timeout_s
 
     def connect(self) -> socket.socket:
         """Open a connection, checked. Raises `Unavailable` or `Unauthorized`."""
@@ -68,10 +69,11 @@ class BlockingCaller:
                 plain.connect(parts.path)
                 return plain
             port = parts.port or (443 if parts.scheme == "https" else 80)
-            plain = socket.create_connection((self.connect_to or parts.hostname or "", port), self.timeout_s)
+            plain = socket.create_connection((self.connect_to or parts.hostname or "", port), self.connect_timeout_s)
         except OSError as error:
             raise Unavailable(f"{self.address} cannot be reached: {error}", hint="is the cluster up?") from error
         notice_loss(plain)
+        limit_retransmission(plain)
         if context is None:
             return plain
         try:
@@ -127,6 +129,8 @@ class BlockingCaller:
                 raise error_of(response.status, response.read(), self.address)
             yield response
         except TimeoutError as error:
+            if error.errno:  # ETIMEDOUT from the kernel, not our own deadline
+                raise Unavailable(f"{self.address}: the connection broke: the peer stopped answering") from error
             raise DeadlineExceeded(f"{method} {self.address}{path}: no answer in {timeout_s:g} s") from error
         except ssl.SSLError as error:
             raise Unauthorized(f"{self.address}: TLS: {error}", hint=_TLS_HINT) from error

@@ -22,3 +22,8 @@ def notice_loss(link: socket.socket | TransportSocket) -> None:
         link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in _PROBES:
             link.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def limit_retransmission(link: socket.socket) -> None:
+    """Break a TCP connection whose data stays unacknowledged for `SILENCE_S`; keepalives do not cover that case."""
+    link.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENCE_S * 1000)

@@ -1,0 +1,68 @@
+"""Configure OpenSSH for each cluster's git address: host key, failover between nodes, and keepalives.
+
+The settings are in a file of their own, which `~/.ssh/config` includes. Source: ssh_config(5).
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import sys
+from pathlib import Path
+
+from controller.cli import config
+from controller.cli.output import note
+
+HOST_KEY = re.compile(r"[a-z0-9@.-]+ [A-Za-z0-9+/]+=*")
+_GIT_ADDRESS = re.compile(r"\[?([A-Za-z0-9.:_-]+?)\]?:(\d{1,5})")
+_HEADER = "# Written by flynn. Changes are overwritten.\n"
+
+
+def install(known: config.Config) -> None:
+    """Write the settings for every cluster whose host key is known. A failure is only a warning."""
+    folder = Path.home() / ".ssh"
+    settings, known_hosts, main = folder / "flynn_config", folder / "flynn_known_hosts", folder / "config"
+    clusters = sorted((each for each in known.clusters if each.git_host_keys), key=lambda c: c.name != known.default)
+    if not clusters and not settings.exists():
+        return
+    keys = [f"flynn-{cluster.name.lower()} {key}\n" for cluster in clusters for key in cluster.git_host_keys]
+    try:
+        folder.mkdir(mode=0o700, exist_ok=True)
+        _write(known_hosts, _HEADER + "".join(keys))
+        _write(settings, _HEADER + "".join(_section(cluster, known_hosts) for cluster in clusters))
+        include, before = f'Include "{settings}"\n', main.read_text() if main.exists() else ""
+        if include not in before:
+            _write(main.resolve(), include + before)  # first, because it would belong to any `Host` block above it
+    except (OSError, UnicodeDecodeError) as error:
+        note(f"flynn: warning: cannot configure ssh in {folder}, so `git push` will not fail over: {error}")
+
+
+def _section(cluster: config.Cluster, known_hosts: Path) -> str:
+    address = _GIT_ADDRESS.fullmatch(cluster.git_address)
+    if address is None:
+        return ""
+    program = [found] if (found := shutil.which("flynn")) else [sys.executable, "-m", "controller.cli.main"]
+    proxy = shlex.join(["env", f"FLYNNRC={config.path().absolute()}", *program, "cluster", "connect", cluster.name])
+    return f"""
+Match originalhost {address[1]} user git exec "test %p = {address[2]}"
+    HostKeyAlias flynn-{cluster.name.lower()}
+    UserKnownHostsFile "{str(known_hosts).replace("%", "%%")}"
+    ProxyCommand {proxy.replace("%", "%%")}
+    ProxyUseFdpass yes
+    ServerAliveInterval 5
+    ServerAliveCountMax 3
+"""
+
+
+def _write(path: Path, text: str) -> None:
+    if path.exists() and path.read_text() == text:
+        return
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    try:
+        temporary.touch(mode=0o600)
+        temporary.write_text(text)
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)

@@ -1,0 +1,111 @@
+"""The client's list of nodes and its ssh settings, against real TLS servers and real OpenSSH."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+import ssl
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import asyncssh
+import pytest
+
+from controller.cli import config
+from controller.inception import secrets
+from discovery.wire import clock
+from tests.controller.cli.conftest import Shell
+
+FIRST, SECOND = "127.0.0.2", "127.0.0.3"
+
+
+class Nodes:
+    """Two HTTPS servers with one certificate. Each drops the connection after it has read a POST."""
+
+    def __init__(self, folder: Path) -> None:
+        self.certificate = secrets.tls_certificate(["controller.example.test"], clock.now_s())
+        (folder / "server.pem").write_text(self.certificate["certificate"] + self.certificate["private_key"])
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(folder / "server.pem")
+        self.host_key, self.addresses, self.port = secrets.ssh_key(), [FIRST], 0
+        self.posts: list[str] = []
+        self.servers: dict[str, ThreadingHTTPServer] = {}
+        nodes = self
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_GET(self) -> None:
+                info = {"version": "0", "domain": "example.test", "git_address": "", "addresses": nodes.addresses}
+                body = info | {"git_host_keys": [nodes.host_key["public_key"]]} if self.path == "/cluster" else []
+                self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + json.dumps(body).encode())
+
+            def do_POST(self) -> None:
+                nodes.posts.append(self.path)
+
+        for address in (FIRST, SECOND):
+            server = self.servers[address] = ThreadingHTTPServer((address, self.port), Handler)
+            server.socket, self.port = context.wrap_socket(server.socket, server_side=True), server.server_port
+            threading.Thread(target=server.serve_forever, args=(0.05,)).start()
+
+    def add(self, shell: Shell, git_port: int = 2222) -> None:
+        url, pin = f"https://controller.example.test:{self.port}", self.certificate["pin"]
+        shell.ok("cluster", "add", "-f", "-p", pin, "-a", FIRST, "-g", f"{FIRST}:{git_port}", "lab", url, "k" * 16)
+
+    def freeze(self, address: str) -> None:
+        """Stop serving. The kernel still accepts connections."""
+        self.servers[address].shutdown()
+
+
+@pytest.fixture
+def nodes(home: Path) -> Iterator[Nodes]:
+    made = Nodes(home)
+    yield made
+    for server in made.servers.values():
+        server.shutdown()
+        server.server_close()
+
+
+def test_client_learns_a_new_node_and_fails_over_to_it(bare: Shell, nodes: Nodes) -> None:
+    nodes.add(bare)
+    nodes.addresses.append(SECOND)
+    bare.ok("apps")
+    nodes.freeze(FIRST)
+    began_s = time.monotonic()
+    bare.ok("apps")
+    assert time.monotonic() - began_s < 8
+    assert config.load().find("lab").addresses == (SECOND, FIRST)
+
+
+def test_post_that_may_have_been_executed_is_not_repeated(bare: Shell, nodes: Nodes) -> None:
+    nodes.addresses.append(SECOND)
+    nodes.add(bare)
+    assert bare("create", "site").code != 0
+    assert nodes.posts == ["/apps"]
+
+
+def test_ssh_fails_over_and_trusts_the_current_host_key(bare: Shell, nodes: Nodes, home: Path) -> None:
+    class Open(asyncssh.SSHServer):
+        def begin_auth(self, username: str) -> bool:
+            return False
+
+    async def run_ssh(listener: socket.socket) -> subprocess.CompletedProcess[str]:
+        key = asyncssh.import_private_key(nodes.host_key["private_key"])
+        async with asyncssh.listen(
+            sock=listener, server_factory=Open, server_host_keys=[key], process_factory=lambda process: process.exit(7)
+        ):
+            port = str(listener.getsockname()[1])
+            command = ["ssh", "-F", f"{home}/.ssh/config", "-oBatchMode=yes", "-p", port, f"git@{FIRST}", "true"]
+            return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=60)
+
+    nodes.addresses.append(SECOND)
+    with socket.create_server((SECOND, 0)) as listener:
+        nodes.add(bare, listener.getsockname()[1])
+        nodes.host_key = secrets.ssh_key()
+        nodes.add(bare, listener.getsockname()[1])
+        nodes.freeze(FIRST)
+        done = asyncio.run(run_ssh(listener))
+    assert done.returncode == 7, done.stderr

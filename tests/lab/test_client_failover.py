@@ -1,0 +1,56 @@
+"""`flynn` and plain `git push` on a machine that is not a node, while the node that they were given is down."""
+
+from __future__ import annotations
+
+import json
+import time
+import tomllib
+
+import pytest
+
+from tests.e2e.lab import ROOT, wait_until
+from tests.lab.conftest import is_serving
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine, cut_power
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
+
+FIRST_PUSH = """
+set -e
+ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
+git config --global user.email me@lab.test
+git config --global user.name me
+git init -q -b main site
+cd site
+echo one >index.html
+git add .
+git commit -q -m One
+flynn key-add
+flynn create site
+git push flynn main
+"""
+
+
+def test_flynn_and_git_push_work_without_the_first_node(lab: Lab, node: Machine) -> None:
+    second, third = lab.add_node(), lab.add_node()
+    client = lab.add(is_empty=True)
+    script = client.root / "usr/local/bin/flynn"
+    script.write_text(f'#!/bin/sh\nPYTHONPATH={ROOT} exec {ROOT}/.venv/bin/python -m controller.cli.main "$@"\n')
+    script.chmod(0o755)
+    known = tomllib.loads(node.run("cat", ".flynnrc"))["cluster"][0]
+    client.run("flynn", "cluster", "add", "-p", known["pin"], "-a", node.address, "lab", "flynn.test", known["key"])
+
+    def is_everywhere(app: str) -> bool:
+        return sum(job["state"] == "up" for job in json.loads(client.run("flynn", "-a", app, "ps", "--json"))) == 3
+
+    wait_until("every node serves", lambda: is_serving(second) and is_serving(third), 240)
+    wait_until("the platform is up", lambda: all(map(is_everywhere, ("controller", "gitreceive", "blobstore"))), 120)
+    client.run("bash", "-c", FIRST_PUSH)
+
+    cut_power([node])
+    wait_until("the store has a leader", lambda: "down" in second.run("hostd", "nodes"), 60)
+    began_s = time.monotonic()
+    assert "site" in client.run("flynn", "apps")
+    print(f"flynn failed over in {time.monotonic() - began_s:.1f} s")
+    assert time.monotonic() - began_s < 15
+    client.run("sh", "-c", "echo two >index.html && git commit -qam Two && git push flynn main", cwd="/root/site")
