@@ -57,7 +57,7 @@ def purge(arguments: argparse.Namespace) -> None:
     script = program.SOURCE / "vagrant" / "provision.sh"
     if not script.exists():
         raise Unavailable("this hostd runs from a checkout and is not installed", hint="run `make purge` there")
-    print(f"This stops every job and deletes {config.state_dir}, {config.cache_dir} and {program.SOURCE.parent}.")
+    print(f"This stops every job and deletes {config.state_dir}, {config.cache_dir} and {program.PREFIX}.")
     volumes = sorted(path.name for path in (config.state_dir / "volumes").glob("[!.]*"))
     print("These volumes are deleted and cannot be recovered:" if volumes else "This node has no volumes.")
     for name in volumes:
@@ -66,7 +66,7 @@ def purge(arguments: argparse.Namespace) -> None:
         print(f"{config.host_id} is still in its cluster: also run `hostd remove {config.host_id}` on another node.")
     _confirm(arguments, config)
     paths = {
-        "HOSTD_PREFIX": program.SOURCE.parent,
+        "HOSTD_PREFIX": program.PREFIX,
         "HOSTD_STATE_DIR": config.state_dir,
         "HOSTD_RUN_DIR": config.run_dir,
         "HOSTD_CACHE_DIR": config.cache_dir,
