@@ -307,9 +307,12 @@ class Switch:
         if self._has_systemd:
             self._set_systemd_program(id)
             await self._reload_systemd()
-            await run("hostd did not start", "systemctl", "restart", "hostd", timeout_s=HOSTD_START_S + _STOP_S)
+            await run("hostd did not stop", "systemctl", "stop", "hostd", timeout_s=HOSTD_START_S)
+        # Also under systemd, because `hostd up` starts a daemon outside the unit.
+        await asyncio.to_thread(background.stop_daemon, self._config, _STOP_S)
+        if self._has_systemd:
+            await run("hostd did not start", "systemctl", "start", "hostd", timeout_s=HOSTD_START_S + _STOP_S)
         else:
-            await asyncio.to_thread(background.stop_daemon, self._config, _STOP_S)
             await run("hostd did not start", program.directory(id) / "bin/hostd", "up", timeout_s=HOSTD_START_S)
 
     def _set_systemd_program(self, id: str | None) -> None:

@@ -545,7 +545,7 @@ def test_up_with_a_changed_program_replaces_the_system_and_no_app_feels_it(lab: 
     with Client(lab, DOMAIN) as client:
         done = lab.try_run(*make_up(tree))
     assert done.status == 0, done.text
-    assert "Restarting hostd" in done.text
+    assert "restarting hostd" in done.text
     system, apps = ids(before, SYSTEM), ids(before, ("faulty",))
     wait_until("every part of the system is new", lambda: not ids(jobs(lab), SYSTEM) & system, 40)
     assert ids(jobs(lab), ("faulty",)) == apps

@@ -41,7 +41,8 @@ def test_flynn_and_git_push_work_without_the_first_node(lab: Lab, node: Machine)
     client.run("flynn", "cluster", "add", "-p", known["pin"], "-a", node.address, "lab", "flynn.test", known["key"])
 
     def is_everywhere(app: str) -> bool:
-        return sum(job["state"] == "up" for job in json.loads(client.run("flynn", "-a", app, "ps", "--json"))) == 3
+        jobs = json.loads(client.run("flynn", "-a", app, "ps", "--json"))
+        return len([job for job in jobs if job["state"] == "up"]) == 3
 
     wait_until("every node serves", lambda: is_serving(second) and is_serving(third), 240)
     wait_until("the platform is up", lambda: all(map(is_everywhere, ("controller", "gitreceive", "blobstore"))), 120)
