@@ -164,7 +164,7 @@ def keep_ready(node: Machine) -> None:
     """Keep program, images and unpacked layers for new machines, unless others with the same libraries are kept."""
     image = Path("/", CACHE, "machine.img")
     stack = node.ask("api/hostd.sock", "/images/stack", Image).digest
-    kept, now = image.with_suffix(".txt"), f"{stack}\n{(ROOT / 'requirements.lock').read_text()}"
+    kept, now = image.with_suffix(".txt"), f"{stack}\n{node.run('readlink', '/opt/hostd/venv/libraries')}"
     if not image.exists() or not kept.exists() or kept.read_text() != now:
         make_begin(image, node=node)
         kept.write_text(now)
