@@ -148,12 +148,12 @@ class Rollout:
             await asyncio.sleep(_POLL_S)
             try:
                 attempt = await poll()
-            except Unavailable:
+            except ServiceError as error:  # whatever the new hostd says, the node may still roll back
                 silent_s = clock.monotonic_s() - heard_s
                 if silent_s > _RENEW_SILENT_S:
                     on_silence()
                 if silent_s > _UNREACHABLE_S:
-                    raise Internal(f"{failure}: the node has not answered for {_UNREACHABLE_S:g} s") from None
+                    raise Internal(f"{failure}: no status for {_UNREACHABLE_S:g} s: {error.message}") from error
                 continue
             heard_s = clock.monotonic_s()
             if attempt.id != request.id:

@@ -32,6 +32,7 @@ from hostd.client import Nodes
 from hostd.config import Config
 from hostd.node import mesh
 from hostd.node.membership import Membership
+from hostd.node.roster import read_nodes
 from hostd.types import ROUTED_PORTS, Node, NodeStatus
 
 log = logging.getLogger(__name__)
@@ -54,7 +55,7 @@ class Cluster:
         self._folder = config.api_socket.parent / "nodes"
         self._servers: dict[str, tuple[Node, asyncio.Server]] = {}
         self.records = Nodes(self._store)
-        self.nodes: dict[str, Node] = {}
+        self.nodes = read_nodes(config)  # the API listens before `open`, and must not tell a member that it is none
         self.membership = Membership(config, self._take)
         self._connections: WeakKeyDictionary[asyncio.WriteTransport, str] = WeakKeyDictionary()
         """The connections to and from other nodes' APIs, with the ID of that node."""
