@@ -16,7 +16,7 @@ import asyncio
 import os
 import socket
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
 from errno import ENODEV, ENXIO
@@ -39,6 +39,8 @@ from pyroute2.netlink.nfnetlink.nfctsocket import AsyncNFCTSocket, NFCTAttrTuple
 
 INNER_NAME = "eth0"
 _NETWORK_BITS_MIN = 8
+_GUEST_KINDS = ("bridge", "veth", "tun", "wireguard")
+"""The kinds of device behind which other software puts containers, virtual machines and VPN clients."""
 
 
 @contextmanager
@@ -205,6 +207,33 @@ class Links:
             return 0
         best = min(routes, key=lambda route: int(route.get("priority") or 0))
         return await self._mtu(int(best.get("oif")))
+
+    async def uplinks(self, addresses: Collection[str], ignored_prefix: str) -> frozenset[str]:
+        """Return the names of the devices that face other machines.
+
+        These are the devices with a default route or one of `addresses`, and all that are not of `_GUEST_KINDS`:
+        network cards, bonds and VLANs. Names with `ignored_prefix` are skipped, because a host has hundreds of them.
+        """
+        routes = await self._dump("route", family=socket.AF_INET, table=254)
+        assigned = await self._dump("addr", family=socket.AF_INET)
+        primary = {route.get("oif") for route in routes if route["dst_len"] == 0}
+        primary |= {entry["index"] for entry in assigned if entry.get("local") in addresses}
+        found = set()
+        for index, name in socket.if_nameindex():
+            if name == "lo" or name.startswith(ignored_prefix):
+                continue
+            if index in primary or await self._is_external(index, name):
+                found.add(name)
+        return frozenset(found)
+
+    async def _is_external(self, index: int, name: str) -> bool:
+        try:
+            links = await self._route.link("get", index=index)
+        except NetlinkError as error:
+            if error.code == ENODEV:  # deleted since it was listed
+                return False
+            raise KernelError(int(error.code), "RTM_GETLINK", name) from error
+        return links[0].get(("linkinfo", "kind")) not in _GUEST_KINDS
 
     async def mtu_of(self, device: str) -> int:
         """Return the MTU of a device, in bytes; 0 if there is none of that name."""

@@ -110,6 +110,9 @@ class Nat(Protocol):
     async def set_clients(self, clients: Iterable[Client]) -> None:
         """Replace the addresses with rules of their own."""
 
+    async def set_uplinks(self, devices: Iterable[str]) -> None:
+        """Replace the devices from which only replies and connections to published (DNAT) ports are forwarded."""
+
     async def remove_all(self) -> None:
         """Remove everything that is ours; nothing there is fine."""
 

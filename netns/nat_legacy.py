@@ -131,6 +131,11 @@ class LegacyNat:
                 rules.append(("PINNED", Rule(source=f"!{client.address}/32", matches=sender, target="DROP")))
         await self._refill(("METADATA", "STORE", "PINNED"), rules)
 
+    async def set_uplinks(self, devices: Iterable[str]) -> None:
+        """Rebuild the chain of uplinks in one commit."""
+        rules = [("UPLINKS", Rule(in_interface=device, target="FROM-UPLINK")) for device in sorted(set(devices))]
+        await self._refill(("UPLINKS",), rules)
+
     async def remove_all(self) -> None:
         """Remove hooks and chains of both tables."""
         await self._change("nat", lambda table: self._remove(table, _nat_base(self._config)))
@@ -311,6 +316,12 @@ def _filter_base(config: NatConfig) -> _Base:
             "FORWARD": (
                 Rule(in_interface=config.bridge, target="FROM-JOBS"),
                 Rule(out_interface=config.bridge, target="TO-JOBS"),
+                Rule(target="UPLINKS"),
+            ),
+            "FROM-UPLINK": (
+                Rule(matches=_ESTABLISHED, target="RETURN"),
+                Rule(matches=_TRANSLATED, target="RETURN"),
+                Rule(target="DROP"),
             ),
             "INPUT": (
                 Rule(in_interface=config.bridge, target="TO-HOST"),
@@ -335,7 +346,7 @@ def _filter_base(config: NatConfig) -> _Base:
                 Rule(target="DROP"),
             ),
         },
-        kept=("PUBLIC", "MEMBERS", "HOST-PORTS", "METADATA", "PINNED", "STORE", "PEERS"),
+        kept=("PUBLIC", "MEMBERS", "HOST-PORTS", "METADATA", "PINNED", "STORE", "PEERS", "UPLINKS"),
         hooks=(("FORWARD", Rule(target="FORWARD")), ("INPUT", Rule(target="INPUT"))),
     )
 

@@ -30,6 +30,8 @@ add set ip {name} store_clients {{ type ipv4_addr; }}
 add set ip {name} pinned_senders {{ type ether_addr; }}
 add set ip {name} pinned {{ type ether_addr . ipv4_addr; }}
 add set ip {name} flows {{ type ipv4_addr; size 65535; flags dynamic; }}
+add set ip {name} uplinks {{ type ifname; }}
+add chain ip {name} from_uplink
 add chain ip {name} from_jobs
 add chain ip {name} to_jobs
 add chain ip {name} jobs_to_host
@@ -47,6 +49,10 @@ add rule ip {name} postrouting ip saddr {subnet} oifname != "{bridge}" masquerad
 add rule ip {name} postrouting ip saddr {subnet} ip daddr {subnet} oifname "{bridge}" ct status dnat masquerade
 add rule ip {name} forwarding iifname "{bridge}" jump from_jobs
 add rule ip {name} forwarding oifname "{bridge}" jump to_jobs
+add rule ip {name} forwarding iifname @uplinks jump from_uplink
+add rule ip {name} from_uplink ct state established,related return
+add rule ip {name} from_uplink ct status dnat return
+add rule ip {name} from_uplink drop
 add rule ip {name} from_jobs ct state invalid drop
 add rule ip {name} from_jobs ether saddr @pinned_senders ether saddr . ip saddr != @pinned drop
 add rule ip {name} from_jobs ct state established,related accept
@@ -195,6 +201,10 @@ class NftNat:
             "pinned": [f"{client.mac} . {client.address}" for client in pinned],
         }
         self._refill(wanted)
+
+    async def set_uplinks(self, devices: Iterable[str]) -> None:
+        """Replace the set of uplinks in one transaction."""
+        self._refill({"uplinks": [f'"{device}"' for device in sorted(set(devices))]})
 
     def _refill(self, wanted: dict[str, list[str]]) -> None:
         commands = [f"flush set ip {self._config.name} {name}" for name in wanted]

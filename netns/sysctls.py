@@ -64,6 +64,11 @@ def ensure(wanted: Mapping[str, Wanted], memory: Path) -> dict[str, str]:
     return present | {name: read(name) or value for name, value in changes.items()}
 
 
+def original(name: str, memory: Path) -> str | None:
+    """Return a sysctl's value before `ensure` first changed it, or its current value if `ensure` never did."""
+    return _recall(memory).get(name, read(name))
+
+
 def restore(memory: Path) -> None:
     """Write back what `ensure` remembered and forget it; nothing remembered is fine."""
     for name, value in _recall(memory).items():

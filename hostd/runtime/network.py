@@ -161,10 +161,18 @@ class NetworkStep:
             await nat.set_members(self._members)
         await self._ensure_published(nat)
         await self._set_clients(nat)
+        await nat.set_uplinks(await self._uplinks(links))
         await links.ensure_bridge(self._config.bridge, self._gateway, self._mtu)
         sysctls.ensure(_wanted_sysctls(self._config), _memory_of(self._config))
         assert self._firewalls is not None
         await self._firewalls.ensure()
+
+    async def _uplinks(self, links: Links) -> frozenset[str]:
+        """Return the devices from which the host must not route; none if it was a router before hostd started."""
+        if sysctls.original("ipv4/ip_forward", _memory_of(self._config)) != "0":
+            return frozenset()
+        addresses = (self._config.host_ip, self._config.outside_ip)
+        return await links.uplinks(addresses, self._link_prefix) | {self._config.mesh_device}
 
     async def _set_clients(self, nat: Nat) -> None:
         await nat.set_clients(client for state in self._jobs.values() if (client := state.client()))

@@ -3,6 +3,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
 import socket
 import subprocess
 from collections.abc import AsyncIterator, Iterator
@@ -372,3 +373,71 @@ async def test_a_job_with_port_ranges_gets_no_port_outside_them(step: NetworkSte
     with pytest.raises(HostFull):
         await step.apply("one-too-many", ports, False)
     assert (await step.apply("without-ranges", (Port(),), False)).numbers == (55000,)
+
+
+@contextlib.contextmanager
+def attached_network(device: str, prefix: str) -> Iterator[int]:
+    """Attach a namespace at PREFIX.2 to the node's new veth `device` at PREFIX.1, and yield its fd."""
+    fds = namespaces.create()
+    try:
+        lab.ip("link", "add", device, "type", "veth", "peer", "eth0", "netns", f"/proc/{os.getpid()}/fd/{fds.netns_fd}")
+        lab.ip("addr", "add", f"{prefix}.1/24", "dev", device)
+        lab.ip("link", "set", device, "up")
+        with namespaces.inside(fds.netns_fd):
+            lab.ip("addr", "add", f"{prefix}.2/24", "dev", "eth0")
+            lab.ip("link", "set", "eth0", "up")
+            lab.ip("route", "add", "default", "via", f"{prefix}.1")
+        yield fds.netns_fd
+        lab.ip("link", "del", device)
+    finally:
+        for fd in fds:
+            os.close(fd)
+
+
+@pytest.fixture
+def private(outside: lab.Outside) -> Iterator[int]:
+    """A network behind the node, with a machine at 10.7.0.2. The outside routes to it through the node."""
+    with namespaces.inside(outside.netns_fd):
+        lab.ip("route", "add", "default", "via", lab.NODE)
+    with attached_network("private0", "10.7.0") as netns_fd:
+        yield netns_fd
+
+
+@pytest.mark.parametrize("was_router", [False, True])
+async def test_a_node_routes_for_its_neighbours_only_if_it_did_before(
+    config: Config, source: lab.Source, outside: lab.Outside, private: int, was_router: bool
+) -> None:
+    sysctls.write("ipv4/ip_forward", str(int(was_router)))
+    with lab.serve(7000, private):
+        for _ in range(2):  # a restarted hostd finds forwarding turned on
+            step = step_of(config, source)
+            await step.prepare()
+            await step.close()
+            with contextlib.nullcontext() if was_router else pytest.raises(TimeoutError):
+                outside.connect("10.7.0.2", 7000, lab.STRANGER, timeout_s=0.5).close()
+
+
+async def test_containers_of_other_software_keep_their_egress_and_published_ports(
+    private: int, step: NetworkStep, outside: lab.Outside
+) -> None:
+    run("nft add table ip other")
+    run("nft add chain ip other pre { type nat hook prerouting priority dstnat ; }")
+    run("nft add rule ip other pre tcp dport 8080 dnat to 10.7.0.2:7000")
+    with lab.serve(7000, private), lab.serve(7000, outside.netns_fd):
+        lab.connect(lab.STRANGER, 7000, private).close()
+        outside.connect(lab.NODE, 8080, lab.STRANGER).close()
+    run("nft delete table ip other")
+
+
+async def test_a_network_card_that_is_added_later_is_not_routed_from(
+    private: int, step: NetworkStep, outside: lab.Outside
+) -> None:
+    with attached_network("wire0", "10.8.0") as neighbour, lab.serve(7000, private):
+        lab.ip("addr", "flush", "dev", "wire0")
+        lab.ip("link", "add", "card0", "up", "link", "wire0", "type", "macvlan")  # stands for a second card
+        lab.ip("addr", "add", "10.8.0.1/24", "dev", "card0")
+        sysctls.write("ipv4/conf/wire0/arp_ignore", "1")
+        lab.connect("10.7.0.2", 7000, neighbour).close()
+        await step.prepare()
+        with pytest.raises(TimeoutError):
+            lab.connect("10.7.0.2", 7000, neighbour, timeout_s=0.5)
