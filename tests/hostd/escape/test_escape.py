@@ -112,7 +112,7 @@ OFF: dict[str, tuple[str, ...]] = {
     "unshare through the 32-bit door": ("seccomp",),
     "see a process of another job": ("pid",),
     "signal a process of another job": ("pid", "userns"),
-    "read another job's environment": ("pid", "userns"),
+    "read another job's environment": ("pid", *OWNER),
     "enter another job's root": ("pid", *OWNER),
     "ptrace a process of another job": ("pid", *RIGHTS),
     "read another process's memory": ("pid", *OWNER),
