@@ -21,6 +21,7 @@ from hostd.cli.command import add
 from hostd.cli.connect import local_config
 from hostd.config import Config
 from hostd.node import discovery_process, program, updates
+from hostd.node.identity import node_uuid
 from hostd.node.roster import read_nodes
 from hostd.node.updates import Attempt, UpdateRequest, UpdateStatus
 
@@ -42,7 +43,8 @@ class Rollout:
     def __init__(self, config: Config, store: Store) -> None:
         self._config, self._store = config, store
         self._own = config.host_id
-        self._others = sorted(read_nodes(config).keys() - {self._own})
+        self._uuids = {id: node.uuid for id, node in read_nodes(config).items()} | {self._own: node_uuid(config)}
+        self._others = sorted(self._uuids.keys() - {self._own})
         self._has_touched_platform = False
 
     async def update_cluster(self, node_ids: Sequence[str]) -> None:
@@ -101,7 +103,7 @@ class Rollout:
 
     async def _set_pending(self, node_id: str, target: str) -> None:
         """Record the program that a node switches to by itself; empty: none."""
-        key = updates.PENDING + node_id
+        key = updates.PENDING + self._uuids[node_id]  # a new machine may get the name of a removed node
         await switch.until_passes(
             "cannot write to the store",
             lambda: self._store.put(key, target.encode()) if target else self._store.delete(key),

@@ -22,6 +22,7 @@ from discovery.wire.call import Caller
 from discovery.wire.errors import Conflict, ServiceError
 from hostd.config import Config
 from hostd.node import program
+from hostd.node.identity import node_uuid
 from hostd.types import Strict
 from rootfs.store import try_lock, write_durably
 
@@ -30,7 +31,7 @@ log = logging.getLogger(__name__)
 CLUSTER_PROGRAM = "/update/program"
 """The ID of the last program whose rollout completed. A failed rollout returns to it."""
 PENDING = "/update/pending/"
-"""Below it, by node name, the ID of the program that a node must switch to as soon as it can."""
+"""Below it, by node UUID, the ID of the program that a node must switch to as soon as it can."""
 LOCK = "/update/lock"
 """The name of the node that is restarting, under a lease."""
 _INSTANCES = "/discoverd/instances/hostd/"
@@ -191,7 +192,7 @@ async def catch_up(config: Config) -> None:
     """Carry out each update that is recorded for this node below `PENDING`, until cancelled."""
     if not program.fingerprint():
         return
-    key = PENDING + config.host_id
+    key = PENDING + node_uuid(config)
     async with open_store(config) as store:
         async for event in store.watch(key):
             while event.is_current or (event.key == key and event.value):
