@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from typing import TypeVar
 
 import pytest
 
@@ -23,6 +24,7 @@ from tests.lab.observers import visitors
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
 
+T = TypeVar("T")
 LIMIT_S = 90
 HOSTD, STORE = "hostd/daemon.py", "discovery/daemon.py"
 FAIL = "raise RuntimeError('planted failure')"
@@ -50,8 +52,16 @@ def print_logs(cluster: Sequence[Machine]) -> Iterator[None]:
             print(machine.name, machine.try_run("sh", "-c", "cd /var/lib/hostd; tail -n 25 *.log").text)
 
 
+def ask(machine: Machine, socket: str, path: str, into: type[T]) -> T:
+    """Ask a daemon. A failure is an `AssertionError`, which `wait_until` retries."""
+    try:
+        return machine.ask(socket, path, into)
+    except ServiceError as error:
+        raise AssertionError(f"{machine.name}: {error.message}") from error
+
+
 def node_list(machine: Machine) -> list[NodeStatus]:
-    return machine.ask("api/hostd.sock", "/nodes", list[NodeStatus])
+    return ask(machine, "api/hostd.sock", "/nodes", list[NodeStatus])
 
 
 def make_checkout(machine: Machine, path: str, statement: str) -> None:
@@ -72,10 +82,7 @@ def run(machine: Machine, *command: str) -> Done:
 
 def programs(machine: Machine) -> tuple[str, str, str]:
     """Return the program of hostd, of the store's process, and the one that the node boots."""
-    try:
-        status = machine.ask("api/hostd.sock", "/update", UpdateStatus)
-    except ServiceError as error:
-        raise AssertionError(error.message) from error
+    status = ask(machine, "api/hostd.sock", "/update", UpdateStatus)
     store = machine.run("pgrep", "-af", "discovery[.]daemon").split("/programs/")[1][:12]
     return status.running, store, status.boot
 
@@ -83,7 +90,7 @@ def programs(machine: Machine) -> tuple[str, str, str]:
 def assert_whole(cluster: Sequence[Machine], program: str) -> None:
     for machine in cluster:
         assert programs(machine) == (program,) * 3, machine.name
-        assert machine.ask("discovery/discovery.sock", "/status", StoreStatus).leader_id
+        assert ask(machine, "discovery/discovery.sock", "/status", StoreStatus).leader_id
     assert all(node.is_up for node in node_list(cluster[0]))
 
 
@@ -124,6 +131,20 @@ def test_broken_program_is_rolled_back_on_every_node(cluster: Sequence[Machine],
     assert ("hostd did not start" if path == HOSTD else "the store exited") in done.err
     assert_whole(cluster, old)
     assert took_s < LIMIT_S
+
+
+def test_update_replaces_every_part_and_no_request_fails(cluster: Sequence[Machine]) -> None:
+    first = cluster[0]
+    old = programs(first)[0]
+    make_checkout(first, STORE, "pass")
+    with app_undisturbed(cluster):
+        assert run(first, "make", "up").status == 0
+        done = run(first, "hostd", "update")
+    new = programs(first)[0]
+    assert done.status == 0
+    assert f"The cluster runs program {new}." in done.out
+    assert new != old
+    assert_whole(cluster, new)
 
 
 def test_power_cut_during_an_update_boots_the_old_program(cluster: Sequence[Machine]) -> None:
