@@ -92,6 +92,12 @@ def _urls(text: str) -> str:
     return text
 
 
+def _mtu(text: str) -> int:
+    if (mtu := int(text)) and not 576 <= mtu <= 9000:
+        raise ValueError("0, or 576 to 9000")
+    return mtu
+
+
 def _between(low: int, high: int, kind: type[int] | type[float] = int) -> Callable[[str], int | float]:
     def parse(text: str) -> int | float:
         number = kind(text)
@@ -129,6 +135,7 @@ SETTINGS: tuple[Setting, ...] = (
     Setting("join_port", 1114, _PORT, "where new nodes are let in, while a token of `hostd token` is valid"),
     Setting("peer_port", 1115, _PORT, "where nodes announce a new address to each other; the same on all nodes"),
     Setting("mesh_port", 51820, _PORT, "where nodes on a mesh (`hostd token --mesh`) reach this one, by UDP"),
+    Setting("mesh_mtu", 0, _mtu, "the largest packet on the mesh, in bytes; 0: the default route's MTU minus 80"),
     Setting("port_low", 55000, _PORT, "lowest port given to a job that asks for any"),
     Setting("port_high", APP_PORTS.start - 1, _PORT, "highest such port; the ports above 56999 are reserved for apps"),
     Setting("default_registry", "", str, "the registry of images whose name does not say one; empty: none"),
@@ -191,6 +198,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     join_port: int
     peer_port: int
     mesh_port: int
+    mesh_mtu: int
     port_low: int
     port_high: int
     default_registry: str

@@ -32,7 +32,7 @@ from discovery.wire.version import VERSION
 from hostd import config as settings_of
 from hostd.api import Api
 from hostd.conditions import Conditions
-from hostd.config import Config
+from hostd.config import Config, kept_mesh
 from hostd.fencing import Fence
 from hostd.jobs.canary import Canary
 from hostd.jobs.checks import Checks
@@ -244,7 +244,8 @@ def _peers(config: Config, cluster: Cluster | None) -> Peers | None:
     port = remote.address_of(config.api_listen)[1]
     if cluster is None or not port:
         return None
-    return Peers(config.host_id, (config.host_ip, port), program.version(), lambda: cluster.nodes)
+    device = config.mesh_device if kept_mesh(config.state_dir) else ""
+    return Peers(config.host_id, (config.host_ip, port), program.version(), lambda: cluster.nodes, device)
 
 
 def _resolver(services: Services | None) -> Callable[[str], Awaitable[list[tuple[str, int]]]]:

@@ -13,8 +13,10 @@ Called by `hostd.runtime.network`.
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 import socket
+import struct
 import sys
 from collections.abc import AsyncIterator, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -38,6 +40,7 @@ from pyroute2.netlink.exceptions import NetlinkError
 from pyroute2.netlink.nfnetlink.nfctsocket import AsyncNFCTSocket, NFCTAttrTuple
 
 INNER_NAME = "eth0"
+_SIOCGIFMTU, _IFREQ_MTU = 0x8921, struct.Struct("16si20x")
 _NETWORK_BITS_MIN = 8
 _GUEST_KINDS = ("bridge", "veth", "tun", "wireguard")
 """The kinds of device behind which other software puts containers, virtual machines and VPN clients."""
@@ -58,6 +61,13 @@ def index_of(name: str) -> int:
         return socket.if_nametoindex(name)
     except OSError:
         return 0
+
+
+def device_mtu(name: str) -> int:
+    """Return the MTU of a device, in bytes; 0 if there is none of that name. Source: netdevice(7)."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket, suppress(OSError):
+        return int(_IFREQ_MTU.unpack(fcntl.ioctl(any_socket, _SIOCGIFMTU, _IFREQ_MTU.pack(name.encode(), 0)))[1])
+    return 0
 
 
 def mac_of(address: IPv4Address) -> str:
@@ -234,11 +244,6 @@ class Links:
                 return False
             raise KernelError(int(error.code), "RTM_GETLINK", name) from error
         return links[0].get(("linkinfo", "kind")) not in _GUEST_KINDS
-
-    async def mtu_of(self, device: str) -> int:
-        """Return the MTU of a device, in bytes; 0 if there is none of that name."""
-        index = index_of(device)
-        return await self._mtu(index) if index else 0
 
     async def _mtu(self, index: int) -> int:
         links = await self._route.link("get", index=index)

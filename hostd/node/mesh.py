@@ -18,11 +18,13 @@ from hostd.config import Config, kept_mesh
 from hostd.runtime import subnet
 from hostd.types import Node
 from netns.addresses import free_subnet
-from netns.links import index_of, open_links
+from netns.links import device_mtu, index_of, open_links
 from rootfs.store import write_durably
 
 _KEEPALIVE_S = 25
 """As often a node speaks to each other one, so that NAT between them does not forget the way; see wg(8)."""
+_OVERHEAD_BYTES = 80
+"""What wg-quick(8) subtracts from the MTU of the default route."""
 
 
 def is_up(config: Config) -> bool:
@@ -36,6 +38,10 @@ async def ensure(config: Config, nodes: Mapping[str, Node]) -> None:
     if own is None:
         return
     await _have_device(config, own)
+    async with open_links() as links:
+        mtu = config.mesh_mtu or (await links.egress_mtu() or 1500) - _OVERHEAD_BYTES
+    if device_mtu(config.mesh_device) != mtu:
+        await _run("ip", "link", "set", config.mesh_device, "mtu", str(mtu))
     known = dict(line.split("\t") for line in (await _run("wg", "show", config.mesh_device, "endpoints")).splitlines())
     said = ["[Interface]", f"PrivateKey = {config.mesh_key.read_text()}", f"ListenPort = {config.mesh_port}"]
     for node in nodes.values():
@@ -45,6 +51,16 @@ async def ensure(config: Config, nodes: Mapping[str, Node]) -> None:
             if known.get(node.mesh_key, "(none)") == "(none)":  # else it has seen itself where the node is now
                 said += [f"Endpoint = {node.endpoint}"]
     await _run("wg", "syncconf", config.mesh_device, "/dev/stdin", stdin="\n".join(said))
+
+
+async def set_route_mtu(device: str, address: str, mtu: int) -> None:
+    """Limit packets to one node to `mtu` bytes; 0 removes the limit. Raises `Unavailable`.
+
+    This covers running jobs too, whatever the MTU of their interface: this node answers a larger packet with ICMP
+    "fragmentation needed" (RFC 1191), which has only the bridge to cross.
+    """
+    limit = ("mtu", str(mtu)) if mtu else ()
+    await _run("ip", "route", "replace", str(IPv4Address(address)), "dev", device, *limit)
 
 
 async def _have_device(config: Config, address: IPv4Interface) -> None:

@@ -33,7 +33,7 @@ from netns import nat_legacy, nat_nft, sysctls
 from netns.addresses import AddressPool
 from netns.errors import Exhausted, KernelError
 from netns.firewalls import Firewalls
-from netns.links import Links, mac_of, open_links
+from netns.links import Links, device_mtu, mac_of, open_links
 from netns.nat import Client, Nat, NatConfig, Publication
 from netns.nat_backends import open_nat
 from netns.redirect import Redirects, redirect
@@ -149,7 +149,7 @@ class NetworkStep:
         if self._links is None:
             self._links = await self._open.enter_async_context(open_links())
         if not self._mtu:  # on a mesh, jobs' packets to other nodes have to fit into its own
-            mtus = await self._links.egress_mtu(), await self._links.mtu_of(self._config.mesh_device)
+            mtus = await self._links.egress_mtu(), device_mtu(self._config.mesh_device)
             self._mtu = min(filter(None, mtus), default=_DEFAULT_MTU)
         await self._ensure()
 

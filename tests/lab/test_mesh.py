@@ -32,6 +32,7 @@ def nodes(lab: Lab, node: Machine) -> Sequence[Machine]:
         joining = lab.add()
         if joining.name == "c":
             joining.run("nft", "-f", "-", stdin=NAT)
+            joining.run("sh", "-c", "mkdir -p /etc/hostd; echo 'mesh_mtu = 1400' >>/etc/hostd/hostd.toml")
         joining.run("sh", "-c", json.loads(node.run("hostd", "token", "--mesh", "--json"))["line"])
     return lab.machines()
 
@@ -53,8 +54,33 @@ def test_an_app_runs_on_all_nodes(nodes: Sequence[Machine]) -> None:
         wait_until(f"{each.name} serves", lambda each=each: is_serving(each), 30)  # type: ignore[misc]
 
 
+def test_mesh_mtu_applies_to_the_device_and_to_jobs(nodes: Sequence[Machine]) -> None:
+    for node, mtu in ((nodes[1], 1420), (nodes[2], 1400)):
+        assert f" mtu {mtu} " in node.run("ip", "link", "show", "hostd0wg")
+        assert int(node.run("hostd", "run", "--image", "stack", "--", "cat", "/sys/class/net/eth0/mtu")) == mtu
+
+
 def test_large_packets_pass_between_jobs(nodes: Sequence[Machine]) -> None:
-    _, near, far = nodes
+    assert_large_download(*nodes[1:])
+
+
+def test_mesh_adapts_to_a_path_that_drops_large_packets(lab: Lab, nodes: Sequence[Machine]) -> None:
+    def limits() -> list[int]:
+        return [node.run("ip", "route", "show", "dev", "hostd0wg").count(" mtu ") for node in nodes]
+
+    assert limits() == [0, 0, 0]
+    lab.nft("add chain bridge lab small { type filter hook forward priority -1 ; }")
+    try:
+        lab.nft("add rule bridge lab small iifname != outside oifname != outside udp length > 1380 drop")
+        wait_until("every route is limited", lambda: limits() == [2, 2, 2], 60)
+        assert_large_download(*nodes[1:])
+        nodes[1].run("flynn", "-a", "hello", "env", "set", "LARGE=" + "x" * 8000)
+    finally:
+        lab.nft("flush chain bridge lab small")
+    wait_until("the routes recover", lambda: limits() == [0, 0, 0], 90)
+
+
+def assert_large_download(near: Machine, far: Machine) -> None:
     id = far.run("hostd", "run", "-d", "-p", "--image", "stack", "--", "sh", "-c", BIG).strip()
     port = next(job["ports"][0] for job in json.loads(far.run("hostd", "ps", "--json")) if job["spec"]["id"] == id)
     get = f"curl -sS -m 20 --retry 5 --retry-connrefused http://{seen_by(near)['c'].address}:{port}/big | wc -c"

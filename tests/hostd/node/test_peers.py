@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
@@ -12,11 +13,12 @@ import pytest
 
 from discovery.wire import clock
 from hostd.conditions import Conditions, clock_condition, version_condition
-from hostd.node import peers
+from hostd.node import pathmtu, peers
 from hostd.node.peers import Peers
 from hostd.types import Node
 from tests.controller.conftest import eventually
 from tests.controller.fake_host import free_port
+from tests.netns import lab
 
 NODES = {name: Node(id=name, address=f"127.0.0.{number}") for number, name in enumerate("abc", 11)}
 _node: ContextVar[str] = ContextVar("node", default="")
@@ -74,6 +76,39 @@ async def test_the_node_with_another_program_reports_it_and_strangers_get_no_rep
             stranger.send(b'{"type": "_Probe", "nonce": 1}')
             with pytest.raises(ConnectionRefusedError):
                 stranger.recv(512)
+
+
+@pytest.mark.needs_root
+@pytest.mark.usefixtures("skews_s")
+async def test_path_that_drops_large_packets_is_reported_by_the_sender() -> None:
+    rules = """table ip path { chain in {
+        type filter hook input priority 0; ip saddr 127.0.0.11 ip daddr 127.0.0.12 ip length > 1410 drop; }; }"""
+    with lab.node():
+        lab.ip("link", "set", "lo", "mtu", "1500")
+        subprocess.run(["nft", "-f", "-"], input=rules, text=True, check=True)  # noqa: ASYNC221
+        async with probing(1113, a="1", b="1", c="1") as conditions:
+            await eventually("a reports the path", lambda: having(conditions, "mtu") == ["a"])
+            assert "from node a to b are dropped" in conditions["a"].current()[0].message
+            assert "to 1400" in conditions["a"].current()[0].hint
+            subprocess.run(["nft", "delete table ip path"], check=True)  # noqa: ASYNC221
+            await eventually("the condition clears", lambda: not having(conditions, "mtu"))
+
+
+def test_path_mtu_survives_two_lost_probes_and_follows_the_path() -> None:
+    search = pathmtu.Search()
+
+    def mtus(*limits: int) -> list[int]:
+        found = []
+        for limit in limits:
+            search.record([size for size in search.sizes(1420) if size <= limit])
+            found.append(search.mtu(1420))
+        return found
+
+    assert mtus(1420, 0, 1390, 1420) == [1420] * 4
+    assert mtus(1390, 1390, 1390) == [1420, 1420, 1380]
+    assert search.sizes(1420) == [1380, 1400]
+    assert mtus(1420, 1420) == [1400, 1420]
+    assert search.sizes(1420) == [1420]
 
 
 def test_without_a_majority_no_clock_is_blamed() -> None:
