@@ -33,10 +33,10 @@ from controller.scheduler.volumes import problem_of
 from discovery.types import KeyValue
 from discovery.wire.errors import Conflict, Internal, Invalid, NotFound, Unavailable
 from hostd.client import Nodes
-from hostd.types import MIB, NODES, Strict, VolumeRecord
+from hostd.types import MIB, NODES, UPDATES, Strict, VolumeRecord
 
 _OF_MACHINES = (
-    NODES.removesuffix("nodes/"), keys.DELETED, keys.EVENTS, keys.WAITING, keys.LEADER, ports.PREFIX,
+    NODES.removesuffix("nodes/"), keys.DELETED, keys.EVENTS, keys.WAITING, keys.LEADER, ports.PREFIX, UPDATES,
     PREFIX + BUCKET,  # two clusters in one folder would remove each other's blobs
 )  # fmt: skip
 

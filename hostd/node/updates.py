@@ -23,16 +23,16 @@ from discovery.wire.errors import Conflict, ServiceError
 from hostd.config import Config
 from hostd.node import program
 from hostd.node.identity import node_uuid
-from hostd.types import Strict
+from hostd.types import UPDATES, Strict
 from rootfs.store import try_lock, write_durably
 
 log = logging.getLogger(__name__)
 
-CLUSTER_PROGRAM = "/update/program"
+CLUSTER_PROGRAM = UPDATES + "program"
 """The ID of the last program whose rollout completed. A failed rollout returns to it."""
-PENDING = "/update/pending/"
+PENDING = UPDATES + "pending/"
 """Below it, by node UUID, the ID of the program that a node must switch to as soon as it can."""
-LOCK = "/update/lock"
+LOCK = UPDATES + "lock"
 """The name of the node that is restarting, under a lease."""
 _INSTANCES = "/discoverd/instances/hostd/"
 PROBE_S = 3.0
