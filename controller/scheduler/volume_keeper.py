@@ -9,6 +9,7 @@ A move has four steps. Each can be repeated, so a new leader continues where the
 4. The sealed original is deleted.
 
 A move that fails before step 3 is given up, and the original is renamed back as soon as its host answers.
+A replaced copy is deleted only while a host confirms that it has the current one, because it may be the last one left.
 """
 
 from __future__ import annotations
@@ -121,7 +122,8 @@ class VolumeKeeper:
                     await self._unseal(volume, *sealed[volume.id])
                 node_state = self._hosts.node_state(volume.host_id)
                 after = volume if volume.state == "new" else located(volume, inventory, node_state)
-                after = replace(after, obsolete=await self._delete_obsolete(volume))
+                if volume.state == "new" or volume.id in inventory.get(after.host_id, ()):
+                    after = replace(after, obsolete=await self._delete_obsolete(volume))
                 if after != volume and await self._store.swap_volumes((volume, after)):
                     log.info("volume %s on %s is %s", after.name_on_host, after.host_id or "no node", after.state)
             except ServiceError as error:

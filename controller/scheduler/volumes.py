@@ -60,9 +60,10 @@ def without_move(volume: VolumeRecord, error: str) -> VolumeRecord:
 
 
 def _renewed(volume: VolumeRecord, host_id: str, *, deletes_old: bool) -> VolumeRecord:
-    """Return the record of an empty volume that replaces `volume`."""
-    old = {volume.name_on_host: volume.host_id} if deletes_old and volume.host_id else {}
-    return replace(volume, id=new_volume_id(), host_id=host_id, state="new", error="", obsolete=volume.obsolete | old)
+    """Return the record of an empty volume that replaces `volume`. Without `deletes_old`, every older copy stays."""
+    old = {volume.name_on_host: volume.host_id} if volume.host_id else {}
+    obsolete = volume.obsolete | old if deletes_old else {}
+    return replace(volume, id=new_volume_id(), host_id=host_id, state="new", error="", obsolete=obsolete)
 
 
 class Volumes:
@@ -177,7 +178,8 @@ class Volumes:
                 cancel = f"flynn volume move {name} {volume.host_id} cancels that"
                 raise Conflict(f"volume {name} is being moved to node {volume.move.host_id}", hint=cancel)
             is_reachable = volume.state != "missing" and self._hosts.node_state(volume.host_id) == "up"
-            if await self._store.swap_volumes((volume, _renewed(volume, "", deletes_old=is_reachable))):
+            renewed = _renewed(volume, "", deletes_old=is_reachable or not volume.has_data)
+            if await self._store.swap_volumes((volume, renewed)):
                 return
         raise Conflict(f"volume {name} changes too fast", retry=True)
 

@@ -229,3 +229,42 @@ async def test_deleting_an_app_does_not_wait_for_a_removed_node(
     async with asyncio.timeout(30):
         while await store.volumes(shop.id):
             await asyncio.sleep(0.05)
+
+
+async def test_copy_of_an_abandoned_move_is_kept_until_the_original_is_back(
+    cluster: Cluster, client: ControllerClient, shop: App
+) -> None:
+    (original,) = cluster.two.volumes
+    cluster.one.pull_may_end.clear()
+    await client.move_volume("shop", "data", "one")
+    await eventually("it is being copied", lambda: cluster.one.pulls)
+    copy = "shop.data+" + cluster.one.pulls[0].name.rpartition(".")[2]
+    cluster.one.volumes.add(copy)  # the copy is complete, but the source fails before the switch
+    await cluster.stop_two()
+    await until_volume(client, lambda volume: not volume.moving_to)
+    await asyncio.sleep(5 * keeper.SURVEY_S)  # what must not happen has this long to happen
+    assert cluster.one.volumes == {copy}
+    await cluster.start_two()
+    await eventually("it runs on the original", lambda: mounted(cluster.two) == [original])
+    await eventually("the copy is deleted", lambda: not cluster.one.volumes)
+
+
+async def test_original_is_kept_if_the_target_is_lost_right_after_a_move(
+    cluster: Cluster, client: ControllerClient, shop: App
+) -> None:
+    await client.move_volume("shop", "data", "one")
+    await eventually("it runs on node one", lambda: mounted(cluster.one))
+    await eventually("the original is deleted", lambda: not cluster.two.volumes)
+    cluster.two.pull_may_end.clear()
+    await client.move_volume("shop", "data", "two")
+    await eventually("it is being copied back", lambda: cluster.two.pulls)
+    cluster.one.has_stuck_volumes = True
+    cluster.two.pull_may_end.set()
+    await until_volume(client, lambda volume: volume.host_id == "two")
+    await cluster.stop_two()
+    await until_waiting(client, "which is down")
+    cluster.one.has_stuck_volumes = False
+    await client.reset_volume("shop", "data")
+    await eventually("it runs on a new volume", lambda: mounted(cluster.one))
+    await asyncio.sleep(5 * keeper.SURVEY_S)
+    assert cluster.two.pulls[0].name in cluster.one.volumes
