@@ -428,8 +428,8 @@ async def _followed(follow: Callable[[], AsyncIterator[T]]) -> AsyncIterator[T]:
 
 
 def _common_volumes(processes: Iterable[ProcessType]) -> tuple[VolumeMount, ...]:
-    """Return the volumes that all process types have, and so those that the app gets later."""
-    first, *others = [process.volumes for process in processes] or [()]
+    """Return the volumes that a new process type gets: those that all types have, other than the global ones."""
+    first, *others = [process.volumes for process in processes if not process.is_global] or [()]
     return tuple(volume for volume in first if all(volume in volumes for volumes in others))
 
 

@@ -259,11 +259,14 @@ class Api:
     async def _with_app_settings(self, app: App, ref: ReleaseRef) -> Release:
         """Return the release to make current. An earlier one is copied, with the app's present volumes and limits.
 
-        Raises `Conflict` if that earlier release failed, or `ReleaseOutdated`.
+        Raises `Conflict` if that earlier release failed, `ReleaseOutdated`, or `Invalid` (a volume would be empty).
         """
         release = await self.store.release(app.id, ref.release_id)
         current = await self._current(app) if app.release_id else None
-        if current is None or release.number >= current.number or not release.artifact_ids:
+        if current is None or release.number == current.number or not release.artifact_ids:
+            return release
+        if release.number > current.number:
+            await self.volumes.check_release(app, release)  # a volume may have got data since it was created
             return release
         admit.check_base(ref, app)
         for each in await self.store.history(app.id):
@@ -277,6 +280,7 @@ class Api:
             rollback_to=release.rollback_to or release.number,
             created_at=clock.now_s(),
         )
+        await self.volumes.check_release(app, copy)
         return await self.store.create_release(copy)
 
     async def get_release(self, call: Call) -> Release:

@@ -24,8 +24,9 @@ def processes(old: Release, current: Release) -> dict[str, ProcessType]:
     """Return the process types of `old` with the settings of `current`.
 
     A type that `current` lacks keeps its own limits and volumes, and gains the volumes that all current types share.
+    Global types are left out of that sharing, because their volumes are separate on each node.
     """
-    first, *others = [process.volumes for process in current.processes.values()] or [()]
+    first, *others = [process.volumes for process in current.processes.values() if not process.is_global] or [()]
     shared = tuple(mount for mount in first if all(mount in mounts for mounts in others))
     found = {}
     for type, process in old.processes.items():
@@ -33,6 +34,8 @@ def processes(old: Release, current: Release) -> dict[str, ProcessType]:
             found[type] = replace(
                 now, args=process.args, env=process.env, user=process.user, working_dir=process.working_dir
             )
+        elif process.is_global:
+            found[type] = process
         else:
             own = tuple(mount for mount in process.volumes if all(mount.path != each.path for each in shared))
             found[type] = replace(process, volumes=shared + own)

@@ -140,7 +140,10 @@ class Volumes:
     # checks before a release is created or deployed
 
     async def check_release(self, app: App, release: Release) -> None:
-        """Raise `Invalid` if a volume would change between one in the cluster and one per node, and so appear empty."""
+        """Raise `Invalid` if a volume would be, or change between, one in the cluster and one per node.
+
+        Either way, a process would find it empty.
+        """
         current = await self._current(app)
         before, after = owned.per_node_volumes(current), owned.per_node_volumes(release)
         with_data = {name for name, each in (await self._store.volumes(app.id)).items() if each.has_data}
@@ -151,6 +154,14 @@ class Volumes:
                 f"volume {name} would start empty: a global process type has a separate volume on each node",
                 hint=f"flynn volume remove {name}, change the process type, then add a volume with another name",
             )
+        for type, process in sorted(release.processes.items()):
+            if not process.is_global and (shared := after & {mount.name for mount in process.volumes}):
+                name = min(shared).removeprefix(f"{app.id}.")
+                raise Invalid(
+                    f"a global process type has a separate volume {name} on each node, "
+                    f"so {type} would start on an empty one whenever it moves",
+                    hint="give each its own volume: flynn volume add NAME:PATH --type TYPE",
+                )
 
     async def check_deployable(self, app: App, release: Release, started: Mapping[str, int]) -> None:
         """Raise `VolumeUnavailable` if a process that has to run needs a lost volume; waiting would not help."""

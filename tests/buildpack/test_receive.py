@@ -154,6 +154,7 @@ async def test_a_new_process_type_has_the_volumes_that_all_have(server: Server) 
         VolumeMount(name="l", path="/l"),
     )
     before = {"web": ProcessType(volumes=(logs, data)), "old": ProcessType(volumes=(data,))}
+    before["agent"] = ProcessType(is_global=True)
     server.controller.current[app.id] = Release(id="r", app_id=app.id, number=1, artifact_ids=(), processes=before)
     git = server.git()
     await git.commit({**SITE, "Procfile": "worker: sleep 1\n"})

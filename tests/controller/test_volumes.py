@@ -268,3 +268,33 @@ async def test_original_is_kept_if_the_target_is_lost_right_after_a_move(
     await eventually("it runs on a new volume", lambda: mounted(cluster.one))
     await asyncio.sleep(5 * keeper.SURVEY_S)
     assert cluster.two.pulls[0].name in cluster.one.volumes
+
+
+async def test_global_and_ordinary_process_types_cannot_share_a_volume(client: ControllerClient, shop: App) -> None:
+    logs = (VolumeMount(name="logs", path="/logs"),)
+    processes = {"web": ProcessType(volumes=logs), "agent": ProcessType(volumes=logs, is_global=True)}
+    with pytest.raises(Invalid, match="web would start on an empty one"):
+        await new_release(client, shop, processes=processes)
+
+
+@pytest.mark.parametrize("agent_volumes", [(), (DATA,)])
+async def test_rollback_to_a_release_with_a_global_process_type_keeps_the_data(
+    host: FakeHost, client: ControllerClient, agent_volumes: tuple[VolumeMount, ...]
+) -> None:
+    app = await client.create_app(NewApp(name="shop"))
+    agent = ProcessType(args=("serve",), volumes=agent_volumes, is_global=True)
+    old = await new_release(client, app, processes={"web": ProcessType(args=("serve",)), "agent": agent})
+    current = await new_release(client, app, processes=WEB)
+
+    async def deploy(new: NewDeployment) -> None:
+        deployment = await client.create_deployment("shop", new)
+        assert [event.status async for event in client.deployment_events(deployment.id)][-1] == "complete"
+
+    await deploy(NewDeployment(release_id=current.id, processes={"web": 1}))
+    (original,) = mounted(host)
+    if agent_volumes:
+        with pytest.raises(Invalid, match="would start empty"):
+            await deploy(NewDeployment(release_id=old.id))
+    else:
+        await deploy(NewDeployment(release_id=old.id))
+    assert set(mounted(host)) == {original}
