@@ -51,7 +51,7 @@ class Restore:
         self._records = ControllerStore(sockets.store)
         self._routes = Routes(sockets.store)
 
-    async def make_room(self, backup_id: str, *, may_remove: bool) -> None:
+    async def make_room(self, backup_id: str, records: Sequence[Record], *, may_remove: bool) -> None:
         """Remove the apps that are there, which only an earlier try may have left. Raises `Conflict`."""
         mark = await self._store.get(MARK)
         apps = [app for app in await self._records.apps() if not is_system(app)]
@@ -61,6 +61,8 @@ class Restore:
                 f"this cluster has {len(apps)} apps: {names}",
                 hint="restore on a fresh one, or have them removed with all their data: --remove-apps",
             )
+        if not may_remove:
+            await self._spare_originals(records)
         for app in apps:
             await self._records.delete_app(app)
             await self._routes.remove_owned(app.id)
@@ -69,6 +71,16 @@ class Restore:
         while (await self._store.range(keys.DELETED)).items:
             await asyncio.sleep(_LOOK_S)
         await self._store.put(MARK, backup_id.encode())
+
+    async def _spare_originals(self, records: Sequence[Record]) -> None:
+        """Drop the records that still have the backup's volume IDs, so that deleting their apps leaves the data.
+
+        A machine of the old cluster may have joined with these volumes, and they are newer than the backup.
+        """
+        for saved in volumes_of(records).values():
+            current = (await self._records.volumes(saved.app_id)).get(f"{saved.app_id}.{saved.name}")
+            if current and current.id == saved.id:
+                await self._store.delete(keys.volume(saved.app_id, saved.name))
 
     async def take_over(self, records: Sequence[Record], *, has_new_keys: bool = False) -> None:
         """Start the platform with the old cluster's domain, and with its keys and certificate or with new ones."""
@@ -157,10 +169,10 @@ async def restore(
     say(f"{path} is whole; {index}" + "".join(f"\nmissing: {what}" for what in index.missing))
     async with rootcommand.opened(run_dir) as sockets:
         work = Restore(sockets)
-        await work.make_room(index.id, may_remove=may_remove)
         with archive.contents(path, identity) as contents:
             _, pieces = next(contents)
             records = [msgspec.json.decode(line, type=Record) for line in b"".join(pieces).splitlines()]
+            await work.make_room(index.id, records, may_remove=may_remove)
             await work.take_over(records, has_new_keys=has_new_keys)
             await work.record(records)
             await work.fill(records, contents)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 from collections.abc import AsyncIterator
@@ -13,16 +14,18 @@ import pytest
 from controller import keys
 from controller.backup import archive
 from controller.backup.encryption import encrypting
-from controller.backup.restore import Restore
+from controller.backup.restore import MARK, Restore
 from controller.backup.save import Record, lasting, volumes_of
 from controller.rootcommand import Sockets
+from controller.scheduler import removal
 from controller.store import ControllerStore, encode
-from controller.types import Artifact
+from controller.types import Artifact, NewApp
 from discovery.client import Services
 from discovery.types import KeyValue
 from discovery.wire.errors import Invalid
 from hostd.client import HostClient
 from hostd.types import Layer, VolumeRecord
+from tests.controller.client import ControllerClient
 from tests.controller.conftest import Discovery
 from tests.controller.fake_host import DIGEST, FakeHost
 
@@ -115,6 +118,28 @@ async def test_what_ran_in_an_image_of_the_old_platform_runs_in_this_ones(
         await Restore(Sockets(discovery.folder, hostd, store.raw, services)).record(records)
     assert [layer.digest for layer in (await store.artifact(stack.id)).layers] == [DIGEST]
     assert await store.artifact(own.id) == own
+
+
+async def test_repeating_a_restore_deletes_its_uploads_but_not_the_original_volumes(
+    discovery: Discovery,
+    host: FakeHost,
+    client: ControllerClient,
+    store: ControllerStore,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(removal, "TURN_S", 0.1)
+    app = await client.create_app(NewApp(name="shop"))
+    original = VolumeRecord(app_id=app.id, app_name="shop", name="data", id="0" * 16, host_id=host.id, state="ready")
+    saved = msgspec.structs.replace(original, name="logs", id="1" * 16)
+    uploaded = msgspec.structs.replace(saved, id="2" * 16)
+    host.volumes |= {original.name_on_host, uploaded.name_on_host}
+    assert await store.swap_volumes((None, original), (None, uploaded))
+    await store.raw.put(MARK, b"backup")
+    records = [Record(keys.volume(app.id, each.name), encode(each)) for each in (original, saved)]
+    async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
+        work = Restore(Sockets(discovery.folder, hostd, store.raw, services))
+        await asyncio.wait_for(work.make_room("backup", records, may_remove=False), 60)
+    assert host.volumes == {original.name_on_host}
 
 
 def age_key(path: Path) -> str:
