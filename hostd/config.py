@@ -63,6 +63,10 @@ def _subnet(text: str) -> str:
     return str(network)
 
 
+def _networks(text: str) -> str:
+    return ",".join(str(ipaddress.IPv4Network(part.strip())) for part in text.split(",")) if text else ""
+
+
 def _address(text: str) -> str:
     return str(ipaddress.IPv4Address(text)) if text else ""
 
@@ -122,6 +126,12 @@ SETTINGS: tuple[Setting, ...] = (
     Setting("host_ip", "", _address, "the address that others reach this host at; empty asks the default route"),
     Setting("bridge", "hostd0", _BRIDGE, "the bridge that jobs hang on"),
     Setting("subnet", "", _subnet, "the addresses of jobs; empty: hostd looks for a free range and keeps it"),
+    Setting(
+        "blocked_networks",
+        "",
+        _networks,
+        "comma-separated IPv4 networks that jobs cannot connect to; nodes' published ports stay reachable",
+    ),
     Setting("nat_backend", "auto", _BACKEND, "nft, legacy (python-iptables), or auto"),
     Setting("nat_name", "hostd", _NAT_NAME, "name of our nftables table, or prefix of our iptables chains"),
     Setting("cgroup_parent", "hostd", _NAME, "our directory under each cgroup controller"),
@@ -191,6 +201,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     host_ip: str
     bridge: str
     subnet: str
+    blocked_networks: str
     nat_backend: str
     nat_name: str
     cgroup_parent: str

@@ -17,6 +17,11 @@ Transport = Literal["tcp", "udp"]
 
 METADATA = ("169.254.0.0/16", "168.63.129.16/32", "100.100.100.200/32")
 """Where clouds serve a machine's secrets (most of them link-local, Azure, Alibaba); jobs need a permission."""
+JOB_SOURCE_PORTS = range(16384, 32768)
+"""The source ports of jobs' TCP and UDP traffic after NAT. Other nodes use them to tell a job from its host.
+
+The range is below Linux's default ephemeral range and must be the same on all nodes.
+"""
 _JOB_ID = re.compile(r"[a-z0-9][a-z0-9.-]{0,62}")
 _NAME = re.compile(r"[a-z][a-z0-9_]{0,14}")
 
@@ -63,7 +68,10 @@ class NatConfig:
     of this host, and a port); any other port of the host only if published. Nobody but they and the host reaches the
     gateway's address. `guarded_ports` (tcp) of other members are closed to all jobs, `member_ports` (tcp) of this
     host to all but members. A job has at most `flows_max` tracked flows that it began itself: the machine's table of
-    them is shared by all.
+    them is shared by all, and so are `JOB_SOURCE_PORTS`.
+
+    Jobs of other members reach only this host's published ports. Jobs of this host cannot open connections to
+    `blocked_networks`, except to members' addresses.
     """
 
     name: str
@@ -73,7 +81,8 @@ class NatConfig:
     store: tuple[IPv4Address, int] | None = None
     guarded_ports: tuple[int, ...] = ()
     member_ports: tuple[int, ...] = ()
-    flows_max: int = 16384
+    blocked_networks: tuple[IPv4Network, ...] = ()
+    flows_max: int = len(JOB_SOURCE_PORTS) // 2
 
     def __post_init__(self) -> None:
         if not _NAME.fullmatch(self.name) or not re.fullmatch(r"[a-zA-Z0-9_.-]{1,15}", self.bridge):

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from netns.errors import KernelError
-from netns.nat import METADATA, Backend, Client, NatConfig, Publication, Transport
+from netns.nat import JOB_SOURCE_PORTS, METADATA, Backend, Client, NatConfig, Publication, Transport
 
 _LOCK = Path("/run/xtables.lock")
 _LOCK_TIMEOUT_S = 10.0
@@ -55,6 +55,7 @@ _REPLIES = (
     Rule(matches=(("conntrack", "ctstate", "RELATED"),), target="ACCEPT"),
 )
 """Narrower than `_ESTABLISHED`: a removed member's open connections must end, so its packets are checked again."""
+_REFUSALS = (Rule(protocol="tcp", target="REJECT", target_options={"reject-with": "tcp-reset"}), Rule(target="REJECT"))
 _TRANSLATED = (("conntrack", "ctstate", "DNAT"),)  # a virtual state; `--ctstatus` does not get through python-iptables
 _TO_LOCAL = (("addrtype", "dst-type", "LOCAL"),)
 
@@ -100,7 +101,10 @@ class LegacyNat:
                 ("PEERS", Rule(destination=f"{address}/32", protocol="tcp", number=number, **closed))  # type: ignore[arg-type]
                 for address in wanted
             ]
-        await self._refill(("MEMBERS", "PEERS"), rules)
+        for address in wanted:
+            rules.append(("PEERS", Rule(destination=f"{address}/32", target="TO-PEER")))
+            rules.append(("PEER-JOBS", Rule(source=f"{address}/32", target="REFUSE")))
+        await self._refill(("MEMBERS", "PEERS", "PEER-JOBS"), rules)
 
     async def _refill(self, chains: Iterable[str], rules: list[tuple[str, Rule]]) -> None:
         def change(table: Any) -> None:
@@ -294,10 +298,14 @@ class _Base:
 
 def _nat_base(config: NatConfig) -> _Base:
     subnet, bridge = str(config.subnet), config.bridge
+    masquerade = functools.partial(Rule, source=subnet, out_interface=f"!{bridge}", target="MASQUERADE")
+    job_ports = {"to-ports": f"{JOB_SOURCE_PORTS[0]}-{JOB_SOURCE_PORTS[-1]}"}
     return _Base(
         chains={
             "EGRESS": (
-                Rule(source=subnet, out_interface=f"!{bridge}", target="MASQUERADE"),
+                masquerade(protocol="tcp", target_options=job_ports),
+                masquerade(protocol="udp", target_options=job_ports),
+                masquerade(),
                 Rule(source=subnet, destination=subnet, out_interface=bridge, matches=_TRANSLATED, target="MASQUERADE"),
             )
         },
@@ -327,9 +335,13 @@ def _filter_base(config: NatConfig) -> _Base:
                 Rule(in_interface=config.bridge, target="TO-HOST"),
                 Rule(in_interface="!lo", destination=f"{config.subnet[1]}/32", target="DROP"),
                 Rule(in_interface="!lo", target="HOST-PORTS"),
+                _from_job_ports("tcp"),
+                _from_job_ports("udp"),
                 *(Rule(in_interface="!lo", protocol="tcp", number=n, target="GUARD") for n in config.member_ports),
             ),
-            "FROM-JOBS": _from_jobs(str(config.subnet), config.bridge, _too_many(config)),
+            "FROM-JOBS": _from_jobs(config, _too_many(config)),
+            "TO-PEER": (*(Rule(protocol=p, target="ACCEPT") for p in ("tcp", "udp", "icmp")), Rule(target="DROP")),
+            "REFUSE": _REFUSALS,
             "TO-JOBS": (
                 *_REPLIES,
                 Rule(matches=_TRANSLATED, target="PUBLIC"),
@@ -346,7 +358,7 @@ def _filter_base(config: NatConfig) -> _Base:
                 Rule(target="DROP"),
             ),
         },
-        kept=("PUBLIC", "MEMBERS", "HOST-PORTS", "METADATA", "PINNED", "STORE", "PEERS", "UPLINKS"),
+        kept=("PUBLIC", "MEMBERS", "HOST-PORTS", "METADATA", "PINNED", "STORE", "PEERS", "PEER-JOBS", "UPLINKS"),
         hooks=(("FORWARD", Rule(target="FORWARD")), ("INPUT", Rule(target="INPUT"))),
     )
 
@@ -356,7 +368,15 @@ def _too_many(config: NatConfig) -> Rule:
     return Rule(matches=(("connlimit", "connlimit-above", str(config.flows_max)),), target="DROP")
 
 
-def _from_jobs(subnet: str, bridge: str, too_many: Rule) -> tuple[Rule, ...]:
+def _from_job_ports(protocol: Transport) -> Rule:
+    """Return the rule that refuses a new flow if it comes from a job of another member."""
+    source_ports = (protocol, "sport", f"{JOB_SOURCE_PORTS[0]}:{JOB_SOURCE_PORTS[-1]}")
+    matches = (source_ports, ("conntrack", "ctstate", "NEW"))
+    return Rule(in_interface="!lo", protocol=protocol, matches=matches, target="PEER-JOBS")
+
+
+def _from_jobs(config: NatConfig, too_many: Rule) -> tuple[Rule, ...]:
+    subnet, bridge = config.subnet, config.bridge
     return (
         Rule(matches=(("conntrack", "ctstate", "INVALID"),), target="DROP"),
         Rule(target="PINNED"),
@@ -367,6 +387,7 @@ def _from_jobs(subnet: str, bridge: str, too_many: Rule) -> tuple[Rule, ...]:
         Rule(out_interface=bridge, target="DROP"),
         *(Rule(destination=address, target=target) for address in METADATA for target in ("METADATA", "DROP")),
         Rule(target="PEERS"),
+        *(Rule(destination=str(network), target="REFUSE") for network in config.blocked_networks),
         Rule(target="ACCEPT"),
     )
 
@@ -390,8 +411,7 @@ def _to_host(config: NatConfig, too_many: Rule) -> tuple[Rule, ...]:
         *store,
         Rule(target="HOST-PORTS"),
         Rule(protocol="icmp", matches=(("icmp", "icmp-type", "echo-request"),), target="ACCEPT"),
-        Rule(protocol="tcp", target="REJECT", target_options={"reject-with": "tcp-reset"}),
-        Rule(target="REJECT"),
+        Rule(target="REFUSE"),
     )
 
 

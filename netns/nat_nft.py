@@ -16,7 +16,7 @@ from ipaddress import IPv4Address
 from typing import Any
 
 from netns.errors import KernelError
-from netns.nat import METADATA, Backend, Client, NatConfig, Publication, Transport
+from netns.nat import JOB_SOURCE_PORTS, METADATA, Backend, Client, NatConfig, Publication, Transport
 from netns.syscalls import Nftables
 
 _SKELETON = """
@@ -35,6 +35,7 @@ add chain ip {name} from_uplink
 add chain ip {name} from_jobs
 add chain ip {name} to_jobs
 add chain ip {name} jobs_to_host
+add chain ip {name} refuse
 add chain ip {name} to_host_ports
 add chain ip {name} prerouting {{ type nat hook prerouting priority dstnat; policy accept; }}
 add chain ip {name} output {{ type nat hook output priority -100; policy accept; }}
@@ -45,6 +46,8 @@ flush table ip {name}
 add rule ip {name} prerouting fib daddr type local dnat ip to meta l4proto . th dport map @published
 add rule ip {name} output ip daddr != 127.0.0.0/8 fib daddr type local \
     dnat ip to meta l4proto . th dport map @published
+add rule ip {name} postrouting ip saddr {subnet} oifname != "{bridge}" meta l4proto {{ tcp, udp }} \
+    masquerade to :{job_ports}
 add rule ip {name} postrouting ip saddr {subnet} oifname != "{bridge}" masquerade
 add rule ip {name} postrouting ip saddr {subnet} ip daddr {subnet} oifname "{bridge}" ct status dnat masquerade
 add rule ip {name} forwarding iifname "{bridge}" jump from_jobs
@@ -62,6 +65,9 @@ add rule ip {name} from_jobs oifname "{bridge}" ct status dnat accept
 add rule ip {name} from_jobs oifname "{bridge}" drop
 add rule ip {name} from_jobs ip daddr {{ {metadata} }} ip saddr != @metadata_readers drop
 {guard}
+add rule ip {name} from_jobs ip daddr @members meta l4proto {{ tcp, udp, icmp }} accept
+add rule ip {name} from_jobs ip daddr @members drop
+{blocked}
 add rule ip {name} from_jobs accept
 add rule ip {name} to_jobs ct direction reply accept
 add rule ip {name} to_jobs ct state related accept
@@ -71,6 +77,8 @@ add rule ip {name} to_jobs drop
 add rule ip {name} input iifname "{bridge}" jump jobs_to_host
 add rule ip {name} input iifname != "lo" ip daddr {gateway} drop
 add rule ip {name} input iifname != "lo" meta l4proto . th dport @host_ports jump to_host_ports
+add rule ip {name} input iifname != "lo" ct state new ip saddr @members meta l4proto {{ tcp, udp }} \
+    th sport {job_ports} jump refuse
 {member_ports}
 add rule ip {name} jobs_to_host ether saddr @pinned_senders ether saddr . ip saddr != @pinned drop
 add rule ip {name} jobs_to_host ct state established,related accept
@@ -80,8 +88,9 @@ add rule ip {name} jobs_to_host ip daddr {gateway} meta l4proto {{ tcp, udp }} t
 {store}
 add rule ip {name} jobs_to_host meta l4proto . th dport @host_ports accept
 add rule ip {name} jobs_to_host icmp type echo-request accept
-add rule ip {name} jobs_to_host meta l4proto tcp reject with tcp reset
-add rule ip {name} jobs_to_host reject
+add rule ip {name} jobs_to_host jump refuse
+add rule ip {name} refuse meta l4proto tcp reject with tcp reset
+add rule ip {name} refuse reject
 add rule ip {name} to_host_ports ct direction reply accept
 add rule ip {name} to_host_ports ct state related accept
 add rule ip {name} to_host_ports meta l4proto . th dport @public accept
@@ -93,6 +102,7 @@ add rule ip {name} to_host_ports drop
 
 _STORE = "add rule ip {name} jobs_to_host ip saddr @store_clients ip daddr {address} tcp dport {port} accept"
 _MEMBER_PORTS = 'add rule ip {name} input iifname != "lo" tcp dport {{ {ports} }} jump to_host_ports'
+_BLOCKED = "add rule ip {name} from_jobs ip daddr {network} jump refuse"
 _GUARD = "add rule ip {name} from_jobs ip daddr @members tcp dport {{ {ports} }} reject with tcp reset"
 
 
@@ -115,6 +125,8 @@ class NftNat:
             store=_STORE.format(name=name, address=store[0], port=store[1]) if store else "",
             guard=_GUARD.format(name=name, ports=", ".join(map(str, guarded))) if guarded else "",
             member_ports=_MEMBER_PORTS.format(name=name, ports=", ".join(map(str, of_members))) if of_members else "",
+            blocked="\n".join(_BLOCKED.format(name=name, network=network) for network in self._config.blocked_networks),
+            job_ports=f"{JOB_SOURCE_PORTS[0]}-{JOB_SOURCE_PORTS[-1]}",
             bridge=self._config.bridge,
             subnet=self._config.subnet,
             gateway=self._config.subnet[1],

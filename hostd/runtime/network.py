@@ -34,7 +34,7 @@ from netns.addresses import AddressPool
 from netns.errors import Exhausted, KernelError
 from netns.firewalls import Firewalls
 from netns.links import Links, device_mtu, mac_of, open_links
-from netns.nat import Client, Nat, NatConfig, Publication
+from netns.nat import JOB_SOURCE_PORTS, Client, Nat, NatConfig, Publication
 from netns.nat_backends import open_nat
 from netns.redirect import Redirects, redirect
 
@@ -524,6 +524,7 @@ def _nat_config(config: Config) -> NatConfig:
         store=(IPv4Address(store), int(store_port)) if store else None,
         guarded_ports=config.guarded_ports,
         member_ports=config.member_ports,
+        blocked_networks=tuple(IPv4Network(network) for network in config.blocked_networks.split(",") if network),
     )
 
 
@@ -539,9 +540,10 @@ def _wanted_sysctls(config: Config) -> dict[str, sysctls.Wanted]:
     translated ones. Connections that wait for a listener which closes move to the one that shares its port. Reserved
     ports are never taken as the near end of the host's own connections.
     """
+    automatic_ports = range(config.port_low, config.port_high + 1)
     return {
         "ipv4/ip_forward": sysctls.to("1"),
-        "ipv4/ip_local_reserved_ports": sysctls.including(range(config.port_low, config.port_high + 1), APP_PORTS),
+        "ipv4/ip_local_reserved_ports": sysctls.including(JOB_SOURCE_PORTS, automatic_ports, APP_PORTS),
         "ipv4/tcp_migrate_req": sysctls.to("1"),
         "netfilter/nf_conntrack_tcp_timeout_close_wait": sysctls.to("3600"),
         "bridge/bridge-nf-call-iptables": sysctls.to("0"),

@@ -35,6 +35,7 @@ def test_flags_carry_all_settings_to_another_process(tmp_path: Path) -> None:
         ("bridge", "averylongbridge"),
         ("subnet", "100.100.0.0/30"),
         ("subnet", "nonsense"),
+        ("blocked_networks", "10.0.0.0/8; flush ruleset"),
         ("host_ip", "300.1.1.1"),
         ("nat_backend", "pf"),
         ("port_low", "0"),

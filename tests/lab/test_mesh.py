@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 from collections.abc import Sequence
 
@@ -86,6 +87,14 @@ def assert_large_download(near: Machine, far: Machine) -> None:
     get = f"curl -sS -m 20 --retry 5 --retry-connrefused http://{seen_by(near)['c'].address}:{port}/big | wc -c"
     assert near.run("hostd", "run", "--image", "stack", "--", "sh", "-c", get).split() == ["3000000"]
     far.run("hostd", "stop", id)
+
+
+def test_a_job_reaches_another_nodes_router_but_not_its_own_services(nodes: Sequence[Machine]) -> None:
+    _, near, far = nodes
+    probe = "import socket, sys; print(*(socket.socket().connect_ex((sys.argv[1], port)) for port in (80, 2222, 1115)))"
+    command = ("python3", "-c", probe, seen_by(near)[far.name].address)
+    assert near.run(*command).split() == ["0", "0", "0"]
+    assert near.run("hostd", "run", "--image", "stack", "--", *command).split() == ["0", "0", str(errno.ECONNREFUSED)]
 
 
 def test_a_device_that_is_lost_comes_back(nodes: Sequence[Machine]) -> None:

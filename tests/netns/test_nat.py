@@ -343,6 +343,50 @@ async def test_jobs_do_not_reach_other_members_apis(outside: lab.Outside, backen
         nat.close()
 
 
+def udp_socket(netns_fd: int) -> socket.socket:
+    with namespaces.inside(netns_fd):
+        return socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+
+
+async def test_jobs_reach_only_the_published_ports_of_another_member(
+    outside: lab.Outside, backend: Backend, jobs: Jobs
+) -> None:
+    with namespaces.inside(outside.netns_fd):
+        member = open_nat(replace(CONFIG, subnet=IPv4Network("100.100.1.0/24")), backend)
+        await member.ensure_base()
+        await member.set_members([IPv4Address(lab.NODE), IPv4Address(lab.MEMBER)])
+        await member.publish([Publication(job_id="router", number=80)])
+        member.close()
+    job = jobs.netns_fd("a")
+    with lab.serve(80, outside.netns_fd), lab.serve(9999, outside.netns_fd):
+        lab.connect(lab.MEMBER, 80, job).close()
+        lab.connect(lab.MEMBER, 9999).close()  # the host itself
+        for address in (lab.MEMBER, lab.STRANGER):  # the member has both addresses
+            with pytest.raises(ConnectionRefusedError):
+                lab.connect(address, 9999, job)
+    with lab.serve(9999, outside.netns_fd, is_udp=True) as listener, udp_socket(job) as client:
+        client.bind(("", 40000))  # a port that the host could use
+        client.sendto(b"job", (lab.MEMBER, 9999))
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as host:
+            host.sendto(b"host", (lab.MEMBER, 9999))
+        assert listener.recv(10) == b"host"
+
+
+async def test_jobs_send_members_no_protocol_without_ports_except_icmp(outside: lab.Outside, jobs: Jobs) -> None:
+    experimental = 253  # RFC 3692
+    echo_request = bytes.fromhex("0800f7ff00000000")
+    for protocol, first_to_arrive in ((experimental, lab.STRANGER), (socket.IPPROTO_ICMP, lab.MEMBER)):
+        with namespaces.inside(outside.netns_fd):
+            listener = socket.socket(socket.AF_INET, socket.SOCK_RAW, protocol)
+        with listener, namespaces.inside(jobs.netns_fd("a")):
+            listener.settimeout(3.0)
+            with socket.socket(socket.AF_INET, socket.SOCK_RAW, protocol) as sender:
+                sender.sendto(echo_request, (lab.MEMBER, 0))
+                if first_to_arrive == lab.STRANGER:
+                    sender.sendto(echo_request, (lab.STRANGER, 0))
+            assert socket.inet_ntoa(listener.recv(100)[16:20]) == first_to_arrive
+
+
 async def test_a_sender_that_is_pinned_has_one_address(nat: Nat, jobs: Jobs, outside: lab.Outside) -> None:
     own, other = IPv4Address("100.100.0.2"), "100.100.0.77"
     with namespaces.inside(jobs.netns_fd("a")):

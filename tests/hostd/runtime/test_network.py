@@ -441,3 +441,26 @@ async def test_a_network_card_that_is_added_later_is_not_routed_from(
         await step.prepare()
         with pytest.raises(TimeoutError):
             lab.connect("10.7.0.2", 7000, neighbour, timeout_s=0.5)
+
+
+async def test_blocked_networks_are_closed_to_jobs_except_for_members(
+    config: Config, source: lab.Source, outside: lab.Outside
+) -> None:
+    step = step_of(msgspec.structs.replace(config, blocked_networks="192.0.2.0/24,192.0.0.0/16"), source)
+    await step.prepare()
+    await step.set_members([IPv4Address(lab.MEMBER)])
+    job = source.netns_of((await step.apply("web-1", (Port(is_public=True),), False)).netns_name)
+    with lab.serve(7000, outside.netns_fd), lab.serve(55000, job):
+        lab.connect(lab.MEMBER, 7000, job).close()
+        lab.connect(lab.NODE, 55000, job).close()
+        outside.connect(lab.NODE, 55000, lab.STRANGER).close()
+        lab.connect(lab.STRANGER, 7000).close()
+        with pytest.raises(ConnectionRefusedError):
+            lab.connect(lab.STRANGER, 7000, job)
+    await step.teardown()
+
+
+async def test_the_host_never_connects_from_the_source_ports_of_jobs(step: NetworkStep, outside: lab.Outside) -> None:
+    sysctls.write("ipv4/ip_local_port_range", "16384 32799")
+    with lab.serve(7000, outside.netns_fd), lab.connect(lab.MEMBER, 7000) as connection:
+        assert connection.getsockname()[1] >= 32768
