@@ -131,7 +131,9 @@ async def test_git_receive_killed_in_the_middle_of_a_build_comes_back(daemons: D
 
     server.controller.command = lambda new: [sys.executable, *new.args[1:]]
     await daemons.start("receive")
-    assert not list(server.data.rglob("*incoming*"))
+    async with asyncio.timeout(DEADLINE_S):  # it listens before it has cleaned up
+        while list(server.data.glob("*.git/objects/*incoming*")):
+            await asyncio.sleep(0.02)
     pushed = await git("push", server.url("example"), "master")
     assert pushed.status == 0, pushed.text
     assert server.controller.stopped == ["job-0"]
