@@ -35,7 +35,7 @@ class Places:
         async def answer(request: Request) -> Response:
             assert request.headers["Authorization"]
             self.asked[port] += 1
-            return JSONResponse([])
+            return JSONResponse({"id": "disk", "free_bytes": 1} if request.url.path == "/disk" else [])
 
         port = await self._stack.enter_async_context(serving(answer))
         self.asked[port] = 0
