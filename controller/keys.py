@@ -26,6 +26,7 @@ DEPLOYING = ROOT + "deploying/"
 DEPLOYMENT_EVENTS = ROOT + "deployment_events/"
 SSH_KEYS = ROOT + "ssh_keys/"
 EVENTS = ROOT + "events/"
+RESTORING = ROOT + "restoring/"
 LEADER = CONTROLLER_LEADER
 WAITING = ROOT + "waiting"
 """By app and process type: why no node takes its jobs, as the leading controller saw it last."""
@@ -92,6 +93,11 @@ def deployment_events(deployment_id: str) -> str:
 def deleted(app_id: str) -> str:
     """The mark of a deleted app, kept until its last job has ended."""
     return DELETED + app_id
+
+
+def restoring(app_id: str) -> str:
+    """The journal of an app's unfinished restore."""
+    return RESTORING + app_id
 
 
 def volumes(app_id: str) -> str:

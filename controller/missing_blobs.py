@@ -52,7 +52,7 @@ def find_missing(records: Mapping[str, bytes], stored: Collection[str]) -> list[
     """
     found = []
     for app in (msgspec.json.decode(value, type=App) for key, value in records.items() if key.startswith(keys.APPS)):
-        for what, needed in _needed(app, records).items():
+        for what, needed in needed_blobs(app, records).items():
             if missing := sorted(digest for digest in set(needed) if digest not in stored):
                 more = f" and {len(missing) - _DIGESTS_SHOWN} more" if len(missing) > _DIGESTS_SHOWN else ""
                 digests = ", ".join(missing[:_DIGESTS_SHOWN]) + more
@@ -61,7 +61,8 @@ def find_missing(records: Mapping[str, bytes], stored: Collection[str]) -> list[
     return found
 
 
-def _needed(app: App, records: Mapping[str, bytes]) -> dict[str, list[str]]:
+def needed_blobs(app: App, records: Mapping[str, bytes]) -> dict[str, list[str]]:
+    """Return the digests that an app needs, by kind: `slug`, `git repository` and `Git LFS objects`. Pure."""
     needed: dict[str, list[str]] = {}
     if release := records.get(keys.release(app.id, app.release_id)):
         values = (records.get(keys.artifact(id)) for id in msgspec.json.decode(release, type=Release).artifact_ids)

@@ -338,7 +338,8 @@ class Nodes:
             raise NodeHasVolumes(
                 f"node {id} has volumes that would be lost: {names}",
                 hint="while it is up, move each with `flynn -a APP volume move NAME NODE`; "
-                f"`hostd remove --force {id}` removes it anyway, and these apps wait until you restore or reset them",
+                f"`hostd remove --force {id}` removes it anyway, and these apps wait for `hostd restore --app` "
+                "or `flynn volume reset`",
             )
 
     async def remove(self, id: str) -> None:

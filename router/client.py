@@ -104,7 +104,7 @@ def name_of(route: Route) -> str:
     return f"port {route.port}" if route.kind == "tcp" else route.domain + route.path.rstrip("/")
 
 
-def _clash(new: Route, routes: Sequence[Route], *, is_default: bool) -> Route | None:
+def clash(new: Route, routes: Sequence[Route], *, is_default: bool) -> Route | None:
     """Return a route that a new one cannot stand beside. Two apps may share a domain from before it had an owner."""
     for other in routes:
         if key_of(other) == key_of(new):
@@ -173,7 +173,7 @@ class Routes:
         checked = check(route)
         while True:
             last = await self._store.get(LAST_ADDED)
-            if other := _clash(checked, await self.list(), is_default=is_default):
+            if other := clash(checked, await self.list(), is_default=is_default):
                 raise RouteExists(
                     f"{name_of(other)} is routed already",
                     hint="flynn route lists an app's routes; remove that one first, or take another name",

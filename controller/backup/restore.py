@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import msgspec
@@ -21,6 +21,8 @@ from controller import keys, rootcommand
 from controller.admit import is_system
 from controller.backup import archive
 from controller.backup.blobs import Blobs
+from controller.backup.records import IMAGE_PREFIX, as_body, as_missing, platform_images, read_records, with_local_image
+from controller.backup.restore_app import restore_app
 from controller.backup.save import Record, volumes_of
 from controller.bootstrap import MANIFEST, Printer, bootstrap, read_file
 from controller.inception.actions import PREFIX, Inception
@@ -29,15 +31,13 @@ from controller.rootcommand import Sockets, say
 from controller.rotate import UNFINISHED, configure_clis
 from controller.scheduler.volumes import new_volume_id
 from controller.store import ControllerStore, encode
-from controller.types import Artifact
-from discovery.wire.errors import Conflict, NotFound
+from discovery.wire.errors import Conflict
 from hostd.client import Nodes
 from hostd.types import VolumeRecord
 from router.client import Routes
 
 MARK = f"{PREFIX}restoring"
 """Names the backup whose restore has begun and not ended."""
-_IMAGE = f"{PREFIX}artifact-"
 _JOBS = (keys.FORMATIONS, keys.DEPLOYMENTS, keys.SCHEDULES)
 _LOOK_S = 0.5
 
@@ -59,7 +59,7 @@ class Restore:
             names = ", ".join(app.name for app in apps[:5])
             raise Conflict(
                 f"this cluster has {len(apps)} apps: {names}",
-                hint="restore on a fresh one, or have them removed with all their data: --remove-apps",
+                hint="restore on a fresh one, restore one app with --app, or remove them and their data: --remove-apps",
             )
         if not may_remove:
             await self._spare_originals(records)
@@ -92,7 +92,7 @@ class Restore:
         await Nodes(self._store).new_generation()
         await self._routes.remove_owned(controller.id)  # one has the certificate
         for record in records:
-            if record.key.startswith(PREFIX) and not record.key.startswith((_IMAGE, MARK, *replaced)):
+            if record.key.startswith(PREFIX) and not record.key.startswith((IMAGE_PREFIX, MARK, *replaced)):
                 await self._store.put(record.key, record.value)
         for key in replaced:  # this cluster's own keys may be the backup's too, so the bootstrap generates new ones
             await self._store.delete(key)
@@ -100,23 +100,14 @@ class Restore:
 
     async def record(self, records: Sequence[Record]) -> None:
         """Write what the apps are. What ran in an image of the old platform runs in this one's of the same name."""
-        made = (record.value for record in records if record.key.startswith(_IMAGE))
-        images = {keys.artifact(msgspec.json.decode(value)["id"]) for value in made}
+        images = platform_images(records)
         for record in records:
             if record.key in images:
-                await self._store.put(record.key, await self._with_image(record.value))
+                await self._store.put(record.key, await with_local_image(self._sockets.host, record.value))
             elif not record.key.startswith((PREFIX, UNFINISHED, keys.VOLUMES, *_JOBS)):
                 await self._store.put(record.key, record.value)
         for volume in volumes_of(records).values():  # an app whose volume the backup lacks must wait for it
             await self._store.put(keys.volume(volume.app_id, volume.name), encode(as_missing(volume)))
-
-    async def _with_image(self, value: bytes) -> bytes:
-        artifact = msgspec.json.decode(value, type=Artifact)
-        try:
-            image = await self._sockets.host.image(artifact.meta["image"])
-        except NotFound:
-            return value
-        return encode(msgspec.structs.replace(artifact, layers=image.layers, config=image.config))
 
     async def fill(self, records: Sequence[Record], contents: Iterator[tuple[str, Iterator[bytes]]]) -> None:
         """Bring volumes and blobs back. Volumes that were on one node are on one again, for jobs may need several."""
@@ -132,7 +123,7 @@ class Restore:
                 await self._store.put(keys.volume(volume.app_id, volume.name), encode(volume))
                 say(f"volume {volume.name} of app {volume.app_name} is on {home}")
             elif folder == "blobs":
-                await blobs.keep(rest, _sent(pieces))
+                await blobs.keep(rest, as_body(pieces))
 
     async def start(self, records: Sequence[Record]) -> None:
         """Tell the controller how many jobs the apps want."""
@@ -142,23 +133,12 @@ class Restore:
         await self._store.delete(MARK)
 
 
-def as_missing(volume: VolumeRecord) -> VolumeRecord:
-    """Return the record for a volume that a backup lacks. It keeps its ID, so the original is used if it turns up."""
-    return msgspec.structs.replace(volume, state="missing", move=None, error="", obsolete={})
-
-
 async def upload_volume(sockets: Sockets, saved: VolumeRecord, host_id: str, pieces: Iterator[bytes]) -> VolumeRecord:
     """Store a volume of a backup on a host under a new ID, and return its record, which the caller writes."""
     volume = msgspec.structs.replace(as_missing(saved), id=new_volume_id(), host_id=host_id, state="ready")
     async with sockets.node(host_id) as host:
-        await host.put_volume(volume.name_on_host, _sent(pieces))
+        await host.put_volume(volume.name_on_host, as_body(pieces))
     return volume
-
-
-async def _sent(pieces: Iterator[bytes]) -> AsyncIterator[bytes]:
-    for piece in pieces:
-        if piece:
-            yield piece
 
 
 async def restore(
@@ -170,8 +150,7 @@ async def restore(
     async with rootcommand.opened(run_dir) as sockets:
         work = Restore(sockets)
         with archive.contents(path, identity) as contents:
-            _, pieces = next(contents)
-            records = [msgspec.json.decode(line, type=Record) for line in b"".join(pieces).splitlines()]
+            records = read_records(contents)
             await work.make_room(index.id, records, may_remove=may_remove)
             await work.take_over(records, has_new_keys=has_new_keys)
             await work.record(records)
@@ -188,20 +167,36 @@ def main(argv: Sequence[str] | None = None) -> int:
     made = rootcommand.parser(
         "restore",
         "Make this fresh cluster what a backup holds: apps, volumes, repositories, keys.\n"
+        "With --app, restore only that app, on any cluster, and leave everything else as it is.\n"
         "After an interruption the same command begins again.",
         example="/root/cluster.tar.zst",
-        statuses="64 the file is damaged, 69 a node does not answer, 70 a step failed, 75 there are apps",
+        statuses="64 the file is damaged, 66 it has no such app,\n"
+        "69 a node does not answer or the backup lacks part of the app, 70 a step failed,\n"
+        "75 there are apps, or the app's name, domain or port is taken",
     )
     made.add_argument("file", metavar="FILE", type=Path, help="what `hostd backup` wrote")
+    made.add_argument("--app", metavar="NAME", help="restore only this app")
+    made.add_argument("--overwrite", action="store_true", help="with --app: replace the app and its data if it exists")
     made.add_argument("--remove-apps", action="store_true", help="first remove the apps that are here, with their data")
     made.add_argument("--identity", type=Path, metavar="FILE", help="the private key for a backup encrypted with age")
     made.add_argument(
         "--new-keys", action="store_true", help="generate new platform keys instead of using the backup's"
     )
     given = made.parse_args(argv)
-    work = restore(
-        given.run_dir, given.file, may_remove=given.remove_apps, identity=given.identity, has_new_keys=given.new_keys
-    )
+    if given.app is None and given.overwrite:
+        made.error("--overwrite needs --app")
+    if given.app is not None and (given.remove_apps or given.new_keys):
+        made.error("--app changes neither other apps nor keys: leave out --remove-apps and --new-keys")
+    if given.app is not None:
+        work = restore_app(given.run_dir, given.file, given.app, may_overwrite=given.overwrite, identity=given.identity)
+    else:
+        work = restore(
+            given.run_dir,
+            given.file,
+            may_remove=given.remove_apps,
+            identity=given.identity,
+            has_new_keys=given.new_keys,
+        )
     return rootcommand.status_of("restore", lambda: asyncio.run(work))
 
 

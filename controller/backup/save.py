@@ -37,6 +37,7 @@ from hostd.types import MIB, NODES, UPDATES, Strict, VolumeRecord
 
 _OF_MACHINES = (
     NODES.removesuffix("nodes/"), keys.DELETED, keys.EVENTS, keys.WAITING, keys.LEADER, ports.PREFIX, UPDATES,
+    keys.RESTORING,
     PREFIX + BUCKET,  # two clusters in one folder would remove each other's blobs
 )  # fmt: skip
 

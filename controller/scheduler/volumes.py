@@ -39,7 +39,10 @@ def problem_of(volume: VolumeRecord, node_state: NodeState) -> str:
         return ""
     app, node = volume.app_name, volume.host_id
     subject = f"volume {volume.name} of app {app}"
-    exits = f"restore a backup, or start empty with `flynn -a {app} volume reset {volume.name}`"
+    exits = (
+        f"restore the app from a backup with `hostd restore --app {app} --overwrite FILE`, "
+        f"or start empty with `flynn -a {app} volume reset {volume.name}`"
+    )
     if volume.move:
         return f"{subject} is being moved from node {node} to {volume.move.host_id}"
     if node_state == "removed":

@@ -24,7 +24,17 @@ from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire import attach, clock
 from discovery.wire.errors import ErrorBody, NotFound, Unavailable
-from discovery.wire.serve import SENT, Call, Endpoint, application, frames, listen_unix, open_websocket, send_events
+from discovery.wire.serve import (
+    SENT,
+    Call,
+    Endpoint,
+    application,
+    frames,
+    listen_unix,
+    open_websocket,
+    parts_of,
+    send_events,
+)
 from hostd.errors import HostFull, InvalidSpec, JobNotFound, PortTaken, VolumeInUse
 from hostd.fencing import Fence
 from hostd.node.authority import ensure_node
@@ -207,6 +217,7 @@ class FakeHost:
             ("GET", "/volumes", self.list_volumes, None),
             ("GET", "/volumes/{name}", self.get_volume, None),
             ("PUT", "/volumes/{name}", self.reserve_volume, None),
+            ("PUT", "/volumes/{name}/content", self.put_volume, bytes),
             ("POST", "/volumes/{name}/rename", self.rename_volume, None),
             ("POST", "/volumes/{name}/pull", self.pull_volume, VolumeSource),
             ("DELETE", "/volumes/{name}", self.remove_volume, None),
@@ -383,6 +394,11 @@ class FakeHost:
         return Volume(name=call.path["name"], path="")
 
     async def reserve_volume(self, call: Call) -> None:
+        self.volumes.add(call.path["name"])
+
+    async def put_volume(self, call: Call) -> None:
+        async for _ in parts_of(call):
+            pass
         self.volumes.add(call.path["name"])
 
     async def rename_volume(self, call: Call) -> None:

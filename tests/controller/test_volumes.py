@@ -102,6 +102,7 @@ async def test_app_waits_when_its_node_returns_without_the_volume(
     await cluster.start_two()
     why = await until_waiting(client, "volume data of app shop is missing from node two")
     assert "flynn -a shop volume reset data" in why
+    assert "hostd restore --app shop --overwrite FILE" in why
     release = await new_release(client, shop, processes=WEB)
     with pytest.raises(VolumeUnavailable, match="missing from node two"):
         await client.create_deployment("shop", NewDeployment(release_id=release.id))
