@@ -101,14 +101,17 @@ def app_jobs(machine: Machine) -> dict[str, str]:
 
 
 @contextmanager
-def app_undisturbed(cluster: Sequence[Machine]) -> Iterator[None]:
+def app_undisturbed(cluster: Sequence[Machine], *, may_move: bool = False) -> Iterator[None]:
     before = app_jobs(cluster[0])
     with visitors("hello", [machine.address for machine in cluster]) as visits:
         yield
     print(f"{len(visits)} requests")
     assert visits
     assert not [visit for visit in visits if visit.failure]
-    assert app_jobs(cluster[0]) == before
+    if may_move:
+        wait_until("the app has one job on each node", lambda: sorted(app_jobs(cluster[0]).values()) == [*"abc"], 120)
+    else:
+        assert app_jobs(cluster[0]) == before
 
 
 @pytest.mark.parametrize("path", [HOSTD, STORE])
@@ -129,6 +132,21 @@ def test_broken_program_is_rolled_back_on_every_node(cluster: Sequence[Machine],
     assert done.status != 0
     assert "planted failure" in done.err
     assert ("hostd did not start" if path == HOSTD else "the store exited") in done.err
+    assert_whole(cluster, old)
+    assert took_s < LIMIT_S
+
+
+@pytest.mark.parametrize("path", [HOSTD, STORE])
+def test_program_that_hangs_is_rolled_back(cluster: Sequence[Machine], path: str) -> None:
+    first = cluster[0]
+    old = programs(first)[0]
+    make_checkout(first, path, "signal.signal(signal.SIGTERM, signal.SIG_IGN); signal.pause()")
+    with app_undisturbed(cluster, may_move=path == STORE):  # without its store, the node's lease expires
+        began_s = time.monotonic()
+        done = run(first, "make", "up")
+        took_s = time.monotonic() - began_s
+    assert done.status != 0
+    assert ("hostd did not start (timed out" if path == HOSTD else "the store is not healthy") in done.err
     assert_whole(cluster, old)
     assert took_s < LIMIT_S
 
