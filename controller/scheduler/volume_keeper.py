@@ -27,7 +27,7 @@ from controller.scheduler.wanted import Wanted
 from controller.store import ControllerStore
 from controller.types import NodeState
 from discovery.wire import clock
-from discovery.wire.errors import NotFound, ServiceError, Unavailable
+from discovery.wire.errors import DeadlineExceeded, NotFound, ServiceError, Unavailable
 from hostd.errors import VolumeInUse
 from hostd.types import ENDED, Job, VolumeMove, VolumeName, VolumeRecord, VolumeSource, parse_volume_name
 
@@ -197,6 +197,9 @@ class VolumeKeeper:
                 if lost := {volume.host_id, move.host_id} - self._hosts.all.keys():
                     return f"node {min(lost)} went down"
             copying.result()
+        except DeadlineExceeded as error:  # its message names a local socket
+            log.warning("copy of volume %s: %s", volume.name_on_host, error.message)
+            return f"node {volume.host_id} or node {move.host_id} stopped answering during the copy"
         except ServiceError as error:
             return error.message
         finally:

@@ -24,6 +24,7 @@ def notice_loss(link: socket.socket | TransportSocket) -> None:
             link.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
-def limit_retransmission(link: socket.socket) -> None:
-    """Break a TCP connection whose data stays unacknowledged for `SILENCE_S`; keepalives do not cover that case."""
-    link.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENCE_S * 1000)
+def limit_retransmission(link: socket.socket | TransportSocket, timeout_s: int = SILENCE_S) -> None:
+    """Break a TCP connection whose data stays unacknowledged for `timeout_s`; keepalives do not cover that case."""
+    if link.family != socket.AF_UNIX:
+        link.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_s * 1000)

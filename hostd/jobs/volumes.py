@@ -14,6 +14,7 @@ from starlette.responses import Response
 
 from discovery.wire.errors import Internal, Invalid, NotFound, Unavailable
 from discovery.wire.serve import Call, parts_of
+from discovery.wire.silence import limit_retransmission
 from hostd.admission import check_volume_name
 from hostd.client import HostClient
 from hostd.errors import VolumeInUse
@@ -26,6 +27,8 @@ from rootfs.removal import remove_tree
 from rootfs.store import sync_dir
 
 _TAR = ("--sparse", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
+MOVE_STALL_S = 30
+"""How long the node that receives a volume may accept no data before the transfer is aborted."""
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -78,6 +81,8 @@ class Volumes:
     async def send(self, call: Call, name: str) -> Response:
         """Answer with a volume as it is now, as a tar of `data`; see `snapshot` for its jobs."""
         if call.flag("unused"):  # needs no snapshot, so a volume can leave a full disk
+            # The app is stopped until this ends. Without a limit, a receiver that lost power holds it for 15 minutes.
+            limit_retransmission(call.transport.get_extra_info("socket"), MOVE_STALL_S)
             with self.store.unused(name) as path:
                 return await packing.send(call, path.parent, name, *_TAR, f"--transform=s,^[^/]*,{DATA},S")
         copy = f"{READING}{secrets.token_hex(4)}"

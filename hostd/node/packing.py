@@ -31,4 +31,4 @@ async def send(call: Call, folder: Path, name: str, *options: str) -> Response:
     finally:
         if tar.returncode is None:
             tar.kill()
-        await tar.wait()
+        await tar.communicate()  # `wait` would never return while unread output keeps the pipe open
