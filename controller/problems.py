@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 import msgspec
 
 from controller.scheduler.diff import Group
 from controller.scheduler.hosts import Hosts, group_of
+from controller.scheduler.volumes import problem_of
 from controller.scheduler.wanted import Wanted
 from controller.store import ControllerStore
 from discovery.wire import clock
@@ -90,6 +91,17 @@ class AppProblems:
                 hint = f"See `flynn -a {app.name} ps -a` and `flynn -a {app.name} log -t {group.type}`."
                 found.append(Condition(kind, f"Process {group.type} of app {app.name} {reason}.", hint, app=app.name))
         self._short_since_s = short_since_s
+        return found + self._missing_volumes({each.app for each in found if each.kind == "app-waiting"})
+
+    def _missing_volumes(self, waiting_apps: Collection[str]) -> list[Condition]:
+        """Report missing volumes that no job waits for, as when one was deleted under a running job."""
+        found = []
+        for volume in self._wanted.volumes.values():
+            if volume.state != "missing" or volume.app_id not in self._wanted.apps or volume.app_name in waiting_apps:
+                continue
+            if problem := problem_of(volume, self._hosts.node_state(volume.host_id)):
+                hint = "A job that is still running may hold the only copy. Save its data before that job ends."
+                found.append(Condition("volume-missing", f"The {problem}.", hint, app=volume.app_name))
         return found
 
     async def _start_s(self, group: Group) -> float:

@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
+from controller import problems
 from controller.errors import VolumeNotFound, VolumeUnavailable
 from controller.scheduler import removal
 from controller.scheduler import volume_keeper as keeper
@@ -30,6 +31,7 @@ WEB = {"web": ProcessType(args=("serve",), volumes=(DATA,))}
 def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keeper, "SURVEY_S", 0.2)
     monkeypatch.setattr(removal, "TURN_S", 0.1)
+    monkeypatch.setattr(problems, "INTERVAL_S", 0.2)
 
 
 class Cluster:
@@ -299,3 +301,20 @@ async def test_rollback_to_a_release_with_a_global_process_type_keeps_the_data(
     else:
         await deploy(NewDeployment(release_id=old.id))
     assert set(mounted(host)) == {original}
+
+
+async def test_volume_deleted_under_a_running_job_is_reported(cluster: Cluster, shop: App, raw: Store) -> None:
+    async def until_reported(is_expected: bool) -> None:
+        async with asyncio.timeout(20):
+            while is_expected != (b"of app shop is missing from node two" in await published()):  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+
+    async def published() -> bytes:
+        found = await raw.get(problems.KEY)
+        return found.value if found else b""
+
+    original = cluster.two.volumes.pop()
+    await until_reported(True)
+    assert cluster.two.up()
+    cluster.two.volumes.add(original)
+    await until_reported(False)

@@ -41,7 +41,7 @@ async def test_volume_is_released_when_its_receiver_fails(
         try:
             writer.write(b"GET /data?unused=1 HTTP/1.1\r\nHost: t\r\n\r\n")
             transport = (await calls.get()).transport
-            while not (transport.get_write_buffer_size() or ended.is_set()):  # noqa: ASYNC110
+            while not (transport.get_write_buffer_size() or ended.is_set()):
                 await asyncio.sleep(0.02)
             if receiver == "disconnects":
                 await asyncio.sleep(0.5)  # tar fills its pipe; no event shows that
