@@ -31,6 +31,8 @@ log = logging.getLogger(__name__)
 
 _HEX = re.compile(r"[0-9a-f]{64}")
 _NAME = re.compile(r"[a-z0-9][a-z0-9-]{7,62}")
+RESERVE_INODES = 1000
+"""A disk with fewer free inodes counts as full, so that pushes use another node."""
 RESERVE_BYTES = 2048 * MIB
 """How much of the disk stays free for others by default; of a small one 5 %."""
 CHUNK_BYTES = 256 * 1024
@@ -135,10 +137,10 @@ class Blobs:
         status, folder = os.statvfs(self.folder), self.folder.stat()
         disk_bytes = status.f_blocks * status.f_frsize
         reserve_bytes = min(disk_bytes // 20, RESERVE_BYTES) if self._reserve_bytes is None else self._reserve_bytes
-        return Disk(
-            id=f"{_BOOT_ID.read_text().strip()}-{folder.st_dev}-{folder.st_ino}",
-            free_bytes=status.f_bavail * status.f_frsize - reserve_bytes,
-        )
+        free_bytes = status.f_bavail * status.f_frsize - reserve_bytes
+        if status.f_favail < min(status.f_files // 20, RESERVE_INODES):  # btrfs has no limit, and reports 0 of 0
+            free_bytes = -1
+        return Disk(id=f"{_BOOT_ID.read_text().strip()}-{folder.st_dev}-{folder.st_ino}", free_bytes=free_bytes)
 
     def check_space(self, wanted_bytes: int) -> None:
         """Raise `DiskFull` unless `wanted_bytes` and the reserve fit."""

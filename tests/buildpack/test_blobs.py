@@ -134,3 +134,24 @@ def test_a_disk_that_becomes_full_is_said_and_nothing_stays(tmp_path: Path) -> N
     assert done.returncode == 0, done.stderr
     assert done.stdout == "the blob store's disk is full\n" * 2 + "[]\n"
     assert _files(disk) == []
+
+
+_WITHOUT_INODES = """
+import contextlib, itertools, sys
+from pathlib import Path
+from buildpack import blobs
+folder = Path(sys.argv[1])
+store = blobs.Blobs(folder)
+assert store.disk().free_bytes > 0
+with contextlib.suppress(OSError):
+    for number in itertools.count():
+        (folder / str(number)).touch()
+assert store.disk().free_bytes <= 0
+"""
+
+
+@pytest.mark.needs_root
+def test_a_disk_without_inodes_offers_no_space(tmp_path: Path) -> None:
+    script = 'mount -t tmpfs -o size=1m,nr_inodes=100 t "$1" && exec "$2" -c "$3" "$1"'
+    command = ["unshare", "-m", "sh", "-c", script, "sh", str(tmp_path), sys.executable, _WITHOUT_INODES]
+    subprocess.run(command, cwd=Path(__file__).parent.parent.parent, check=True, timeout=60)
