@@ -78,7 +78,8 @@ def _of_unreachable(cluster: ClusterReport, node: Node) -> Iterator[Condition]:
         yield Condition(
             "node-down",
             f"{who} is down.",
-            f"Start the machine; it rejoins by itself. If it is permanently lost, run `hostd remove {node.id}`.",
+            "Start the machine; it rejoins by itself. If it is on, run `hostd doctor` there. "
+            f"If it is permanently lost, run `hostd remove {node.id}`.",
         )
     else:
         yield Condition(
@@ -104,6 +105,11 @@ def _store_unavailable(cluster: ClusterReport) -> Condition:
             f"The cluster may be healthy without this node. Run `hostd doctor` on {', '.join(silent)}, and check this "
             "node's network, address and clock. Start any node that is off. Only if you have confirmed that most nodes "
             'are permanently lost, follow "Votes" in docs/operating.md.'
+        )
+    elif len(cluster.nodes) == 1:
+        hint = (
+            "See discovery.log in the state directory. This node knows no other node. If its cluster has others, "
+            "nodes.json in that directory is damaged: copy it from another node, then run `hostd down` and `hostd up`."
         )
     else:
         hint = (

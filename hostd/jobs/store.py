@@ -143,7 +143,11 @@ class Store:
     def _refusal(self, error: sqlite3.Error) -> Unavailable:
         if isinstance(error, sqlite3.OperationalError) and "full" in str(error):
             return HostFull(f"the disk of {self.path.parent} is full", hint="free some space on the host")
-        return Unavailable(f"{self.path}: {error}", hint="the file may be damaged", retry=False)
+        hint = (
+            f"if the file is damaged: reboot, move {self.path}* elsewhere, and run `hostd up`. The node keeps its "
+            "volumes, and the cluster starts its jobs again. Job history and jobs from `hostd run` are lost"
+        )
+        return Unavailable(f"{self.path}: {error}", hint=hint, retry=False)
 
     def _open_database(self) -> sqlite3.Connection:
         assert self._database is not None, "the store is not open"

@@ -89,3 +89,10 @@ def test_superseded_and_removed_nodes_are_not_called_down() -> None:
     alone = cluster(a=None)
     removed = replace(alone.own, conditions=(Condition("removed", "a was removed", node="a"),))
     assert kinds(replace(alone, reports={"a": removed})) == [("removed", "a")]
+
+
+def test_a_node_that_lost_its_list_of_nodes_does_not_claim_that_all_answer() -> None:
+    report = cluster(a=None)
+    (finding,) = diagnose(replace(report, nodes=report.nodes[:1]))
+    assert "nodes.json" in finding.hint
+    assert "Every node answers" not in finding.hint

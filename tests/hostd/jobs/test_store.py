@@ -86,8 +86,9 @@ async def test_a_damaged_file_is_refused_with_its_name(tmp_path: Path) -> None:
     path = tmp_path / "hostd.db"
     path.write_bytes(b"no database" * 1000)
     store = Store(path)
-    with pytest.raises(Unavailable, match=r"hostd\.db"):
+    with pytest.raises(Unavailable, match=r"hostd\.db") as refused:
         await store.open()
+    assert f"move {path}* elsewhere" in refused.value.hint
     await store.close()
 
 
