@@ -84,6 +84,7 @@ async def test_the_cluster_key_changes_nothing_of_the_platforms_own(
     bodies: dict[tuple[str, str], Any] = {
         ("POST", "/apps/{app}"): AppChange(meta={}),
         ("DELETE", "/apps/{app}"): None,
+        ("DELETE", "/apps/{app}/repository"): None,
         ("POST", "/apps/{app}/volumes/{volume}/reset"): None,
         ("PUT", "/apps/{app}/volumes/{volume}/node"): MoveVolume(host_id="one"),
         ("POST", "/apps/{app}/releases"): NewRelease(artifact_ids=()),
