@@ -31,7 +31,7 @@ def bootstrap(real: Node, folder: Path, version: str = "1") -> str:
     """Run the command with the controller's own steps and one app."""
     steps = json.loads(MANIFEST.read_text())["steps"]
     steps = steps[: [step["id"] for step in steps].index("controller-inception") + 1]
-    command = 'mkdir -p /srv && cd /srv && echo $VERSION >index.html && exec python3 -m http.server "$PORT"'
+    command = 'cd /tmp && echo $VERSION >index.html && exec python3 -m http.server "$PORT"'
     web = {"args": ["/bin/sh", "-c", command], "stop_grace_s": 1}
     app = {"name": "probe", "image": "system", "env": {"VERSION": version}, "processes": {"web": web}}
     probe = {"action": "deploy-app", "id": "probe", "app": {**app, "scale": {"web": 2}}}

@@ -477,7 +477,6 @@ def test_an_app_that_fills_its_cache_and_its_slug_fills_nothing_else(lab: Lab, f
     commit(lab, folder, "Greedy")
     lab.run("flynn", "create", "greedy", cwd=folder)
     lab.run("flynn", "env", "set", "BUILDPACK_URL=./pack", cwd=folder)
-    app_id = json.loads(lab.run("flynn", "info", "--json", cwd=folder).out)["app"]["id"]
     with Client(lab, DOMAIN) as client:
         pushed = told(lab, "Greedy app", lambda _: faulty.push_works(), "git", "push", "flynn", "main", cwd=folder)
     assert pushed.status != 0
@@ -486,9 +485,9 @@ def test_an_app_that_fills_its_cache_and_its_slug_fills_nothing_else(lab: Lab, f
     assert ".slugignore" in pushed.text
     assert sum(client.codes.values()) > 100
     assert client.codes["200"] >= 0.99 * sum(client.codes.values()), client.codes
-    assert f"{app_id}.build-cache" in lab.run("hostd", "volume", "list").out
+    assert "greedy.build-cache" in lab.run("hostd", "volume", "list").out
     lab.run("flynn", "delete", "-y", cwd=folder)
-    wait_until("its cache is gone", lambda: app_id not in lab.run("hostd", "volume", "list").out, 60)
+    wait_until("its cache is gone", lambda: "greedy" not in lab.run("hostd", "volume", "list").out, 60)
     shutil.rmtree(folder)
     check_tidy(lab)
 

@@ -289,10 +289,9 @@ async def test_a_leader_without_room_hands_over(tmp_path: Path) -> None:
         leader.proposals._disk = full
         leader.proposals._disk_checked_s = 0.0
         other = await made.leader(not_among=(id,))
-        with pytest.raises(Unavailable, match="full"):
-            await leader.propose(put("b"))
-        assert await value(leader, "a") == b"v"
-        await other.propose(put("c"))
+        await other.propose(put("b"))
+        assert await value(leader, "b") == b"v"
+        await leader.propose(put("c"))  # as a follower it forwards writes, so its node can still renew its lease
         await same_everywhere(made)
 
 
