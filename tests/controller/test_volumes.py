@@ -306,7 +306,7 @@ async def test_rollback_to_a_release_with_a_global_process_type_keeps_the_data(
 async def test_volume_deleted_under_a_running_job_is_reported(cluster: Cluster, shop: App, raw: Store) -> None:
     async def until_reported(is_expected: bool) -> None:
         async with asyncio.timeout(20):
-            while is_expected != (b"of app shop is missing from node two" in await published()):  # noqa: ASYNC110
+            while is_expected != (b"of app shop is missing from node two" in await published()):
                 await asyncio.sleep(0.1)
 
     async def published() -> bytes:
