@@ -249,7 +249,7 @@ def test_a_full_volume_stops_nobody_else_and_is_shared_across_a_restart_of_hostd
     inside = node.hostd("exec", "flooder", "--", "/bin/ls", "/data")
     assert inside.stdout.split() == ["first", "mine"]
     (listed,) = [line for line in node.hostd("volume", "list").stdout.splitlines() if line.startswith("greedy")]
-    assert listed.split()[1:4] == ["64.0", "MiB", "flooder"]
+    assert listed.split()[1:5] == ["-", "64.0", "MiB", "flooder"]
     done = node.hostd("volume", "snapshot", "--freeze", "greedy", "now")
     assert "flooder held still" in done.stdout, done.stderr
     node.stop("flooder")
