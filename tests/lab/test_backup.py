@@ -73,7 +73,10 @@ def kept(lab: Lab, node: Machine, tmp_path_factory: pytest.TempPathFactory) -> P
 
 
 def node_copy(source: Path, target: Path) -> None:
-    (shutil.copytree if source.is_dir() else shutil.copy2)(source, target)
+    if source.is_dir():
+        shutil.copytree(source, target, dirs_exist_ok=True)  # flynn has created ~/.ssh already
+    else:
+        shutil.copy2(source, target)
 
 
 def test_a_fresh_node_becomes_the_lost_cluster(lab: Lab, kept: Path) -> None:
