@@ -93,7 +93,7 @@ class BlockingCaller:
             secure.close()
             raise Unauthorized(
                 f"{self.address}: the certificate is not the pinned one",
-                hint="if the cluster was rebuilt, add it again with the line that bootstrap printed",
+                hint="after `hostd rotate`, a restore or a rebuild, run the `flynn cluster add` line that it printed",
             )
         return secure
 

@@ -42,6 +42,8 @@ def leave(arguments: argparse.Namespace) -> None:
             hint=f"run `hostd remove {config.host_id}` on another node instead",
         )
     print(f"This stops every job and the store on {config.host_id}. Its volumes stay on disk.")
+    if [member.id for member in status.members] == [config.host_id]:
+        print(f"{config.host_id} is the only node, so this ends the cluster and its apps. Run `hostd backup` first.")
     _confirm(arguments, config)
     identity.retire(config, "left")
     print(f"{config.host_id} has left its cluster. The line from `hostd token` joins it to one again.")

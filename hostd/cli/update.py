@@ -21,7 +21,7 @@ from hostd.cli.command import add
 from hostd.cli.connect import local_config
 from hostd.config import Config
 from hostd.node import discovery_process, program, updates
-from hostd.node.identity import node_uuid
+from hostd.node.identity import node_uuid, retirement
 from hostd.node.roster import read_nodes
 from hostd.node.updates import Attempt, UpdateRequest, UpdateStatus
 
@@ -77,6 +77,8 @@ class Rollout:
             raise await self._undo(error, target, old) from error
 
     async def _wait_for_store(self) -> None:
+        if retired := retirement(self._config):
+            raise Unavailable(retired.message, hint=retired.hint)
         try:
             await switch.until_passes("the store is down", lambda: updates.check_store(self._config), STORE_WAIT_S)
         except Internal as error:

@@ -120,7 +120,7 @@ class Cluster:
         if node is None:
             raise NotFound(f"no node {id[:80]!r}", hint="hostd nodes lists them")
         if id == self._config.host_id:
-            raise Conflict("this is the node itself", hint="say it on another one")
+            raise Conflict("a node cannot remove itself", hint=f"run `hostd remove {id}` on another node")
         if not self._config.store:
             async with Caller(f"unix://{self._config.discovery_socket}") as caller:
                 with contextlib.suppress(NotFound):

@@ -8,8 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from discovery.wire.errors import Invalid
-from hostd.node import program
+from discovery.client import Store
+from discovery.wire.errors import Invalid, Unavailable
+from hostd.cli.update import Rollout
+from hostd.config import load
+from hostd.node import identity, program
 from hostd.node.updates import is_needed_for_quorum
 
 ROOT = Path(__file__).parents[3]
@@ -35,3 +38,11 @@ def test_spawner_files_are_the_modules_that_the_spawner_imports() -> None:
     printed = subprocess.run([sys.executable, "-S", "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
     files = [Path(name) for name in printed.stdout.split() if not name.endswith("__init__.py")]
     assert {str(file.relative_to(ROOT)) for file in files if file.is_relative_to(ROOT)} == set(program.SPAWNER_FILES)
+
+
+async def test_update_on_a_removed_node_says_that_it_was_removed(tmp_path: Path) -> None:
+    config = load({"host_id": "a", "state_dir": str(tmp_path), "run_dir": "/nonexistent"}, file=tmp_path / "none")
+    identity.retire(config, "removed")
+    async with Store(f"unix://{config.discovery_socket}") as store:
+        with pytest.raises(Unavailable, match="Node a was removed"):
+            await Rollout(config, store).update_cluster([])
