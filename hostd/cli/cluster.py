@@ -40,6 +40,10 @@ def remove_node(arguments: argparse.Namespace) -> None:
     name = arguments.node_id
     print(f"{name} was removed. If it is on, or boots later, it stops its jobs and keeps its volumes.")
     print(f"{name} still has the cluster's keys. Replace them with `hostd rotate`.")
+    print(
+        "Wait at least five minutes before you remove another node. Until they are copied again, "
+        f"the built apps and git repositories that {name} stored have only one copy."
+    )
 
 
 def _seconds(text: str) -> int:
