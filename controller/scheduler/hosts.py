@@ -370,6 +370,8 @@ class Hosts:
         self.bell.ring()
 
     def _note(self, host: Host, job: Job, *, is_live: bool = True, host_now: float = 0.0) -> None:
+        if self.all.get(host.id) is not host:
+            return  # the host left the cluster while a request to it was in flight
         before = host.jobs.get(job.spec.id)
         if before == job or (before is not None and before.status in ENDED and job.status not in ENDED):
             return  # nothing new, or an answer older than what the stream said

@@ -18,7 +18,7 @@ from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire.errors import Invalid
 from hostd.client import Nodes
-from hostd.types import ENDED, Condition, Node, Port, VolumeMount
+from hostd.types import ENDED, Condition, JobSpec, Node, Port, VolumeMount
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import Discovery, eventually, new_release
 from tests.controller.fake_host import FakeHost
@@ -280,6 +280,18 @@ async def test_a_node_is_used_again_soon_after_a_single_failed_start(
     await eventually("the failure is forgotten", lambda: not controller.hosts.failures((app.id, "job")))
     await client.scale(app.id, Scale(processes={"job": 2}))
     await eventually("both are used", lambda: ups(host, other) == (1, 1), 10)
+
+
+async def test_a_reply_from_a_host_that_has_left_is_ignored(
+    controller: Controller, other: FakeHost, gone: AsyncExitStack
+) -> None:
+    slots = controller.hosts.all["two"].starts = asyncio.Semaphore(0)
+    starting = asyncio.ensure_future(controller.hosts.start("two", JobSpec(id="late", layers=(), args=("slow",))))
+    await gone.aclose()
+    await eventually("the host has left", lambda: "two" not in controller.hosts.all)
+    slots.release()
+    await starting
+    assert "late" not in controller.hosts.fleet.jobs
 
 
 async def test_a_host_whose_clock_is_ahead_does_not_delay_restarts(client: ControllerClient, host: FakeHost) -> None:
