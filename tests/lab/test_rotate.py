@@ -20,11 +20,12 @@ TLS = "/var/lib/hostd/tls"
 PUSH = """
 set -e
 cd hello
-date +%N >index.html
+date +%N >stamp.html
+git add stamp.html
 EMAIL=me@lab.test git commit -qam Again
 rm -f ~/.ssh/known_hosts
 GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new' git push -q flynn main
-test "$(curl -s -H 'Host: hello.flynn.test' http://127.0.0.1)" = "$(cat index.html)"
+test "$(curl -s -H 'Host: hello.flynn.test' http://127.0.0.1/stamp.html)" = "$(cat stamp.html)"
 """
 KILLED = """
 hostd rotate >log 2>&1 &
