@@ -302,7 +302,10 @@ class Hosts:
                 self._tell_facts(host)
 
     def _tell_facts(self, host: Host) -> None:
-        self.fleet.set_host(host.id, host.facts(self._records.get(host.id)))
+        before, facts = self.fleet.hosts.get(host.id), host.facts(self._records.get(host.id))
+        if before is not None and before.facts.is_sick and not facts.is_sick:  # the cause of its failures has ended
+            self._failures = deque((each for each in self._failures if each[2] != host.id), maxlen=_FAILURES_MAX)
+        self.fleet.set_host(host.id, facts)
         self.bell.ring()
 
     async def _host_changed(

@@ -282,6 +282,19 @@ async def test_a_node_is_used_again_soon_after_a_single_failed_start(
     await eventually("both are used", lambda: ups(host, other) == (1, 1), 10)
 
 
+async def test_failures_on_a_sick_node_are_forgotten_when_it_recovers(
+    client: ControllerClient, host: FakeHost, other: FakeHost, controller: Controller
+) -> None:
+    host.is_full = True
+    app = await running(client, "example", 1)
+    await eventually("it is on the other", lambda: ups(host, other) == (0, 1), 10)
+    await host.report(Condition("disk", "the disk is full", blocks_placement=True))
+    await eventually("it is known", lambda: controller.hosts.all["one"].conditions)
+    assert controller.hosts.failures((app.id, "job"))
+    await host.report()
+    await eventually("the failure is forgotten", lambda: not controller.hosts.failures((app.id, "job")), 10)
+
+
 async def test_a_reply_from_a_host_that_has_left_is_ignored(
     controller: Controller, other: FakeHost, gone: AsyncExitStack
 ) -> None:

@@ -80,7 +80,10 @@ def test_deploys_scaling_and_pushes_work_while_one_disk_is_full(lab: Lab, node: 
         assert full.name not in web_jobs(node).values()
     finally:
         full.free_disk()
-    wait_until("it is used again", lambda: full.name in web_jobs(node).values(), 120)
+    try:
+        wait_until("it is used again", lambda: full.name in web_jobs(node).values(), 120)
+    finally:
+        print(full.name, node.try_run("hostd", "nodes").text, node.try_run("flynn", "-a", "hello", "ps", "-a").text)
 
 
 def test_a_wrong_clock_does_not_delay_restarts_or_deploys(lab: Lab, node: Machine) -> None:
