@@ -238,7 +238,7 @@ class Life:
     def homes_of_diary(self) -> list[str]:
         """Return which nodes have the diary's volume."""
         volumes = "root/var/lib/hostd/volumes"
-        return [node.name for node in self.nodes() if any(Path("/proc", str(node.pid), volumes).glob("*diary*"))]
+        return [node.name for node in self.nodes() if any(Path("/proc", str(node.pid), volumes).glob("diary.diary+*"))]
 
     def lose(self, machine: Machine, homes_of_diary: list[str]) -> None:
         """Have a machine that is off never return."""
