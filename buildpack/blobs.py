@@ -160,7 +160,7 @@ class Blobs:
             raise
 
     def keep(self, incoming: Incoming, expected_hex: str, *, kept_at: float | None = None) -> Blob:
-        """Keep `incoming` as a blob for ever, from now or an earlier `kept_at` on. Raises `DigestMismatch`."""
+        """Store `incoming` permanently, dated now or at an earlier `kept_at`. Raises `DigestMismatch`."""
         blob = incoming.finish(is_lasting=True)
         if blob.digest != f"sha256:{expected_hex}":
             raise DigestMismatch(f"expected sha256:{expected_hex}, got {blob.digest}")

@@ -2,7 +2,7 @@
 
 Anybody who reaches our port could send one, and a router on another host has the same address as that host's jobs. So
 the router signs the client's address with a token, and other headers are refused. The signature is the header's unique
-id. The header is sent in clear, so it never has the token itself; whoever sees it can claim only that one address.
+id. The header is sent in clear, so it never has the token itself; an observer can claim only that one address.
 Source: HAProxy's doc/proxy-protocol.txt, section 2.2. Called by `doorkeeper`.
 """
 

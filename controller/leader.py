@@ -162,7 +162,7 @@ class Leadership:
             await asyncio.sleep(RETRY_S)
 
     async def _vacate(self) -> bool:
-        """Return whether the key is free, after removing one left by an ended job or an earlier term of ours."""
+        """Return whether the key is free, after removing one left by an ended job or by our earlier term."""
         held = await self._store.get(keys.LEADER)
         if held is None:
             return True

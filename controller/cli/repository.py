@@ -14,7 +14,7 @@ from controller.types import App
 def reset(session: Session, arguments: Namespace) -> None:
     """Delete all branches, tags and LFS files of the app's git repository.
 
-    Use it when the repository is lost, damaged or too large. The app keeps running, and the next push starts anew.
+    Use it when the repository is lost, damaged or too large. The app keeps running, and the next push recreates it.
     """
     app = session.ask("GET", session.path(), App)
     if not arguments.is_yes and not output.is_asked(f"Empty the git repository of {app.name}?", flag="-y"):

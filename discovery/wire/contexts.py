@@ -97,7 +97,7 @@ class ReloadingContext:
             if issuer in self._dropped:
                 del self._connections[transport]
                 with contextlib.suppress(OSError):  # already closed
-                    link.shutdown(socket.SHUT_RDWR)  # `abort` would leave a running `sendfile` waiting for ever
+                    link.shutdown(socket.SHUT_RDWR)  # `abort` would leave a running `sendfile` blocked
 
     def _read_version(self) -> list[tuple[int, int, int]]:
         version = []

@@ -149,7 +149,7 @@ class Peers:
         self._links: dict[str, _Link] = {}
 
     def clock_offsets_s(self) -> dict[str, float]:
-        """Return how far each node's clock is ahead of ours, within 0.5 s. Nodes that do not reply are left out."""
+        """Return how far each node's clock is ahead of the local one, within 0.5 s. Omit nodes that do not reply."""
         # Samples are tied to the monotonic clock, so a step of our own wall clock shows at once.
         elapsed_to, now = clock.monotonic_s(), clock.now_s()
         offsets = {name: each.time_s + (elapsed_to - each.at_s) - now for name, each in self._samples().items()}

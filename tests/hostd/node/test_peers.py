@@ -70,12 +70,12 @@ async def test_the_node_with_another_program_reports_it_and_strangers_get_no_rep
     port = free_port()
     async with probing(port, a="1", b="2", c="1") as conditions:
         await eventually("b reports its version", lambda: having(conditions, "version") == ["b"])
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
-            stranger.settimeout(5)
-            stranger.connect((NODES["a"].address, port))
-            stranger.send(b'{"type": "_Probe", "nonce": 1}')
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+            client.settimeout(5)
+            client.connect((NODES["a"].address, port))
+            client.send(b'{"type": "_Probe", "nonce": 1}')
             with pytest.raises(ConnectionRefusedError):
-                stranger.recv(512)
+                client.recv(512)
 
 
 @pytest.mark.needs_root
