@@ -39,6 +39,8 @@ class Copies:
     def __init__(self, blobs: Blobs, shelf: Shelf) -> None:
         self._blobs = blobs
         self._shelf = shelf
+        self._never_copied: set[str] = set()
+        """Blobs stored while there was no other disk. No absent node has a copy, so `ALONE_S` does not apply."""
 
     async def make(self, digest: str) -> None:
         """Copy a kept blob to another disk; where there is no other, one has to be enough.
@@ -66,6 +68,7 @@ class Copies:
                 failures.append(error)
         if failures:
             raise next((error for error in failures if error.retry), failures[0])
+        self._never_copied.add(digest)
 
     async def _others(self) -> tuple[list[str], list[ServiceError]]:
         """Return where other disks are, the emptiest first, and why other instances do not say so."""
@@ -106,20 +109,26 @@ class Copies:
             raise Unavailable(f"the blob store at {place} takes nothing any more") from error
 
     async def restore(self) -> None:
-        """Copy for ever what has lain on this disk alone for `ALONE_S`."""
+        """Replicate blobs that only this disk has, until cancelled.
+
+        A blob that may have a copy on an absent node waits for `ALONE_S`. One that never had a copy does not wait.
+        """
         since_s: dict[str, float] = {}
         while True:
             places: list[str] = []
+            known = set(self._never_copied)  # a blob stored during this pass may be missing from the listing
             try:
                 places, _ = await self._others()
                 elsewhere = {blob.digest for place in places for blob in await self._shelf.kept(place)}
                 alone = {blob.digest for blob in await asyncio.to_thread(self._blobs.list)} - elsewhere
                 now_s = clock.monotonic_s()
                 since_s = {digest: since_s.get(digest, now_s) for digest in sorted(alone)}
-                for digest in [digest for digest, at_s in since_s.items() if places and now_s - at_s >= ALONE_S]:
+                due = {digest for digest, at_s in since_s.items() if now_s - at_s >= ALONE_S}
+                self._never_copied -= known - alone
+                for digest in sorted(due | (alone & self._never_copied)) if places else ():
                     with contextlib.suppress(BlobNotFound, BlobDamaged):  # it was removed meanwhile, or put aside
                         await self._copy(digest, bytes_per_s=RESTORE_BYTES_PER_S)
                         log.info("copied %s, which lay on one disk alone", digest)
             except (ServiceError, OSError) as error:
                 log.warning("blobs that lie on one disk alone stay so for now: %s", error)
-            await asyncio.sleep(LOOK_S if places else FIRST_S)
+            await asyncio.sleep(LOOK_S if places and not self._never_copied else FIRST_S)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from argparse import Namespace
 from typing import Any
@@ -19,6 +20,8 @@ from discovery.wire import clock
 from discovery.wire.errors import Invalid, Unavailable
 
 AWAY_S = 30.0
+STREAM_SILENCE_S = 20.0
+"""When to give up on a frozen controller and reconnect. A working one sends a keep-alive every 15 s."""
 
 
 def deploy(session: Session, release: Release, base_id: str | UnsetType = UNSET) -> None:
@@ -62,17 +65,21 @@ def change(session: Session, current: Release | None, new: NewRelease) -> None:
 def _watch(session: Session, deployment: Deployment) -> str | None:
     """Follow a deployment to its end, across restarts of the controller; return the error, or `None`."""
     printed: set[DeploymentEvent] = set()
-    heard = clock.monotonic_s()
+    path = f"/deployments/{deployment.id}/events"
+    give_up_at_s = math.inf  # counted from the first failure: a healthy deployment can be quiet for minutes
     with output.Waiting("the deployment") as waiting:
         while True:
             try:
-                for event in session.caller.events(f"/deployments/{deployment.id}/events", DeploymentEvent):
-                    heard = clock.monotonic_s()
+                for event in session.caller.events(path, DeploymentEvent, silence_s=STREAM_SILENCE_S):
+                    give_up_at_s = math.inf
                     if event in printed:
                         continue
                     printed.add(event)
                     if event.job_id:
                         waiting.line(event_line(event))
+                    elif event.error and event.status == "running":
+                        reason = event.error.splitlines()[0]
+                        waiting.line(f"{output.time_of_day(event.at)} ==> rolling back: {reason}")
                     if event.waiting:
                         waiting.line(f"{output.time_of_day(event.at)} ==> {event.job_type} waits: {event.waiting}")
                     if event.status == "complete":
@@ -83,7 +90,8 @@ def _watch(session: Session, deployment: Deployment) -> str | None:
                 if final.status in ("complete", "failed"):
                     return None if final.status == "complete" else final.error or "no reason given"
             except Unavailable:
-                if clock.monotonic_s() - heard > AWAY_S:
+                give_up_at_s = min(give_up_at_s, clock.monotonic_s() + AWAY_S)
+                if clock.monotonic_s() > give_up_at_s:
                     raise
             time.sleep(0.3)
 

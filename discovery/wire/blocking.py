@@ -162,9 +162,11 @@ class BlockingCaller:
             raw = response.read()
         return raw if into is None else msgspec.json.decode(raw, type=into)
 
-    def events(self, path: str, into: type[T], query: dict[str, str] | None = None) -> Iterator[T]:
-        """Follow a Server-Sent Events endpoint; `_SILENCE_S` without even a keep-alive is a broken connection."""
-        with self._response("GET", path, None, query, _SILENCE_S) as response:
+    def events(
+        self, path: str, into: type[T], query: dict[str, str] | None = None, *, silence_s: float = _SILENCE_S
+    ) -> Iterator[T]:
+        """Follow a Server-Sent Events endpoint; `silence_s` without even a keep-alive is a broken connection."""
+        with self._response("GET", path, None, query, silence_s) as response:
             is_error = False
             for line in response:
                 if line.startswith(b"event: error"):

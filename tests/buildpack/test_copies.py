@@ -57,11 +57,9 @@ async def test_two_instances_on_one_disk_are_one_copy(stores: Stores) -> None:
 async def test_the_first_node_that_joins_gets_its_copies_at_once(
     stores: Stores, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(copies, "ALONE_S", 0.1)
     monkeypatch.setattr(copies, "FIRST_S", 0.05)
     await stores.start("one")
     await keep(stores.place("one"), SMALL)
-    await asyncio.sleep(0.3)  # it is alone for longer than a node takes to start anew
     await stores.start("two")
     await eventually(lambda: stores.having(SMALL_DIGEST) == {"one", "two"})
 

@@ -27,6 +27,8 @@ def three(lab: Lab, node: Machine) -> None:
         lab.add_node()
     apps = ("controller", "blobstore", "router", "gitreceive")
     wait_until("c has its layers", lambda: all(any(j.is_up for j in jobs_on(lab["c"], app)) for app in apps), 120)
+    first, *others = lab.machines()
+    wait_until("the blobs are replicated", lambda: blobs_on(first) <= set().union(*map(blobs_on, others)), 30)
     lab["c"].install_clock()
     for each in lab.machines():
         wait_until("it serves", lambda each=each: is_serving(each), 90)  # type: ignore[misc]
@@ -35,6 +37,11 @@ def three(lab: Lab, node: Machine) -> None:
 def jobs_on(machine: Machine, app: str) -> list[Job]:
     jobs = machine.ask("api/hostd.sock", "/jobs?active", list[Job])
     return [job for job in jobs if job.spec.labels.get("app_name") == app]
+
+
+def blobs_on(machine: Machine) -> set[str]:
+    job_id = jobs_on(machine, "blobstore")[0].spec.id
+    return set(machine.run("hostd", "exec", job_id, "--", "find", "/data/blobs/sha256", "-type", "f").split())
 
 
 def leader(machines: list[Machine]) -> Machine | None:

@@ -285,10 +285,17 @@ class Controller:
                 if index == 1 and "cut" in self.trouble:
                     self.trouble.discard("cut")
                     raise Unavailable("the controller stops")
+                if index == 1 and "freeze" in self.trouble:
+                    self.trouble.discard("freeze")
+                    await asyncio.Event().wait()
                 yield t.DeploymentEvent(
                     deployment_id=deployment.id, status="running", at=1700000000.0 + index,
                     job_type="web", job_id="job0099", job_state=state,
                 )  # fmt: skip
+            if deployment.error:
+                yield t.DeploymentEvent(
+                    deployment_id=deployment.id, status="running", at=1700000001.5, error=deployment.error
+                )
             yield t.DeploymentEvent(
                 deployment_id=deployment.id, status=deployment.status, at=1700000002.0, error=deployment.error
             )

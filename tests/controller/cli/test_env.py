@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from controller.cli import deployment
 from tests.controller.cli.conftest import Shell
 from tests.controller.cli.fake import Controller
 
@@ -78,6 +79,16 @@ def test_a_failed_deployment_says_so_and_is_1(flynn: Shell, controller: Controll
     assert done.code == 1
     assert done.err.splitlines()[0] == "flynn: deploying v2 failed: web job0099 crashed with exit status 1"
     assert "the release before serves on" in done.err
+    assert "==> rolling back: web job0099 crashed with exit status 1" in done.out
+
+
+def test_deployment_is_followed_after_the_controller_freezes(
+    flynn: Shell, controller: Controller, app: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(deployment, "STREAM_SILENCE_S", 0.5)
+    monkeypatch.setattr(deployment, "AWAY_S", 0.2)  # the silence itself must not count against it
+    controller.trouble.add("freeze")
+    assert flynn.ok("env", "set", "X=1").splitlines()[-1].startswith("Deployed v2")
 
 
 def test_a_restart_of_the_controller_repeats_no_line(flynn: Shell, controller: Controller, app: str) -> None:
