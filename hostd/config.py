@@ -261,6 +261,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """A symlink that exists once this node must no longer serve; its target is the reason."""
     nodes_file = _Below("state_dir", "nodes.json")
     """The cluster's nodes as they were last seen: a cold start needs them."""
+    nodes_backup_file = _Below("state_dir", "nodes.json.backup")
+    """A second copy of `nodes_file`, used when that file is missing or damaged."""
     registry_credentials = _Below("state_dir", "registries.json")
     """The names and passwords of `hostd image login`."""
 

@@ -109,7 +109,8 @@ def _store_unavailable(cluster: ClusterReport) -> Condition:
     elif len(cluster.nodes) == 1:
         hint = (
             "See discovery.log in the state directory. This node knows no other node. If its cluster has others, "
-            "nodes.json in that directory is damaged: copy it from another node, then run `hostd down` and `hostd up`."
+            "nodes.json and its backup in that directory are both damaged: run `hostd down`, copy nodes.json from "
+            "another node, and run `hostd up`."
         )
     else:
         hint = (

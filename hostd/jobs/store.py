@@ -100,17 +100,24 @@ class Store:
         self._timer: asyncio.TimerHandle | None = None
 
     async def open(self) -> None:
-        """Open or make the file. Raises `Unavailable`."""
+        """Open or create the file. A corrupt file is set aside and replaced by an empty one. Raises `Unavailable`."""
         self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         await self._call(self._connect)
 
     def _connect(self) -> None:
-        database = sqlite3.connect(self.path, isolation_level=None)
-        # we are alone, and so it needs no shared index on disk: a node whose disk is full can still start and read
-        database.execute("PRAGMA locking_mode=EXCLUSIVE")
-        database.execute("PRAGMA journal_mode=WAL")
-        database.execute("PRAGMA synchronous=FULL")
-        database.executescript(_SCHEMA)
+        try:
+            database = _open_checked(self.path)
+        except sqlite3.DatabaseError as error:
+            if not _is_corruption(error):
+                raise
+            # Volumes are not recorded here, and hostd stops any running job that has no record.
+            aside = _set_aside(self.path)
+            log.error(
+                "%s is corrupt (%s): moved it to %s and started with no jobs. Volumes are kept. "
+                "If no other node runs the controller, run `hostd bootstrap`",
+                self.path, error, aside,
+            )  # fmt: skip
+            database = _open_checked(self.path)
         self._database = database
         self.path.chmod(0o600)
         with contextlib.suppress(sqlite3.OperationalError):  # a full disk: each save takes longer, that is all
@@ -144,8 +151,8 @@ class Store:
         if isinstance(error, sqlite3.OperationalError) and "full" in str(error):
             return HostFull(f"the disk of {self.path.parent} is full", hint="free some space on the host")
         hint = (
-            f"if the file is damaged: reboot, move {self.path}* elsewhere, and run `hostd up`. The node keeps its "
-            "volumes, and the cluster starts its jobs again. Job history and jobs from `hostd run` are lost"
+            "if the file is corrupt, run `hostd down` and `hostd up` to replace it. The node keeps its "
+            "volumes. If no other node runs the controller, also run `hostd bootstrap`"
         )
         return Unavailable(f"{self.path}: {error}", hint=hint, retry=False)
 
@@ -251,6 +258,44 @@ class Store:
             lambda: self._open_database().execute("SELECT value FROM facts WHERE name = ?", (name,)).fetchone()
         )
         return default if row is None else str(row[0])
+
+
+class _CheckFailed(sqlite3.DatabaseError):
+    """`PRAGMA quick_check` found corruption."""
+
+    sqlite_errorcode = sqlite3.SQLITE_CORRUPT
+
+
+def _is_corruption(error: sqlite3.Error) -> bool:
+    """Return whether the file's content is bad, as opposed to a lock, a full disk or an I/O error."""
+    primary_code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    return primary_code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+
+
+def _open_checked(path: Path) -> sqlite3.Connection:
+    """Open the database and verify its structure. Raises `sqlite3.Error`."""
+    with contextlib.ExitStack() as on_error:
+        database = sqlite3.connect(path, isolation_level=None)
+        on_error.callback(database.close)
+        # Exclusive locking needs no shared index on disk, so a node with a full disk can still start and read.
+        database.execute("PRAGMA locking_mode=EXCLUSIVE")
+        database.execute("PRAGMA journal_mode=WAL")
+        database.execute("PRAGMA synchronous=FULL")
+        [(result,)] = database.execute("PRAGMA quick_check(1)").fetchall()
+        if result != "ok":
+            raise _CheckFailed(" ".join(result.split()))
+        database.executescript(_SCHEMA)
+        on_error.pop_all()
+    return database
+
+
+def _set_aside(path: Path) -> Path:
+    """Rename a database and its WAL, replacing any that were set aside earlier. Return the new path."""
+    aside = path.with_name(f"{path.name}.damaged")
+    with contextlib.suppress(FileNotFoundError):  # first, so that a new database never sees the old WAL
+        Path(f"{path}-wal").replace(f"{aside}-wal")
+    path.chmod(0o600)
+    return path.replace(aside)
 
 
 def _tell(answers: list[tuple[_Save, BaseException | None]]) -> None:

@@ -56,7 +56,8 @@ class Membership:
         self.roster = Roster()
 
     async def open(self) -> None:
-        """Start from the roster on disk."""
+        """Start from the roster on disk, repairing its files if necessary."""
+        await asyncio.to_thread(rosters.repair, self._config)
         self._saved = rosters.read(self._config)
         await self._adopt(lambda _: self._saved)
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import errno
+import logging
 from collections.abc import Collection
+from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
@@ -11,21 +14,59 @@ from hostd.config import Config
 from hostd.types import ClusterRecord, Node, Roster, Standing
 from rootfs.store import write_durably
 
+log = logging.getLogger(__name__)
+
 REMOVED_MAX = 64
 """How many removed nodes the cluster remembers, so that it can tell them when they return."""
 
 
-def read(config: Config) -> Roster:
-    """Return the roster as it was last seen; an empty one before the first time, or if the file is torn."""
+def _load(path: Path) -> Roster | None:
+    """Return the roster in a file, or `None` if the file is missing or damaged."""
     try:
-        return msgspec.json.decode(config.nodes_file.read_bytes(), type=Roster)
-    except (FileNotFoundError, msgspec.MsgspecError):
-        return Roster()
+        return msgspec.json.decode(path.read_bytes(), type=Roster)
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return None
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.EIO):
+            return None
+        raise
+
+
+def read(config: Config) -> Roster:
+    """Return the saved roster, from the backup if necessary. It is empty if neither file is usable."""
+    return _load(config.nodes_file) or _load(config.nodes_backup_file) or Roster()
 
 
 def write(config: Config, roster: Roster) -> None:
-    """Replace the copy on disk atomically. Raises `OSError`."""
-    write_durably(config.nodes_file, msgspec.json.encode(roster))
+    """Replace both files, each atomically. Raises `OSError`.
+
+    The backup is written first, so it is never older than the main file, even after a crash. Falling back to it
+    therefore cannot bring back a removed node or a previous cluster.
+    """
+    for path in (config.nodes_backup_file, config.nodes_file):
+        write_durably(path, msgspec.json.encode(roster))
+
+
+def repair(config: Config) -> None:
+    """Restore a missing or damaged file from the other one. Failures are logged, because `read` needs only one."""
+    main, backup = config.nodes_file, config.nodes_backup_file
+    saved, spare = _load(main), _load(backup)
+    if saved == spare:
+        if saved is None and (main.exists() or backup.exists()):
+            log.error(
+                "%s and its backup are both unusable. If this node does not reconnect to its cluster, run "
+                "`hostd down`, copy that file from another node, and run `hostd up`",
+                main,
+            )
+        return
+    # If both are valid, the main file wins: a write was interrupted, or the operator replaced the file.
+    source, target = (backup, main) if saved is None else (main, backup)
+    try:
+        write_durably(target, source.read_bytes())
+    except OSError as error:
+        log.warning("cannot restore %s from %s: %s", target, source, error.strerror)
+    else:
+        log.warning("%s was missing, damaged or out of date: restored it from %s", target, source)
 
 
 def read_nodes(config: Config) -> dict[str, Node]:

@@ -82,14 +82,33 @@ async def test_a_record_of_another_version_is_left_out_not_fatal(tmp_path: Path)
     await later.close()
 
 
-async def test_a_damaged_file_is_refused_with_its_name(tmp_path: Path) -> None:
+@pytest.mark.parametrize("damage", ["truncated", "zeroed", "zeroed after the schema"])
+async def test_corrupt_file_is_set_aside(tmp_path: Path, damage: str, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / "hostd.db"
-    path.write_bytes(b"no database" * 1000)
     store = Store(path)
-    with pytest.raises(Unavailable, match=r"hostd\.db") as refused:
-        await store.open()
-    assert f"move {path}* elsewhere" in refused.value.hint
+    await store.open()
+    await store.save(facts={"lease": "7"})
     await store.close()
+    good = path.read_bytes()
+    bad = good[:6000] if damage == "truncated" else good[: 0 if damage == "zeroed" else 4096].ljust(len(good), b"\0")
+    path.write_bytes(bad)
+    store = Store(path)
+    await store.open()
+    assert (await store.records(), await store.fact("lease")) == ([], "")
+    await store.save(facts={"lease": "8"})
+    await store.close()
+    assert (tmp_path / "hostd.db.damaged").read_bytes() == bad
+    assert "is corrupt" in caplog.text
+
+
+async def test_file_that_cannot_be_opened_is_not_set_aside(tmp_path: Path) -> None:
+    path = tmp_path / "hostd.db"
+    path.mkdir()
+    store = Store(path)
+    with pytest.raises(Unavailable, match=r"hostd\.db"):
+        await store.open()
+    await store.close()
+    assert list(tmp_path.iterdir()) == [path]
 
 
 async def test_only_root_can_read_the_file(tmp_path: Path) -> None:

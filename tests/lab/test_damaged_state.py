@@ -1,0 +1,64 @@
+"""A node recovers from damaged state files (nomad#2560)."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from hostd.types import NodeStatus
+from tests.hostd.lab import wait_until
+from tests.lab.conftest import is_serving
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine, cut_power
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
+STATE = "/var/lib/hostd"
+
+
+def is_healthy(machine: Machine) -> bool:
+    nodes = machine.ask("api/hostd.sock", "/nodes", list[NodeStatus])
+    return [node.is_up for node in nodes] == [True, True] and is_serving(machine)
+
+
+def volumes(machine: Machine) -> set[str]:
+    return set(machine.run("ls", f"{STATE}/volumes").split())
+
+
+def corrupt_and_reboot(machine: Machine, *names: str) -> None:
+    """Replace each file with zeros. The daemon keeps the old inode, so it cannot overwrite the damage."""
+    for name in names:
+        machine.run("sh", "-c", f"rm -f {name} {name}-wal; head -c 8192 /dev/zero >{name}; sync {name}", cwd=STATE)
+    cut_power([machine])
+    machine.power_on()
+
+
+def test_only_node_replaces_its_database(node: Machine) -> None:
+    before = volumes(node)
+    corrupt_and_reboot(node, "hostd.db")
+    wait_until("the database is set aside", lambda: "hostd.db.damaged" in node.run("ls", STATE), 60)
+    node.run("hostd", "up")  # waits for the daemon
+    node.run("hostd", "bootstrap", timeout_s=90)
+    wait_until("a serves", partial(is_serving, node), 90)
+    assert volumes(node) >= before
+
+
+def test_member_recovers_without_an_operator(lab: Lab, node: Machine) -> None:
+    b = lab.add_node()
+    wait_until("b has joined", partial(is_healthy, b), 90)
+    before = volumes(b)
+    corrupt_and_reboot(b, "nodes.json", "hostd.db")
+    wait_until("b is back", partial(is_healthy, b), 90)
+    b.run("cmp", "nodes.json", "nodes.json.backup", cwd=STATE)
+    assert "restored it from" in b.run("cat", f"{STATE}/hostd.log")
+    assert volumes(b) >= before
+
+
+def test_roster_from_another_node_replaces_two_damaged_files(lab: Lab, node: Machine) -> None:
+    b = lab["b"]
+    corrupt_and_reboot(b, "nodes.json", "nodes.json.backup")
+    wait_until("b logs the error", lambda: "both unusable" in b.run("cat", f"{STATE}/hostd.log"), 60)
+    b.run("hostd", "down")
+    b.run("tee", f"{STATE}/nodes.json", stdin=node.run("cat", f"{STATE}/nodes.json"))
+    b.run("hostd", "up")
+    wait_until("b is back", partial(is_healthy, b), 90)
