@@ -219,8 +219,8 @@ class History:
             except BlobNotFound as error:
                 raise RepositoryMissing(
                     "no reachable node has this app's repository",
-                    hint="start the nodes that are down; if they are gone for good, `hostd remove` them and push, "
-                    "or run `flynn repository reset`",
+                    hint="start the nodes that are down; if they are gone for good, `hostd remove --force` them "
+                    "and push, or run `flynn repository reset`",
                 ) from error
             except Internal as error:
                 log.warning("the copy of %s is made anew: %s", repository.name, error.message)

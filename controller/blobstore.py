@@ -24,6 +24,7 @@ import msgspec
 from controller import rootcommand
 from controller.backup.blobs import Blobs
 from controller.bootstrap import BUCKET
+from controller.evacuation import evacuate
 from controller.inception.actions import PREFIX, Inception
 from controller.rootcommand import Sockets, say
 from controller.types import BucketAccess
@@ -124,6 +125,9 @@ def access_of(given: argparse.Namespace) -> BucketAccess:
 async def carry_out(given: argparse.Namespace) -> None:
     access = access_of(given) if given.where == "s3" else None
     async with rootcommand.opened(given.run_dir) as sockets:
+        if given.where == "evacuate":
+            await evacuate(sockets, given.node_id)
+            return
         whereabouts = Whereabouts(sockets)
         if access:
             await whereabouts.use(access)
@@ -138,7 +142,7 @@ def parser() -> argparse.ArgumentParser:
         "Say where built apps and pushed code are kept, or move them.",
         example="s3 https://s3.eu-central-1.amazonaws.com/my-bucket --region eu-central-1",
         statuses="64 bad input, 69 the S3 store or a node does not answer, 70 a step failed,\n"
-        "75 blobs are in another bucket",
+        "75 blobs are in another bucket, or only on an unreachable node",
     )
     places = made.add_subparsers(dest="where", metavar="PLACE")
     s3 = places.add_parser(
@@ -153,6 +157,10 @@ def parser() -> argparse.ArgumentParser:
     s3.add_argument("--ca", type=Path, metavar="FILE", help="who signed its certificate, if no public authority did")
     disks = places.add_parser("disks", help="on the nodes' disks, each blob on two; as it is at first")
     disks.add_argument("--lose-what-is-there", action="store_true", help="leave a bucket that is gone for good")
+    node = places.add_parser(
+        "evacuate", help="copy the blobs that only NODE has to other nodes; `hostd remove` runs it"
+    )
+    node.add_argument("node_id", metavar="NODE")
     return made
 
 

@@ -25,7 +25,7 @@ CHECK_INTERVAL_S = 30.0
 PROBLEMS_KEY = PROBLEMS + "blobs"
 REPOSITORIES = "/buildpack/repositories/"
 """Where git-receive records each app's repository."""
-_BLOBSTORE_KEY = "/bootstrap/blobstore-key"
+BLOBSTORE_KEY = "/bootstrap/blobstore-key"
 _DIGESTS_SHOWN = 3
 _IF_DOWN = "If a node is down, start it. Otherwise "
 _HINTS = {
@@ -75,6 +75,17 @@ def needed_blobs(app: App, records: Mapping[str, bytes]) -> dict[str, list[str]]
     return needed
 
 
+async def read_records(store: Store) -> dict[str, bytes]:
+    """Return the records that `find_missing` needs."""
+    records = {item.key: item.value for item in (await store.range(keys.APPS)).items}
+    for app in [msgspec.json.decode(value, type=App) for value in records.values()]:
+        if release := await store.get(keys.release(app.id, app.release_id)):
+            records[release.key] = release.value
+    for prefix in (keys.ARTIFACTS, REPOSITORIES):
+        records |= {item.key: item.value for item in (await store.range(prefix)).items}
+    return records
+
+
 class MissingBlobs:
     """Publishes the missing blobs for `hostd doctor`."""
 
@@ -94,7 +105,7 @@ class MissingBlobs:
 
     async def check(self) -> None:
         """Bring `PROBLEMS_KEY` up to date. Raises `ServiceError`: the store or a blob store does not answer."""
-        records = await self._records()  # first: a blob is stored before a record names it
+        records = await read_records(self._store)  # first: a blob is stored before a record names it
         missing = find_missing(records, await self._stored())
         before = await self._store.get(PROBLEMS_KEY)
         if missing:  # the lease keeps the report out of backups, and ends it if no controller checks any more
@@ -103,17 +114,8 @@ class MissingBlobs:
         elif before:
             await self._store.delete(PROBLEMS_KEY)
 
-    async def _records(self) -> dict[str, bytes]:
-        records = {item.key: item.value for item in (await self._store.range(keys.APPS)).items}
-        for app in [msgspec.json.decode(value, type=App) for value in records.values()]:
-            if release := await self._store.get(keys.release(app.id, app.release_id)):
-                records[release.key] = release.value
-        for prefix in (keys.ARTIFACTS, REPOSITORIES):
-            records |= {item.key: item.value for item in (await self._store.range(prefix)).items}
-        return records
-
     async def _stored(self) -> set[str]:
-        kept, instances = await self._store.get(_BLOBSTORE_KEY), await self._services.instances("blobstore")
+        kept, instances = await self._store.get(BLOBSTORE_KEY), await self._services.instances("blobstore")
         if kept is None or not instances:
             raise Unavailable("the blob store is not running")
         key, digests = msgspec.json.decode(kept.value, type=dict[str, str])["value"], set[str]()

@@ -1,4 +1,4 @@
-"""The kept blobs of all blob stores, over their HTTP API. Called by `save`, `restore` and `controller.blobstore`."""
+"""The kept blobs of all blob stores, over their HTTP API."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import msgspec
 from controller.inception.actions import PREFIX
 from controller.rootcommand import Sockets
 from controller.types import BucketAccess
+from discovery.wire import clock
 from discovery.wire.call import Caller
 from discovery.wire.errors import NotFound, Unavailable
 from discovery.wire.service_tls import Peer
@@ -54,10 +55,20 @@ class Blobs:
         """Return all digests, and where each is."""
         found = defaultdict(list)
         for place in self._places:
-            async with self._caller(place) as caller:
-                for blob in await caller.request("GET", "/sha256", into=list[_Blob]):
-                    found[blob.digest].append(place)
+            for digest in await self.digests_at(place):
+                found[digest].append(place)
         return dict(sorted(found.items()))
+
+    async def digests_at(self, place: str) -> set[str]:
+        """Return the digests that one blob store has."""
+        async with self._caller(place) as caller:
+            return {blob.digest for blob in await caller.request("GET", "/sha256", into=list[_Blob])}
+
+    async def copy(self, digest: str, sources: Sequence[str], target: str) -> None:
+        """Copy a blob to one blob store. Raises `NotFound` if no source has it."""
+        path = f"{_path(digest)}?kept_at={int(clock.now_s())}"  # marks a replica, which the target does not forward
+        async with self.read(digest, sources) as content, self._caller(target) as caller:
+            await caller.request("PUT", path, data=content, timeout_s=_UPLOAD_S)
 
     async def in_bucket(self) -> dict[str, int]:
         """Return digest and size of those in the S3 store, if there is one."""

@@ -11,6 +11,8 @@ import os
 import re
 import shutil
 import ssl
+import subprocess
+import sys
 import time
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
@@ -22,10 +24,10 @@ import msgspec
 from discovery.types import StoreStatus
 from discovery.wire import clock
 from discovery.wire.blocking import BlockingCaller
-from discovery.wire.errors import Conflict, Invalid, Unavailable
+from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
 from hostd import config as settings_of
-from hostd.cli.command import add
-from hostd.cli.connect import caller_of, local_config
+from hostd.cli.command import add, find_program
+from hostd.cli.connect import caller_of, is_remote, local_config
 from hostd.cli.output import print_json
 from hostd.config import Config
 from hostd.types import Admitted, Newcomer, NewToken, NodeStatus, Token
@@ -35,15 +37,34 @@ _UNITS_S = {"m": 60, "h": 3600, "d": 86400}
 
 
 def remove_node(arguments: argparse.Namespace) -> None:
+    try:
+        _evacuate_blobs(arguments)
+    except ServiceError as error:
+        if not arguments.force:
+            raise
+        print(f"hostd: {error.message}; continuing because of --force", file=sys.stderr)
     query = {"force": "1"} if arguments.force else None
     caller_of(arguments).request("DELETE", "/nodes/" + quote(arguments.node_id, safe=""), query=query)
     name = arguments.node_id
     print(f"{name} was removed. If it is on, or boots later, it stops its jobs and keeps its volumes.")
     print(f"{name} still has the cluster's keys. Replace them with `hostd rotate`.")
-    print(
-        "Wait at least five minutes before you remove another node. Until they are copied again, "
-        f"the built apps and git repositories that {name} stored have only one copy."
-    )
+
+
+def _evacuate_blobs(arguments: argparse.Namespace) -> None:
+    """Copy the blobs that only the node has to other nodes. Raises `ServiceError` if its removal could lose any."""
+    name = arguments.node_id
+    hint = f"`hostd remove --force {name}` removes it anyway, and may lose slugs and git repositories"
+    if is_remote(arguments):
+        raise Invalid("blobs cannot be copied through --host", hint=f"run this command on a node; {hint}")
+    config, nodes = local_config(arguments), caller_of(arguments).request("GET", "/nodes", into=list[NodeStatus])
+    if name == config.host_id or name not in {node.id for node in nodes}:
+        return  # the daemon refuses the removal and explains why
+    command = [find_program("blobstore"), "--run-dir", str(config.run_dir), "evacuate", "--", name]
+    if subprocess.run(command, check=False).returncode:
+        raise Conflict(
+            f"node {name} may have the last copy of some blobs",
+            hint=f"start the nodes that are down (see `hostd doctor`) and retry; {hint}",
+        )
 
 
 def _seconds(text: str) -> int:
@@ -214,7 +235,7 @@ def declare(commands: Any) -> None:
     token.add_argument("--cloud-init", action="store_true", help="print it as user data for a new cloud machine")
     leave = add(commands, "remove", remove_node, "take another node out of the cluster", "hostd remove node3")
     leave.add_argument("node_id", metavar="NODE")
-    leave.add_argument("--force", action="store_true", help="even if it has volumes of apps, whose data is then lost")
+    leave.add_argument("--force", action="store_true", help="even if volumes, slugs or git repositories are lost")
     entry = add(
         commands, "join", join, "become a node of a cluster; the line of `hostd token` calls it",
         "hostd join --ca cluster.pem https://192.0.2.1:1114/join",

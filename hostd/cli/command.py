@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import os
+import shutil
+import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NoReturn
 
-from discovery.wire.errors import Invalid
+from discovery.wire.errors import Invalid, NotFound
 
 Command = Callable[[argparse.Namespace], int | None]
 """Returns an exit status of its own, or nothing for 0."""
@@ -49,3 +53,13 @@ def add_group(commands: Any, name: str, summary: str, description: str) -> Any:
 def add_repeated(parser: argparse.ArgumentParser, *flags: str, metavar: str | None = None, help: str) -> None:
     """Add a flag that may be given any number of times; its values are a list."""
     parser.add_argument(*flags, action="append", default=[], metavar=metavar, help=help)
+
+
+def find_program(word: str) -> str:
+    """Return the path of `hostd-WORD`, preferring the one next to this program. Raises `NotFound`."""
+    name = f"hostd-{word}"
+    beside = Path(sys.argv[0]).resolve().parent / name
+    program = str(beside) if os.access(beside, os.X_OK) else shutil.which(name)
+    if program is None:
+        raise NotFound(f"`hostd {word}` is no command", hint="hostd --help lists them")
+    return program

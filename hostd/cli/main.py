@@ -10,15 +10,13 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
-import shutil
 import sys
 from collections.abc import Iterable, Sequence
 from importlib import import_module
-from pathlib import Path
 
-from discovery.wire.errors import NotFound, ServiceError
+from discovery.wire.errors import ServiceError
 from discovery.wire.screen import guard
-from hostd.cli.command import EXIT_CODES, Parser
+from hostd.cli.command import EXIT_CODES, Parser, find_program
 
 NOUNS: dict[str, str] = {
     "daemon": "node",
@@ -100,11 +98,7 @@ def _noun(words: Sequence[str]) -> str:
 
 def _run_other(word: str, arguments: Sequence[str]) -> None:
     """Become `hostd-WORD`, if there is one."""
-    name = f"hostd-{word}"
-    beside = Path(sys.argv[0]).resolve().parent / name
-    program = str(beside) if os.access(beside, os.X_OK) else shutil.which(name)
-    if program is None:
-        raise NotFound(f"`hostd {word}` is no command", hint="hostd --help lists them")
+    program = find_program(word)
     os.execv(program, [program, *arguments])  # noqa: S606 — git-style, our own directory first
 
 

@@ -146,7 +146,7 @@ def test_old_majority_stands_down_after_force_new_cluster(lab: Lab) -> None:
         wait_until(f"{old.name} stands down", partial(has_stood_down, old, "old generation"), 60)
     assert "hostd remove b" in b.try_run("sh", stdin=token(c)["line"]).text
     for name in "ab":
-        c.run("hostd", "remove", name)
+        c.run("hostd", "remove", "--force", name)  # a and b may have the only copies of a blob
     b.run("sh", stdin=token(c)["line"])
     wait_until("b is back", partial(is_whole, c, "bc"), 90)
     assert status(b).generation == status(c).generation

@@ -1,0 +1,70 @@
+"""`hostd remove` does not drop the last copy of a slug or a git repository."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from discovery.types import Instance
+from tests.e2e.lab import wait_until
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine, cut_power
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
+GIT = "set -e; export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'\n"
+CREATE = """
+git init -q -b main "$1"; cd "$1"; echo "$1" >index.html; git add .; git commit -q -m First
+flynn create "$1"; git push -q flynn main
+"""
+CLONE_AND_PUSH = """
+git clone -q -b main "$(git -C "$1" remote get-url flynn)" "$1-clone"; cd "$1-clone"; grep -qx "$1" index.html
+echo "$1 again" >index.html; git commit -q -am Second; git push -q origin main
+"""
+APPS = ("one", "two")
+
+
+def blob_stores(node: Machine) -> list[Instance]:
+    return node.ask("discovery/discovery.sock", "/services/blobstore/instances", list[Instance])
+
+
+def serves(node: Machine, app: str, text: str) -> bool:
+    return node.try_run("curl", "-s", "-m", "5", "-H", f"Host: {app}.flynn.test", "http://127.0.0.1").out == f"{text}\n"
+
+
+def test_apps_survive_removing_two_nodes_back_to_back(lab: Lab) -> None:
+    a, b, c = (lab.add_node() for _ in range(3))
+    wait_until("every node has a blob store", lambda: len(blob_stores(a)) == 3, 180)
+    a.run("sh", "-c", "ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519 && flynn key-add")
+    for app in APPS:
+        a.run("bash", "-c", GIT + CREATE, "bash", app)
+        a.run("flynn", "-a", app, "scale", "web=0")
+
+    # Placement depends on free space, so force the worst case: the node that stays has no blobs.
+    (job_id,) = (each.meta["job_id"] for each in blob_stores(a) if each.meta["host_id"] == a.name)
+    a.run("hostd", "blobstore", "evacuate", a.name)
+    a.run("hostd", "exec", job_id, "--", "sh", "-c", "rm -rf /data/blobs/sha256/*")
+
+    output = a.run("hostd", "remove", c.name) + a.run("hostd", "remove", b.name)
+    assert "Copying" in output
+    cut_power([b, c])
+    # A clone may be served from git-receive's cache, but a backup fails if any slug or bundle is missing.
+    wait_until("a backup is complete", lambda: a.try_run("sh", "-c", "hostd backup - >/dev/null").status == 0, 120)
+    for app in APPS:
+        a.run("flynn", "-a", app, "scale", "web=1")
+        wait_until(f"{app} starts", partial(serves, a, app, app), 90)
+        a.run("bash", "-c", GIT + CLONE_AND_PUSH, "bash", app)
+        wait_until(f"{app} serves the new commit", partial(serves, a, app, f"{app} again"), 90)
+
+
+def test_dead_node_needs_force_if_apps_lack_blobs(lab: Lab) -> None:
+    a, dead = lab["a"], lab.add_node()
+    cut_power([dead])
+    (job_id,) = (each.meta["job_id"] for each in blob_stores(a) if each.meta["host_id"] == a.name)
+    a.run("hostd", "blobstore", "evacuate", dead.name)  # succeeds while a has every blob
+    a.run("hostd", "exec", job_id, "--", "sh", "-c", "rm -rf /data/blobs/sha256/*")
+    refused = a.try_run("hostd", "remove", dead.name)
+    assert refused.status == 75, refused.text
+    for app in APPS:
+        assert f"the git repository of app {app}" in refused.text
+    assert "was removed" in a.run("hostd", "remove", "--force", dead.name)
