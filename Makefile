@@ -46,7 +46,7 @@ apps: images ## Push some thirty small apps of all kinds to a node, and see each
 	@$(VENV)/bin/python -m tests.e2e.apps $(APP) --broken $(or $(BROKEN),0)
 
 lab: images ## A cluster of machines on this one, to cut their power and pull their cables: make lab N=3 (root)
-	@$(VENV)/bin/python -m tests.lab up $(or $(N),3)
+	@$(VENV)/bin/python -m vagrant.lab up $(or $(N),3)
 
 plug-test: images ## Inject random faults and check that the cluster recovers: make plug-test ROUNDS=20 SEED=1 NODES=3 STORE=etcd FAULTS="power disk" (root)
 	@$(VENV)/bin/python -m tests.lab.plug --rounds $(or $(ROUNDS),20) --seed $(or $(SEED),1) --nodes $(or $(NODES),3) --store $(or $(STORE),own) $(if $(FAULTS),--faults $(FAULTS))

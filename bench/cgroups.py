@@ -7,7 +7,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from hostd.runtime.cgroup import find_mounts
+from hostd.runtime.cgroup.detect import find_mounts
 
 _V1 = (
     ("memory", "memory.limit_in_bytes", "268435456"),

@@ -17,7 +17,7 @@ import msgspec
 
 from bench.job_start_spawner import PER_ROUND, Crun, Ours, mini_root
 from bench.measure import Row, each_ms, interleave, row
-from hostd.runtime.messages import ExecRequest
+from hostd.runtime.spawner.messages import ExecRequest
 from netns import syscalls
 
 ARGS = ("sh", "-c", "echo on; read x")

@@ -17,7 +17,7 @@ from pathlib import Path
 from bench.idle import SETTLE_S
 from bench.push_to_200 import ASK_EVERY_S, PUSH_S, page
 from tests.e2e.conftest import new_app, ssh_setup
-from tests.e2e.lab import ROOT, Lab, make_lab
+from vagrant.lab.sandbox import ROOT, Lab, make_lab
 
 APPS = {
     "static": {"index.html": "NAME"},

@@ -7,7 +7,7 @@
  *   mount source target fstype flags data | mkdir target mode | symlink to target | mknod target mode major minor
  *   file target mode | mask target | cover target | umount target
  * CGROUPS has one directory a line, and after it file and value of each limit of a job, all tab-separated.
- * Written for the benchmark only; follows hostd/runtime/child.py and root.py call by call.
+ * Written for the benchmark only; follows hostd/runtime/spawner/child.py and root.py call by call.
  */
 #define _GNU_SOURCE
 #include <errno.h>

@@ -18,7 +18,7 @@ from pathlib import Path
 from bench.measure import Row, pss_mib, row
 from bench.stopping import check_stop, commands_end_too
 from tests.e2e.conftest import ssh_setup
-from tests.e2e.lab import Lab, make_lab
+from vagrant.lab.sandbox import Lab, make_lab
 
 SETTLE_S = 30.0
 """A new node unpacks its images ahead, for as long as fifteen seconds on a slow day."""

@@ -22,7 +22,7 @@ from bench.job_start_network import open_peers
 from bench.measure import Row, pss_mib, row
 from bench.stopping import check_stop
 from hostd.types import Job
-from tests.hostd import lab as nodes
+from vagrant.lab import node as nodes
 
 JOBS = 500
 SETTLE_S = 15.0

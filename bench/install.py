@@ -10,7 +10,7 @@ import time
 
 from bench.idle import SETTLE_S, processes
 from bench.measure import pss_mib
-from tests.e2e.lab import ROOT, Lab, make_lab, sh
+from vagrant.lab.sandbox import ROOT, Lab, make_lab, sh
 
 FIGURES = ("make up, s", "idle PSS, MiB", "make up after a change in hostd, s")
 

@@ -19,10 +19,10 @@ from pathlib import Path
 from bench import peers
 from bench.job_start_spawner import copy_programs
 from bench.measure import Row, interleave, row
-from hostd.logs.pieces import decode
+from hostd.logs.raw import decode
 from hostd.logs.segments import OUTPUT
 from hostd.types import Resources
-from tests.hostd.lab import Node, node
+from vagrant.lab.node import Node, node
 
 LINES = 200_000
 COPIES = 20

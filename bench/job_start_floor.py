@@ -18,7 +18,7 @@ from bench.cgroups import Cgroups
 from bench.job_start_spawner import PER_ROUND, Ours, mini_root
 from bench.measure import Row, interleave, row
 from hostd.admission import DEFAULT_CAPABILITIES
-from hostd.runtime.seccomp import SeccompCache
+from hostd.runtime.security.seccomp import SeccompCache
 from netns import syscalls
 from rootfs.mounts import plan, probe
 

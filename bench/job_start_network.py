@@ -20,7 +20,7 @@ from bench.job_start import Ours, unpacked
 from bench.measure import Row, each_ms, interleave, row
 from bench.peers import Docker, NoPeer, Peer, Podman
 from hostd.types import Resources
-from tests.hostd.lab import node
+from vagrant.lab.node import node
 
 LIMITS = Resources(memory_bytes=256 * 2**20, cpu_quota_millis=1000, pids_max=100)
 PEER_RUNS = 3

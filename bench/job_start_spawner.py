@@ -25,13 +25,13 @@ from typing import Any
 from bench.cgroups import Cgroups
 from bench.measure import Row, each_ms, interleave, row
 from hostd.admission import DEFAULT_CAPABILITIES
-from hostd.runtime import init
-from hostd.runtime.messages import JOB_NAMESPACES, SpawnRequest
-from hostd.runtime.process import Spawner
-from hostd.runtime.seccomp import PROFILE_PATH, SeccompCache
+from hostd.runtime.security.seccomp import PROFILE_PATH, SeccompCache
+from hostd.runtime.spawner import init
+from hostd.runtime.spawner.client import Spawner
+from hostd.runtime.spawner.messages import JOB_NAMESPACES, SpawnRequest
 from netns import syscalls
+from rootfs.layers.removal import remove_tree
 from rootfs.mounts import MASKED, READ_ONLY, plan, probe
-from rootfs.removal import remove_tree
 
 PER_ROUND = 10
 TOGETHER = 4

@@ -13,9 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 from bench.measure import Row, row
 from bench.stopping import check_stop
 from hostd.types import Job
-from tests.hostd import neighbours
-from tests.hostd.lab import Node
-from tests.hostd.lab import node as new_node
+from vagrant.lab import neighbours
+from vagrant.lab.node import Node
+from vagrant.lab.node import node as new_node
 
 ALONE_S, BESIDE_S = 60.0, 300.0
 RATE = 100.0

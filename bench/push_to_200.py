@@ -18,7 +18,7 @@ from pathlib import Path
 
 from bench.idle import platform
 from bench.measure import Row, interleave, row
-from tests.e2e.lab import Lab, sh, wait_until
+from vagrant.lab.sandbox import Lab, sh, wait_until
 
 APP = "bench"
 SSHD = "/usr/sbin/sshd"

@@ -17,8 +17,8 @@ from pathlib import Path
 from bench.measure import Row, interleave, row
 from bench.wrk import free_ports, wrk
 from discovery.types import Instance
-from router.config import Settings
-from router.haproxy import Haproxy
+from router.haproxy.config import Settings
+from router.haproxy.process import Haproxy
 from router.table import build
 from router.types import Route
 

@@ -16,8 +16,8 @@ from statistics import median
 
 from bench.plot import STYLE
 from controller.scheduler.diff import Group, SeenJob, diff
-from controller.scheduler.fleet import Facts, Fleet, kind_of
-from controller.scheduler.place import Need, place
+from controller.scheduler.observed import Facts, Fleet, kind_of
+from controller.scheduler.placement import Need, place
 
 PLOT = Path(__file__).parent.parent / "docs" / "scheduler.svg"
 NODES, APPS, JOBS_PER_APP = 1000, 10_000, 5

@@ -29,9 +29,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from bench.measure import Row, interleave, pss_mib, row
 from bench.stopping import check_stop
 from bench.wrk import Load, free_ports, wrk
-from discovery.wire.blocking import BlockingCaller
 from discovery.wire.errors import ServiceError, Unavailable
-from hostd.node.authority import Authority
+from discovery.wire.http.sync_client import BlockingCaller
+from hostd.node.ca import Authority
 
 MEMBERS = 3
 CLIENTS = (1, 16, 64)

@@ -12,8 +12,8 @@ import sys
 from pathlib import Path
 
 from discovery.daemon import Daemon
-from discovery.raft.membership import Cluster
-from discovery.wire import serve
+from discovery.raft.membership.config import Cluster
+from discovery.wire.http import server as serve
 
 
 async def run(folder: Path, port: int, name: str, members: str) -> None:

@@ -32,9 +32,9 @@ from controller.types import (
 )
 from discovery.client import resolve
 from discovery.wire import clock
-from discovery.wire.call import Caller
 from discovery.wire.errors import Unavailable
-from discovery.wire.service_tls import Peer
+from discovery.wire.http.client import Caller
+from discovery.wire.tls.services import Peer
 from hostd.types import LogLine
 
 T = TypeVar("T")

@@ -17,23 +17,23 @@ import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from controller.api import Api
-from controller.auth import Doorkeeper, parse_keys
-from controller.cron import Cron
-from controller.deploy import Deployer
-from controller.jobs import Jobs
-from controller.leader import FencedStore, Leadership
-from controller.missing_blobs import MissingBlobs
-from controller.problems import AppProblems
+from controller.api.app import Api
+from controller.apps.cron import Cron
+from controller.apps.jobs import Jobs
+from controller.apps.rollout import Deployer
+from controller.auth.authenticator import Doorkeeper, parse_keys
+from controller.scheduler.desired import Wanted
 from controller.scheduler.hosts import Hosts
 from controller.scheduler.loop import Scheduler
-from controller.scheduler.wanted import Wanted
-from controller.store import VOLUME_BYTES, ControllerStore
+from controller.scheduler.problems import AppProblems
+from controller.state.leader import FencedStore, Leadership
+from controller.state.missing_blobs import MissingBlobs
+from controller.state.store import VOLUME_BYTES, ControllerStore
 from discovery.client import Services
 from discovery.wire.errors import Invalid
+from discovery.wire.http.server import listen_tcp
 from discovery.wire.logging import configure
-from discovery.wire.serve import listen_tcp
-from discovery.wire.service_tls import TlsFiles
+from discovery.wire.tls.services import TlsFiles
 from hostd.client import Nodes
 from hostd.types import ENDED, MIB, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN
 from router.client import Routes

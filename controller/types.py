@@ -18,7 +18,7 @@ REVIEW_OF, REVIEW_BRANCH = "review.of", "review.branch"
 """In the meta of a review app: its parent's id, and its branch."""
 REPOSITORY_KEYS, PUSH_KEYS = "/buildpack/repositories/", "/buildpack/pushes/"
 """Store prefixes of git-receive, followed by an app's ID: its repository's bundles, and its push in progress."""
-BUILD_COMMAND = ("/usr/bin/python3", "-P", "-m", "buildpack.compile")
+BUILD_COMMAND = ("/usr/bin/python3", "-P", "-m", "buildpack.builder.compile")
 RELEASE_PROCESS = "release"
 """The process type that runs once before a release serves."""
 RELEASE_COMMAND = ("/bin/bash", f"/app/.hostd/processes/{RELEASE_PROCESS}")
@@ -144,7 +144,7 @@ class ProcessType(Strict, frozen=True, kw_only=True):
     """How one type of process of a release runs. Fields as in `hostd.types.JobSpec`.
 
     `grants` names host interfaces that the platform's own jobs may use: `discovery`, `hostd`, and `tls` (the
-    certificate of the service with the app's name, see `discovery.wire.service_tls`); others get none, and no
+    certificate of the service with the app's name, see `discovery.wire.tls.services`); others get none, and no
     `store_prefixes`. Only nodes that have all `tags` get its jobs. `is_global`: scaled to 1, it runs once on each of
     these nodes, also on those that come later, with volumes of its own.
     """

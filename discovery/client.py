@@ -35,8 +35,8 @@ from discovery.types import (
     WatchEvent,
 )
 from discovery.wire import clock
-from discovery.wire.call import Caller
 from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
+from discovery.wire.http.client import Caller
 
 log = logging.getLogger(__name__)
 

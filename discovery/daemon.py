@@ -22,29 +22,30 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from discovery.etcd import api, remote
+from discovery.etcd import api, tls_listener
 from discovery.etcd.gateway import Gateway
 from discovery.etcd.lane import fast_lane
-from discovery.etcd.operating import Operating, Sample
-from discovery.follower.agent import Agent
-from discovery.names.services import Directory, Services
+from discovery.etcd.maintenance import Operating, Sample
+from discovery.proxy.agent import Agent
 from discovery.raft import offline
-from discovery.raft.frames import Damaged
-from discovery.raft.history import trim_history
+from discovery.raft.compactor import trim_history
 from discovery.raft.leases import Leases
-from discovery.raft.measures import Times
 from discovery.raft.member import Member
-from discovery.raft.membership import TIMING, Cluster, Timing
-from discovery.raft.peerwire import Change
+from discovery.raft.membership.config import TIMING, Cluster, Timing
+from discovery.raft.metrics import Times
+from discovery.raft.storage.frames import Damaged
+from discovery.raft.transport.messages import Change
+from discovery.registry.services import Directory, Services
 from discovery.store.codec import Unreadable
 from discovery.store.operations import Image
 from discovery.store.watches import Watches
 from discovery.types import StoreMember, StoreStatus
-from discovery.wire import config, serve
+from discovery.wire import config
 from discovery.wire import logging as wire_logging
 from discovery.wire.config import Setting
-from discovery.wire.contexts import client_context
 from discovery.wire.errors import Internal, Invalid, ServiceError, Unavailable
+from discovery.wire.http import server as serve
+from discovery.wire.tls.contexts import client_context
 
 log = logging.getLogger(__name__)
 
@@ -192,7 +193,7 @@ def _cluster(settings: dict[str, Any]) -> Cluster | None:
     return Cluster(address, initial, Path(ca), Path(certificate), Path(key or certificate), settings["node_uuid"])
 
 
-def _listening(settings: dict[str, Any]) -> remote.Listening | None:
+def _listening(settings: dict[str, Any]) -> tls_listener.Listening | None:
     """Return where the API listens beside the unix socket, if anywhere.
 
     Raises:
@@ -204,7 +205,7 @@ def _listening(settings: dict[str, Any]) -> remote.Listening | None:
         raise Invalid("api_listen needs api_ca and api_cert")
     host, port = _parse_address(settings["api_listen"])
     url = settings["api_url"] or "https://" + settings["api_listen"]
-    return remote.Listening(host, port, Path(settings["api_ca"]), Path(settings["api_cert"]), url)
+    return tls_listener.Listening(host, port, Path(settings["api_ca"]), Path(settings["api_cert"]), url)
 
 
 async def run(settings: dict[str, Any]) -> None:
@@ -233,7 +234,7 @@ async def run(settings: dict[str, Any]) -> None:
             async with AsyncExitStack() as listening:
                 await listening.enter_async_context(serve.listen_unix(daemon.application(), socket, front=daemon.front))
                 if where := _listening(settings):
-                    keeping = remote.keep_listening(where, daemon.application, daemon.front, daemon.member)
+                    keeping = tls_listener.keep_listening(where, daemon.application, daemon.front, daemon.member)
                     running.append(tasks.create_task(keeping))
                 gc.freeze()
                 log.info("ready on %s", socket)
@@ -263,7 +264,7 @@ async def _run_agent(settings: dict[str, Any], stop: asyncio.Event) -> None:
             running.append(tasks.create_task(_serve_dns(agent.directory, settings, agent.mirror.is_ready)))
         async with serve.listen_unix(agent.application(), socket, front=agent.front):
             if where := _listening(settings):
-                keeping = remote.keep_listening(where, agent.application, agent.front, agent.mirror)
+                keeping = tls_listener.keep_listening(where, agent.application, agent.front, agent.mirror)
                 running.append(tasks.create_task(keeping))
             log.info("an agent of %s on %s", ", ".join(addresses), socket)
             await stop.wait()
@@ -290,8 +291,8 @@ async def _keep_certificate(tls: ssl.SSLContext, settings: dict[str, Any]) -> No
 
 
 async def _serve_dns(directory: Directory, settings: dict[str, Any], is_ready: Callable[[], bool]) -> None:
-    from discovery.names.dns import Server  # 40 ms of imports that a daemon without DNS does not need
-    from discovery.names.resolvers import Resolvers
+    from discovery.registry.dns import Server  # 40 ms of imports that a daemon without DNS does not need
+    from discovery.registry.resolvers import Resolvers
 
     host, port = _parse_address(settings["dns_address"])
     await Server(directory, Resolvers(Path(settings["resolv_conf"]), host), is_ready).run(host, port)

@@ -17,22 +17,23 @@ from typing import TypedDict, TypeVar, cast
 from msgspec.structs import replace
 from starlette.responses import FileResponse, Response
 
-from discovery.wire import clock, serve
+from discovery.wire import clock
 from discovery.wire.errors import Invalid, NotFound, ServiceError
-from discovery.wire.serve import Call, Endpoint
+from discovery.wire.http import server as serve
+from discovery.wire.http.server import Call, Endpoint
 from discovery.wire.version import VERSION
 from hostd.client import HostClient
 from hostd.errors import HostFull
 from hostd.fencing import Fence
-from hostd.jobs import metrics
+from hostd.host import metrics
+from hostd.host.service import Host
 from hostd.jobs.attach import attach_client, exec_client
 from hostd.jobs.execs import Execs
-from hostd.jobs.host import Host
 from hostd.jobs.jobs import Jobs
-from hostd.logs import pieces
-from hostd.logs.pieces import Pieces
+from hostd.logs import raw
+from hostd.logs.raw import Pieces
 from hostd.logs.reader import Reader
-from hostd.node import program, rotation, updates
+from hostd.node import rotation, self_update, updates
 from hostd.types import (
     API_VERSION,
     ENDED,
@@ -165,7 +166,7 @@ class Api:
         with closing(Pieces(logs.folder(job_id), start, stream=stream)) as found:
             parts = self._parts_of(call, found.read)
             return await serve.send_stream(
-                call, parts, "application/octet-stream", pieces.KEEP_ALIVE, buffer_bytes=_OUTPUT_BUFFER_BYTES
+                call, parts, "application/octet-stream", raw.KEEP_ALIVE, buffer_bytes=_OUTPUT_BUFFER_BYTES
             )
 
     def _parts_of(self, call: Call, read: Callable[[], T]) -> AsyncIterator[T]:
@@ -324,7 +325,7 @@ class Api:
             ),
             Endpoint(
                 "GET", "/jobs/{id}/pieces", self.job_pieces,
-                "Read a job's log as it lies on the disk, in frames (`hostd.logs.pieces` draws them)", bytes,
+                "Read a job's log as it lies on the disk, in frames (`hostd.logs.raw` draws them)", bytes,
                 kind="bytes", query=tail | since | {"stream": "only 0, 1 or 2"},
             ),
             Endpoint(
@@ -373,7 +374,7 @@ class Api:
                 "DELETE", "/nodes/{id}", self.remove_node, "Take another node out of the cluster",
                 query={"force": "even if the data of apps is on it"},
             ),
-            Endpoint("GET", "/programs/{id}", program.send, "Download an installed program", bytes, kind="bytes"),
+            Endpoint("GET", "/programs/{id}", self_update.send, "Download an installed program", bytes, kind="bytes"),
             Endpoint(
                 "GET", "/update", lambda _: updates.status(host.config), "Show this node's programs and last update",
                 updates.UpdateStatus,

@@ -17,8 +17,8 @@ import msgspec
 
 from discovery.errors import TransactionFailed
 from discovery.types import Compare, Delete, Operation, Put
-from discovery.wire.call import Caller
 from discovery.wire.errors import Conflict, NotFound, Unavailable
+from discovery.wire.http.client import Caller
 from hostd.errors import NodeHasVolumes
 from hostd.types import (
     API_VERSION,
@@ -48,7 +48,7 @@ UPLOAD_S = 24 * 3600.0
 
 if TYPE_CHECKING:
     from discovery.client import Store
-    from discovery.wire.websocket import WebSocket
+    from discovery.wire.attach.websocket import WebSocket
 
 
 def labels_query(labels: Mapping[str, str] | None) -> str:

@@ -24,42 +24,44 @@ import msgspec
 
 from discovery.client import Services
 from discovery.types import Instance
-from discovery.wire import clock, serve
+from discovery.wire import clock
 from discovery.wire import logging as wire_logging
 from discovery.wire.errors import Unauthorized, Unavailable
-from discovery.wire.service_tls import CA_FILE, TlsFiles
+from discovery.wire.http import server as serve
+from discovery.wire.tls.services import CA_FILE, TlsFiles
 from discovery.wire.version import VERSION
 from hostd import config as settings_of
 from hostd.api import Api
 from hostd.conditions import Conditions
 from hostd.config import Config, kept_mesh
 from hostd.fencing import Fence
-from hostd.jobs.canary import Canary
-from hostd.jobs.checks import Checks
+from hostd.host.canary import Canary
+from hostd.host.service import Host
+from hostd.jobs.context import Parts
 from hostd.jobs.execs import Execs
-from hostd.jobs.host import Host
 from hostd.jobs.jobs import Jobs
-from hostd.jobs.parts import Parts
 from hostd.jobs.records import Records
+from hostd.jobs.recovery import Takeover
 from hostd.jobs.store import Store
-from hostd.jobs.takeover import Takeover
 from hostd.logs.logs import Logs
-from hostd.node import identity, mesh, places, program, remote, systemd, updates
-from hostd.node.cluster import Cluster
+from hostd.node import dirs, identity, self_update, systemd, tls_listener, updates
+from hostd.node.checks import Checks
+from hostd.node.cluster import mesh
+from hostd.node.cluster.join import Joining
+from hostd.node.cluster.nodes import Cluster
+from hostd.node.cluster.probes import Peers
+from hostd.node.cluster.roster import read_nodes
 from hostd.node.discovery_process import DiscoveryProcess
 from hostd.node.grants import Grants
-from hostd.node.joining import Joining
-from hostd.node.peers import Peers
 from hostd.node.registry import DiscoveryRegistry, Registry
-from hostd.node.roster import read_nodes
-from hostd.runtime import subnet
-from hostd.runtime.cgroup import find_disk, open_cgroups
-from hostd.runtime.files import FilesStep
+from hostd.runtime.cgroup.detect import find_disk, open_cgroups
 from hostd.runtime.launch import Launcher, NoStore, proxy_variables
-from hostd.runtime.network import NetworkStep
-from hostd.runtime.process import ProcessStep, Spawner
-from hostd.runtime.seccomp import SeccompCache
-from hostd.runtime.users import Ranges
+from hostd.runtime.network import subnet
+from hostd.runtime.network.manager import NetworkStep
+from hostd.runtime.security.idmap import Ranges
+from hostd.runtime.security.seccomp import SeccompCache
+from hostd.runtime.spawner.client import ProcessStep, Spawner
+from hostd.runtime.storage.manager import FilesStep
 from netns.links import open_links
 
 log = logging.getLogger(__name__)
@@ -89,7 +91,7 @@ class Node:
             id=config.host_id,
             service=HOST_SERVICE,
             host=config.host_ip,
-            port=remote.address_of(config.api_listen)[1] or HOST_PORT,
+            port=tls_listener.address_of(config.api_listen)[1] or HOST_PORT,
             meta={
                 "url": f"unix://{config.api_socket}",
                 "version": VERSION,
@@ -115,7 +117,7 @@ class Node:
         group.create_task(parts.conditions.publish(self._instance, parts.registry.want))
         group.create_task(self.host.counts.follow(parts.records))
         group.create_task(parts.network.run())
-        group.create_task(places.bound_logs(parts.config))
+        group.create_task(dirs.bound_logs(parts.config))
         group.create_task(self.host.space.run())
         group.create_task(parts.files.warm())
         group.create_task(self._jobs.watch_limits())
@@ -162,7 +164,7 @@ async def open_parts(config: Config) -> AsyncIterator[Parts]:
         await records.load()
         logs = Logs(config.logs_dir, segment_bytes=config.log_segment_bytes)
         stack.callback(logs.close)
-        spawner = await Spawner.open(config.run_dir, is_outdated=program.is_spawner_outdated)
+        spawner = await Spawner.open(config.run_dir, is_outdated=self_update.is_spawner_outdated)
         stack.push_async_callback(spawner.close)
         retirement = identity.retirement(config)
         conditions.set("removed", retirement)
@@ -241,11 +243,11 @@ async def _open_registry(config: Config, store: Store, records: Records, spawner
 
 
 def _peers(config: Config, cluster: Cluster | None) -> Peers | None:
-    port = remote.address_of(config.api_listen)[1]
+    port = tls_listener.address_of(config.api_listen)[1]
     if cluster is None or not port:
         return None
     device = config.mesh_device if kept_mesh(config.state_dir) else ""
-    return Peers(config.host_id, (config.host_ip, port), program.version(), lambda: cluster.nodes, device)
+    return Peers(config.host_id, (config.host_ip, port), self_update.version(), lambda: cluster.nodes, device)
 
 
 def _resolver(services: Services | None) -> Callable[[str], Awaitable[list[tuple[str, int]]]]:
@@ -278,7 +280,7 @@ async def serve_node(
                     await doors.enter_async_context(serve.listen_unix(node.make_app(), config.api_socket))
                     is_node = parts.cluster.is_node if parts.cluster else lambda _: False
                     if parts.retirement is None:
-                        await doors.enter_async_context(remote.listen(config, node.make_app, is_node))
+                        await doors.enter_async_context(tls_listener.listen(config, node.make_app, is_node))
                     await node.open()
                     on_ready()
                     group.create_task(_stop_when_told(node.host, stop))
@@ -362,7 +364,7 @@ async def run(settings: Config) -> None:
             config = await settle(settings)
             must_reopen = _reopen_check(settings, config)
             if await serve_node(config, stop, on_ready, must_reopen):
-                places.remove_run_dirs(config)
+                dirs.remove_run_dirs(config)
             elif not stop.is_set() and (must_reopen() or settings_of.with_host_ip(settings).host_ip != config.host_ip):
                 continue  # the latter: it has been put on a mesh
             service.tell(systemd.STOPPING)
@@ -393,7 +395,7 @@ def main(config: Config) -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # a job costs half a dozen
     if os.geteuid() != 0:
         raise Unauthorized("hostd has to run as root", hint="sudo hostd up")
-    places.make_dirs(config)
-    with places.locked(config):
+    dirs.make_dirs(config)
+    with dirs.locked(config):
         asyncio.run(run(config))
     return 0

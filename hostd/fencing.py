@@ -23,7 +23,7 @@ from typing import Any
 
 from discovery.client import Store
 from discovery.wire.errors import Unavailable
-from discovery.wire.serve import Call, Endpoint, Handler
+from discovery.wire.http.server import Call, Endpoint, Handler
 from hostd.errors import StaleLeader
 from hostd.types import CONTROLLER_LEADER
 

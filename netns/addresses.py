@@ -1,7 +1,8 @@
 """Chooses a subnet, and hands out its IPv4 addresses and port numbers; pure.
 
 Each pool gives the next number after the last one. An address that is used again at once meets stale neighbour entries,
-and a client that still has the port of an ended job would talk to another one. Called by `hostd.runtime.network`.
+and a client that still has the port of an ended job would talk to another one. Called by
+`hostd.runtime.network.manager`.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A packet has to pass every firewall. All users of iptables (Docker, ufw, libvirt) share its chains INPUT and FORWARD, so
 we insert rules there that accept packets of our bridge; our own table still decides about them. A table of nftables
 belongs to whoever made it: we do not change it, and `obstacles` names the command that helps. Called by
-`hostd.runtime.network`.
+`hostd.runtime.network.manager`.
 """
 
 from __future__ import annotations

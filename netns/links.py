@@ -7,7 +7,7 @@ bridge port is isolated (jobs talk only through the host, where the firewall see
 its own hardware address.
 A veth is never deleted in a job's way (it waits 28 ms for RCU): the death of its namespace takes it along. That makes
 who asks for one meanwhile wait for the kernel's lock, hence `connect` asks in a thread of this file.
-Called by `hostd.runtime.network`.
+Called by `hostd.runtime.network.manager`.
 """
 
 from __future__ import annotations

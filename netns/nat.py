@@ -1,7 +1,8 @@
 """NAT and firewall of one node: what is published to whom, as one interface with two backends.
 
 `nat_nft` has a table of its own through libnftables, `nat_legacy` chains of its own through python-iptables;
-`nat_backends` chooses. Rules carry the job id; other rules are never changed. Called by `hostd.runtime.network`.
+`nat_backends` chooses. Rules carry the job id; other rules are never changed. Called by
+`hostd.runtime.network.manager`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Finds out which backend of `nat` this machine needs, and opens it. Called by `hostd.runtime.network`."""
+"""Finds out which backend of `nat` this machine needs, and opens it. Called by `hostd.runtime.network.manager`."""
 
 from __future__ import annotations
 

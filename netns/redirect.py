@@ -1,7 +1,7 @@
 """Redirects ports inside a job's own network namespace, for programs that listen on a number of their own choice.
 
 The host's rules know nothing of it, and it ends with the namespace, so there is nothing to undo. `nft` runs as a
-program, because a daemon never enters a namespace itself. Called by `hostd.runtime.network`.
+program, because a daemon never enters a namespace itself. Called by `hostd.runtime.network.manager`.
 
 Source: nft(8), "NAT statements".
 """

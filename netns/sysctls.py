@@ -1,7 +1,7 @@
 """Kernel switches under /proc/sys/net of the calling thread's network namespace.
 
 The value before our first write is kept in a file, so that a teardown after any crash restores it. The file lives as
-long as the boot, as the switches do. Called by `hostd.runtime.network`.
+long as the boot, as the switches do. Called by `hostd.runtime.network.manager`.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 `http[s]://SERVICE.discoverd/PATH` is resolved by an injected function, since this floor knows no discovery. With
 `https` the server's certificate must name that service. Refuses
 other schemes, redirects, answers that are longer than promised or that stall. A failed fetch leaves nothing.
-Called by `hostd.runtime.files`.
+Called by `hostd.runtime.storage.manager`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 from urllib.parse import SplitResult, urlsplit
 
 from rootfs.errors import BlobMismatch, BlobMissing, FetchFailed, NameInvalid, RootfsError
-from rootfs.store import BlobWriter, Store
+from rootfs.oci.store import BlobWriter, Store
 
 Resolve = Callable[[str], Awaitable[list[tuple[str, int]]]]
 ServiceTls = Callable[[], ssl.SSLContext]

@@ -1,7 +1,7 @@
 """Lists the mounts that make a job's root, as plain data; pure.
 
 hostd sends the steps to the spawner, whose child carries them out in the job's own mount namespace (made private first)
-before `pivot_root`; nothing is ever mounted in the machine's namespace. Called by `hostd.runtime.files`.
+before `pivot_root`; nothing is ever mounted in the machine's namespace. Called by `hostd.runtime.storage.manager`.
 
 A step is a JSON array. Every target is an absolute path inside the new root, to be resolved with
 `openat2(RESOLVE_IN_ROOT)`, so that a symlink in an image cannot lead a mount out of it:

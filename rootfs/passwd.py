@@ -1,6 +1,6 @@
 """Finds an image's `User` in the image's own /etc/passwd and /etc/group.
 
-Blocking; called by `hostd.runtime.files`.
+Blocking; called by `hostd.runtime.storage.manager`.
 
 Source: passwd(5), group(5); OCI image-spec `config.md`, `User`.
 """
@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from rootfs.errors import NameInvalid
-from rootfs.lookup import read
+from rootfs.layers.lookup import read
 
 _GROUPS_MAX = 64
 _NUMBER = re.compile(r"\d{1,10}")

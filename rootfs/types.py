@@ -66,7 +66,7 @@ def hex_of(digest: str) -> str:
 DEBIAN_SUITE = "trixie"
 """The release of Debian that the platform's images stand on, whatever the host runs."""
 PLATFORM_IMAGES = frozenset({"base", "system", "stack", "build"})
-"""What `rootfs.images` builds: the platform's own jobs run in them, some with the host's rights."""
+"""What `rootfs.build.images` builds: the platform's own jobs run in them, some with the host's rights."""
 
 
 def parse_image_name(text: str) -> str:

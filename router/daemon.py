@@ -24,12 +24,12 @@ from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire import logging as wire_logging
 from discovery.wire.errors import ServiceError
-from discovery.wire.service_tls import TlsFiles
+from discovery.wire.tls.services import TlsFiles
 from hostd.types import ROUTED_PORTS, serious_conditions
 from router.client import PORTS_REPLIES, PORTS_REQUEST, PROBLEMS, Routes, check, decode
-from router.config import Settings
 from router.errors import InvalidCertificate
-from router.haproxy import Haproxy
+from router.haproxy.config import Settings
+from router.haproxy.process import Haproxy
 from router.table import Table, build
 from router.types import Route
 

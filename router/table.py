@@ -12,7 +12,7 @@ from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from discovery.types import Instance
-from discovery.wire.service_tls import HTTPS_SERVICES, server_name
+from discovery.wire.tls.services import HTTPS_SERVICES, server_name
 from router.types import Route
 
 WILDCARD_LABELS_MAX = 5

@@ -17,7 +17,7 @@ set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 prefix=${HOSTD_PREFIX:-/opt/hostd}
-venv=$prefix/venv # a symlink to the boot program; hostd/node/program.py describes the layout
+venv=$prefix/venv # a symlink to the boot program; hostd/node/self_update.py describes the layout
 has_no_images= # yes: this node gets them from the others
 links=${HOSTD_BIN_DIR:-/usr/local/bin}
 domain=${CLUSTER_DOMAIN:-flynn.test}
@@ -156,11 +156,11 @@ install_program() {
     (cd "$own/source" && cp -a "${program[@]}" "$site/")
     "$own/bin/python" -m compileall -q -j 0 "$site"
     install_command hostd hostd.cli.main
-    install_command hostd-bootstrap controller.bootstrap
-    install_command hostd-backup controller.backup.save
-    install_command hostd-restore controller.backup.restore
-    install_command hostd-rotate controller.rotate
-    install_command hostd-blobstore controller.blobstore
+    install_command hostd-bootstrap controller.admin.bootstrap.command
+    install_command hostd-backup controller.admin.backup.save
+    install_command hostd-restore controller.admin.backup.restore
+    install_command hostd-rotate controller.admin.rotate
+    install_command hostd-blobstore controller.admin.blobstore
     install_command flynn controller.cli.main
     sync -f "$own"
     printf '%s' "$libraries" >"$own/.program"

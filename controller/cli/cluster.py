@@ -16,7 +16,7 @@ from controller.cli.command import argument, command
 from controller.cli.session import ControllerCaller, Session, is_clear, refresh
 from controller.types import ClusterInfo
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
-from discovery.wire.silence import notice_loss
+from discovery.wire.keepalive import notice_loss
 
 GIT_PORT = 2222
 CHECK_TIMEOUT_S = 5.0

@@ -14,7 +14,7 @@ from importlib import import_module
 
 from controller.cli.command import EXIT_CODES, Command, Failed
 from discovery.wire.errors import Invalid, ServiceError
-from discovery.wire.screen import guard
+from discovery.wire.sanitize import guard
 
 NOUNS: dict[str, tuple[str, str]] = {
     "cluster": ("cluster", "say which clusters there are: list, add, remove, default"),

@@ -15,7 +15,7 @@ import msgspec
 
 from discovery.wire import clock
 from discovery.wire.errors import Invalid
-from discovery.wire.screen import steer
+from discovery.wire.sanitize import steer
 
 QUIET_S = 2.0
 FRAMES = "|/-\\"

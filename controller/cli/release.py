@@ -7,12 +7,12 @@ import shlex
 import sys
 from argparse import Namespace
 
-from controller import rollback as rollbacks
 from controller.cli import output
 from controller.cli.app import current_release
 from controller.cli.command import YES, Failed, argument, command
 from controller.cli.deployment import deploy
 from controller.cli.session import Session
+from controller.state import release_history as rollbacks
 from controller.types import App, Release
 from discovery.wire.errors import Conflict, Invalid, NotFound
 

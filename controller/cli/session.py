@@ -23,9 +23,9 @@ from controller.cli import ssh
 from controller.cli.config import Cluster, Config, load, save
 from controller.cli.output import Waiting
 from discovery.wire import clock
-from discovery.wire.blocking import BlockingCaller
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unauthorized, Unavailable
-from discovery.wire.service_tls import CA_FILE, TlsFiles, server_name
+from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.tls.services import CA_FILE, TlsFiles, server_name
 
 T = TypeVar("T")
 IPv4 = Annotated[str, msgspec.Meta(pattern=r"^\d{1,3}(\.\d{1,3}){3}\Z")]

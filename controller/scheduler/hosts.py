@@ -14,12 +14,12 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from controller.bell import Bell
 from controller.errors import JobNotFound
-from controller.leader import fencing_token
 from controller.scheduler.diff import Group, SeenJob
-from controller.scheduler.fleet import Facts, Fleet, Kind, claim_of, kind_of
-from controller.translate import ORIGIN_BOOTSTRAP, Place, place_of, state_of
+from controller.scheduler.notifier import Bell
+from controller.scheduler.observed import Facts, Fleet, Kind, claim_of, kind_of
+from controller.scheduler.translate import ORIGIN_BOOTSTRAP, Place, place_of, state_of
+from controller.state.leader import fencing_token
 from controller.types import NodeState
 from discovery.client import Services
 from discovery.types import Instance

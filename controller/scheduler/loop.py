@@ -14,20 +14,20 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from controller import admit, owned, translate
 from controller.errors import VolumeUnavailable
-from controller.scheduler import backoff
+from controller.scheduler import backoff, translate
 from controller.scheduler.backoff import Ends
+from controller.scheduler.desired import Wanted
 from controller.scheduler.diff import Group, Plan, SeenJob, Start, Stop, diff
-from controller.scheduler.fleet import Kind, claim_of, kind_of
+from controller.scheduler.gc import Ages, Removal
 from controller.scheduler.hosts import Hosts, group_of
-from controller.scheduler.place import Need, crowded, evens_load, is_suspect, place, why_none
+from controller.scheduler.observed import Kind, claim_of, kind_of
+from controller.scheduler.placement import Need, crowded, evens_load, is_suspect, place, why_none
 from controller.scheduler.ports import PortReservations
-from controller.scheduler.removal import Ages, Removal
-from controller.scheduler.volume_keeper import VolumeKeeper
+from controller.scheduler.volume_manager import VolumeKeeper
 from controller.scheduler.volumes import Volumes, homes_of
-from controller.scheduler.wanted import Wanted
-from controller.store import ControllerStore, event_put, outcome_put
+from controller.state import ownership, validation
+from controller.state.store import ControllerStore, event_put, outcome_put
 from controller.types import App, Artifact, ProcessType, Release
 from discovery.types import Put
 from discovery.wire import clock
@@ -327,7 +327,7 @@ class Scheduler:
     def _place(self, start: Start, source: Source) -> str:
         """Give missing jobs a host, an id and a spec, and have them started; return why none takes them."""
         group, fleet, process = start.group, self._fleet, source.process
-        names = [each.name for each in process.volumes if each.name not in owned.per_node_volumes(source.release)]
+        names = [each.name for each in process.volumes if each.name not in ownership.per_node_volumes(source.release)]
         records = [self._wanted.volumes[name] for name in names if name in self._wanted.volumes]
         if problem := self._volumes.problem(records):
             return problem
@@ -390,7 +390,7 @@ class Scheduler:
 
     async def _with_ports(self, app: App, host_id: str, spec: JobSpec) -> JobSpec:
         """Confine an app's job to the ports reserved for it. The platform's services prove their identity instead."""
-        if not spec.ports or admit.is_system(app):
+        if not spec.ports or validation.is_system(app):
             return spec
         host = self._fleet.hosts.get(host_id)
         return await self._ports.assign(spec, host.by_kind.get((app.id, spec.labels["type"]), 1) if host else 1)

@@ -13,10 +13,10 @@ from collections.abc import Collection, Iterable, Mapping
 
 from msgspec.structs import replace
 
-from controller import owned
 from controller.errors import VolumeNotFound, VolumeUnavailable
 from controller.scheduler.hosts import Hosts
-from controller.store import SWAP_TRIES, ControllerStore
+from controller.state import ownership
+from controller.state.store import SWAP_TRIES, ControllerStore
 from controller.types import App, AppVolume, NodeState, ProcessType, Release
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from hostd.client import HostClient
@@ -148,7 +148,7 @@ class Volumes:
         Either way, a process would find it empty.
         """
         current = await self._current(app)
-        before, after = owned.per_node_volumes(current), owned.per_node_volumes(release)
+        before, after = ownership.per_node_volumes(current), ownership.per_node_volumes(release)
         with_data = {name for name, each in (await self._store.volumes(app.id)).items() if each.has_data}
         mounted = {mount.name for process in release.processes.values() for mount in process.volumes}
         if changed := (after & with_data) | ((before - after) & mounted):

@@ -28,7 +28,7 @@ from discovery.store.operations import (
     TxnRequest,
     prefix_end,
 )
-from discovery.wire import roles
+from discovery.wire.tls import identity as roles
 
 _OWN = b"/discoverd/"
 

@@ -16,17 +16,16 @@ from starlette.routing import Route
 from discovery.etcd.access import Role, role_of
 from discovery.etcd.gateway import ETCD_CLUSTER, ETCD_VERSION, PREFIXES, Gateway, refusal
 from discovery.etcd.jsonstream import Messages
-from discovery.etcd.operating import Operating
+from discovery.etcd.maintenance import Operating
 from discovery.etcd.watchstream import Lines, WatchStream
-from discovery.names.services import Directory as ServiceDirectory
-from discovery.names.services import Services, check_label
 from discovery.raft.replica import Replica
+from discovery.registry.services import Directory as ServiceDirectory
+from discovery.registry.services import Services, check_label
 from discovery.store.operations import INVALID_ARGUMENT, Refused
 from discovery.store.watches import Watches
 from discovery.types import Instance, LeaderChoice, Service, ServiceMeta
-from discovery.wire import roles
 from discovery.wire.errors import DeadlineExceeded, Invalid, NotFound, ServiceError, Unauthorized
-from discovery.wire.serve import (
+from discovery.wire.http.server import (
     BODY_S,
     Application,
     Call,
@@ -39,6 +38,7 @@ from discovery.wire.serve import (
     send_events,
     transport_of,
 )
+from discovery.wire.tls import identity as roles
 from discovery.wire.version import VERSION
 
 _JSON = "application/json"

@@ -18,15 +18,15 @@ from typing import cast
 
 import msgspec
 
-from discovery.etcd import shapes
+from discovery.etcd import requests as shapes
 from discovery.etcd.access import CONTROLLER, Role
 from discovery.etcd.jsonstream import Messages
-from discovery.etcd.remote import addresses_of
-from discovery.etcd.shapes import Json
+from discovery.etcd.requests import Json
+from discovery.etcd.tls_listener import addresses_of
 from discovery.raft.leases import Leases
-from discovery.raft.membership import Peer
-from discovery.raft.peerwire import Change
+from discovery.raft.membership.config import Peer
 from discovery.raft.replica import Replica
+from discovery.raft.transport.messages import Change
 from discovery.store import codec
 from discovery.store.operations import (
     DEADLINE,

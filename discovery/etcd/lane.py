@@ -21,10 +21,11 @@ from typing import Any, cast
 
 from discovery.etcd.access import CONTROLLER, Role, role_of
 from discovery.etcd.gateway import Gateway
-from discovery.wire import clock, roles
-from discovery.wire.limit import ConnectionLimit
-from discovery.wire.protocol import Handlers
-from discovery.wire.serve import BODY_BYTES_MAX
+from discovery.wire import clock
+from discovery.wire.connlimit import ConnectionLimit
+from discovery.wire.http.protocol import Handlers
+from discovery.wire.http.server import BODY_BYTES_MAX
+from discovery.wire.tls import identity as roles
 
 log = logging.getLogger(__name__)
 

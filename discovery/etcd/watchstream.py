@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from discovery.etcd import shapes
+from discovery.etcd import requests as shapes
 from discovery.etcd.access import Role
 from discovery.etcd.jsonstream import Messages
-from discovery.etcd.shapes import Json
+from discovery.etcd.requests import Json
 from discovery.store.operations import INVALID_ARGUMENT, Event, Refused
 from discovery.store.state import State
 from discovery.store.watches import Watch, Watches

@@ -11,12 +11,22 @@ import math
 import random
 from collections.abc import Callable
 
-from discovery.raft import membership, peerwire
-from discovery.raft.journal import Journal
-from discovery.raft.library import Consensus
-from discovery.raft.membership import Membership, Timing
-from discovery.raft.peerwire import Append, AppendReply, Chunk, ChunkReply, Raft, TimeoutNow, VoteReply, VoteRequest
+from discovery.raft.membership import config as membership
+from discovery.raft.membership.config import Membership, Timing
 from discovery.raft.progress import Progress
+from discovery.raft.pysyncobj_adapter import Consensus
+from discovery.raft.storage.wal import Journal
+from discovery.raft.transport import messages as peerwire
+from discovery.raft.transport.messages import (
+    Append,
+    AppendReply,
+    Chunk,
+    ChunkReply,
+    Raft,
+    TimeoutNow,
+    VoteReply,
+    VoteRequest,
+)
 from discovery.wire import clock
 
 log = logging.getLogger(__name__)

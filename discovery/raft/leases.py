@@ -17,8 +17,8 @@ import math
 import secrets
 
 from discovery.raft.member import Member
-from discovery.raft.membership import MemberStatus
-from discovery.raft.peerwire import KeepAlive, TimeToLive
+from discovery.raft.membership.config import MemberStatus
+from discovery.raft.transport.messages import KeepAlive, TimeToLive
 from discovery.store.operations import NOT_FOUND, Lease, LeaseGrant, LeaseRevoke, Outcome, Refused
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError

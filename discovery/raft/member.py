@@ -20,17 +20,22 @@ import logging
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from discovery.raft import journal, membership, snapshot
-from discovery.raft.alarm import Alarm
 from discovery.raft.core import Contradiction, Core
-from discovery.raft.disk import DISK, Disk, locked
-from discovery.raft.forming import Forming
-from discovery.raft.frames import Damaged
-from discovery.raft.journal import Journal
+from discovery.raft.fsm import Machine
 from discovery.raft.listeners import Listeners
-from discovery.raft.machine import Machine
-from discovery.raft.membership import TIMING, Cluster, Identity, MemberStatus, Timing
-from discovery.raft.peerwire import (
+from discovery.raft.membership import config as membership
+from discovery.raft.membership.bootstrap import Forming
+from discovery.raft.membership.config import TIMING, Cluster, Identity, MemberStatus, Timing
+from discovery.raft.proposals import Proposals, not_leader
+from discovery.raft.read_index import Reads
+from discovery.raft.snapshotter import Limits, Snapshots
+from discovery.raft.storage import snapshot, wal
+from discovery.raft.storage.disk import DISK, Disk, locked
+from discovery.raft.storage.frames import Damaged
+from discovery.raft.storage.wal import Journal
+from discovery.raft.timer import Alarm
+from discovery.raft.transport.connections import Batch, Credentials, Peers
+from discovery.raft.transport.messages import (
     VERSION,
     Answer,
     Ask,
@@ -51,11 +56,7 @@ from discovery.raft.peerwire import (
     Reply,
     TimeToLive,
 )
-from discovery.raft.proposals import Proposals, not_leader
-from discovery.raft.questions import Questions
-from discovery.raft.reads import Reads
-from discovery.raft.snapshots import Limits, Snapshots
-from discovery.raft.transport import Batch, Credentials, Peers
+from discovery.raft.transport.rpc import Questions
 from discovery.store.operations import Body, Outcome, RangeRequest, RangeResult
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotLeader, ServiceError, Unavailable
@@ -120,14 +121,14 @@ class Member:
         """Read the files, and make the parts that depend on their contents."""
         directory, disk, cluster = self._directory, self._disk, self._cluster
         machine = Machine(snapshot.load(directory, disk))
-        has_log = journal.is_there(directory, disk)
+        has_log = wal.is_there(directory, disk)
         if not has_log:
             self._check_others_know(machine)
         self.identity = Identity(self.member_id, 0)
         if cluster:
             self.identity = membership.load_identity(directory, self.member_id, disk, has_log=has_log)
         if not has_log:
-            journal.clear(directory, disk)
+            wal.clear(directory, disk)
         index, term = machine.place
         self._journal = Journal(directory, snapshot_index=index, snapshot_term=term, disk=disk)
         files.callback(self._journal.close)
@@ -169,7 +170,7 @@ class Member:
         was_in_cluster = machine.membership is not None or (known is not None and bool(known.cluster_id))
         if self._cluster is not None and (was_in_cluster or known is not None):
             return
-        if index or was_in_cluster or journal.was_there(directory, disk):
+        if index or was_in_cluster or wal.was_there(directory, disk):
             found = f"only {snapshot.path_of(directory, index)} is" if index else "nothing is"
             raise Damaged(
                 f"the log in {directory} is gone, {found} left: `hostd discovery snapshot restore FILE"

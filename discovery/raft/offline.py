@@ -30,13 +30,15 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from discovery.raft import journal, membership, snapshot
 from discovery.raft.core import MEMBERSHIP, REGULAR
-from discovery.raft.disk import DISK, locked
-from discovery.raft.frames import Damaged
-from discovery.raft.journal import Journal
-from discovery.raft.machine import Machine
-from discovery.raft.membership import Identity, Membership, Peer
+from discovery.raft.fsm import Machine
+from discovery.raft.membership import config as membership
+from discovery.raft.membership.config import Identity, Membership, Peer
+from discovery.raft.storage import snapshot
+from discovery.raft.storage import wal as journal
+from discovery.raft.storage.disk import DISK, locked
+from discovery.raft.storage.frames import Damaged
+from discovery.raft.storage.wal import Journal
 from discovery.store import codec
 from discovery.store.codec import Unreadable
 from discovery.store.operations import Image, RangeRequest

@@ -12,12 +12,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from discovery.raft.alarm import GRAIN_S, Alarm
 from discovery.raft.core import REGULAR, Core
-from discovery.raft.disk import Disk
-from discovery.raft.machine import Machine, answer_lost
-from discovery.raft.peerwire import Answer, Propose, Refusal
-from discovery.raft.questions import Questions
+from discovery.raft.fsm import Machine, answer_lost
+from discovery.raft.storage.disk import Disk
+from discovery.raft.timer import GRAIN_S, Alarm
+from discovery.raft.transport.messages import Answer, Propose, Refusal
+from discovery.raft.transport.rpc import Questions
 from discovery.store import codec
 from discovery.store.operations import INVALID_ARGUMENT, Body, Command, Outcome, Refused
 from discovery.wire import clock

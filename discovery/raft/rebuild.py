@@ -13,9 +13,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from discovery.raft import membership
-from discovery.raft.disk import locked
-from discovery.raft.frames import Damaged
+from discovery.raft.membership import config as membership
+from discovery.raft.storage.disk import locked
+from discovery.raft.storage.frames import Damaged
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotFound, ServiceError
 

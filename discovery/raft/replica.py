@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from discovery.raft.membership import MemberStatus
-from discovery.raft.peerwire import Change
+from discovery.raft.membership.config import MemberStatus
+from discovery.raft.transport.messages import Change
 from discovery.store.operations import Body, Outcome, RangeRequest, RangeResult
 from discovery.store.state import State
 

@@ -23,11 +23,11 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
-from discovery.wire import attach as frames
 from discovery.wire import clock
-from discovery.wire.blocking import BlockingCaller
+from discovery.wire.attach import frames
+from discovery.wire.attach.wsclient import Client
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unavailable
-from discovery.wire.wsclient import Client
+from discovery.wire.http.sync_client import BlockingCaller
 
 READ_BYTES = 32 * 1024
 """At least one TLS record (16 KiB), so that nothing stays behind in the TLS layer where `poll` cannot see it."""

@@ -6,7 +6,7 @@ import argparse
 import sys
 from typing import Any
 
-from discovery.wire.blocking import BlockingCaller
+from discovery.wire.http.sync_client import BlockingCaller
 from hostd.cli.command import add
 from hostd.cli.connect import caller_of, job_path
 from hostd.types import Job, JobSpec

@@ -20,11 +20,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from discovery.wire import clock
-from discovery.wire.blocking import BlockingCaller
 from discovery.wire.errors import DeadlineExceeded, Internal, ServiceError, Unauthorized, Unavailable
+from discovery.wire.http.sync_client import BlockingCaller
 from hostd.config import Config
 from hostd.types import HostStatus
-from rootfs.store import try_lock
+from rootfs.oci.store import try_lock
 
 UP_S, DOWN_S = 90.0, 300.0
 _POLL_S = 0.05
@@ -125,9 +125,7 @@ def down(config: Config, progress: Callable[[str], None]) -> None:
                 next_word += 2.0
                 progress(_what_is_left(config))
             time.sleep(_POLL_S)
-    from hostd.node.leftovers import (
-        remove_leftovers,  # after a clean end there is nothing left, and it says so in 0.3 s
-    )
+    from hostd.node.cleanup import remove_leftovers
 
     asyncio.run(remove_leftovers(config))
 

@@ -23,8 +23,8 @@ import msgspec
 
 from discovery.types import StoreStatus
 from discovery.wire import clock
-from discovery.wire.blocking import BlockingCaller
 from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
+from discovery.wire.http.sync_client import BlockingCaller
 from hostd import config as settings_of
 from hostd.cli.command import add, find_program
 from hostd.cli.connect import caller_of, is_remote, local_config
@@ -113,7 +113,7 @@ def _pin(config: Config) -> str:
     from cryptography import x509
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-    from hostd.node.authority import server_file
+    from hostd.node.ca import server_file
 
     certificate = x509.load_pem_x509_certificate(server_file(config.tls_dir).read_bytes())
     key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
@@ -123,8 +123,9 @@ def _pin(config: Config) -> str:
 def join(arguments: argparse.Namespace) -> None:
     """Get what makes a node of this machine, and keep it; hostd does the rest when it starts."""
     config = settings_of.with_host_ip(local_config(arguments))
-    from hostd.node import identity, mesh, roster
-    from rootfs.store import write_durably
+    from hostd.node import identity
+    from hostd.node.cluster import mesh, roster
+    from rootfs.oci.store import write_durably
 
     token = os.environ.get("JOIN_TOKEN", "")
     if not token:
@@ -174,8 +175,9 @@ def join(arguments: argparse.Namespace) -> None:
 
 def _newcomer(config: Config, draft: Config) -> Newcomer:
     """Return the request to join. Its ID, keys and secret are kept in `draft`, so that a repeat sends the same."""
-    from hostd.node import identity, mesh
-    from rootfs.store import write_durably
+    from hostd.node import identity
+    from hostd.node.cluster import mesh
+    from rootfs.oci.store import write_durably
 
     certificate = asyncio.run(identity.ensure_key(draft))
     secret = draft.state_dir / "secret"
@@ -212,7 +214,7 @@ def _forget_cluster(config: Config) -> None:
 
 def _set_store(store: str, config: Config) -> None:
     """Have the settings name the store that the other nodes follow."""
-    from rootfs.store import write_durably
+    from rootfs.oci.store import write_durably
 
     file, tls = settings_of.settings_file(), config.tls_dir
     file.parent.mkdir(parents=True, exist_ok=True)

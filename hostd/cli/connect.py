@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import quote, urlencode
 
-from discovery.wire.blocking import BlockingCaller
-from discovery.wire.contexts import client_context
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
+from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.tls.contexts import client_context
 from hostd import config as settings_of
 from hostd.config import Config
 from hostd.types import API_VERSION

@@ -19,8 +19,8 @@ import msgspec
 
 from discovery.types import StoreStatus
 from discovery.wire import clock
-from discovery.wire.blocking import BlockingCaller
 from discovery.wire.errors import Conflict, ErrorBody, Internal, Invalid, ServiceError, Unavailable
+from discovery.wire.http.sync_client import BlockingCaller
 from hostd.cli.command import add, add_group
 from hostd.cli.connect import local_caller, local_config
 from hostd.cli.output import mebibytes, print_json, print_list
@@ -31,7 +31,7 @@ _RESTART_S = 30.0
 
 
 class _Contents(msgspec.Struct):
-    """What a snapshot holds, as `discovery.raft.offline` and `discovery.follower.moving` say it."""
+    """What a snapshot holds, as `discovery.raft.offline` and `discovery.proxy.migrate` say it."""
 
     revision: int = 0
     keys: int = 0
@@ -85,7 +85,8 @@ def force_new_cluster(arguments: argparse.Namespace) -> None:
     config = local_config(arguments)
     if config.store:
         raise Invalid("the store is elsewhere: this node is no member", hint=config.store)
-    from hostd.node import identity, roster
+    from hostd.node import identity
+    from hostd.node.cluster import roster
 
     if retirement := identity.retirement(config):
         raise Conflict(retirement.message, hint=retirement.hint)
@@ -159,7 +160,7 @@ def save_snapshot(arguments: argparse.Namespace) -> None:
 def restore_snapshot(arguments: argparse.Namespace) -> None:
     config = local_config(arguments)
     if config.store:
-        contents = _run("follower.moving", arguments.file, config.store, config.store_ca, config.store_cert)
+        contents = _run("proxy.migrate", arguments.file, config.store, config.store_ca, config.store_cert)
         print(f"wrote {contents.keys} keys as of revision {contents.revision} to {config.store}")
         return
     directory = config.discovery_state_dir

@@ -34,8 +34,8 @@ def list_images(arguments: argparse.Namespace) -> None:
 
 
 def build_images(arguments: argparse.Namespace) -> None:
+    from rootfs.build.images import build_images as build
     from rootfs.errors import RootfsError
-    from rootfs.images import build_images as build
 
     config = local_config(arguments)
     try:
@@ -54,8 +54,8 @@ def build_images(arguments: argparse.Namespace) -> None:
 
 
 def import_images(arguments: argparse.Namespace) -> None:
-    from rootfs.intake import import_images as import_them
-    from rootfs.store import Store
+    from rootfs.oci.importer import import_images as import_them
+    from rootfs.oci.store import Store
 
     store = Store(local_config(arguments).images_dir)
     with _told():
@@ -71,10 +71,10 @@ def import_images(arguments: argparse.Namespace) -> None:
 
 
 def pull_image(arguments: argparse.Namespace) -> None:
-    from rootfs import reference as references
-    from rootfs.credentials import CredentialsFile
-    from rootfs.registry import pull
-    from rootfs.store import Store
+    from rootfs.oci import reference as references
+    from rootfs.oci.credentials import CredentialsFile
+    from rootfs.oci.registry import pull
+    from rootfs.oci.store import Store
 
     config = local_config(arguments)
     with _told():
@@ -95,9 +95,9 @@ def pull_image(arguments: argparse.Namespace) -> None:
 
 
 def log_in(arguments: argparse.Namespace) -> None:
-    from rootfs.credentials import Credentials, CredentialsFile
-    from rootfs.registry import check_login
-    from rootfs.store import Store
+    from rootfs.oci.credentials import Credentials, CredentialsFile
+    from rootfs.oci.registry import check_login
+    from rootfs.oci.store import Store
 
     config = local_config(arguments)
     password = sys.stdin.readline().rstrip("\n") if arguments.password_stdin else getpass.getpass("Password: ")
@@ -109,7 +109,7 @@ def log_in(arguments: argparse.Namespace) -> None:
 
 
 def log_out(arguments: argparse.Namespace) -> None:
-    from rootfs.credentials import CredentialsFile
+    from rootfs.oci.credentials import CredentialsFile
 
     with _told():
         if not CredentialsFile(local_config(arguments).registry_credentials).remove(arguments.registry):

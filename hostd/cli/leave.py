@@ -9,8 +9,8 @@ import sys
 from typing import Any
 
 from discovery.types import StoreStatus
-from discovery.wire.blocking import BlockingCaller
 from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
+from discovery.wire.http.sync_client import BlockingCaller
 from hostd.cli.command import add
 from hostd.cli.connect import local_config
 from hostd.config import Config
@@ -52,14 +52,15 @@ def leave(arguments: argparse.Namespace) -> None:
 def purge(arguments: argparse.Namespace) -> None:
     """List what would be lost, ask, and run the installer's `purge`."""
     from hostd.cli import background
-    from hostd.node import identity, program, roster
+    from hostd.node import identity, self_update
+    from hostd.node.cluster import roster
 
     background.need_root()
     config = local_config(arguments)
-    script = program.SOURCE / "vagrant" / "provision.sh"
+    script = self_update.SOURCE / "vagrant" / "provision.sh"
     if not script.exists():
         raise Unavailable("this hostd runs from a checkout and is not installed", hint="run `make purge` there")
-    print(f"This stops every job and deletes {config.state_dir}, {config.cache_dir} and {program.PREFIX}.")
+    print(f"This stops every job and deletes {config.state_dir}, {config.cache_dir} and {self_update.PREFIX}.")
     volumes = sorted(path.name for path in (config.state_dir / "volumes").glob("[!.]*"))
     print("These volumes are deleted and cannot be recovered:" if volumes else "This node has no volumes.")
     for name in volumes:
@@ -68,7 +69,7 @@ def purge(arguments: argparse.Namespace) -> None:
         print(f"{config.host_id} is still in its cluster: also run `hostd remove {config.host_id}` on another node.")
     _confirm(arguments, config)
     paths = {
-        "HOSTD_PREFIX": program.PREFIX,
+        "HOSTD_PREFIX": self_update.PREFIX,
         "HOSTD_STATE_DIR": config.state_dir,
         "HOSTD_RUN_DIR": config.run_dir,
         "HOSTD_CACHE_DIR": config.cache_dir,

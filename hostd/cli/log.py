@@ -14,7 +14,7 @@ import msgspec
 
 from discovery.wire import clock
 from discovery.wire.errors import Invalid, Unavailable
-from discovery.wire.screen import harmless
+from discovery.wire.sanitize import harmless
 from hostd.cli.command import add
 from hostd.cli.connect import caller_of, job_path
 from hostd.types import LogLine
@@ -64,7 +64,7 @@ def _print_json(arguments: argparse.Namespace, query: dict[str, str]) -> None:
 
 def _print_text(arguments: argparse.Namespace, query: dict[str, str]) -> None:
     """Print a log as text; a follower survives a restart of hostd without losing or repeating a byte."""
-    from hostd.logs.pieces import decode
+    from hostd.logs.raw import decode
 
     bytes(_KEPT_BYTES)  # freed at once, it tells malloc not to give back, and fault in again, each block's memory
     path, printer, heard = job_path(arguments.id) + "/pieces", _Printer(arguments), clock.monotonic_s()

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 from importlib import import_module
 
 from discovery.wire.errors import ServiceError
-from discovery.wire.screen import guard
+from discovery.wire.sanitize import guard
 from hostd.cli.command import EXIT_CODES, Parser, find_program
 
 NOUNS: dict[str, str] = {

@@ -13,9 +13,9 @@ from typing import Any
 
 import msgspec
 
-from discovery.wire.blocking import BlockingCaller
 from discovery.wire.config import add_flags
 from discovery.wire.errors import ServiceError
+from discovery.wire.http.sync_client import BlockingCaller
 from discovery.wire.version import VERSION
 from hostd.cli.command import add
 from hostd.cli.connect import caller_of, labels_of, local_config

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from discovery.wire.errors import Invalid, NotFound
-from discovery.wire.screen import steer
+from discovery.wire.sanitize import steer
 from hostd.cli.command import add
 from hostd.cli.connect import caller_of
 from hostd.cli.output import age, print_json, print_table

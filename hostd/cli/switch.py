@@ -22,15 +22,15 @@ import msgspec
 
 from discovery.client import Store
 from discovery.wire import clock
-from discovery.wire.call import Caller
 from discovery.wire.config import add_flags
-from discovery.wire.contexts import client_context
 from discovery.wire.errors import Conflict, Internal, NotFound, ServiceError, Unavailable
+from discovery.wire.http.client import Caller
+from discovery.wire.tls.contexts import client_context
 from hostd import config as settings_of
 from hostd.cli import background
 from hostd.config import Config
-from hostd.node import discovery_process, program, updates
-from hostd.node.roster import read_nodes
+from hostd.node import discovery_process, self_update, updates
+from hostd.node.cluster.roster import read_nodes
 from hostd.types import HostStatus
 
 HOSTD_START_S, STORE_START_S, CHECK_S = 30.0, 20.0, 15.0
@@ -127,7 +127,7 @@ class Switch:
     def __init__(self, config: Config, store: Store) -> None:
         self._config, self._store = config, store
         self._attempt = updates.last_attempt(config)
-        self._target, self._boot = self._attempt.program, program.boot_program()
+        self._target, self._boot = self._attempt.program, self_update.boot_program()
         self._has_systemd = not os.environ.get("HOSTD_NO_SYSTEMD") and Path("/run/systemd/system").is_dir()
         self._had_store = False
         self._checks: dict[str, Check] = {}
@@ -150,7 +150,7 @@ class Switch:
         updates.save_attempt(self._config, msgspec.structs.replace(self._attempt, outcome=outcome, error=error))
 
     async def _install(self) -> None:
-        if not program.is_installed(self._target):
+        if not self_update.is_installed(self._target):
             self._report(f"installing program {self._target}")
             with tempfile.TemporaryDirectory(dir=self._config.run_dir) as folder:
                 await self._download(Path(folder, "source.tar.zst"))
@@ -158,9 +158,9 @@ class Switch:
                 await run("cannot unpack the program", *unpack, timeout_s=60)
                 script = f"{folder}/source/vagrant/provision.sh"
                 await run("cannot install the program", "bash", script, "install", timeout_s=INSTALL_S)
-            if not program.is_installed(self._target):
+            if not self_update.is_installed(self._target):
                 raise Internal(f"the downloaded source does not have the hash {self._target}")
-        python = program.directory(self._target) / "bin/python3"
+        python = self_update.directory(self._target) / "bin/python3"
         await run("the program cannot be imported", python, "-I", "-c", _IMPORTS, timeout_s=60)
 
     async def _download(self, path: Path) -> None:
@@ -212,7 +212,7 @@ class Switch:
         ):
             if await passes(check):
                 self._checks[what] = check
-        program.store_trial_file(self._config).unlink(missing_ok=True)
+        self_update.store_trial_file(self._config).unlink(missing_ok=True)
         try:
             if await self._running_program() != self._target:
                 self._report("restarting hostd; jobs keep running")
@@ -223,7 +223,7 @@ class Switch:
                     self._report(f"the store restarts when {', '.join(blockers)} is back, to keep the quorum")
                     return "postponed", ""
                 self._report("restarting the store")
-                program.store_trial_file(self._config).write_text(self._target)
+                self_update.store_trial_file(self._config).write_text(self._target)
                 await self._restart_store(self._target, STORE_START_S)
             await self._verify()
             await self._activate(self._target)
@@ -254,8 +254,8 @@ class Switch:
 
     async def _roll_back(self) -> None:
         self._report(f"rolling back to program {self._boot}")
-        program.store_trial_file(self._config).unlink(missing_ok=True)
-        if program.boot_program() != self._boot:
+        self_update.store_trial_file(self._config).unlink(missing_ok=True)
+        if self_update.boot_program() != self._boot:
             await self._activate(self._boot)
         if self._config.has_discovery and self._store_program() != self._boot:
             # The store goes first, so that hostd can register again. If this fails, the old hostd starts the store.
@@ -265,7 +265,7 @@ class Switch:
         await self._reload_systemd()
 
     async def _activate(self, id: str) -> None:
-        script = program.directory(id) / "source/vagrant/provision.sh"
+        script = self_update.directory(id) / "source/vagrant/provision.sh"
         await run("cannot make it the boot program", "bash", script, "activate", timeout_s=60)
 
     # hostd
@@ -313,7 +313,7 @@ class Switch:
         if self._has_systemd:
             await run("hostd did not start", "systemctl", "start", "hostd", timeout_s=HOSTD_START_S + _STOP_S)
         else:
-            await run("hostd did not start", program.directory(id) / "bin/hostd", "up", timeout_s=HOSTD_START_S)
+            await run("hostd did not start", self_update.directory(id) / "bin/hostd", "up", timeout_s=HOSTD_START_S)
 
     def _set_systemd_program(self, id: str | None) -> None:
         """Override the unit's program until the next boot; `None` removes the override."""
@@ -322,7 +322,7 @@ class Switch:
         elif self._has_systemd and id is not None:
             _DROP_IN.parent.mkdir(exist_ok=True)
             _DROP_IN.write_text(
-                f"[Service]\nExecStart=\nExecStart={program.directory(id)}/bin/hostd daemon\n"
+                f"[Service]\nExecStart=\nExecStart={self_update.directory(id)}/bin/hostd daemon\n"
                 f"TimeoutStartSec={HOSTD_START_S:g}\nTimeoutStopSec={_STOP_S:g}\n"
             )
 
@@ -339,7 +339,7 @@ class Switch:
             await hostd.request("GET", "/update")
 
     async def _check_job(self) -> None:
-        hostd = program.directory(await self._running_program() or self._boot) / "bin/hostd"
+        hostd = self_update.directory(await self._running_program() or self._boot) / "bin/hostd"
         name = f"update-check-{secrets.token_hex(4)}"
         try:
             await run("a test job failed", hostd, "run", "--name", name, "--", "/bin/true", timeout_s=CHECK_S)
@@ -350,7 +350,7 @@ class Switch:
     # the store
 
     def _store_program(self) -> str:
-        return program.of_process(discovery_process.find_pid(self._config))
+        return self_update.of_process(discovery_process.find_pid(self._config))
 
     async def _restart_store(self, id: str, timeout_s: float) -> None:
         """End the store's process, and wait until hostd has started a working one from program `id`."""
@@ -363,7 +363,7 @@ class Switch:
             pid = discovery_process.find_pid(self._config)
             if first_pid and pid != first_pid:
                 raise Internal(f"the store exited after it started{_log_since(path, offset)}")
-            if program.of_process(pid) == id:
+            if self_update.of_process(pid) == id:
                 first_pid = pid
                 try:
                     return await self._check_store()
@@ -393,7 +393,7 @@ def main() -> int:
     os.environ.setdefault("HOME", "/root")
     for name in ("PROVISION_HAS_LOCK", "JOIN_URL"):  # inherited from the command that started hostd
         os.environ.pop(name, None)
-    os.environ["HOSTD_PREFIX"] = str(program.PREFIX)
+    os.environ["HOSTD_PREFIX"] = str(self_update.PREFIX)
     asyncio.run(_main(settings_of.load(vars(parser.parse_args()))))
     return 0
 

@@ -6,15 +6,15 @@ import argparse
 import sys
 from typing import Any
 
-from discovery.wire import roles
 from discovery.wire.errors import Invalid
+from discovery.wire.tls import identity as roles
 from hostd.cli.command import add, add_group, add_repeated
 from hostd.cli.connect import local_config
 from hostd.cli.output import print_json
 
 
 def make_authority(arguments: argparse.Namespace) -> None:
-    from hostd.node.authority import Authority, authority_file, expiry
+    from hostd.node.ca import Authority, authority_file, expiry
 
     folder = local_config(arguments).tls_dir
     Authority.ensure(folder, is_fresh=arguments.fresh)
@@ -24,7 +24,7 @@ def make_authority(arguments: argparse.Namespace) -> None:
 
 
 def make_client(arguments: argparse.Namespace) -> None:
-    from hostd.node.authority import Authority
+    from hostd.node.ca import Authority
 
     authority = Authority.ensure(local_config(arguments).tls_dir)
     if sys.stdout.isatty():
@@ -40,7 +40,7 @@ def make_client(arguments: argparse.Namespace) -> None:
 
 
 def show(arguments: argparse.Namespace) -> None:
-    from hostd.node.authority import Authority, authority_file, expiry, server_file
+    from hostd.node.ca import Authority, authority_file, expiry, server_file
 
     config = local_config(arguments)
     Authority.open(config.tls_dir)

@@ -14,15 +14,15 @@ from typing import Any
 
 from discovery.client import Store
 from discovery.wire import clock
-from discovery.wire.call import Caller
 from discovery.wire.errors import Internal, Invalid, NotFound, ServiceError, Unavailable
+from discovery.wire.http.client import Caller
 from hostd.cli import background, switch
 from hostd.cli.command import add
 from hostd.cli.connect import local_config
 from hostd.config import Config
-from hostd.node import discovery_process, program, updates
+from hostd.node import discovery_process, self_update, updates
+from hostd.node.cluster.roster import read_nodes
 from hostd.node.identity import node_uuid, retirement
-from hostd.node.roster import read_nodes
 from hostd.node.updates import Attempt, UpdateRequest, UpdateStatus
 
 STORE_WAIT_S = 30.0
@@ -64,7 +64,7 @@ class Rollout:
     async def update_own_node(self, target: str) -> None:
         """Switch this node to an installed program, also while hostd or the store is down. Raises `ServiceError`."""
         config, attempt = self._config, None
-        if program.of_process(background.daemon_pid(config)) != target or program.boot_program() != target:
+        if self_update.of_process(background.daemon_pid(config)) != target or self_update.boot_program() != target:
             request = UpdateRequest(id=secrets.token_hex(8), program=target)
             await updates.start(config, request)
             attempt = await self._follow(self._own, request, lambda: asyncio.to_thread(updates.last_attempt, config))
@@ -87,7 +87,7 @@ class Rollout:
 
     async def _cluster_program(self) -> str:
         stored = await self._store.get(updates.CLUSTER_PROGRAM)
-        return stored.value.decode() if stored else program.boot_program()
+        return stored.value.decode() if stored else self_update.boot_program()
 
     async def _ask(self, node_id: str) -> UpdateStatus:
         async with Caller(self._address(node_id), timeout_s=10) as node:
@@ -191,7 +191,7 @@ class Rollout:
 
     async def _deploy_platform(self, id: str) -> None:
         self._has_touched_platform = True
-        script = program.directory(id) / "source/vagrant/provision.sh"
+        script = self_update.directory(id) / "source/vagrant/provision.sh"
         process = await asyncio.create_subprocess_exec("bash", script, "platform")
         if await process.wait():
             raise Internal(f"the platform's apps of program {id} were not deployed", hint="the reason is printed above")
@@ -221,7 +221,7 @@ class Rollout:
 def update(arguments: argparse.Namespace) -> None:
     config = local_config(arguments)
     background.need_root()
-    program.check()
+    self_update.check()
     if arguments.local and arguments.node_ids:
         raise Invalid("--local updates only this node", hint="leave out the node names")
 

@@ -16,8 +16,9 @@ import msgspec
 from starlette.responses import Response
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from discovery.wire import attach, serve
+from discovery.wire.attach import frames as attach
 from discovery.wire.errors import Invalid, ServiceError
+from discovery.wire.http import server as serve
 from hostd.errors import JobNotRunning
 from hostd.jobs.execs import Exec, Execs
 from hostd.jobs.jobs import Jobs

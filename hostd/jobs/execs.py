@@ -21,10 +21,10 @@ import msgspec
 from discovery.wire.errors import ServiceError
 from hostd import admission
 from hostd.errors import JobNotFound, JobNotRunning
-from hostd.jobs.parts import Parts
+from hostd.jobs.context import Parts
 from hostd.logs.pump import Input, Listener, Output
-from hostd.runtime.messages import ExecRequest, Exited, Listing, Spawned
-from hostd.runtime.process import Spawner
+from hostd.runtime.spawner.client import Spawner
+from hostd.runtime.spawner.messages import ExecRequest, Exited, Listing, Spawned
 from hostd.types import ExecSpec, Job
 
 log = logging.getLogger(__name__)

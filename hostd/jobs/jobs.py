@@ -22,14 +22,14 @@ from discovery.wire import clock
 from discovery.wire.errors import Conflict, ServiceError, Unavailable
 from hostd import admission
 from hostd.errors import JobExists, JobNotFound, JobNotRunning
+from hostd.jobs.context import Parts
 from hostd.jobs.execs import Execs
 from hostd.jobs.lifecycle import JobRun, undo
-from hostd.jobs.parts import Parts
 from hostd.jobs.records import has_labels, lost
 from hostd.jobs.store import Record
-from hostd.runtime.cgroup_tree import Incidents
-from hostd.runtime.messages import Belongings, Child, Exited, Listing
-from hostd.runtime.network import NetworkState
+from hostd.runtime.cgroup.tree import Incidents
+from hostd.runtime.network.manager import NetworkState
+from hostd.runtime.spawner.messages import Belongings, Child, Exited, Listing
 from hostd.types import ENDED, Job, JobSpec
 
 log = logging.getLogger(__name__)
@@ -380,7 +380,7 @@ class Jobs:
         return Incidents() if run is None else run.met
 
     async def forget_old(self, *, keep_count: int, keep_s: float) -> None:
-        """Remove what `to_forget` says, with the logs; `hostd.jobs.space` says when."""
+        """Remove what `to_forget` says, with the logs; `hostd.host.gc` says when."""
         gone = to_forget(self.records, now=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
         for job_id in gone:
             self.logs.remove(job_id)

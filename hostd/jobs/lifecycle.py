@@ -20,14 +20,14 @@ from discovery.wire import clock
 from discovery.wire.errors import ErrorBody, Internal, ServiceError
 from hostd.errors import JobNotFound, LaunchFailed, SpawnerUnavailable
 from hostd.jobs import drain
+from hostd.jobs.context import Parts
 from hostd.jobs.execs import Execs
 from hostd.jobs.health import CommandLook, PortWatch
-from hostd.jobs.parts import Parts
 from hostd.logs.pump import Input, Output
-from hostd.runtime.cgroup_tree import Incidents
+from hostd.runtime.cgroup.tree import Incidents
 from hostd.runtime.launch import Launched, Launcher
-from hostd.runtime.messages import Belongings, Exited, Spawned
-from hostd.runtime.network import NetworkState
+from hostd.runtime.network.manager import NetworkState
+from hostd.runtime.spawner.messages import Belongings, Exited, Spawned
 from hostd.types import MIB, Job, JobSpec, Port
 
 log = logging.getLogger(__name__)

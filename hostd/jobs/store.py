@@ -24,7 +24,7 @@ import msgspec
 
 from discovery.wire.errors import Unavailable
 from hostd.errors import HostFull
-from hostd.runtime.network import NetworkState
+from hostd.runtime.network.manager import NetworkState
 from hostd.types import Job, JobSpec, SecretFile
 
 log = logging.getLogger(__name__)

@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
 from typing import TypeVar
 
-from hostd.logs.joblog import SEGMENT_BYTES, JobLog
 from hostd.logs.reader import Reader, start_at_time, start_of_tail
+from hostd.logs.writer import SEGMENT_BYTES, JobLog
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

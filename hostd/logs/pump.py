@@ -17,11 +17,11 @@ import termios
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 
-from discovery.wire.attach import STDERR, STDOUT
+from discovery.wire.attach.frames import STDERR, STDOUT
 from discovery.wire.errors import Conflict
 from hostd.errors import JobNotRunning
-from hostd.logs.joblog import JobLog
-from hostd.runtime.messages import Spawned
+from hostd.logs.writer import JobLog
+from hostd.runtime.spawner.messages import Spawned
 
 _READ_BYTES = 256 * 1024
 _LISTENER_BYTES_MAX = 4 * 1024 * 1024

@@ -16,12 +16,12 @@ from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from hostd.config import ANY_ADDRESS, LEAN_MALLOC, Config
 from hostd.errors import JobNotFound
-from hostd.node import program
+from hostd.node import self_update
+from hostd.node.cluster.roster import read_nodes
 from hostd.node.identity import node_uuid
-from hostd.node.roster import read_nodes
-from hostd.runtime import adoption
-from hostd.runtime.messages import Belongings, Exited, Listing, SpawnRequest
-from hostd.runtime.process import Spawner
+from hostd.runtime.spawner import adoption
+from hostd.runtime.spawner.client import Spawner
+from hostd.runtime.spawner.messages import Belongings, Exited, Listing, SpawnRequest
 
 log = logging.getLogger(__name__)
 
@@ -32,8 +32,8 @@ _END_S = 10.0
 
 def beginning(config: Config) -> tuple[str, ...]:
     """Return what the daemon's command line begins with, whatever the settings of the hostd that started it."""
-    id = program.store_program(config)
-    python = str(program.directory(id) / "bin/python3") if id else sys.executable
+    id = self_update.store_program(config)
+    python = str(self_update.directory(id) / "bin/python3") if id else sys.executable
     return (python, "-I", "-m", "discovery.daemon", f"--state-dir={config.discovery_state_dir}")
 
 
@@ -68,7 +68,7 @@ def _member_flags(config: Config) -> tuple[str, ...]:
 
 
 def _api_flags(config: Config) -> tuple[str, ...]:
-    """Return what makes the daemon answer over TCP; `hostd.node.remote` makes the certificate."""
+    """Return what makes the daemon answer over TCP; `hostd.node.tls_listener` makes the certificate."""
     if not config.discovery_api:
         return ()
     host, _, port = config.discovery_api.rpartition(":")
@@ -109,7 +109,7 @@ class DiscoveryProcess:
 
     def is_as_wanted(self) -> bool:
         """Tell whether the process has our settings."""
-        if program.of_process(self.pid) == program.store_program(self._config) != program.fingerprint():
+        if self_update.of_process(self.pid) == self_update.store_program(self._config) != self_update.fingerprint():
             return True  # during an update the old store keeps running; it may not know the new program's flags
         return adoption.has_command(self.pid, command(self._config))
 

@@ -1,6 +1,6 @@
 """Gives a job the prefixes of the store that its spec grants: a certificate, in force as long as the job lives.
 
-The certificate (`hostd.node.authority`, a program of its own) names the prefixes and the job, and goes into the job's
+The certificate (`hostd.node.ca`, a program of its own) names the prefixes and the job, and goes into the job's
 secrets. It counts only while the store has a key for it (`discovery.etcd.access`), written before the job begins and
 removed when it ends; what a host that was away could not remove goes when it is back. A hostd that is away takes
 nothing from the jobs that run. Called by `hostd.runtime.launch` as a step, run by `hostd.daemon`.
@@ -17,11 +17,12 @@ import secrets
 from collections.abc import Callable, Collection
 
 from discovery.client import Store
-from discovery.wire import clock, roles
+from discovery.wire import clock
 from discovery.wire.errors import Internal, ServiceError, Unavailable
+from discovery.wire.tls import identity as roles
 from hostd.admission import STORE_FILES, user_of
 from hostd.config import Config
-from hostd.node.remote import address_of, ask_authority
+from hostd.node.tls_listener import address_of, ask_authority
 from hostd.types import JobSpec, SecretFile
 
 log = logging.getLogger(__name__)

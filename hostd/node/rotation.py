@@ -26,8 +26,8 @@ import msgspec
 from discovery.client import Store
 from discovery.wire.errors import Conflict, NotFound, Unavailable
 from hostd.config import ANY_ADDRESS, Config
-from hostd.node.joining import TOKENS
-from hostd.node.remote import address_of, ask_authority, names_of
+from hostd.node.cluster.join import TOKENS
+from hostd.node.tls_listener import address_of, ask_authority, names_of
 from hostd.types import NewAuthority
 
 log = logging.getLogger(__name__)

@@ -18,13 +18,13 @@ import msgspec
 from discovery.client import Store
 from discovery.errors import TransactionFailed
 from discovery.types import StoreStatus
-from discovery.wire.call import Caller
 from discovery.wire.errors import Conflict, ServiceError
+from discovery.wire.http.client import Caller
 from hostd.config import Config
-from hostd.node import program
+from hostd.node import self_update as program
 from hostd.node.identity import node_uuid
 from hostd.types import UPDATES, Strict
-from rootfs.store import try_lock, write_durably
+from rootfs.oci.store import try_lock, write_durably
 
 log = logging.getLogger(__name__)
 

@@ -19,18 +19,18 @@ import msgspec
 from discovery.wire.errors import Internal
 from hostd.admission import STORE_FILES, capabilities_of, groups_of, user_of
 from hostd.errors import InvalidSpec, JobNotFound, LaunchFailed, SpawnerUnavailable
-from hostd.runtime import adoption
-from hostd.runtime.adoption import Living
-from hostd.runtime.cgroup_tree import CgroupState, CgroupStep
-from hostd.runtime.connection import close_fds
-from hostd.runtime.files import FilesState, FilesStep
-from hostd.runtime.held import make_pipe
-from hostd.runtime.messages import JOB_NAMESPACES, Belongings, ExecRequest, Spawned, SpawnRequest
-from hostd.runtime.network import NetworkState, NetworkStep
-from hostd.runtime.process import ProcessStep
-from hostd.runtime.seccomp import SeccompCache
-from hostd.runtime.seccomp_delta import BINDS
-from hostd.runtime.users import Ranges
+from hostd.runtime.cgroup.tree import CgroupState, CgroupStep
+from hostd.runtime.network.manager import NetworkState, NetworkStep
+from hostd.runtime.security.idmap import Ranges
+from hostd.runtime.security.seccomp import SeccompCache
+from hostd.runtime.security.seccomp_overrides import BINDS
+from hostd.runtime.spawner import adoption
+from hostd.runtime.spawner.adoption import Living
+from hostd.runtime.spawner.children import make_pipe
+from hostd.runtime.spawner.client import ProcessStep
+from hostd.runtime.spawner.connection import close_fds
+from hostd.runtime.spawner.messages import JOB_NAMESPACES, Belongings, ExecRequest, Spawned, SpawnRequest
+from hostd.runtime.storage.manager import FilesState, FilesStep
 from hostd.types import ExecSpec, JobSpec, SecretFile
 
 _NOTE = msgspec.json.Encoder()

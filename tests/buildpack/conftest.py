@@ -13,10 +13,13 @@ import asyncssh
 import msgspec
 import pytest
 
-from buildpack import blobstore, receive, shelf, standby
-from buildpack.build import BuildSettings
+from buildpack.receive import activator
+from buildpack.receive import daemon as receive
+from buildpack.receive.build import BuildSettings
+from controller.blobstore import client as shelf
+from controller.blobstore import daemon as blobstore
 from controller.types import Key
-from discovery.wire.serve import listen_tcp
+from discovery.wire.http.server import listen_tcp
 from tests.buildpack.fakes import FakeController
 from tests.buildpack.machine import DEADLINE_S as DEADLINE_S
 from tests.buildpack.machine import built, machine  # noqa: F401 — fixtures
@@ -199,7 +202,7 @@ async def server(tmp_path: Path, cluster: Cluster) -> AsyncIterator[Server]:
     shelf = {"BLOBSTORE_KEY": BLOBSTORE_KEY, "BLOBSTORE_DATA": str(tmp_path / "blobs"), "BLOBSTORE_RESERVE_MIB": "1"}
     async with blobstore.running(shelf, "127.0.0.1") as blobstore_port:
         settings = cluster.settings(f"http://127.0.0.1:{blobstore_port}", tmp_path / "repos")
-        async with receive.running(settings, standby.listen("127.0.0.1", 0)) as port:
+        async with receive.running(settings, activator.listen("127.0.0.1", 0)) as port:
             yield Server(port, cluster.controller, settings.data, tmp_path / "blobs", tmp_path, blobstore_port)
 
 

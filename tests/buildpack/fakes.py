@@ -14,8 +14,8 @@ from typing import Any
 
 from starlette.responses import Response
 
-from controller import admit
 from controller.errors import AppNotFound, KeyNotFound, NoRelease
+from controller.state import validation
 from controller.types import (
     ActualJob,
     App,
@@ -32,7 +32,7 @@ from controller.types import (
     Release,
 )
 from discovery.wire.errors import Unavailable
-from discovery.wire.serve import Application, Call, Endpoint, application, send_events
+from discovery.wire.http.server import Application, Call, Endpoint, application, send_events
 from hostd.types import LogLine
 
 REPOSITORY = Path(__file__).parent.parent.parent
@@ -128,7 +128,7 @@ class FakeController:
 
     async def _new_release(self, call: Call) -> Release:
         new: NewRelease = call.body
-        admit.release(new, self.apps[call.path["app"]], 0.0)
+        validation.release(new, self.apps[call.path["app"]], 0.0)
         number = len(self.releases) + 1
         release = Release(
             id=f"release-{number}",

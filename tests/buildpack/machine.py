@@ -15,11 +15,11 @@ from urllib.parse import urljoin
 import pytest
 
 from controller.types import NewJob
-from rootfs.images import build_images
-from rootfs.store import Store
-from rootfs.unpack import unpack
+from rootfs.build.images import build_images
+from rootfs.layers.unpack import unpack
+from rootfs.oci.store import Store
 from tests.buildpack.fakes import REPOSITORY
-from tests.web import Session
+from tests.support.web import Session
 
 if TYPE_CHECKING:
     from tests.buildpack.conftest import Server

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from buildpack import blobstore
-from buildpack.shelf import Shelf
+from controller.blobstore import daemon as blobstore
+from controller.blobstore.client import Shelf
 
 ADDRESS = "http://blobstore.discoverd"
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from buildpack import blobs
-from buildpack.errors import BlobExists, BlobNotFound, BlobTooLarge, DigestMismatch, DiskFull
+from controller.blobstore import disk as blobs
+from controller.blobstore.errors import BlobExists, BlobNotFound, BlobTooLarge, DigestMismatch, DiskFull
 from discovery.wire.errors import Invalid
 
 TEXT = b"content"
@@ -96,8 +96,8 @@ def test_a_temporary_name_is_plain(text: str) -> None:
 _ON_A_FULL_DISK = """
 import sys
 from pathlib import Path
-from buildpack import blobs
-from buildpack.errors import DiskFull
+from controller.blobstore import disk as blobs
+from controller.blobstore.errors import DiskFull
 folder = Path(sys.argv[1])
 store = blobs.Blobs(folder, reserve_bytes=0)
 for attempt in range(2):
@@ -139,7 +139,7 @@ def test_a_disk_that_becomes_full_is_said_and_nothing_stays(tmp_path: Path) -> N
 _WITHOUT_INODES = """
 import contextlib, itertools, sys
 from pathlib import Path
-from buildpack import blobs
+from controller.blobstore import disk as blobs
 folder = Path(sys.argv[1])
 store = blobs.Blobs(folder)
 assert store.disk().free_bytes > 0

@@ -11,14 +11,14 @@ from urllib.parse import urlsplit
 import pytest
 from starlette.types import Message
 
-from buildpack import blobstore
-from buildpack.blobs import CHUNK_BYTES
-from buildpack.errors import BlobNotFound, BlobTooLarge, DigestMismatch, DiskFull, TicketRefused
-from buildpack.shelf import Shelf
-from buildpack.types import Blob
-from discovery.wire.call import Caller
+from controller.blobstore import daemon as blobstore
+from controller.blobstore.client import Shelf
+from controller.blobstore.disk import CHUNK_BYTES
+from controller.blobstore.errors import BlobNotFound, BlobTooLarge, DigestMismatch, DiskFull, TicketRefused
+from controller.blobstore.types import Blob
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
-from tests.web import Session
+from discovery.wire.http.client import Caller
+from tests.support.web import Session
 
 TEXT = b"x" * 3_000_000
 HEX = hashlib.sha256(TEXT).hexdigest()

@@ -16,19 +16,20 @@ from pathlib import Path
 
 import pytest
 
-from buildpack import blobstore, tickets
-from buildpack.errors import BlobNotFound, QuotaExceeded, TicketRefused
-from buildpack.shelf import Shelf
+from controller.blobstore import daemon as blobstore
+from controller.blobstore import signed_urls
+from controller.blobstore.client import Shelf
+from controller.blobstore.errors import BlobNotFound, QuotaExceeded, TicketRefused
 from discovery.wire import clock
-from discovery.wire.call import Caller
 from discovery.wire.errors import Unauthorized, Unavailable
-from discovery.wire.service_tls import Peer, TlsFiles
+from discovery.wire.http.client import Caller
+from discovery.wire.tls.services import Peer, TlsFiles
 from hostd.types import MIB
 from rootfs.artifacts import Artifacts
-from rootfs.store import Store
+from rootfs.oci.store import Store
 from tests.buildpack.stores import Stores, eventually, keep
 from tests.buildpack.test_faults import _free_port
-from tests.discovery.wire.test_service_tls import job_environment, node_tls
+from tests.discovery.wire.tls.test_services import job_environment, node_tls
 
 CONTENT = bytes(10 * MIB)
 DIGEST = f"sha256:{hashlib.sha256(CONTENT).hexdigest()}"
@@ -70,7 +71,7 @@ async def daemon(tmp_path: Path) -> AsyncIterator[Daemon]:
     environment |= {"PORT": str(port), **job_environment(tls, "blobstore")}
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "buildpack.blobstore", env=environment)
+    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "controller.blobstore.daemon", env=environment)
     try:
         made = Daemon(process.pid, port, tls)
         async with asyncio.timeout(60):
@@ -202,7 +203,7 @@ async def test_server_caps_lifetimes_and_dates(stores: Stores, monkeypatch: pyte
     assert held.stat().st_mtime <= clock.now_s() + blobstore.HELD_S
     await shelf.copy(place, DIGEST, body(CONTENT), kept_at=4e9)
     assert stores.file("one", DIGEST).stat().st_mtime <= clock.now_s()
-    monkeypatch.setattr(tickets, "TTL_S_MAX", 0.0)
+    monkeypatch.setattr(signed_urls, "TTL_S_MAX", 0.0)
     with pytest.raises(TicketRefused, match="expired"):
         await upload(await shelf.ticket(place, "PUT", "other-slug", for_s=86400, bytes_max=10), b"x")
 

@@ -10,18 +10,19 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from buildpack import bucket, copies
-from buildpack.errors import BlobNotFound
-from buildpack.shelf import Shelf
-from controller.backup.blobs import Blobs
+from controller.admin.backup.blobs import Blobs
+from controller.blobstore import replication
+from controller.blobstore import s3 as bucket
+from controller.blobstore.client import Shelf
+from controller.blobstore.errors import BlobNotFound
 from controller.types import BucketAccess
-from discovery.wire.call import Caller
 from discovery.wire.errors import Unavailable
+from discovery.wire.http.client import Caller
 from rootfs.artifacts import Artifacts
-from rootfs.store import Store
+from rootfs.oci.store import Store
 from tests.buildpack.stores import ADDRESS, Stores, eventually, keep
 from tests.buildpack.test_blobstore import breaking_link
-from tests.s3 import S3Server, s3_server
+from tests.support.s3 import S3Server, s3_server
 
 CONTENT = random.Random(1).randbytes(12_000_000)  # more than one part of an upload
 DIGEST = "sha256:" + hashlib.sha256(CONTENT).hexdigest()
@@ -89,7 +90,7 @@ async def test_what_is_on_disks_moves_there_and_comes_back(stores: Stores, s3: S
 async def test_a_server_that_goes_away_is_named_and_gets_all_when_it_is_back(
     stores: Stores, s3: S3Server, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(copies, "PATIENCE_S", 1.0)
+    monkeypatch.setattr(replication, "PATIENCE_S", 1.0)
     monkeypatch.setattr(bucket, "ANSWER_S", 1.0)
     await stores.start("one", bucket=said(s3.access()))
     await keep(stores.place("one"), CONTENT)

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from buildpack import copies
-from buildpack.errors import DiskFull
+from controller.blobstore import replication
+from controller.blobstore.errors import DiskFull
 from discovery.wire.errors import Unavailable
 from rootfs.artifacts import Artifacts
-from rootfs.store import Store
+from rootfs.oci.store import Store
 from tests.buildpack.stores import ADDRESS, Stores, eventually, keep
 
 CONTENT = random.Random(1).randbytes(40_000_000)
@@ -57,7 +57,7 @@ async def test_two_instances_on_one_disk_are_one_copy(stores: Stores) -> None:
 async def test_the_first_node_that_joins_gets_its_copies_at_once(
     stores: Stores, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(copies, "FIRST_S", 0.05)
+    monkeypatch.setattr(replication, "FIRST_S", 0.05)
     await stores.start("one")
     await keep(stores.place("one"), SMALL)
     await stores.start("two")
@@ -66,7 +66,7 @@ async def test_the_first_node_that_joins_gets_its_copies_at_once(
 
 async def test_second_copies_are_made_after_the_loss_of_a_node(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("ALONE_S", "LOOK_S", "FIRST_S"):
-        monkeypatch.setattr(copies, name, 0.05)
+        monkeypatch.setattr(replication, name, 0.05)
     await stores.start("one")
     await stores.start("two")
     await keep(stores.place("one"), SMALL)
@@ -81,7 +81,7 @@ async def _process(scratch: Path, url: str = "") -> tuple[asyncio.subprocess.Pro
     """Start an instance as a process of its own; return it and its port."""
     script = (
         "import asyncio, os\n"
-        "from buildpack import blobstore\n"
+        "from controller.blobstore import daemon as blobstore\n"
         "async def main():\n"
         "    async with blobstore.running(os.environ, '127.0.0.1') as port:\n"
         "        print(port, flush=True)\n"
@@ -141,7 +141,7 @@ async def test_a_damaged_blob_is_not_served_and_made_good_from_the_other(
     stores: Stores, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("ALONE_S", "LOOK_S", "FIRST_S"):
-        monkeypatch.setattr(copies, name, 0.05)
+        monkeypatch.setattr(replication, name, 0.05)
     await stores.start("one")
     await stores.start("two")
     await keep(stores.place("one"), CONTENT)

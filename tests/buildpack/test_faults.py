@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from buildpack.build import COMPILE
+from buildpack.receive.build import COMPILE
 from tests.buildpack.conftest import BLOBSTORE_KEY, DEADLINE_S, Cluster, Server
 from tests.buildpack.fakes import REPOSITORY
 
@@ -48,7 +48,11 @@ class Daemons:
             "blobstore": (server.blobstore_port, server.blobs),
         }[name]
         data.mkdir(exist_ok=True)
-        command = [sys.executable, "-m", f"buildpack.{name}"]
+        command = [
+            sys.executable,
+            "-m",
+            {"receive": "buildpack.receive.daemon", "blobstore": "controller.blobstore.daemon"}[name],
+        ]
         if disk_kib:
             mount = f'mount -t tmpfs -o size={disk_kib}k t "$0" && exec "$@"'
             command = ["unshare", "-m", "sh", "-c", mount, str(data), *command]

@@ -155,8 +155,8 @@ async def test_the_stacks_own_python_is_taken_whatever_the_host_has(built: Serve
 
 _COMPILE = """
 import os, pathlib
-from buildpack import contract
-from buildpack.packs import python
+from buildpack.builder import context as contract
+from buildpack.builder.packs import python as python
 python.compile(contract.Workshop(pathlib.Path("/app"), pathlib.Path("/cache"), {}, os.environ))
 """
 _PROJECT = """

@@ -13,7 +13,7 @@ import pytest
 
 from controller.types import Release
 from tests.buildpack.conftest import DEADLINE_S, Git, Server
-from tests.buildpack.test_receive import SITE
+from tests.buildpack.receive.test_daemon import SITE
 
 BRAND = os.urandom(3000).hex()
 SMUDGE = "git-lfs filter-process"

@@ -29,7 +29,7 @@ from controller.types import (
 from router.types import Route, RouteStatus
 
 if TYPE_CHECKING:
-    from discovery.wire.websocket import WebSocket
+    from discovery.wire.attach.websocket import WebSocket
 from controller import client
 from hostd.types import LogLine
 

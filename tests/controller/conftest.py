@@ -13,14 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from controller import deploy
+from controller.apps import rollout
 from controller.daemon import Controller, Settings
-from controller.leader import FencedStore
-from controller.store import ControllerStore
+from controller.state.leader import FencedStore
+from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewArtifact, NewDeployment, NewRelease, ProcessType, Release, Scale
 from discovery.client import Services, Store
-from discovery.wire.call import Caller
 from discovery.wire.errors import Unavailable
+from discovery.wire.http.client import Caller
 from hostd.types import Layer
 from tests.controller.client import ControllerClient
 from tests.controller.fake_host import DIGEST, FakeHost
@@ -43,7 +43,7 @@ async def eventually(what: str, is_so: Callable[[], object], timeout_s: float = 
 @pytest.fixture(autouse=True)
 def quick_deployments(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have new jobs watched for a moment only; long enough to end one meanwhile."""
-    monkeypatch.setattr(deploy, "STEADY_S", 0.5)
+    monkeypatch.setattr(rollout, "STEADY_S", 0.5)
 
 
 @pytest.fixture

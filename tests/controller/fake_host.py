@@ -22,9 +22,10 @@ from starlette.responses import Response
 
 from discovery.client import Services, Store
 from discovery.types import Instance
-from discovery.wire import attach, clock
+from discovery.wire import clock
+from discovery.wire.attach import frames as attach
 from discovery.wire.errors import ErrorBody, NotFound, Unavailable
-from discovery.wire.serve import (
+from discovery.wire.http.server import (
     SENT,
     Call,
     Endpoint,
@@ -37,7 +38,7 @@ from discovery.wire.serve import (
 )
 from hostd.errors import HostFull, InvalidSpec, JobNotFound, PortTaken, VolumeInUse
 from hostd.fencing import Fence
-from hostd.node.authority import ensure_node
+from hostd.node.ca import ensure_node
 from hostd.types import (
     API_VERSION,
     ENDED,

@@ -10,12 +10,12 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
-from buildpack import shelf
-from buildpack.shelf import Shelf
 from controller import client
+from controller.blobstore import client as shelf
+from controller.blobstore.client import Shelf
 from discovery.wire.errors import Unavailable
 from tests.controller.client import ControllerClient
-from tests.web import serving
+from tests.support.web import serving
 
 KEY = "0123456789abcdef"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from buildpack.shelf import Shelf
+from controller.blobstore.client import Shelf
 from controller.errors import AppNotFound
 from controller.types import NewApp
 from discovery.wire.errors import Invalid

@@ -7,10 +7,11 @@ import asyncio
 import msgspec
 import pytest
 
-from controller import logs, problems
+from controller.apps import logs
 from controller.daemon import Controller
 from controller.errors import JobNotFound
-from controller.scheduler import removal
+from controller.scheduler import gc as removal
+from controller.scheduler import problems
 from controller.types import NewRoute
 from discovery.client import Store
 from hostd.client import Nodes
@@ -19,7 +20,7 @@ from router.errors import InvalidRoute
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import Discovery, eventually, running_app
 from tests.controller.fake_host import FakeHost
-from tests.controller.test_many_hosts import running
+from tests.controller.scheduler.test_many_hosts import running
 
 
 @pytest.fixture(autouse=True)

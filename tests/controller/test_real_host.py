@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from controller.bootstrap import MANIFEST
+from controller.admin.bootstrap.command import MANIFEST
 from hostd.types import Job
-from tests.hostd.lab import Node, node, wait_until
+from vagrant.lab.node import Node, node, wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
 
@@ -38,7 +38,9 @@ def bootstrap(real: Node, folder: Path, version: str = "1") -> str:
     file = folder / "manifest.json"
     file.write_text(json.dumps({"steps": [*steps, probe]}))
     run = subprocess.run(
-        real.inside(sys.executable, "-m", "controller.bootstrap", "--domain", "lab.test", "--manifest", str(file)),
+        real.inside(
+            sys.executable, "-m", "controller.admin.bootstrap.command", "--domain", "lab.test", "--manifest", str(file)
+        ),
         capture_output=True,
         text=True,
         env=real.environment(),

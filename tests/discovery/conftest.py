@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 from discovery.daemon import Daemon
-from discovery.wire import serve
-from discovery.wire.blocking import BlockingCaller
 from discovery.wire.errors import ServiceError
+from discovery.wire.http import server as serve
+from discovery.wire.http.sync_client import BlockingCaller
 
 DEADLINE_S = 20.0
 

@@ -12,12 +12,12 @@ from typing import TypeVar
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from discovery.raft.disk import DISK, Disk
 from discovery.raft.member import Member
-from discovery.raft.membership import Cluster, Timing
-from discovery.raft.peerwire import Message
-from discovery.wire.roles import NODE_DOMAIN
-from hostd.node.authority import Authority
+from discovery.raft.membership.config import Cluster, Timing
+from discovery.raft.storage.disk import DISK, Disk
+from discovery.raft.transport.messages import Message
+from discovery.wire.tls.identity import NODE_DOMAIN
+from hostd.node.ca import Authority
 
 DEADLINE_S = 30.0
 TIMING = Timing(heartbeat_s=0.05, election_s=0.4)

@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from discovery.client import Services, Store
-from discovery.follower.agent import Agent
+from discovery.proxy.agent import Agent
 from discovery.types import Instance, Put, StoreStatus
-from discovery.wire.blocking import BlockingCaller
+from discovery.wire.http.sync_client import BlockingCaller
 from tests.discovery.conftest import Process
 
 RENEW_S = 3.0

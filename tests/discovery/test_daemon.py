@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from discovery.client import Store
-from discovery.wire.blocking import BlockingCaller
 from discovery.wire.errors import Internal, ServiceError
+from discovery.wire.http.sync_client import BlockingCaller
 from tests.discovery.conftest import DEADLINE_S, Process
 
 

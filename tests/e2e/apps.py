@@ -20,8 +20,8 @@ from contextlib import contextmanager
 import msgspec
 
 from tests.e2e.conftest import commit, new_app, ssh_setup
-from tests.e2e.lab import ROOT, Lab, make_lab, sh, wait_until
 from tests.e2e.test_walkthrough import Client
+from vagrant.lab.sandbox import ROOT, Lab, make_lab, sh, wait_until
 
 APPS = ROOT / "tests" / "apps"
 TRIED = ROOT / "docs" / "apps-tried.md"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.lab import Lab, machine, make_lab, rules, sh
+from vagrant.lab.sandbox import Lab, machine, make_lab, rules, sh
 
 
 @dataclass(frozen=True)

@@ -14,8 +14,8 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from rootfs import sources
-from tests.e2e.lab import ROOT, Lab, cgroups, make_lab, sh
+from rootfs.build import sources
+from vagrant.lab.sandbox import ROOT, Lab, cgroups, make_lab, sh
 
 SUITE = "trixie"
 PACKAGES = ("ca-certificates", "curl", "git", "make", "openssh-client")

@@ -6,7 +6,7 @@ import html
 import re
 import shlex
 
-from tests.e2e.lab import ROOT, make_lab
+from vagrant.lab.sandbox import ROOT, make_lab
 
 PAGE = ROOT / "README.md"
 PICTURE = ROOT / "docs" / "walk.svg"

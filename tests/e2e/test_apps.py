@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.e2e.apps import read_apps, tried
-from tests.e2e.lab import Lab, wait_until
+from vagrant.lab.sandbox import Lab, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 

@@ -8,8 +8,8 @@ import subprocess
 import pytest
 
 from tests.e2e.conftest import commit
-from tests.e2e.lab import Lab
 from tests.hostd.test_beside_podman import base
+from vagrant.lab.sandbox import Lab
 
 pytestmark = [
     pytest.mark.e2e,

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e.lab import Lab, sh, wait_until
 from tests.e2e.test_faults import DOMAIN, Faulty
 from tests.netns import firewalls
+from vagrant.lab.sandbox import Lab, sh, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.debian13 import inside, make_debian13
-from tests.e2e.lab import ROOT, cgroups, rules
 from tests.e2e.readme import PAGE, script
+from vagrant.lab.sandbox import ROOT, cgroups, rules
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root]
 BEFORE = """

@@ -14,9 +14,9 @@ import pytest
 
 from tests.e2e.apps import tried
 from tests.e2e.conftest import commit
-from tests.e2e.lab import Lab, sh, wait_until
 from tests.e2e.test_faults import DOMAIN, Faulty, jobs, label
 from tests.e2e.test_walkthrough import Client
+from vagrant.lab.sandbox import Lab, sh, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 
@@ -130,7 +130,7 @@ done
 
 
 def test_platform_jobs_cannot_change_their_code(lab: Lab) -> None:
-    paths = ("/opt/hostd/code/buildpack/hook.py", "/opt/hostd/deps/marker", "/usr/bin/git", "/marker")
+    paths = ("/opt/hostd/code/buildpack/receive/hook.py", "/opt/hostd/deps/marker", "/usr/bin/git", "/marker")
     for name in ("controller", "router", "gitreceive", "blobstore"):
         id = next(str(job["spec"]["id"]) for job in jobs(lab) if label(job, "app_name") == name)  # type: ignore[index]
         lines = lab.run("hostd", "exec", id, "sh", "-c", WRITE_PROBE, "sh", *paths, "/tmp/marker").out.splitlines()
@@ -139,7 +139,7 @@ def test_platform_jobs_cannot_change_their_code(lab: Lab) -> None:
 
 @pytest.mark.usefixtures("registered_key")
 def test_build_cannot_change_the_platforms_code(lab: Lab) -> None:
-    paths = ("/opt/hostd/code/buildpack/slug.py", "/usr/local/marker")
+    paths = ("/opt/hostd/code/buildpack/builder/slug.py", "/usr/local/marker")
     with tried(lab, "static") as app:
         (app.folder / "pack/bin").mkdir(parents=True)
         for name, script in (("detect", "echo Probe"), ("compile", f"set -- {' '.join(paths)}{WRITE_PROBE}exit 1")):

@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from tests.e2e.lab import ROOT, Lab
 from tests.e2e.readme import PAGE, TIMEOUT_S, script
+from vagrant.lab.sandbox import ROOT, Lab
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
 

@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping
 import pytest
 
 from tests.e2e.conftest import commit
-from tests.e2e.lab import Lab, wait_until
 from tests.e2e.test_faults import DOMAIN, Faulty
 from tests.e2e.test_walkthrough import Client
+from vagrant.lab.sandbox import Lab, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.e2e.apps import tried
 from tests.e2e.conftest import commit
-from tests.e2e.lab import Lab, wait_until
+from vagrant.lab.sandbox import Lab, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.usefixtures("registered_key")]
 REVIEW = "static-review-fix-title"

@@ -15,14 +15,14 @@ import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 
-from rootfs import documents, reference
 from rootfs.errors import RootfsError
-from rootfs.intake import ImageLimits, import_images
-from rootfs.layers import Layers
-from rootfs.layerstream import Limits
-from rootfs.store import Store
+from rootfs.layers.cache import Layers
+from rootfs.layers.stream import Limits
+from rootfs.layers.unpack import look_through
+from rootfs.oci import documents, reference
+from rootfs.oci.importer import ImageLimits, import_images
+from rootfs.oci.store import Store
 from rootfs.types import hex_of
-from rootfs.unpack import look_through
 from tests.fuzz import mutation
 from tests.fuzz.harness import Violation
 from tests.rootfs import ociimages

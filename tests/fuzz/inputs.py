@@ -9,13 +9,13 @@ from pathlib import Path
 
 import msgspec
 
-from discovery.wire import attach
+from discovery.wire.attach import frames as attach
 from discovery.wire.errors import ErrorBody, Invalid, ServiceError
 from hostd import admission
 from hostd.runtime import launch
-from hostd.runtime.cgroup_tree import CgroupState
-from hostd.runtime.files import FilesState
-from hostd.runtime.network import NetworkState
+from hostd.runtime.cgroup.tree import CgroupState
+from hostd.runtime.network.manager import NetworkState
+from hostd.runtime.storage.manager import FilesState
 from hostd.types import BindMount, HealthCheck, Job, JobSpec, Layer, Port, Resources, VolumeMount
 from rootfs import mounts
 from tests.fuzz import mutation

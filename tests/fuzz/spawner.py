@@ -24,8 +24,8 @@ from typing import Any
 
 import msgspec
 
-from hostd.runtime.messages import ExecRequest, SpawnRequest
-from hostd.runtime.reach import NO_RSEQ, SCRIPT
+from hostd.runtime.spawner.connect import NO_RSEQ, SCRIPT
+from hostd.runtime.spawner.messages import ExecRequest, SpawnRequest
 from tests.fuzz import mutation
 from tests.fuzz.harness import Violation
 

@@ -7,8 +7,19 @@ import random
 from collections.abc import Iterable
 
 from discovery.etcd.jsonstream import Messages
-from discovery.raft import peerwire
-from discovery.raft.peerwire import Ask, Change, Done, Join, KeepAlive, Message, Numbers, Propose, Refusal, Reply
+from discovery.raft.transport import messages as peerwire
+from discovery.raft.transport.messages import (
+    Ask,
+    Change,
+    Done,
+    Join,
+    KeepAlive,
+    Message,
+    Numbers,
+    Propose,
+    Refusal,
+    Reply,
+)
 from discovery.store import codec
 from discovery.store.codec import Unreadable
 from discovery.store.operations import Command, PutRequest, Refused

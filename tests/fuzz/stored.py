@@ -9,12 +9,12 @@ import dns.message
 import dns.rcode
 import msgspec
 
-from discovery.etcd import shapes
-from discovery.names import answers, resolvers
-from discovery.names import dns as our_dns
-from discovery.names.services import INSTANCES, LEADERS, SERVICES, Directory, check_instance, check_label
-from discovery.raft import frames
-from discovery.raft.frames import Damaged
+from discovery.etcd import requests as shapes
+from discovery.raft.storage import frames
+from discovery.raft.storage.frames import Damaged
+from discovery.registry import answers, resolvers
+from discovery.registry import dns as our_dns
+from discovery.registry.services import INSTANCES, LEADERS, SERVICES, Directory, check_instance, check_label
 from discovery.store import codec
 from discovery.store.codec import Unreadable
 from discovery.store.operations import (

@@ -22,10 +22,10 @@ from hostd.jobs.lifecycle import JobRun
 from hostd.jobs.records import Records
 from hostd.jobs.store import Store
 from hostd.node.grants import Grants
-from hostd.runtime.cgroup_tree import CgroupStep
-from hostd.runtime.files import FilesStep
-from hostd.runtime.network import NetworkStep
-from hostd.runtime.process import ProcessStep, Spawner
+from hostd.runtime.cgroup.tree import CgroupStep
+from hostd.runtime.network.manager import NetworkStep
+from hostd.runtime.spawner.client import ProcessStep, Spawner
+from hostd.runtime.storage.manager import FilesStep
 
 STEPS: dict[str, tuple[type, str]] = {
     "cgroup": (CgroupStep, "cgroup"),

@@ -9,9 +9,9 @@ from contextlib import ExitStack
 import pytest
 
 from discovery.types import Instance, StoreStatus
-from discovery.wire.blocking import BlockingCaller
-from tests.hostd.lab import Node, sh, wait_until
-from tests.hostd.lab import node as new_node
+from discovery.wire.http.sync_client import BlockingCaller
+from vagrant.lab.node import Node, sh, wait_until
+from vagrant.lab.node import node as new_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 FIRST, SECOND = "192.0.2.1", "192.0.2.2"

@@ -17,10 +17,10 @@ from typing import Any
 
 import pytest
 
-from tests.hostd.lab import Node, node, sh
-from tests.pace import SLOWNESS
 from tests.rootfs.ociimages import Files, layout, manifest, write
 from tests.rootfs.tars import device, file, folder, link, tar_of
+from vagrant.lab.node import Node, node, sh
+from vagrant.lab.timeouts import SLOWNESS
 
 MISSING = [tool for tool in ("podman", "runc", "buildah", "umoci", "skopeo") if shutil.which(tool) is None]
 pytestmark = [

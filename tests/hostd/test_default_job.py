@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from hostd.types import Port
-from tests.hostd.lab import Node, sh, snapshot, wait_until
-from tests.hostd.lab import node as new_node
 from tests.netns import namespaces
+from vagrant.lab.node import Node, sh, snapshot, wait_until
+from vagrant.lab.node import node as new_node
 
 pytestmark = [
     pytest.mark.needs_root,

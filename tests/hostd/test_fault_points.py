@@ -15,8 +15,8 @@ from discovery.wire.errors import ServiceError
 from hostd.types import ENDED, Job, JobSpec, Port, VolumeMount
 from tests.hostd import faulty_daemon
 from tests.hostd.faulty_daemon import LAUNCH_POINTS, STOP_POINTS, UNDO_POINTS
-from tests.hostd.lab import node, snapshot, wait_until
 from tests.hostd.rounds import Rounds
+from vagrant.lab.node import node, snapshot, wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 VICTIMS = ("hostd", "spawner", "both")

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from rootfs.store import Store
-from tests.hostd.lab import Node, node
+from rootfs.oci.store import Store
 from tests.rootfs.ociimages import OCI, config, dump, layout, put, sha, write
 from tests.rootfs.tars import file, folder, tar_of
+from vagrant.lab.node import Node, node
 
 pytestmark = pytest.mark.needs_root
 

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from hostd.types import MIB, Job, LogLine, Port, Resources
-from tests.hostd import neighbours
-from tests.hostd.lab import Node, up_node, wait_until
-from tests.pace import SLOWNESS
+from vagrant.lab import neighbours
+from vagrant.lab.node import Node, up_node, wait_until
+from vagrant.lab.timeouts import SLOWNESS
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 

@@ -16,17 +16,18 @@ import msgspec
 import pytest
 
 from discovery.client import Services
-from discovery.wire import attach, serve
+from discovery.wire.attach import frames as attach
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
+from discovery.wire.http import server as serve
 from hostd.client import HostClient
 from hostd.errors import JobExists, JobNotRunning
 from hostd.jobs.drain import connections
 from hostd.jobs.store import Record
 from hostd.types import HealthCheck, Job, Layer, Port, VolumeMount
-from tests.hostd.lab import Node, sh, snapshot, up_node, wait_until
-from tests.hostd.lab import node as new_node
 from tests.hostd.runtime.isolation import HAS_EXIT_INFO
-from tests.pace import SLOWNESS
+from vagrant.lab.node import Node, sh, snapshot, up_node, wait_until
+from vagrant.lab.node import node as new_node
+from vagrant.lab.timeouts import SLOWNESS
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 

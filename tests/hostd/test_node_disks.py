@@ -17,9 +17,9 @@ from discovery.wire.errors import Invalid
 from hostd.errors import HostFull
 from hostd.types import MIB, Resources, SignalRequest, VolumeMount
 from tests.hostd.disk import fill
-from tests.hostd.lab import Node, sh, snapshot, wait_until
-from tests.hostd.lab import node as a_node
-from tests.hostd.runtime.test_disks import loops_of
+from tests.hostd.runtime.storage.test_temp_disks import loops_of
+from vagrant.lab.node import Node, sh, snapshot, wait_until
+from vagrant.lab.node import node as a_node
 
 pytestmark = pytest.mark.needs_root
 

@@ -11,20 +11,20 @@ from typing import Any
 
 import pytest
 
-from hostd.runtime import subnet
-from hostd.runtime.network import NetworkStep
+from hostd.runtime.network import subnet
+from hostd.runtime.network.manager import NetworkStep
 from hostd.types import Port
 from netns import nat_legacy
 from netns.links import open_links
-from tests.netns import firewalls, lab
+from tests.netns import firewalls, topology
 
 pytestmark = pytest.mark.needs_root
 _PATIENCE_S = 2.0  # a first packet may be lost while the bridge sees that its port is up: it comes again after 1 s
 
 
 @pytest.fixture
-def outside() -> Iterator[lab.Outside]:
-    with lab.node() as outside:
+def outside() -> Iterator[topology.Outside]:
+    with topology.node() as outside:
         yield outside
 
 
@@ -38,7 +38,7 @@ def backend(request: pytest.FixtureRequest) -> str:
 class Node:
     """A node with two jobs, `one` and `two`; the first publishes port 55000 to everyone."""
 
-    def __init__(self, step: NetworkStep, source: lab.Source, outside: lab.Outside) -> None:
+    def __init__(self, step: NetworkStep, source: topology.Source, outside: topology.Outside) -> None:
         self.step, self.source, self.outside = step, source, outside
 
     async def open(self) -> None:
@@ -51,13 +51,19 @@ class Node:
     def what_fails(self) -> list[str]:
         """Try everything that a job needs and return what does not work."""
         gateway = str(self.step._gateway.ip)
-        with lab.serve(55000, self.one), lab.serve(8080, self.outside.netns_fd), lab.serve(53, address=gateway):
+        with (
+            topology.serve(55000, self.one),
+            topology.serve(8080, self.outside.netns_fd),
+            topology.serve(53, address=gateway),
+        ):
             tries: dict[str, Callable[[], socket.socket]] = {
-                "outside": lambda: lab.connect(lab.MEMBER, 8080, self.two, timeout_s=_PATIENCE_S),
-                "each other": lambda: lab.connect(lab.NODE, 55000, self.two, timeout_s=_PATIENCE_S),
-                "DNS": lambda: lab.connect(gateway, 53, self.two, timeout_s=_PATIENCE_S),
-                "from the host": lambda: lab.connect(lab.NODE, 55000, timeout_s=_PATIENCE_S),
-                "from outside": lambda: self.outside.connect(lab.NODE, 55000, lab.STRANGER, timeout_s=_PATIENCE_S),
+                "outside": lambda: topology.connect(topology.MEMBER, 8080, self.two, timeout_s=_PATIENCE_S),
+                "each other": lambda: topology.connect(topology.NODE, 55000, self.two, timeout_s=_PATIENCE_S),
+                "DNS": lambda: topology.connect(gateway, 53, self.two, timeout_s=_PATIENCE_S),
+                "from the host": lambda: topology.connect(topology.NODE, 55000, timeout_s=_PATIENCE_S),
+                "from outside": lambda: self.outside.connect(
+                    topology.NODE, 55000, topology.STRANGER, timeout_s=_PATIENCE_S
+                ),
             }
             failed = []
             for name, connect in tries.items():
@@ -69,12 +75,12 @@ class Node:
 
 
 @asynccontextmanager
-async def a_node(backend: str, outside: lab.Outside, folder: Path) -> AsyncIterator[Node]:
+async def a_node(backend: str, outside: topology.Outside, folder: Path) -> AsyncIterator[Node]:
     """Bring up a node with the range that it chooses itself; take it down at the end."""
     async with open_links() as links:
         chosen = await subnet.at_start(links, "tfw0", "", folder / "subnet")
-    config = lab.config(folder, "testfw", bridge="tfw0", subnet=str(chosen), nat_backend=backend, netns_pool=0)
-    source = lab.Source()
+    config = topology.config(folder, "testfw", bridge="tfw0", subnet=str(chosen), nat_backend=backend, netns_pool=0)
+    source = topology.Source()
     spawner: Any = source
     node = Node(NetworkStep(config, spawner), source, outside)
     try:
@@ -91,7 +97,7 @@ def run(command: str) -> str:
 
 @pytest.mark.parametrize("flavour", ["nft", "legacy"])
 async def test_jobs_get_through_what_others_tell_iptables(
-    backend: str, flavour: firewalls.Flavour, outside: lab.Outside, tmp_path: Path
+    backend: str, flavour: firewalls.Flavour, outside: topology.Outside, tmp_path: Path
 ) -> None:
     async with a_node(backend, outside, tmp_path) as node:
         for rules in (firewalls.DOCKER, firewalls.UFW, firewalls.UFW_REJECT, firewalls.TAILSCALE):
@@ -106,7 +112,7 @@ async def test_jobs_get_through_what_others_tell_iptables(
 
 
 async def test_rules_of_the_operator_that_name_the_bridge_have_the_last_word(
-    outside: lab.Outside, tmp_path: Path
+    outside: topology.Outside, tmp_path: Path
 ) -> None:
     firewalls.set_rules(firewalls.DOCKER)
     async with a_node("nft", outside, tmp_path) as node:
@@ -118,7 +124,7 @@ async def test_rules_of_the_operator_that_name_the_bridge_have_the_last_word(
 
 @pytest.mark.parametrize("rules", ["OWN_FILE", "FIREWALLD"])
 async def test_a_table_of_nftables_is_named_with_the_command_that_helps(
-    backend: str, rules: str, outside: lab.Outside, tmp_path: Path
+    backend: str, rules: str, outside: topology.Outside, tmp_path: Path
 ) -> None:
     firewalls.set_rules(getattr(firewalls, rules))
     async with a_node(backend, outside, tmp_path) as node:
@@ -136,7 +142,7 @@ async def test_a_table_of_nftables_is_named_with_the_command_that_helps(
 
 @pytest.mark.parametrize("rules", ["UFW", "OWN_FILE", "FIREWALLD"])
 async def test_ports_of_the_host_that_a_firewall_closes_are_named(
-    rules: str, outside: lab.Outside, tmp_path: Path
+    rules: str, outside: topology.Outside, tmp_path: Path
 ) -> None:
     firewalls.set_rules(getattr(firewalls, rules))
     helps = {

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.lab import machine as left_of
-from tests.e2e.lab import sh
-from tests.lab.lab import Lab
-from tests.lab.machine import Machine, cut_power
 from tests.lab.observers import Witness
+from vagrant.lab.cluster import Lab
+from vagrant.lab.machine import Machine, cut_power
+from vagrant.lab.sandbox import machine as left_of
+from vagrant.lab.sandbox import sh
 
 APP = """
 set -e

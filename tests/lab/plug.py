@@ -40,11 +40,11 @@ from hostd.types import Job
 from tests.discovery.crash.history import Operation, Seen
 from tests.discovery.crash.linearizable import check
 from tests.discovery.etcd.cluster import EtcdCluster, etcd_cluster
-from tests.e2e.lab import ROOT, sh, wait_until
-from tests.lab.lab import Lab
-from tests.lab.machine import Machine, cut_power
 from tests.lab.observers import Witness
 from tests.lab.test_etcd import set_store
+from vagrant.lab.cluster import Lab
+from vagrant.lab.machine import Machine, cut_power
+from vagrant.lab.sandbox import ROOT, sh, wait_until
 
 WHOLE_S = 180.0
 COMMAND_S = 90.0
@@ -619,7 +619,7 @@ def main() -> int:
     arguments = parser.parse_args()
     lab = Lab()
     if lab.folder.exists():
-        parser.error("there is a lab: python -m tests.lab down")
+        parser.error("there is a lab: python -m vagrant.lab down")
     lab.open()
     is_on_etcd = arguments.store == "etcd"
     # With etcd, nodes exchange no Raft traffic that the fault "store" could drop.
@@ -631,7 +631,7 @@ def main() -> int:
             lab, [None] * arguments.rounds, seed=arguments.seed, nodes=arguments.nodes, etcd=etcd, faults=faults
         )
     if wrong:
-        print("\n".join(["wrong:", *wrong, "the lab stays as it is: python -m tests.lab status"]))
+        print("\n".join(["wrong:", *wrong, "the lab stays as it is: python -m vagrant.lab status"]))
         return 1
     lab.close()
     return 0

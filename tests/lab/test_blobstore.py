@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e.lab import Done, wait_until
 from tests.lab.conftest import is_serving
-from tests.lab.lab import Lab
-from tests.lab.machine import Machine, cut_power
-from tests.s3 import S3Server, s3_server
+from tests.support.s3 import S3Server, s3_server
+from vagrant.lab.cluster import Lab
+from vagrant.lab.machine import Machine, cut_power
+from vagrant.lab.sandbox import Done, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1500)]
 WITH_KEYS = """

@@ -10,10 +10,10 @@ from functools import partial
 import pytest
 
 from hostd.types import NodeStatus
-from tests.e2e.lab import Done, wait_until
 from tests.lab.conftest import is_serving
-from tests.lab.lab import Lab
-from tests.lab.machine import Machine, cut_power
+from vagrant.lab.cluster import Lab
+from vagrant.lab.machine import Machine, cut_power
+from vagrant.lab.sandbox import Done, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1200)]
 KNOCK = """

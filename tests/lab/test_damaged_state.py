@@ -7,10 +7,10 @@ from functools import partial
 import pytest
 
 from hostd.types import NodeStatus
-from tests.hostd.lab import wait_until
 from tests.lab.conftest import is_serving
-from tests.lab.lab import Lab
-from tests.lab.machine import Machine, cut_power
+from vagrant.lab.cluster import Lab
+from vagrant.lab.machine import Machine, cut_power
+from vagrant.lab.node import wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
 STATE = "/var/lib/hostd"

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from hostd.types import Condition, Job
-from tests.e2e.lab import wait_until
-from tests.lab.lab import Lab
-from tests.lab.machine import Machine, cut_power
+from vagrant.lab.cluster import Lab
+from vagrant.lab.machine import Machine, cut_power
+from vagrant.lab.sandbox import wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
 

@@ -6,10 +6,10 @@ import json
 
 import pytest
 
-from tests.e2e.lab import wait_until
-from tests.lab.lab import Lab
-from tests.lab.machine import Machine, cut_power
 from tests.lab.observers import visitors
+from vagrant.lab.cluster import Lab
+from vagrant.lab.machine import Machine, cut_power
+from vagrant.lab.sandbox import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1200)]
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from controller.missing_blobs import PROBLEMS_KEY
-from tests.e2e.lab import wait_until
-from tests.lab.machine import Machine
+from controller.state.missing_blobs import PROBLEMS_KEY
+from vagrant.lab.machine import Machine
+from vagrant.lab.sandbox import wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
 LOSE_BLOBS = (

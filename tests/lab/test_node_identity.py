@@ -12,13 +12,13 @@ import msgspec
 import pytest
 
 from discovery.types import Instance
-from discovery.wire.blocking import BlockingCaller
 from discovery.wire.errors import Conflict, ServiceError
+from discovery.wire.http.sync_client import BlockingCaller
 from hostd.types import HostStatus, Newcomer, NodeStatus, Roster
-from tests.hostd.lab import wait_until
 from tests.lab.conftest import is_serving
-from tests.lab.lab import Lab
-from tests.lab.machine import Machine, cut_power
+from vagrant.lab.cluster import Lab
+from vagrant.lab.machine import Machine, cut_power
+from vagrant.lab.node import wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
 VOLUME = "/var/lib/hostd/volumes/marker"

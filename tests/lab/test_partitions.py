@@ -11,10 +11,10 @@ from itertools import combinations, permutations
 import pytest
 
 from discovery.types import StoreStatus
-from tests.e2e.lab import wait_until
 from tests.lab.conftest import is_whole
-from tests.lab.lab import Lab
 from tests.lab.observers import Witness, visitors
+from vagrant.lab.cluster import Lab
+from vagrant.lab.sandbox import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
 NODES = "abc"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.lab import plug
-from tests.lab.lab import Lab
 from tests.lab.plug import Round
+from vagrant.lab.cluster import Lab
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
 ROUNDS = (

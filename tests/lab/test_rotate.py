@@ -7,13 +7,13 @@ import time
 
 import pytest
 
-from hostd.node.authority import Authority
+from hostd.node.ca import Authority
 from hostd.types import HostStatus, Job
-from tests.e2e.lab import wait_until
 from tests.lab.conftest import is_serving
-from tests.lab.lab import Lab
-from tests.lab.machine import Machine, cut_power
 from tests.lab.observers import visitors
+from vagrant.lab.cluster import Lab
+from vagrant.lab.machine import Machine, cut_power
+from vagrant.lab.sandbox import wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1500)]
 TLS = "/var/lib/hostd/tls"

@@ -6,11 +6,11 @@ import time
 
 import pytest
 
-from tests.e2e.lab import wait_until
 from tests.lab.conftest import is_whole, jobs_of
-from tests.lab.lab import Lab
-from tests.lab.machine import cut_power
 from tests.lab.observers import Witness, visitors
+from vagrant.lab.cluster import Lab
+from vagrant.lab.machine import cut_power
+from vagrant.lab.sandbox import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1200)]
 ELSEWHERE_S = 20.0

@@ -8,10 +8,10 @@ import json
 import pytest
 
 from hostd.types import CONTROLLER_LEADER, Job
-from tests.e2e.lab import wait_until
 from tests.lab.conftest import is_serving
-from tests.lab.lab import Lab
-from tests.lab.machine import Machine
+from vagrant.lab.cluster import Lab
+from vagrant.lab.machine import Machine
+from vagrant.lab.sandbox import wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
 PUSH = """

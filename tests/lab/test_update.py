@@ -16,11 +16,11 @@ from discovery.types import StoreStatus
 from discovery.wire.errors import ServiceError
 from hostd.node.updates import UpdateStatus
 from hostd.types import NodeStatus
-from tests.e2e.lab import ROOT, Done, wait_until
 from tests.lab.conftest import is_serving
-from tests.lab.lab import Lab
-from tests.lab.machine import Machine, cut_power
 from tests.lab.observers import visitors
+from vagrant.lab.cluster import Lab
+from vagrant.lab.machine import Machine, cut_power
+from vagrant.lab.sandbox import ROOT, Done, wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
 

@@ -17,7 +17,7 @@ import pytest
 from netns import sysctls
 from netns.errors import KernelError
 from netns.links import configure_inside, index_of, mac_of, open_links
-from tests.netns import lab, namespaces
+from tests.netns import namespaces, topology
 
 pytestmark = pytest.mark.needs_root
 
@@ -26,13 +26,13 @@ JOB = IPv4Address("100.100.0.2")
 
 
 @pytest.fixture(autouse=True)
-def outside() -> Iterator[lab.Outside]:
-    with lab.node() as outside:
+def outside() -> Iterator[topology.Outside]:
+    with topology.node() as outside:
         yield outside
 
 
 def shown(*arguments: str) -> Any:
-    return json.loads(lab.ip("-j", "-d", *arguments))
+    return json.loads(topology.ip("-j", "-d", *arguments))
 
 
 async def test_a_bridge_is_brought_to_its_wanted_state_again_and_again() -> None:
@@ -98,7 +98,7 @@ async def test_a_veth_is_isolated_hairpin_and_dies_with_its_namespace() -> None:
             assert shown("route", "show", "default")[0]["gateway"] == "100.100.0.1"
             assert "UP" in shown("link", "show", "dev", "lo")[0]["flags"]
         namespaces.close(made.netns_fd)
-        await lab.until(lambda: not index_of("tbr0-a"))
+        await topology.until(lambda: not index_of("tbr0-a"))
 
 
 async def test_a_job_sees_no_frame_that_is_for_another_and_can_send_none_in_its_name() -> None:
@@ -109,7 +109,7 @@ async def test_a_job_sees_no_frame_that_is_for_another_and_can_send_none_in_its_
         for (name, address), made in zip(there.items(), (a, b), strict=True):
             links.add_veth(f"tbr0-{name}", "tbr0", made.netns_fd, address, 1400)
             configure_inside(made.netlink_fd, IPv4Interface(f"{address}/24"), GATEWAY.ip)
-            await lab.until(lambda name=name: shown("link", "show", "dev", f"tbr0-{name}")[0]["operstate"] == "UP")  # type: ignore[misc]
+            await topology.until(lambda name=name: shown("link", "show", "dev", f"tbr0-{name}")[0]["operstate"] == "UP")  # type: ignore[misc]
         with namespaces.inside(a.netns_fd):
             ears = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0800))
             ears.bind(("eth0", 0))
@@ -167,7 +167,7 @@ async def test_a_refusal_names_the_link() -> None:
 async def test_the_mtu_is_that_of_where_the_default_route_leads() -> None:
     async with open_links() as links:
         assert await links.egress_mtu() == 1400
-        lab.ip("route", "del", "default")
+        topology.ip("route", "del", "default")
         assert await links.egress_mtu() == 0
 
 

@@ -17,8 +17,8 @@ from netns.errors import KernelError, NatUnavailable
 from netns.links import configure_inside, mac_of, open_links
 from netns.nat import METADATA, Backend, Client, Nat, NatConfig, Publication
 from netns.nat_backends import open_nat
-from tests.netns import lab, namespaces
-from tests.pace import SLOWNESS
+from tests.netns import namespaces, topology
+from vagrant.lab.timeouts import SLOWNESS
 
 pytestmark = pytest.mark.needs_root
 
@@ -34,13 +34,13 @@ def backend(request: pytest.FixtureRequest) -> Backend:
 
 
 @pytest.fixture
-def outside() -> Iterator[lab.Outside]:
-    with lab.node() as outside:
+def outside() -> Iterator[topology.Outside]:
+    with topology.node() as outside:
         yield outside
 
 
 @pytest.fixture
-def nat(outside: lab.Outside, backend: Backend) -> Iterator[Nat]:
+def nat(outside: topology.Outside, backend: Backend) -> Iterator[Nat]:
     opened = open_nat(CONFIG, backend)
     yield opened
     opened.close()
@@ -86,7 +86,7 @@ async def jobs(nat: Nat) -> Jobs:
     made = Jobs()
     await made.connect()
     await nat.ensure_base()
-    await nat.set_members([IPv4Address(lab.NODE), IPv4Address(lab.MEMBER)])
+    await nat.set_members([IPv4Address(topology.NODE), IPv4Address(topology.MEMBER)])
     return made
 
 
@@ -98,7 +98,7 @@ async def test_ensure_and_remove_leave_no_rule(nat: Nat) -> None:
     before = rules()
     await nat.ensure_base()
     await nat.publish([published("job-a", 55000, is_public=True)])
-    await nat.set_members([IPv4Address(lab.MEMBER)])
+    await nat.set_members([IPv4Address(topology.MEMBER)])
     assert rules() != before
     await nat.remove_all()
     assert rules() == before
@@ -115,12 +115,12 @@ async def test_what_was_published_reads_back_and_survives_another_ensure(nat: Na
     await nat.ensure_base()
     await nat.publish(wanted)
     await nat.publish(wanted[:1])
-    await nat.set_members([IPv4Address(lab.MEMBER)])
+    await nat.set_members([IPv4Address(topology.MEMBER)])
     first = rules()
     await nat.ensure_base()
     assert rules() == first
     assert await nat.publications() == wanted
-    assert await nat.members() == {IPv4Address(lab.MEMBER)}
+    assert await nat.members() == {IPv4Address(topology.MEMBER)}
 
 
 async def test_unpublish_takes_only_that_jobs_ports_and_twice_is_fine(nat: Nat) -> None:
@@ -179,42 +179,42 @@ async def test_a_port_is_never_published_to_two_addresses(nat: Nat, backend: Bac
 
 async def test_the_host_and_jobs_reach_a_published_port_through_the_hosts_address(nat: Nat, jobs: Jobs) -> None:
     await nat.publish([published("job-a", 55000)])
-    with lab.serve(55000, jobs.netns_fd("a")) as listener:
-        lab.connect(lab.NODE, 55000).close()
-        assert lab.peer_seen_by(listener) == lab.NODE
-        lab.connect(lab.NODE, 55000, jobs.netns_fd("b")).close()
-        assert lab.peer_seen_by(listener) == GATEWAY
-        lab.connect(lab.NODE, 55000, jobs.netns_fd("a")).close()
-        assert lab.peer_seen_by(listener) == GATEWAY
+    with topology.serve(55000, jobs.netns_fd("a")) as listener:
+        topology.connect(topology.NODE, 55000).close()
+        assert topology.peer_seen_by(listener) == topology.NODE
+        topology.connect(topology.NODE, 55000, jobs.netns_fd("b")).close()
+        assert topology.peer_seen_by(listener) == GATEWAY
+        topology.connect(topology.NODE, 55000, jobs.netns_fd("a")).close()
+        assert topology.peer_seen_by(listener) == GATEWAY
 
 
 async def test_members_reach_a_published_port_and_strangers_only_a_public_one(
-    nat: Nat, jobs: Jobs, outside: lab.Outside
+    nat: Nat, jobs: Jobs, outside: topology.Outside
 ) -> None:
     await nat.publish([published("job-a", 55000), published("job-a", 55001, is_public=True)])
-    with lab.serve(55000, jobs.netns_fd("a")) as internal, lab.serve(55001, jobs.netns_fd("a")) as public:
-        outside.connect(lab.NODE, 55000, lab.MEMBER).close()
-        assert lab.peer_seen_by(internal) == lab.MEMBER
-        outside.connect(lab.NODE, 55001, lab.STRANGER).close()
-        assert lab.peer_seen_by(public) == lab.STRANGER
+    with topology.serve(55000, jobs.netns_fd("a")) as internal, topology.serve(55001, jobs.netns_fd("a")) as public:
+        outside.connect(topology.NODE, 55000, topology.MEMBER).close()
+        assert topology.peer_seen_by(internal) == topology.MEMBER
+        outside.connect(topology.NODE, 55001, topology.STRANGER).close()
+        assert topology.peer_seen_by(public) == topology.STRANGER
         with pytest.raises(TimeoutError):
-            outside.connect(lab.NODE, 55000, lab.STRANGER, timeout_s=0.5)
+            outside.connect(topology.NODE, 55000, topology.STRANGER, timeout_s=0.5)
 
 
 @pytest.mark.parametrize("is_on_host", [False, True])
 async def test_removing_a_member_cuts_its_open_connections(
-    nat: Nat, jobs: Jobs, outside: lab.Outside, is_on_host: bool
+    nat: Nat, jobs: Jobs, outside: topology.Outside, is_on_host: bool
 ) -> None:
     await nat.publish([Publication(job_id="job-a", number=55000) if is_on_host else published("job-a", 55000)])
     with (
-        lab.serve(55000, None if is_on_host else jobs.netns_fd("a")) as listener,
-        outside.connect(lab.NODE, 55000, lab.MEMBER) as client,
+        topology.serve(55000, None if is_on_host else jobs.netns_fd("a")) as listener,
+        outside.connect(topology.NODE, 55000, topology.MEMBER) as client,
         listener.accept()[0] as server,
     ):
         server.settimeout(3.0)
         client.sendall(b"before")
         assert server.recv(100) == b"before"
-        await nat.set_members([IPv4Address(lab.NODE)])
+        await nat.set_members([IPv4Address(topology.NODE)])
         client.sendall(b"after")
         server.settimeout(0.5)
         with pytest.raises(TimeoutError):
@@ -222,47 +222,47 @@ async def test_removing_a_member_cuts_its_open_connections(
 
 
 async def test_ports_of_a_job_on_the_hosts_network_are_guarded_the_same_way(
-    nat: Nat, jobs: Jobs, outside: lab.Outside
+    nat: Nat, jobs: Jobs, outside: topology.Outside
 ) -> None:
     await nat.publish(
         [Publication(job_id="router", number=80, is_public=True), Publication(job_id="router", number=1936)]
     )
-    with lab.serve(80) as public, lab.serve(1936) as internal:
-        outside.connect(lab.NODE, 80, lab.STRANGER).close()
-        outside.connect(lab.NODE, 1936, lab.MEMBER).close()
-        lab.connect(lab.NODE, 80, jobs.netns_fd("a")).close()
-        lab.connect(lab.NODE, 1936).close()
+    with topology.serve(80) as public, topology.serve(1936) as internal:
+        outside.connect(topology.NODE, 80, topology.STRANGER).close()
+        outside.connect(topology.NODE, 1936, topology.MEMBER).close()
+        topology.connect(topology.NODE, 80, jobs.netns_fd("a")).close()
+        topology.connect(topology.NODE, 1936).close()
         with pytest.raises(TimeoutError):
-            outside.connect(lab.NODE, 1936, lab.STRANGER, timeout_s=0.5)
-        assert lab.peer_seen_by(public) == lab.STRANGER
-        assert lab.peer_seen_by(internal) == lab.MEMBER
+            outside.connect(topology.NODE, 1936, topology.STRANGER, timeout_s=0.5)
+        assert topology.peer_seen_by(public) == topology.STRANGER
+        assert topology.peer_seen_by(internal) == topology.MEMBER
 
 
 async def test_a_job_cannot_reach_another_directly_nor_unpublished_ports_of_the_host(nat: Nat, jobs: Jobs) -> None:
     await nat.publish([published("job-a", 55000)])
-    with lab.serve(55000, jobs.netns_fd("a")), lab.serve(8080, jobs.netns_fd("a")), lab.serve(9999):
+    with topology.serve(55000, jobs.netns_fd("a")), topology.serve(8080, jobs.netns_fd("a")), topology.serve(9999):
         for port in (55000, 8080):
             with pytest.raises(OSError):
-                lab.connect("100.100.0.2", port, jobs.netns_fd("b"), timeout_s=0.5)
-        for address in (lab.NODE, GATEWAY):
+                topology.connect("100.100.0.2", port, jobs.netns_fd("b"), timeout_s=0.5)
+        for address in (topology.NODE, GATEWAY):
             with pytest.raises(ConnectionRefusedError):
-                lab.connect(address, 9999, jobs.netns_fd("b"))
+                topology.connect(address, 9999, jobs.netns_fd("b"))
 
 
-async def test_a_stranger_cannot_route_into_the_subnet(nat: Nat, jobs: Jobs, outside: lab.Outside) -> None:
+async def test_a_stranger_cannot_route_into_the_subnet(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
     with namespaces.inside(outside.netns_fd):
-        lab.ip("route", "add", "100.100.0.0/24", "via", lab.NODE)
-    with lab.serve(8080, jobs.netns_fd("a")), pytest.raises(TimeoutError):
-        outside.connect("100.100.0.2", 8080, lab.MEMBER, timeout_s=0.5)
+        topology.ip("route", "add", "100.100.0.0/24", "via", topology.NODE)
+    with topology.serve(8080, jobs.netns_fd("a")), pytest.raises(TimeoutError):
+        outside.connect("100.100.0.2", 8080, topology.MEMBER, timeout_s=0.5)
 
 
 async def test_a_job_gets_out_masqueraded_and_asks_the_gateway_for_names(
-    nat: Nat, jobs: Jobs, outside: lab.Outside
+    nat: Nat, jobs: Jobs, outside: topology.Outside
 ) -> None:
-    with lab.serve(7000, outside.netns_fd) as beyond:
-        lab.connect(lab.MEMBER, 7000, jobs.netns_fd("a")).close()
-        assert lab.peer_seen_by(beyond) == lab.NODE
-    with lab.serve(53, address=GATEWAY, is_udp=True) as names:
+    with topology.serve(7000, outside.netns_fd) as beyond:
+        topology.connect(topology.MEMBER, 7000, jobs.netns_fd("a")).close()
+        assert topology.peer_seen_by(beyond) == topology.NODE
+    with topology.serve(53, address=GATEWAY, is_udp=True) as names:
         with namespaces.inside(jobs.netns_fd("a")):
             client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         with client:
@@ -270,75 +270,81 @@ async def test_a_job_gets_out_masqueraded_and_asks_the_gateway_for_names(
             assert names.recvfrom(10)[0] == b"who"
 
 
-async def test_metadata_is_for_those_alone_who_may_read_it(nat: Nat, jobs: Jobs, outside: lab.Outside) -> None:
+async def test_metadata_is_for_those_alone_who_may_read_it(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
     addresses = [str(IPv4Network(each)[-1] if each.endswith("/16") else IPv4Network(each)[0]) for each in METADATA]
     with namespaces.inside(outside.netns_fd):
         for address in addresses:
-            lab.ip("addr", "add", f"{address}/32", "dev", "out0")
+            topology.ip("addr", "add", f"{address}/32", "dev", "out0")
     reader = Client(address=IPv4Address("100.100.0.2"), reads_metadata=True)
-    with lab.serve(80, outside.netns_fd):
+    with topology.serve(80, outside.netns_fd):
         for clients in ([reader], []):
             await nat.set_clients(clients)
             await nat.ensure_base()  # keeps them
             for address in addresses:
                 for name in "ab":
                     if clients and name == "a":
-                        lab.connect(address, 80, jobs.netns_fd(name)).close()
+                        topology.connect(address, 80, jobs.netns_fd(name)).close()
                     else:
                         with pytest.raises(TimeoutError):
-                            lab.connect(address, 80, jobs.netns_fd(name), timeout_s=0.3)
+                            topology.connect(address, 80, jobs.netns_fd(name), timeout_s=0.3)
 
 
 async def test_the_store_is_for_those_alone_who_are_granted_it(
-    outside: lab.Outside, backend: Backend, jobs: Jobs
+    outside: topology.Outside, backend: Backend, jobs: Jobs
 ) -> None:
     config = replace(CONFIG, store=(IPv4Address(GATEWAY), 1111))
     nat = open_nat(config, backend)
     client = Client(address=IPv4Address("100.100.0.2"), reaches_store=True)
     try:
         await nat.ensure_base()
-        with lab.serve(1111), lab.serve(1112):
+        with topology.serve(1111), topology.serve(1112):
             for clients in ([client], []):
                 await nat.set_clients(clients)
                 await nat.ensure_base()  # keeps them
                 for name in "ab":
-                    for address, port in ((GATEWAY, 1111), (lab.NODE, 1111), (GATEWAY, 1112)):
+                    for address, port in ((GATEWAY, 1111), (topology.NODE, 1111), (GATEWAY, 1112)):
                         if clients and name == "a" and (address, port) == (GATEWAY, 1111):
-                            lab.connect(address, port, jobs.netns_fd(name)).close()
+                            topology.connect(address, port, jobs.netns_fd(name)).close()
                         else:
                             with pytest.raises(ConnectionRefusedError):
-                                lab.connect(address, port, jobs.netns_fd(name))
+                                topology.connect(address, port, jobs.netns_fd(name))
     finally:
         nat.close()
 
 
-async def test_the_gateways_address_is_for_jobs_and_the_host_alone(nat: Nat, outside: lab.Outside, jobs: Jobs) -> None:
+async def test_the_gateways_address_is_for_jobs_and_the_host_alone(
+    nat: Nat, outside: topology.Outside, jobs: Jobs
+) -> None:
     with namespaces.inside(outside.netns_fd):
-        lab.ip("route", "add", "100.100.0.0/24", "via", lab.NODE)
-    with lab.serve(53):
-        lab.connect(GATEWAY, 53, jobs.netns_fd("a")).close()
-        lab.connect(GATEWAY, 53).close()
-        outside.connect(lab.NODE, 53, lab.MEMBER).close()
+        topology.ip("route", "add", "100.100.0.0/24", "via", topology.NODE)
+    with topology.serve(53):
+        topology.connect(GATEWAY, 53, jobs.netns_fd("a")).close()
+        topology.connect(GATEWAY, 53).close()
+        outside.connect(topology.NODE, 53, topology.MEMBER).close()
         with pytest.raises(TimeoutError):
-            outside.connect(GATEWAY, 53, lab.MEMBER, timeout_s=0.5)
+            outside.connect(GATEWAY, 53, topology.MEMBER, timeout_s=0.5)
 
 
-async def test_jobs_do_not_reach_other_members_apis(outside: lab.Outside, backend: Backend, jobs: Jobs) -> None:
+async def test_jobs_do_not_reach_other_members_apis(outside: topology.Outside, backend: Backend, jobs: Jobs) -> None:
     nat = open_nat(replace(CONFIG, guarded_ports=(1111, 1113)), backend)
     try:
         await nat.ensure_base()
-        with lab.serve(1111, outside.netns_fd), lab.serve(1113, outside.netns_fd), lab.serve(80, outside.netns_fd):
-            for members in ([IPv4Address(lab.MEMBER)], []):
+        with (
+            topology.serve(1111, outside.netns_fd),
+            topology.serve(1113, outside.netns_fd),
+            topology.serve(80, outside.netns_fd),
+        ):
+            for members in ([IPv4Address(topology.MEMBER)], []):
                 await nat.set_members(members)
                 await nat.ensure_base()  # keeps them
-                lab.connect(lab.MEMBER, 80, jobs.netns_fd("a")).close()
-                lab.connect(lab.MEMBER, 1111).close()  # the host itself does
+                topology.connect(topology.MEMBER, 80, jobs.netns_fd("a")).close()
+                topology.connect(topology.MEMBER, 1111).close()  # the host itself does
                 for port in (1111, 1113):
                     if members:
                         with pytest.raises(ConnectionRefusedError):
-                            lab.connect(lab.MEMBER, port, jobs.netns_fd("a"))
+                            topology.connect(topology.MEMBER, port, jobs.netns_fd("a"))
                     else:
-                        lab.connect(lab.MEMBER, port, jobs.netns_fd("a")).close()
+                        topology.connect(topology.MEMBER, port, jobs.netns_fd("a")).close()
     finally:
         nat.close()
 
@@ -349,92 +355,97 @@ def udp_socket(netns_fd: int) -> socket.socket:
 
 
 async def test_jobs_reach_only_the_published_ports_of_another_member(
-    outside: lab.Outside, backend: Backend, jobs: Jobs
+    outside: topology.Outside, backend: Backend, jobs: Jobs
 ) -> None:
     with namespaces.inside(outside.netns_fd):
         member = open_nat(replace(CONFIG, subnet=IPv4Network("100.100.1.0/24")), backend)
         await member.ensure_base()
-        await member.set_members([IPv4Address(lab.NODE), IPv4Address(lab.MEMBER)])
+        await member.set_members([IPv4Address(topology.NODE), IPv4Address(topology.MEMBER)])
         await member.publish([Publication(job_id="router", number=80)])
         member.close()
     job = jobs.netns_fd("a")
-    with lab.serve(80, outside.netns_fd), lab.serve(9999, outside.netns_fd):
-        lab.connect(lab.MEMBER, 80, job).close()
-        lab.connect(lab.MEMBER, 9999).close()  # the host itself
-        for address in (lab.MEMBER, lab.STRANGER):  # the member has both addresses
+    with topology.serve(80, outside.netns_fd), topology.serve(9999, outside.netns_fd):
+        topology.connect(topology.MEMBER, 80, job).close()
+        topology.connect(topology.MEMBER, 9999).close()  # the host itself
+        for address in (topology.MEMBER, topology.STRANGER):  # the member has both addresses
             with pytest.raises(ConnectionRefusedError):
-                lab.connect(address, 9999, job)
-    with lab.serve(9999, outside.netns_fd, is_udp=True) as listener, udp_socket(job) as client:
+                topology.connect(address, 9999, job)
+    with topology.serve(9999, outside.netns_fd, is_udp=True) as listener, udp_socket(job) as client:
         client.bind(("", 40000))  # a port that the host could use
-        client.sendto(b"job", (lab.MEMBER, 9999))
+        client.sendto(b"job", (topology.MEMBER, 9999))
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as host:
-            host.sendto(b"host", (lab.MEMBER, 9999))
+            host.sendto(b"host", (topology.MEMBER, 9999))
         assert listener.recv(10) == b"host"
 
 
-async def test_jobs_send_members_no_protocol_without_ports_except_icmp(outside: lab.Outside, jobs: Jobs) -> None:
+async def test_jobs_send_members_no_protocol_without_ports_except_icmp(outside: topology.Outside, jobs: Jobs) -> None:
     experimental = 253  # RFC 3692
     echo_request = bytes.fromhex("0800f7ff00000000")
-    for protocol, first_to_arrive in ((experimental, lab.STRANGER), (socket.IPPROTO_ICMP, lab.MEMBER)):
+    for protocol, first_to_arrive in ((experimental, topology.STRANGER), (socket.IPPROTO_ICMP, topology.MEMBER)):
         with namespaces.inside(outside.netns_fd):
             listener = socket.socket(socket.AF_INET, socket.SOCK_RAW, protocol)
         with listener, namespaces.inside(jobs.netns_fd("a")):
             listener.settimeout(3.0)
             with socket.socket(socket.AF_INET, socket.SOCK_RAW, protocol) as sender:
-                sender.sendto(echo_request, (lab.MEMBER, 0))
-                if first_to_arrive == lab.STRANGER:
-                    sender.sendto(echo_request, (lab.STRANGER, 0))
+                sender.sendto(echo_request, (topology.MEMBER, 0))
+                if first_to_arrive == topology.STRANGER:
+                    sender.sendto(echo_request, (topology.STRANGER, 0))
             assert socket.inet_ntoa(listener.recv(100)[16:20]) == first_to_arrive
 
 
-async def test_a_sender_that_is_pinned_has_one_address(nat: Nat, jobs: Jobs, outside: lab.Outside) -> None:
+async def test_a_sender_that_is_pinned_has_one_address(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
     own, other = IPv4Address("100.100.0.2"), "100.100.0.77"
     with namespaces.inside(jobs.netns_fd("a")):
-        lab.ip("addr", "add", f"{other}/32", "dev", "eth0")
+        topology.ip("addr", "add", f"{other}/32", "dev", "eth0")
 
     def send(source: str, to: str, port: int) -> None:
         with namespaces.inside(jobs.netns_fd("a")), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.bind((source, 0))
             client.sendto(source.encode(), (to, port))
 
-    with lab.serve(7000, outside.netns_fd, is_udp=True) as beyond, lab.serve(53, address=GATEWAY, is_udp=True) as names:
+    with (
+        topology.serve(7000, outside.netns_fd, is_udp=True) as beyond,
+        topology.serve(53, address=GATEWAY, is_udp=True) as names,
+    ):
         for is_pinned in (False, True):
             await nat.set_clients([Client(address=own, mac=mac_of(own))] if is_pinned else [])
-            for listener, to, port in ((beyond, lab.MEMBER, 7000), (names, GATEWAY, 53)):
+            for listener, to, port in ((beyond, topology.MEMBER, 7000), (names, GATEWAY, 53)):
                 for source in (other, str(own)):
                     send(source, to, port)
                 heard = [listener.recv(20).decode() for _ in range(1 if is_pinned else 2)]
                 assert heard == ([str(own)] if is_pinned else [other, str(own)])
 
 
-async def test_one_jobs_flows_are_bounded_and_do_not_touch_anothers(nat: Nat, jobs: Jobs, outside: lab.Outside) -> None:
+async def test_one_jobs_flows_are_bounded_and_do_not_touch_anothers(
+    nat: Nat, jobs: Jobs, outside: topology.Outside
+) -> None:
     held = []
-    with lab.serve(7000, outside.netns_fd) as beyond:
+    with topology.serve(7000, outside.netns_fd) as beyond:
         beyond.listen(128)
         for _ in range(CONFIG.flows_max):
-            held.append(lab.connect(lab.MEMBER, 7000, jobs.netns_fd("a")))
+            held.append(topology.connect(topology.MEMBER, 7000, jobs.netns_fd("a")))
         with pytest.raises(TimeoutError):
-            lab.connect(lab.MEMBER, 7000, jobs.netns_fd("a"), timeout_s=0.5)
-        lab.connect(lab.MEMBER, 7000, jobs.netns_fd("b")).close()
+            topology.connect(topology.MEMBER, 7000, jobs.netns_fd("a"), timeout_s=0.5)
+        topology.connect(topology.MEMBER, 7000, jobs.netns_fd("b")).close()
         for connection in held:
             connection.close()
 
 
-async def test_udp_is_published_too(nat: Nat, jobs: Jobs, outside: lab.Outside) -> None:
+async def test_udp_is_published_too(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
     await nat.publish(
         [Publication(job_id="job-a", number=5353, protocol="udp", address=IPv4Address("100.100.0.2"), is_public=True)]
     )
     with namespaces.inside(outside.netns_fd):
         client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    with client, lab.serve(5353, jobs.netns_fd("a"), is_udp=True) as listener:
+    with client, topology.serve(5353, jobs.netns_fd("a"), is_udp=True) as listener:
         client.settimeout(3)
-        client.sendto(b"ping", (lab.NODE, 5353))
+        client.sendto(b"ping", (topology.NODE, 5353))
         question, peer = listener.recvfrom(10)
         listener.sendto(question + b"-pong", peer)
-        assert client.recvfrom(20) == (b"ping-pong", (lab.NODE, 5353))
+        assert client.recvfrom(20) == (b"ping-pong", (topology.NODE, 5353))
 
 
-async def test_legacy_keeps_every_rule_while_another_program_changes_the_tables(outside: lab.Outside) -> None:
+async def test_legacy_keeps_every_rule_while_another_program_changes_the_tables(outside: topology.Outside) -> None:
     if not nat_legacy.is_installed():
         pytest.skip("needs python-iptables: pip install hostd[legacy]")
     nat = open_nat(CONFIG, "legacy")
@@ -451,7 +462,7 @@ async def test_legacy_keeps_every_rule_while_another_program_changes_the_tables(
 
 
 def test_auto_follows_the_machines_iptables(
-    outside: lab.Outside, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    outside: topology.Outside, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     program = tmp_path / "iptables"
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")

@@ -15,7 +15,7 @@ import pytest
 
 from netns import syscalls
 from netns.errors import KernelError
-from tests.pace import SLOWNESS
+from vagrant.lab.timeouts import SLOWNESS
 
 
 def in_child(code: str, *arguments: str) -> str:

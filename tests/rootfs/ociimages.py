@@ -9,7 +9,7 @@ import tarfile
 from pathlib import Path
 from typing import Any
 
-from rootfs.documents import ARCHITECTURE as ARCHITECTURE
+from rootfs.oci.documents import ARCHITECTURE as ARCHITECTURE
 from tests.rootfs.tars import file, folder, packed, tar_of
 
 OTHER = "arm64" if ARCHITECTURE == "amd64" else "amd64"

@@ -19,8 +19,8 @@ from starlette.responses import Response, StreamingResponse
 from hostd.client import HostClient
 from rootfs.artifacts import Artifacts
 from rootfs.errors import BlobMismatch, BlobMissing, FetchFailed, NameInvalid
-from rootfs.store import Store
-from tests.web import serving
+from rootfs.oci.store import Store
+from tests.support.web import serving
 
 CONTENT = os.urandom(3_000_000)
 DIGEST = "sha256:" + hashlib.sha256(CONTENT).hexdigest()

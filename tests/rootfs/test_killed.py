@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from rootfs.intake import import_images
-from rootfs.layers import Layers
-from rootfs.store import Store
+from rootfs.layers.cache import Layers
+from rootfs.oci.importer import import_images
+from rootfs.oci.store import Store
 from tests.rootfs.ociimages import LAYER_ONE, LAYER_TWO, archive, image, sha
 from tests.rootfs.tars import file, folder, link, packed, saved, tar_of
 
@@ -38,14 +38,14 @@ def arm():
         setattr(os, name, dying(getattr(os, name)))
 """
 _IMPORT = """
-from rootfs.intake import import_images
-from rootfs.store import Store
+from rootfs.oci.importer import import_images
+from rootfs.oci.store import Store
 arm()
 import_images(Store(pathlib.Path(sys.argv[2])), pathlib.Path(sys.argv[3]))
 print("done")
 """
 _UNPACK = """
-from rootfs.layers import Layers
+from rootfs.layers.cache import Layers
 layers = Layers(pathlib.Path(sys.argv[2]), boot_id="this-boot")
 layers.open()
 async def get():

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from rootfs.errors import NameInvalid
-from rootfs.lookup import Found, find, read
+from rootfs.layers.lookup import Found, find, read
+from rootfs.layers.unpack import unpack
 from rootfs.passwd import User, find_user
-from rootfs.unpack import unpack
 from tests.rootfs.tars import file, folder, link, saved, tar_of
 
 pytestmark = pytest.mark.needs_root

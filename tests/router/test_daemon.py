@@ -23,13 +23,13 @@ from discovery.wire.errors import ServiceError
 from hostd.conditions import Conditions
 from hostd.types import Condition
 from router.client import PREFIX, Routes
-from router.config import Settings
 from router.daemon import Router
 from router.errors import RouteExists, RouteNotFound
+from router.haproxy.config import Settings
 from router.types import Route
+from tests.router.haproxy.test_process import backend, free_port, get
 from tests.router.test_client import make_pair
-from tests.router.test_haproxy import backend, free_port, get
-from tests.web import Session
+from tests.support.web import Session
 
 pytestmark = pytest.mark.skipif(shutil.which("haproxy") is None, reason="needs haproxy (Debian package)")
 DEADLINE_S = 20.0

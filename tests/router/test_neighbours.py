@@ -15,13 +15,13 @@ import pytest
 
 from discovery.types import Instance
 from discovery.wire.errors import ServiceError
-from router import haproxy as haproxy_module
-from router.config import Settings
-from router.haproxy import Haproxy
+from router.haproxy import process as haproxy_module
+from router.haproxy.config import Settings
+from router.haproxy.process import Haproxy
 from router.table import Certificate, build
 from router.types import Route
-from tests.router.test_haproxy import backend, free_port, get, haproxy, pytestmark, route, settings
-from tests.web import UNCHECKED, Session
+from tests.router.haproxy.test_process import backend, free_port, get, haproxy, pytestmark, route, settings
+from tests.support.web import UNCHECKED, Session
 
 __all__ = ["haproxy", "pytestmark", "settings"]
 

@@ -12,15 +12,15 @@ import pytest
 from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire.errors import ServiceError
-from hostd.node.authority import Authority
+from hostd.node.ca import Authority
 from router.client import Routes
-from router.config import Settings
 from router.daemon import Router
-from router.haproxy import Haproxy
+from router.haproxy.config import Settings
+from router.haproxy.process import Haproxy
 from router.table import build
-from tests.discovery.wire.test_service_tls import node_tls, serving
+from tests.discovery.wire.tls.test_services import node_tls, serving
+from tests.router.haproxy.test_process import backend, get, haproxy, route, settings  # noqa: F401 — fixtures
 from tests.router.test_daemon import running_discovery
-from tests.router.test_haproxy import backend, get, haproxy, route, settings  # noqa: F401 — fixtures
 
 pytestmark = pytest.mark.skipif(shutil.which("haproxy") is None, reason="needs haproxy (Debian package)")
 ROUTE = route("controller", "controller.test")

@@ -25,7 +25,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from rootfs import sources
+from rootfs.build import sources
 
 ROOT = Path(__file__).parents[2]
 CACHE = Path("/var/cache/hostd/vm")
@@ -37,8 +37,8 @@ EVERYTHING = (
     "tests/hostd",
     "tests/netns",
     "tests/rootfs/test_mounts.py",
-    "tests/rootfs/test_unpack.py",
-    "tests/rootfs/test_layers.py",
+    "tests/rootfs/layers/test_unpack.py",
+    "tests/rootfs/layers/test_cache.py",
 )
 """What has to do with the kernel, as far as it needs root: the rest is the same everywhere, only ten times as slow."""
 LEFT_OUT = {
@@ -48,12 +48,11 @@ LEFT_OUT = {
 """What of it is not run unless it is asked for, and why."""
 STORY = "tests/vm/test_systemd.py"
 PARTS = {
-    "isolation": tuple(f"tests/hostd/{name}" for name in ("escape", "test_default_job.py", "runtime/test_users.py")),
+    "isolation": tuple(
+        f"tests/hostd/{name}" for name in ("escape", "test_default_job.py", "runtime/security/test_idmap.py")
+    ),
     "kernel": (
-        *(
-            f"tests/hostd/runtime/test_{name}.py"
-            for name in ("spawner", "adoption", "cgroup", "process", "exec", "network")
-        ),
+        *(f"tests/hostd/runtime/{name}" for name in ("spawner", "cgroup", "test_exec.py", "network")),
         *EVERYTHING[1:],
     ),
     "jobs": (),

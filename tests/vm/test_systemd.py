@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from hostd.types import Job, VolumeMount
-from tests.hostd.lab import CACHE, Node, sh, wait_until
+from vagrant.lab.node import CACHE, Node, sh, wait_until
 
 BOOT = os.environ.get("VM_TESTS_BOOT", "")
 ROOT = Path(__file__).parents[2]
@@ -87,7 +87,7 @@ def is_running(machine: Machine, name: str) -> bool:
 
 @first_boot
 def test_the_unit_starts_hostd_and_says_when_it_serves(machine: Machine) -> None:
-    from rootfs.images import build_images
+    from rootfs.build.images import build_images
 
     STATE.mkdir(mode=0o700)
     build_images(STATE / "images", CACHE, names=["base", "system"], progress=lambda text: None)

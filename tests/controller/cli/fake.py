@@ -23,8 +23,10 @@ from controller.errors import (
     ReleaseNotFound,
     UnknownProcessType,
 )
-from discovery.wire import attach, clock, serve
+from discovery.wire import clock
+from discovery.wire.attach import frames as attach
 from discovery.wire.errors import Unauthorized, Unavailable
+from discovery.wire.http import server as serve
 from hostd.errors import JobNotFound
 from hostd.types import LogLine
 from router.errors import RouteExists, RouteNotFound

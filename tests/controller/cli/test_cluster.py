@@ -9,13 +9,13 @@ import pytest
 
 from controller.cli import config
 from controller.cli.config import Cluster, Config
-from discovery.wire.serve import listen_tcp
-from discovery.wire.service_tls import TlsFiles
+from discovery.wire.http.server import listen_tcp
+from discovery.wire.tls.services import TlsFiles
 from hostd.types import Job, JobSpec
 from tests.controller.cli.conftest import Shell
 from tests.controller.cli.fake import KEY, Controller
 from tests.controller.fake_host import FakeHost
-from tests.discovery.wire.test_service_tls import node_tls
+from tests.discovery.wire.tls.test_services import node_tls
 
 PIN = "Hey8twCAAZtTJBc8QO7zyOhh+EOMRU6MHdAv5Sb32og="
 

@@ -16,8 +16,8 @@ from pathlib import Path
 import asyncssh
 import pytest
 
+from controller.admin.bootstrap import secrets
 from controller.cli import config
-from controller.inception import secrets
 from discovery.wire import clock
 from tests.controller.cli.conftest import Shell
 

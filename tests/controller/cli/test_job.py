@@ -11,7 +11,7 @@ import time
 import msgspec
 import pytest
 
-from discovery.wire import attach
+from discovery.wire.attach import frames as attach
 from tests.controller.cli.conftest import Shell
 from tests.controller.cli.fake import Controller
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from hostd.node.authority import Authority
+from hostd.node.ca import Authority
 from tests.discovery.crash.certificates import certify
 from tests.discovery.crash.network import Network
 

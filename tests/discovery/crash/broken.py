@@ -9,11 +9,11 @@ import asyncio
 from collections.abc import Callable
 
 from discovery.raft.core import Core
-from discovery.raft.journal import Journal
+from discovery.raft.dedup import Requests
 from discovery.raft.leases import Leases
 from discovery.raft.member import Member
 from discovery.raft.proposals import Proposals, _Proposal
-from discovery.raft.requests import Requests
+from discovery.raft.storage.wal import Journal
 from discovery.store.state import State
 from discovery.store.watches import Watch
 from discovery.wire.errors import Unavailable

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from hostd.node.authority import Authority
+from hostd.node.ca import Authority
 
 
 def certify(folder: Path, members: Iterable[str]) -> Authority:

@@ -20,10 +20,12 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
-from discovery.raft import frames, membership, rebuild
-from discovery.raft.disk import DISK, Disk
-from discovery.raft.frames import Damaged
-from discovery.raft.snapshots import Limits
+from discovery.raft import rebuild
+from discovery.raft.membership import config as membership
+from discovery.raft.snapshotter import Limits
+from discovery.raft.storage import frames
+from discovery.raft.storage.disk import DISK, Disk
+from discovery.raft.storage.frames import Damaged
 from discovery.store.codec import Unreadable
 from discovery.store.operations import PutRequest, Refused
 from discovery.wire.errors import DeadlineExceeded, ServiceError

@@ -21,7 +21,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from discovery.wire import serve
+from discovery.wire.http import server as serve
 
 CERTAINLY_NOT = (FAIL_REASON.QUEUE_FULL, FAIL_REASON.MISSING_LEADER, FAIL_REASON.REQUEST_DENIED)
 Found = tuple[str, int] | None

@@ -16,11 +16,11 @@ from typing import Any
 
 import msgspec
 
-from discovery.wire.call import Caller
 from discovery.wire.errors import DeadlineExceeded, Unavailable
+from discovery.wire.http.client import Caller
 from tests.discovery.crash import values
 from tests.discovery.crash.history import Outcome, Seen
-from tests.web import Session
+from tests.support.web import Session
 
 UNAVAILABLE, DEADLINE = 14, 4
 

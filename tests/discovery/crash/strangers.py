@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from hostd.node.authority import Authority
+from hostd.node.ca import Authority
 from tests.discovery.crash import rounds
 from tests.discovery.crash.arms import PORT, ROOT, Ours, environment
 from tests.discovery.crash.rounds import Cluster

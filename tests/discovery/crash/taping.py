@@ -9,7 +9,7 @@ import threading
 import time
 from pathlib import Path
 
-from discovery.raft.disk import Disk
+from discovery.raft.storage.disk import Disk
 from tests.discovery.crash.tape import (
     CLOSE,
     OPEN,

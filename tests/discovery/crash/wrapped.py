@@ -1,7 +1,8 @@
 """The discovery daemon itself, with a disk that can lose its power and a log that is soon compacted.
 
 `python -m tests.discovery.crash.wrapped --tape FILE [--sync-s S] [--compact-entries N] -- DAEMON'S FLAGS`. Only the
-object that `discovery.raft.disk` offers for this purpose and the daemon's own limits are changed, before it starts.
+object that `discovery.raft.storage.disk` offers for this purpose and the daemon's own limits are changed, before it
+starts.
 SIGUSR1 has it die at one of its next steps on the disk, SIGUSR2 makes that a slow one. With
 `--broken` one promise of the daemon's is broken on purpose, to see that the crash test finds out.
 """
@@ -14,8 +15,9 @@ import sys
 from pathlib import Path
 
 from discovery import daemon
-from discovery.raft import disk, transfer
 from discovery.raft import member as raft
+from discovery.raft.storage import disk
+from discovery.raft.transport import snapshot_transfer
 from tests.discovery.crash import broken
 from tests.discovery.crash.taping import TapingDisk
 
@@ -35,7 +37,7 @@ def main() -> int:
     asked = parser.parse_args()
     raft.COMPACT_ENTRIES = asked.compact_entries
     raft.KEEP_ENTRIES = asked.compact_entries // 10
-    transfer.CHUNK_BYTES = CHUNK_BYTES  # type: ignore[attr-defined]
+    snapshot_transfer.CHUNK_BYTES = CHUNK_BYTES  # type: ignore[attr-defined]
     raft.Member.propose.__defaults__ = (GIVE_UP_S,)
     raft.Member.read.__kwdefaults__ = {"serializable": False, "timeout_s": GIVE_UP_S}
     disk.DISK.__class__ = TapingDisk

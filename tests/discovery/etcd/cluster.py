@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from discovery.wire.blocking import BlockingCaller
-from discovery.wire.contexts import client_context
 from discovery.wire.errors import ServiceError
-from hostd.node import authority as authorities
+from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.tls.contexts import client_context
+from hostd.node import ca as authorities
 from tests.discovery.etcd.test_etcd_differential import free_ports
-from tests.e2e.lab import wait_until
+from vagrant.lab.sandbox import wait_until
 
 DEADLINE_S = 60.0
 

@@ -15,14 +15,14 @@ from typing import Any
 import pytest
 
 from discovery.daemon import Daemon
-from discovery.etcd import remote
+from discovery.etcd import tls_listener
 from discovery.etcd.access import CONTROLLER, NOBODY, READ_ONLY, role_of
 from discovery.store.operations import CompareClause, DeleteRequest, PutRequest, RangeRequest, Refused, Step, TxnRequest
-from discovery.wire.contexts import client_context
 from discovery.wire.errors import Unavailable
-from hostd.node.authority import Authority
+from discovery.wire.tls.contexts import client_context
+from hostd.node.ca import Authority
 from tests.discovery.conftest import DEADLINE_S, running
-from tests.web import UNCHECKED, Session
+from tests.support.web import UNCHECKED, Session
 
 
 def b64(text: str) -> str:
@@ -70,9 +70,9 @@ class Client:
 async def api(tmp_path: Path) -> AsyncIterator[Remote]:
     authority = Authority.ensure(tmp_path)
     (tmp_path / "server.pem").write_bytes(authority.server(["127.0.0.1"]))
-    where = remote.Listening("127.0.0.1", 0, tmp_path / "ca.pem", tmp_path / "server.pem")
+    where = tls_listener.Listening("127.0.0.1", 0, tmp_path / "ca.pem", tmp_path / "server.pem")
     async with running(tmp_path / "state") as daemon:
-        async with remote.listen(where, daemon.application, daemon.front) as port:
+        async with tls_listener.listen(where, daemon.application, daemon.front) as port:
             yield Remote(tmp_path, authority, port, daemon)
 
 
@@ -175,24 +175,29 @@ async def test_a_certificate_of_a_grant_counts_as_long_as_the_store_has_it(api: 
 
 
 async def test_a_port_that_is_taken_does_not_keep_the_store_away(api: Remote) -> None:
-    member, where = api.daemon.member, remote.Listening("127.0.0.1", api.port, api.folder / "no", api.folder / "no")
+    member, where = (
+        api.daemon.member,
+        tls_listener.Listening("127.0.0.1", api.port, api.folder / "no", api.folder / "no"),
+    )
     async with asyncio.TaskGroup() as tasks:
-        keeping = tasks.create_task(remote.keep_listening(where, api.daemon.application, api.daemon.front, member))
+        keeping = tasks.create_task(
+            tls_listener.keep_listening(where, api.daemon.application, api.daemon.front, member)
+        )
         assert await api.client(role="controller").status(PUT, {"key": b64("a")}) == 200
         with pytest.raises(Unavailable):
-            async with remote.listen(replace(where, port=0), api.daemon.application, api.daemon.front):
+            async with tls_listener.listen(replace(where, port=0), api.daemon.application, api.daemon.front):
                 pass
-        taken = remote.Listening("127.0.0.1", api.port, api.folder / "ca.pem", api.folder / "server.pem")
+        taken = tls_listener.Listening("127.0.0.1", api.port, api.folder / "ca.pem", api.folder / "server.pem")
         with pytest.raises(Unavailable, match="cannot listen"):
-            async with remote.listen(taken, api.daemon.application, api.daemon.front):
+            async with tls_listener.listen(taken, api.daemon.application, api.daemon.front):
                 pass
         assert not keeping.done()
         keeping.cancel()
 
 
 async def test_another_authority_counts_once_its_file_is_there(api: Remote) -> None:
-    where = remote.Listening("127.0.0.1", 0, api.folder / "ca.pem", api.folder / "server.pem")
-    async with remote.listen(where, api.daemon.application, api.daemon.front) as api.port:
+    where = tls_listener.Listening("127.0.0.1", 0, api.folder / "ca.pem", api.folder / "server.pem")
+    async with tls_listener.listen(where, api.daemon.application, api.daemon.front) as api.port:
         old = api.context(role="host")
         api.authority = Authority.ensure(api.folder, is_fresh=True)
         (api.folder / "server.pem").write_bytes(api.authority.server(["127.0.0.1"]))
@@ -209,8 +214,11 @@ async def test_another_authority_counts_once_its_file_is_there(api: Remote) -> N
 async def test_dropping_a_ca_closes_only_its_connections(api: Remote) -> None:
     ca, old, new = api.folder / "ca.pem", api.authority, Authority.make()
     ca.write_bytes(old.trusted + new.trusted)
-    where = remote.Listening("127.0.0.1", 0, ca, api.folder / "server.pem")
-    async with remote.listen(where, api.daemon.application, api.daemon.front) as port, asyncio.timeout(DEADLINE_S):
+    where = tls_listener.Listening("127.0.0.1", 0, ca, api.folder / "server.pem")
+    async with (
+        tls_listener.listen(where, api.daemon.application, api.daemon.front) as port,
+        asyncio.timeout(DEADLINE_S),
+    ):
         links = []
         for authority in (old, new):
             context = api.context(role="host", authority=authority)
@@ -239,8 +247,8 @@ async def test_a_stranger_is_not_let_in(api: Remote) -> None:
 
 
 async def test_a_renewed_certificate_counts_from_the_next_handshake_on(api: Remote) -> None:
-    where = remote.Listening("127.0.0.1", 0, api.folder / "ca.pem", api.folder / "server.pem")
-    async with remote.listen(where, api.daemon.application, api.daemon.front) as port:
+    where = tls_listener.Listening("127.0.0.1", 0, api.folder / "ca.pem", api.folder / "server.pem")
+    async with tls_listener.listen(where, api.daemon.application, api.daemon.front) as port:
         first = await _serial(port, api.context(role="host"))
         (api.folder / "server.pem").write_bytes(api.authority.server(["127.0.0.1"]))
         async with asyncio.timeout(DEADLINE_S):
@@ -257,11 +265,11 @@ async def _serial(port: int, context: ssl.SSLContext) -> str:
 
 
 async def test_a_member_tells_clients_where_it_answers(api: Remote) -> None:
-    await remote.announce(api.daemon.member, "https://127.0.0.1:1")
+    await tls_listener.announce(api.daemon.member, "https://127.0.0.1:1")
     _, answer = await api.client(role="read-only")("/v3/cluster/member/list", {})
     assert answer["members"][0]["clientURLs"] == ["https://127.0.0.1:1"]
     revision = api.daemon.member.state.revision
-    await remote.announce(api.daemon.member, "https://127.0.0.1:1")
+    await tls_listener.announce(api.daemon.member, "https://127.0.0.1:1")
     assert api.daemon.member.state.revision == revision
 
 

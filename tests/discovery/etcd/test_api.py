@@ -13,9 +13,9 @@ import pytest
 from discovery import client
 from discovery.daemon import Daemon
 from discovery.types import Put
-from discovery.wire import serve
+from discovery.wire.http import server as serve
 from tests.discovery.conftest import DEADLINE_S
-from tests.web import Session
+from tests.support.web import Session
 
 
 def b64(text: str) -> str:

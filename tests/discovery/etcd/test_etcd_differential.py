@@ -19,9 +19,9 @@ from typing import Any
 
 import pytest
 
-from discovery.wire import serve
+from discovery.wire.http import server as serve
 from tests.discovery.conftest import DEADLINE_S, running
-from tests.web import Session
+from tests.support.web import Session
 
 Json = dict[str, Any]
 Request = tuple[str, Any]

@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 from discovery.daemon import Daemon
-from discovery.raft.membership import Cluster
-from discovery.wire import serve
-from hostd.node.authority import Authority
+from discovery.raft.membership.config import Cluster
+from discovery.wire.http import server as serve
+from hostd.node.ca import Authority
 from tests.discovery.members import certify, free_ports
-from tests.web import Session
+from tests.support.web import Session
 
 DEADLINE_S = 60.0
 NAMES = ("a", "b", "c")

@@ -13,7 +13,7 @@ import pytest
 
 from discovery.daemon import Daemon
 from discovery.etcd import lane
-from discovery.wire import serve
+from discovery.wire.http import server as serve
 from tests.discovery.conftest import DEADLINE_S, running
 
 PUT = b'{"key":"YQ==","value":"MQ=="}'

@@ -25,9 +25,9 @@ from typing import Any
 
 import pytest
 
-from discovery.wire.blocking import BlockingCaller
 from discovery.wire.errors import ServiceError
-from hostd.node.authority import Authority
+from discovery.wire.http.sync_client import BlockingCaller
+from hostd.node.ca import Authority
 from tests.discovery.conftest import Process
 from tests.discovery.etcd.test_etcd_differential import free_ports
 

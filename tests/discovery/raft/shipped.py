@@ -11,11 +11,11 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from discovery.raft import membership
 from discovery.raft.core import Core
-from discovery.raft.journal import Journal
-from discovery.raft.membership import Membership, Peer, Timing
-from discovery.raft.peerwire import Append, AppendReply, VoteReply, VoteRequest
+from discovery.raft.membership import config as membership
+from discovery.raft.membership.config import Membership, Peer, Timing
+from discovery.raft.storage.wal import Journal
+from discovery.raft.transport.messages import Append, AppendReply, VoteReply, VoteRequest
 
 TIMING = Timing(heartbeat_s=0.1, election_s=0.5)
 CLUSTER = 7

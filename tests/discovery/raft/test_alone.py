@@ -11,8 +11,8 @@ import pytest
 from discovery.raft import rebuild
 from discovery.raft.leases import Leases
 from discovery.raft.member import Member
-from discovery.raft.membership import Timing
-from discovery.raft.snapshots import Limits
+from discovery.raft.membership.config import Timing
+from discovery.raft.snapshotter import Limits
 from discovery.store.operations import PutRequest, RangeRequest
 from discovery.wire.errors import Conflict
 from tests.discovery.members import DEADLINE_S, Members, free_ports

@@ -12,7 +12,7 @@ import pytest
 
 from discovery.client import Store
 from discovery.wire.errors import ServiceError
-from hostd.node.authority import Authority
+from hostd.node.ca import Authority
 from tests.discovery.conftest import Process
 from tests.discovery.members import certify, free_ports
 

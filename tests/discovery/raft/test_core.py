@@ -15,8 +15,8 @@ import pytest
 
 from discovery.raft import core as cores
 from discovery.raft.core import Contradiction
-from discovery.raft.membership import Membership
-from discovery.raft.peerwire import Append, AppendReply, TimeoutNow, VoteReply, VoteRequest
+from discovery.raft.membership.config import Membership
+from discovery.raft.transport.messages import Append, AppendReply, TimeoutNow, VoteReply, VoteRequest
 from discovery.wire import clock as clocks
 from tests.discovery.members import free_ports
 from tests.discovery.raft.shipped import Clock, Ours, Shipped, library

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from discovery.raft import offline
-from discovery.raft.disk import Disk
-from discovery.raft.frames import Damaged
 from discovery.raft.member import Member
-from discovery.raft.membership import read_identity
-from discovery.raft.snapshots import Limits
+from discovery.raft.membership.config import read_identity
+from discovery.raft.snapshotter import Limits
+from discovery.raft.storage.disk import Disk
+from discovery.raft.storage.frames import Damaged
 from discovery.store.operations import PutRequest, RangeRequest
 from discovery.wire.errors import NotFound, Unavailable
 from tests.discovery.members import DEADLINE_S, Members, members

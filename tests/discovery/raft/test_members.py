@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from discovery.raft import rebuild
-from discovery.raft.disk import Disk
-from discovery.raft.frames import Damaged
 from discovery.raft.leases import Leases
 from discovery.raft.member import Member
-from discovery.raft.peerwire import Change
-from discovery.raft.snapshots import Limits
+from discovery.raft.snapshotter import Limits
+from discovery.raft.storage.disk import Disk
+from discovery.raft.storage.frames import Damaged
+from discovery.raft.transport.messages import Change
 from discovery.store.operations import PutRequest, RangeRequest, Refused
 from discovery.wire.errors import Conflict, DeadlineExceeded, NotLeader, Unavailable
 from tests.discovery.members import DEADLINE_S, Members, free_ports, members

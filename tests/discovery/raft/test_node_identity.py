@@ -11,7 +11,7 @@ import pytest
 
 from discovery.raft import offline
 from discovery.raft.member import Member
-from discovery.raft.peerwire import Change, Join, Propose, ReadIndex, Refusal
+from discovery.raft.transport.messages import Change, Join, Propose, ReadIndex, Refusal
 from discovery.store.operations import PutRequest, RangeRequest
 from discovery.wire.errors import Unavailable
 from tests.discovery.members import DEADLINE_S, free_ports, members

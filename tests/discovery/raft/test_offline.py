@@ -12,14 +12,14 @@ import pytest
 from discovery.client import Store
 from discovery.errors import Compacted
 from discovery.raft import offline
-from discovery.raft.disk import Disk
+from discovery.raft.storage.disk import Disk
 from discovery.store.operations import RangeRequest
 from discovery.types import StoreStatus
-from discovery.wire.blocking import BlockingCaller
 from discovery.wire.errors import Conflict, Invalid, NotFound
+from discovery.wire.http.sync_client import BlockingCaller
 from hostd.cli import main as cli
 from tests.discovery.conftest import Process
-from tests.discovery.follower.test_agent import following, until
+from tests.discovery.proxy.test_agent import following, until
 
 
 @pytest.fixture

@@ -17,15 +17,16 @@ from typing import Any
 import pysyncobj.syncobj
 import pytest
 
-from discovery.raft import proposals, snapshot
+from discovery.raft import proposals
 from discovery.raft.core import MEMBERSHIP
-from discovery.raft.disk import Disk
-from discovery.raft.frames import Damaged
-from discovery.raft.journal import Journal
 from discovery.raft.member import Member
-from discovery.raft.membership import Cluster, Membership, Peer, encode
-from discovery.raft.peerwire import Chunk
-from discovery.raft.snapshots import Limits
+from discovery.raft.membership.config import Cluster, Membership, Peer, encode
+from discovery.raft.snapshotter import Limits
+from discovery.raft.storage import snapshot
+from discovery.raft.storage.disk import Disk
+from discovery.raft.storage.frames import Damaged
+from discovery.raft.storage.wal import Journal
+from discovery.raft.transport.messages import Chunk
 from discovery.store import codec
 from discovery.store.codec import Unreadable
 from discovery.store.operations import (
@@ -40,7 +41,7 @@ from discovery.store.operations import (
 )
 from discovery.store.state import State
 from discovery.wire.errors import Conflict, DeadlineExceeded, Internal, ServiceError, Unavailable
-from hostd.node.authority import Authority
+from hostd.node.ca import Authority
 from tests.discovery.conftest import DEADLINE_S, running
 from tests.discovery.crash.damage import RefusingDisk
 from tests.discovery.members import certify

@@ -17,13 +17,15 @@ from typing import Any
 
 import pytest
 
-from discovery.wire import door, roles, serve
-from discovery.wire.blocking import BlockingCaller
-from discovery.wire.contexts import client_context, server_context
-from discovery.wire.door import Door
+from discovery.wire import acceptor
+from discovery.wire.acceptor import Door
 from discovery.wire.errors import ServiceError, Unauthorized, Unavailable
-from hostd.node.authority import Authority
-from hostd.node.remote import authorize_with
+from discovery.wire.http import server as serve
+from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.tls import identity as roles
+from discovery.wire.tls.contexts import client_context, server_context
+from hostd.node.ca import Authority
+from hostd.node.tls_listener import authorize_with
 
 DEADLINE_S = 5.0
 
@@ -206,7 +208,7 @@ def test_hundreds_who_stand_at_the_door_are_in_nobodys_way(server: Server) -> No
             server.ask(bundle)
         closed = 0
         for one in crowd:
-            one.settimeout(door.HANDSHAKE_S + 5)
+            one.settimeout(acceptor.HANDSHAKE_S + 5)
             try:
                 closed += one.recv(1) == b""
             except ConnectionError:
@@ -219,7 +221,7 @@ def test_hundreds_who_stand_at_the_door_are_in_nobodys_way(server: Server) -> No
 async def test_no_more_stand_at_a_door_than_may_however_many_come_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(door, "HANDSHAKE_S", 600.0)
+    monkeypatch.setattr(acceptor, "HANDSHAKE_S", 600.0)
     authority = Authority.make()
     (tmp_path / "ca.pem").write_bytes(authority.certificate.public_bytes(_PEM))
     (tmp_path / "server.pem").write_bytes(authority.server(["127.0.0.1"]))

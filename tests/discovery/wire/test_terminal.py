@@ -27,13 +27,14 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from discovery.wire import attach, serve
-from discovery.wire.blocking import certificate_pin
+from discovery.wire.attach import frames as attach
 from discovery.wire.errors import Conflict, NotFound
+from discovery.wire.http import server as serve
+from discovery.wire.http.sync_client import certificate_pin
 
 CLIENT = """
 import sys
-from discovery.wire.blocking import BlockingCaller
+from discovery.wire.http.sync_client import BlockingCaller
 from discovery.wire.errors import ServiceError
 from discovery.wire.terminal import attach
 try:

@@ -18,13 +18,13 @@ import pytest
 
 from hostd.errors import LaunchFailed
 from hostd.types import ExecSpec, ExecStarted, JobSpec, Layer, VolumeMount
-from rootfs import layertar
-from rootfs.store import Store
+from rootfs.build import layer_tar
+from rootfs.oci.store import Store
 from rootfs.types import ImageConfig
-from tests.hostd.escape.spawner import HOST_ROOT_FD
+from tests.hostd.escape.spawner.daemon import HOST_ROOT_FD
 from tests.hostd.escape.test_escape import is_running, start_weak_daemon
-from tests.hostd.lab import Node, snapshot, wait_until
-from tests.hostd.lab import node as new_node
+from vagrant.lab.node import Node, snapshot, wait_until
+from vagrant.lab.node import node as new_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
@@ -59,7 +59,7 @@ def machine() -> Iterator[Node]:
 def links(machine: Node, name: str, targets: Mapping[str, str | bytes]) -> Layer:
     """Return a layer of symlinks (and, where there are bytes, files), which the node has."""
     path = machine.folder / f"{name}.tar.zst"
-    made = layertar.from_files([(link, target, 0o777) for link, target in targets.items()], path)
+    made = layer_tar.from_files([(link, target, 0o777) for link, target in targets.items()], path)
     Store(machine.state_dir / "images").add_blob(path, made.digest, made.size_bytes)
     return Layer(digest=made.digest, size_bytes=made.size_bytes)
 

@@ -24,8 +24,8 @@ import pytest
 
 from hostd.types import VolumeMount
 from tests.hostd.escape.attempts import ATTEMPTS
-from tests.hostd.lab import Node, sh, snapshot, wait_until
-from tests.hostd.lab import node as new_node
+from vagrant.lab.node import Node, sh, snapshot, wait_until
+from vagrant.lab.node import node as new_node
 
 pytestmark = [
     pytest.mark.needs_root,

@@ -15,9 +15,9 @@ from typing import Any
 import msgspec
 
 from hostd.cli.main import main
-from hostd.runtime import reach
-from hostd.runtime.messages import Spawned, SpawnRequest
-from hostd.runtime.process import ProcessStep
+from hostd.runtime.spawner import connect
+from hostd.runtime.spawner.client import ProcessStep
+from hostd.runtime.spawner.messages import Spawned, SpawnRequest
 from rootfs.mounts import MS_NODEV, MS_NOSUID, MS_RDONLY
 
 Plan = list[list[Any]]
@@ -142,5 +142,5 @@ async def apply(self: ProcessStep, request: SpawnRequest, pipes: Sequence[int] =
 
 if __name__ == "__main__":
     ProcessStep.apply = apply  # type: ignore[method-assign]
-    reach.SCRIPT = Path(__file__).with_name("spawner.py")
+    connect.SCRIPT = Path(__file__).with_name("spawner") / "daemon.py"
     sys.exit(main(["daemon"]))

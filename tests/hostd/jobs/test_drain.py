@@ -8,7 +8,7 @@ import socket
 import time
 
 from hostd.jobs import drain
-from tests.pace import SLOWNESS
+from vagrant.lab.timeouts import SLOWNESS
 
 
 def listener() -> socket.socket:

@@ -10,9 +10,9 @@ import pytest
 
 from hostd.jobs.jobs import Jobs, has_to_restart, restart_delay_s, restarts_after, successor_id, to_forget
 from hostd.jobs.store import Record
-from hostd.runtime.adoption import Living
-from hostd.runtime.messages import Spawned
-from hostd.runtime.network import NetworkState
+from hostd.runtime.network.manager import NetworkState
+from hostd.runtime.spawner.adoption import Living
+from hostd.runtime.spawner.messages import Spawned
 from hostd.types import parse_job_id
 from tests.hostd.jobs.test_store import a_record
 

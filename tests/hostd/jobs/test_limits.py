@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from hostd.runtime.cgroup import find_mounts, open_cgroups
+from hostd.runtime.cgroup.detect import find_mounts, open_cgroups
 from hostd.types import MIB, Resources
-from tests.hostd.lab import Node, up_node, wait_until
+from vagrant.lab.node import Node, up_node, wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 

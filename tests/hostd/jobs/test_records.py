@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from hostd.errors import JobNotFound
-from hostd.jobs.metrics import Counts
+from hostd.host.metrics import Counts
 from hostd.jobs.records import Records
 from hostd.jobs.store import Store
 from hostd.types import Job, JobEvent
 from tests.hostd.jobs.test_store import a_record
-from tests.pace import SLOWNESS
+from vagrant.lab.timeouts import SLOWNESS
 
 
 @pytest.fixture

@@ -14,10 +14,10 @@ import pytest
 from discovery.wire.errors import Unavailable
 from hostd.errors import HostFull
 from hostd.jobs.store import Record, Store
-from hostd.runtime.network import NetworkState
+from hostd.runtime.network.manager import NetworkState
 from hostd.types import Job, JobSpec, Layer, Port, Resources
 from tests.hostd.disk import fill, on_small_disk
-from tests.pace import SLOWNESS
+from vagrant.lab.timeouts import SLOWNESS
 
 
 def a_record(job_id: str, number: int = 1) -> Record:

@@ -16,11 +16,11 @@ from pathlib import Path
 import pytest
 
 from hostd.logs.lines import Joiner
-from hostd.logs.pieces import decode
+from hostd.logs.raw import decode
 from hostd.logs.segments import OUTPUT
 from hostd.types import Job
-from tests.hostd.lab import Node, node, wait_until
-from tests.pace import SLOWNESS
+from vagrant.lab.node import Node, node, wait_until
+from vagrant.lab.timeouts import SLOWNESS
 
 pytestmark = pytest.mark.needs_root
 SEGMENT_BYTES = 4 * 2**20

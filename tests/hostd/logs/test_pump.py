@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from hostd.errors import JobNotRunning
-from hostd.logs.joblog import JobLog
 from hostd.logs.pump import Input, Output
 from hostd.logs.reader import Reader
-from hostd.runtime.messages import Spawned
-from tests.pace import SLOWNESS
+from hostd.logs.writer import JobLog
+from hostd.runtime.spawner.messages import Spawned
+from vagrant.lab.timeouts import SLOWNESS
 
 DEADLINE_S = 10.0 * SLOWNESS
 

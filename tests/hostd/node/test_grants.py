@@ -18,9 +18,9 @@ import msgspec
 import pytest
 
 from discovery.types import KeyValue, Range
-from discovery.wire.blocking import BlockingCaller
-from discovery.wire.contexts import client_context
 from discovery.wire.errors import ServiceError, Unavailable
+from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.tls.contexts import client_context
 from hostd.config import Config, load
 from hostd.errors import InvalidSpec
 from hostd.node import grants
@@ -29,8 +29,8 @@ from hostd.runtime.launch import NoStore
 from hostd.types import BindMount, JobSpec, Layer, SecretFile
 from tests.hostd import faulty_daemon
 from tests.hostd.faulty_daemon import GRANT_POINTS
-from tests.hostd.lab import Node, sh, snapshot, wait_until
-from tests.hostd.lab import node as new_node
+from vagrant.lab.node import Node, sh, snapshot, wait_until
+from vagrant.lab.node import node as new_node
 
 GATEWAY = "100.102.0.1"
 
@@ -130,8 +130,8 @@ def thief(node: Node, bundle: Path) -> Callable[[str], str]:
     """Return what somebody on the host gets with that certificate who asks for a key."""
     script = (
         "import base64, sys\n"
-        "from discovery.wire.blocking import BlockingCaller\n"
-        "from discovery.wire.contexts import client_context\n"
+        "from discovery.wire.http.sync_client import BlockingCaller\n"
+        "from discovery.wire.tls.contexts import client_context\n"
         f"tls = client_context(sys.argv[1], sys.argv[1], open({str(node.state_dir / 'tls' / 'ca.pem')!r}).read())\n"
         f"caller = BlockingCaller('https://{GATEWAY}:1111', timeout_s=20, tls=tls)\n"
         "body = {'key': base64.b64encode(sys.argv[2].encode()).decode()}\n"

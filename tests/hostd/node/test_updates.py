@@ -12,7 +12,7 @@ from discovery.client import Store
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.cli.update import Rollout
 from hostd.config import load
-from hostd.node import identity, program
+from hostd.node import identity, self_update
 from hostd.node.updates import is_needed_for_quorum
 
 ROOT = Path(__file__).parents[3]
@@ -30,14 +30,18 @@ def test_store_restarts_only_if_the_other_voters_have_a_quorum(voters: str, heal
 @pytest.mark.parametrize("id", ["", "..", "../../../etc", "0123456789ab/", "0123456789ab\n"])
 def test_malformed_program_id_never_becomes_a_path(id: str) -> None:
     with pytest.raises(Invalid):
-        program.directory(id)
+        self_update.directory(id)
 
 
 def test_spawner_files_are_the_modules_that_the_spawner_imports() -> None:
-    code = "import sys, hostd.runtime.spawner; print(*(getattr(m, '__file__', None) for m in sys.modules.values()))"
+    code = (
+        "import sys, hostd.runtime.spawner.daemon; print(*(getattr(m, '__file__', None) for m in sys.modules.values()))"
+    )
     printed = subprocess.run([sys.executable, "-S", "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
     files = [Path(name) for name in printed.stdout.split() if not name.endswith("__init__.py")]
-    assert {str(file.relative_to(ROOT)) for file in files if file.is_relative_to(ROOT)} == set(program.SPAWNER_FILES)
+    assert {str(file.relative_to(ROOT)) for file in files if file.is_relative_to(ROOT)} == set(
+        self_update.SPAWNER_FILES
+    )
 
 
 async def test_update_on_a_removed_node_says_that_it_was_removed(tmp_path: Path) -> None:

@@ -1,4 +1,5 @@
-"""Compiles the init of jobs: `python -m tests.hostd.runtime.compiling` prints what `hostd/runtime/init.py` keeps."""
+"""Compiles the init of jobs: `python -m tests.hostd.runtime.compiling` prints what `hostd/runtime/spawner/init.py`
+keeps."""
 
 from __future__ import annotations
 
@@ -9,7 +10,7 @@ import tempfile
 import textwrap
 from pathlib import Path
 
-from hostd.runtime import init
+from hostd.runtime.spawner import init
 
 SOURCE = Path(init.__file__).with_suffix(".c")
 COMPILER: tuple[str, ...] = (

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from hostd.runtime import init
-from hostd.runtime.messages import JOB_NAMESPACES, Exited, Spawned, SpawnRequest
-from hostd.runtime.process import Spawner
+from hostd.runtime.spawner import init
+from hostd.runtime.spawner.client import Spawner
+from hostd.runtime.spawner.messages import JOB_NAMESPACES, Exited, Spawned, SpawnRequest
 from rootfs.mounts import Bind, plan, probe
-from tests.pace import SLOWNESS
+from vagrant.lab.timeouts import SLOWNESS
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 KERNEL = probe()

@@ -11,11 +11,11 @@ import pytest
 
 from discovery.wire.errors import Conflict
 from hostd.errors import JobExists, JobNotFound, LaunchFailed
-from hostd.runtime.messages import ExecRequest, Spawned
-from hostd.runtime.process import Spawner
-from hostd.runtime.seccomp import SeccompCache
+from hostd.runtime.security.seccomp import SeccompCache
+from hostd.runtime.spawner.client import Spawner
+from hostd.runtime.spawner.messages import ExecRequest, Spawned
 from tests.hostd.runtime.isolation import PATH, Isolation, exit_of, read_all, run, spawner_in
-from tests.hostd.runtime.test_spawner import line_of, plain, removed
+from tests.hostd.runtime.spawner.test_daemon import line_of, plain, removed
 
 pytestmark = pytest.mark.needs_root
 CAPABILITIES = ("CHOWN", "KILL", "SETUID", "SETGID")

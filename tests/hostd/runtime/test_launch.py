@@ -17,19 +17,19 @@ import pytest
 from discovery.wire.errors import Unavailable
 from hostd.admission import DEFAULT_CAPABILITIES
 from hostd.errors import InvalidSpec, LaunchFailed, PortTaken, SpawnerUnavailable
-from hostd.runtime.cgroup import open_cgroups
-from hostd.runtime.cgroup_tree import CgroupState
-from hostd.runtime.files import FilesState, FilesStep
+from hostd.runtime.cgroup.detect import open_cgroups
+from hostd.runtime.cgroup.tree import CgroupState
 from hostd.runtime.launch import Launcher, environment, proxy_variables
-from hostd.runtime.messages import Spawned, SpawnRequest
-from hostd.runtime.network import NetworkState, NetworkStep
-from hostd.runtime.process import ProcessStep, Spawner
-from hostd.runtime.seccomp import SeccompCache
+from hostd.runtime.network.manager import NetworkState, NetworkStep
+from hostd.runtime.security.seccomp import SeccompCache
+from hostd.runtime.spawner.client import ProcessStep, Spawner
+from hostd.runtime.spawner.messages import Spawned, SpawnRequest
+from hostd.runtime.storage.manager import FilesState, FilesStep
 from hostd.types import BindMount, JobSpec, Layer, Port, Resources
 from netns.errors import KernelError
-from rootfs.store import Store
+from rootfs.oci.store import Store
 from tests.hostd.runtime.isolation import DEADLINE_S, exit_of, gone, read_all, spawner_in
-from tests.netns import lab
+from tests.netns import topology
 from tests.rootfs import tars
 
 
@@ -247,7 +247,9 @@ def test_the_default_capabilities_are_those_of_containers_common() -> None:
 def picture() -> str:
     """Return what a node could leave behind in the test's own network."""
     rules = subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True, check=True).stdout
-    links = [line.split()[0] for line in lab.ip("-br", "link").splitlines()]  # their states take a moment to settle
+    links = [
+        line.split()[0] for line in topology.ip("-br", "link").splitlines()
+    ]  # their states take a moment to settle
     return rules + str(links)
 
 
@@ -258,7 +260,7 @@ class Real:
         self.spawner = spawner
         self.cgroups = open_cgroups(f"hostd-test-{os.getpid()}")
         self.files = FilesStep(directory / "state")
-        self.network = NetworkStep(lab.config(directory, "testlaunch", nat_backend="nft", netns_pool=1), spawner)
+        self.network = NetworkStep(topology.config(directory, "testlaunch", nat_backend="nft", netns_pool=1), spawner)
         self.launcher = Launcher(
             cgroups=self.cgroups,
             network=self.network,
@@ -287,13 +289,13 @@ class Real:
 
 
 @pytest.fixture
-def outside() -> Iterator[lab.Outside]:
-    with lab.node() as outside:
+def outside() -> Iterator[topology.Outside]:
+    with topology.node() as outside:
         yield outside
 
 
 @pytest.fixture
-async def real(tmp_path: Path, outside: lab.Outside) -> AsyncIterator[Real]:
+async def real(tmp_path: Path, outside: topology.Outside) -> AsyncIterator[Real]:
     before = picture()
     async with spawner_in(tmp_path / "run") as spawner:
         real = Real(tmp_path, spawner)
@@ -316,7 +318,7 @@ async def test_a_real_job_serves_on_its_published_port_and_leaves_nothing(real: 
     launched = await real.launcher.launch(real.spec("web", "/usr/bin/python3", "-Ic", server, ports=(Port(),)))
     assert real.cgroups.pids("web") != ()
     assert await asyncio.to_thread(os.read, launched.fds.stdout_fd, 100) == b"up\n"
-    with socket.create_connection((lab.NODE, launched.network.numbers[0]), DEADLINE_S) as connection:
+    with socket.create_connection((topology.NODE, launched.network.numbers[0]), DEADLINE_S) as connection:
         connection.settimeout(DEADLINE_S)
         assert connection.recv(100) == b"web"
     assert (await exit_of(real.spawner, "web")).status == 0

@@ -16,10 +16,10 @@ import pytest
 from discovery.wire.errors import AlreadyExists, ServiceError
 from hostd.admission import check_secrets
 from hostd.errors import InvalidSpec
-from hostd.runtime import secret_files
+from hostd.runtime.storage import secret_files
 from hostd.types import Job, JobEvent, SecretFile, SignalRequest
-from tests.hostd.lab import Node, wait_until
-from tests.hostd.lab import node as a_node
+from vagrant.lab.node import Node, wait_until
+from vagrant.lab.node import node as a_node
 
 WORD = "hunter2-not-to-be-found-anywhere"
 

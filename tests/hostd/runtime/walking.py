@@ -5,12 +5,12 @@ from __future__ import annotations
 import mmap
 import os
 
-from hostd.runtime.table import ACCEPT, BASE, ERROR, MORE, NO_CALL, RESULT, STORE, WORDS, ZERO
+from hostd.runtime.spawner.syscall_program import ACCEPT, BASE, ERROR, MORE, NO_CALL, RESULT, STORE, WORDS, ZERO
 from netns import syscalls
 
 
 def walk(table_fd: int) -> None:
-    """Make the calls of a table, as `hostd.runtime.seed.CODE` does; returns only if told to go nowhere."""
+    """Make the calls of a table, as `hostd.runtime.spawner.zygote.CODE` does; returns only if told to go nowhere."""
     length = os.fstat(table_fd).st_size
     syscalls.map_at(BASE, length, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, table_fd)
     words = memoryview(mmap.mmap(table_fd, length)).cast("q")

@@ -1,0 +1,422 @@
+"""Keeps a bare git repository for each app on this node, and makes the command lines for git.
+
+Git reads only our configuration and runs only our hook. What a crash has left in a repository (locks, half-received
+objects) is removed at start, when no git is running. What the cluster knows of a repository is in `history`, which
+calls this, as do `receive` and `push`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import re
+import resource
+import secrets
+import shutil
+import sys
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from contextlib import aclosing, suppress
+from pathlib import Path
+
+from buildpack.errors import BuildFailed, PushRefused
+from controller.blobstore.errors import DiskFull
+from discovery.wire.errors import Internal, Invalid, ServiceError
+
+log = logging.getLogger(__name__)
+
+PUSH_BYTES_MAX = 1024**3
+REPOSITORY_BYTES_MAX = 2 * 1024**3
+TREE_ENTRIES_MAX = 200_000
+SOURCE_BYTES_MAX = 4 * 1024**3
+"""Limits for a deployed commit. Trees can share subtrees, so a push of 1 KiB can describe billions of files."""
+LISTING_BYTES_MAX = 64 * 1024**2
+OUTPUT_BYTES_MAX = 16 * 1024**2
+"""How much output of one git command is held in memory."""
+GIT_MEMORY_BYTES_MAX = 384 * 1024**2
+REFS_MAX = 5000
+RESERVED_INODES = 10_000
+SILENCE_S = 300
+CHUNK_BYTES = 256 * 1024
+END_OF_OPTIONS = "--end-of-options"
+"""Precedes every revision on a command line, so that git never reads one as an option (gitcli(7))."""
+HOOK = Path(__file__).with_name("hook.py")
+_SMALLER = "remove generated files and dependencies from the commit, then push again"
+_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
+HARMLESS = (
+    "badDate",
+    "badDateOverflow",
+    "badEmail",
+    "badName",
+    "badTimezone",
+    "missingEmail",
+    "missingNameBeforeEmail",
+    "missingSpaceBeforeDate",
+    "missingSpaceBeforeEmail",
+    "multipleAuthors",
+    "zeroPaddedDate",
+    "zeroPaddedFilemode",
+)
+"""Mistakes in the history of old projects (git-fsck(1), FSCK MESSAGES) that only a new history could repair."""
+QUARANTINE = ("GIT_DIR", "GIT_OBJECT_DIRECTORY", "GIT_ALTERNATE_OBJECT_DIRECTORIES", "GIT_SHALLOW_FILE")
+"""What shows git the objects of a push that is not accepted yet."""
+_LOW_MEMORY = {
+    "core.bigFileThreshold": "32m",
+    "core.deltaBaseCacheLimit": "32m",
+    "pack.deltaCacheSize": "32m",
+    "pack.windowMemory": "64m",
+    "pack.threads": "1",
+}
+"""Keeps git below `GIT_MEMORY_BYTES_MAX` on ordinary repositories (git-config(1))."""
+
+
+def git_environment() -> dict[str, str]:
+    """Return the environment of every git that we start."""
+    return {
+        "PATH": os.environ.get("PATH", "/usr/local/bin:/usr/bin:/bin"),
+        "HOME": "/nonexistent",
+        "LANG": "C.UTF-8",
+        "GIT_CONFIG_NOSYSTEM": "1",
+        "GIT_CONFIG_GLOBAL": "/dev/null",
+        "GIT_TERMINAL_PROMPT": "0",
+        "GIT_NO_REPLACE_OBJECTS": "1",  # a pushed refs/replace/ must not change a commit after it was checked
+        "GIT_CONFIG_COUNT": str(len(_LOW_MEMORY)),
+        **{f"GIT_CONFIG_KEY_{n}": name for n, name in enumerate(_LOW_MEMORY)},
+        **{f"GIT_CONFIG_VALUE_{n}": value for n, value in enumerate(_LOW_MEMORY.values())},
+    }
+
+
+def limit_memory(pid: int) -> None:
+    """Limit the heap of a git process and its future children, so that it fails before the whole job runs out."""
+    with suppress(ProcessLookupError):
+        resource.prlimit(pid, resource.RLIMIT_DATA, (GIT_MEMORY_BYTES_MAX, GIT_MEMORY_BYTES_MAX))
+
+
+def _size_bytes(folder: Path) -> int:
+    total = 0
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with suppress(FileNotFoundError):  # git gc may run in the background
+                total += Path(parent, name).stat().st_size
+    return total
+
+
+class Repositories:
+    """The folder of repositories, and the folder with our hook."""
+
+    def __init__(self, folder: Path, hooks: Path, *, reserve_bytes: int) -> None:
+        self.folder = folder
+        self.hooks = hooks
+        self._reserve_bytes = reserve_bytes
+
+    def open(self, *, may_have_crashed: bool = True) -> None:
+        """Make the folders, write the hook, and clean up after a crash."""
+        self.folder.mkdir(parents=True, exist_ok=True)
+        self.hooks.mkdir(parents=True, exist_ok=True)
+        hook = self.hooks / "pre-receive"
+        hook.write_text(f'#!/bin/sh\nexec "{sys.executable}" -SIE "{HOOK}"\n', encoding="utf-8")
+        hook.chmod(0o755)
+        if not may_have_crashed:
+            return
+        for repository in self.folder.iterdir():
+            if not repository.name.endswith(".git"):
+                shutil.rmtree(repository, ignore_errors=True)
+                continue
+            for leftover in (*repository.glob("objects/*incoming-*"), *repository.rglob("*.lock")):
+                shutil.rmtree(leftover) if leftover.is_dir() else leftover.unlink()
+
+    def check_space(self) -> None:
+        """Raise `DiskFull` when another push might not fit."""
+        status = os.statvfs(self.folder)
+        free = status.f_bavail * status.f_frsize
+        if free < self._reserve_bytes:
+            raise DiskFull(
+                f"the disk of the git server is full ({free // 1024**2} MiB left)",
+                hint="free space on the host, then push again",
+            )
+        if status.f_files and status.f_favail < RESERVED_INODES:  # btrfs counts none
+            raise DiskFull(
+                f"the disk of the git server can take few more files ({status.f_favail} inodes left)",
+                hint="remove files on the host, then push again",
+            )
+
+    async def refs(self, repository: Path) -> dict[str, str]:
+        """Return what each branch and tag points to, and the branch that a clone checks out as `HEAD`."""
+        lines = (await self._git("for-each-ref", "--format=%(refname) %(objectname)", cwd=repository)).splitlines()
+        head = (repository / "HEAD").read_text("utf-8").removeprefix("ref:").strip()  # gitrepository-layout(5)
+        return {"HEAD": head} | dict(line.split(" ", 1) for line in lines)
+
+    async def refs_after(
+        self, repository: Path, updates: Sequence[str], quarantine: Mapping[str, str]
+    ) -> dict[str, str]:
+        """Return what `refs` will be after a push (lines of `OLD NEW REF`).
+
+        Raises `PushRefused`: there would be too many, and not fewer than before; or git could not set them all.
+        """
+        before = await self.refs(repository)
+        after = dict(before)
+        for _, new, ref in (update.split(" ", 2) for update in updates):
+            after.pop(ref, None)
+            if new.strip("0"):
+                after[ref] = new
+        if len(after) > max(REFS_MAX + 1, len(before)):
+            raise PushRefused(
+                f"the repository would have {len(after) - 1} branches and tags, {REFS_MAX} are allowed",
+                hint="to deploy, one is enough: git push flynn main; to remove another with it: main :refs/tags/OLD",
+            )
+        steps = [f"update {ref} {new} {old}" for old, new, ref in (update.split(" ", 2) for update in updates)]
+        rehearsal = "\n".join(["start", *steps, "prepare", "abort", ""])
+        try:
+            await self._git("update-ref", "--stdin", cwd=repository, given=rehearsal, more=quarantine)
+        except Internal as error:
+            raise PushRefused(f"git cannot set these branches and tags: {error.message}") from error
+        return after
+
+    async def check_commit(
+        self, repository: Path, commit: str, updates: Sequence[str], quarantine: Mapping[str, str]
+    ) -> None:
+        """Raise `PushRefused` if the object to deploy is no commit, or the push comes from a clone without history."""
+        kind = await self._git("cat-file", "-t", END_OF_OPTIONS, commit, cwd=repository, more=quarantine)
+        if kind.strip() == "tag":
+            tag = await self._git("cat-file", END_OF_OPTIONS, "tag", commit, cwd=repository, more=quarantine)
+            name = next(line.removeprefix("tag ") for line in tag.splitlines() if line.startswith("tag "))
+            raise PushRefused(
+                f"{name} is a tag with a message, and a branch needs a commit",
+                hint=f"push the one that it stands for: git push flynn '{name}^{{commit}}:main'",
+            )
+        if cut := quarantine.get("GIT_SHALLOW_FILE"):
+            ids = {update.split(" ")[1] for update in updates} - {"0" * 40}
+            words = ("rev-list", "--stdin", "--not", "--all")
+            new = await self._git(*words, cwd=repository, given="".join(f"{id}\n" for id in ids), more=quarantine)
+            if set(new.split()) & set((repository / cut).read_text("ascii").split()):
+                raise PushRefused(
+                    "this clone lacks older commits (it is shallow)",
+                    hint="git fetch --unshallow, then push again; GitHub's checkout action: fetch-depth: 0",
+                )
+
+    async def check_size(self, repository: Path) -> None:
+        """Raise `PushRefused` if the repository is too large, including the objects of the push in progress."""
+        if (size_bytes := await asyncio.to_thread(_size_bytes, repository)) > REPOSITORY_BYTES_MAX:
+            raise PushRefused(
+                f"the repository would take {size_bytes // 1024**2} MiB; "
+                f"the limit is {REPOSITORY_BYTES_MAX // 1024**2} MiB",
+                hint="move large files to Git LFS, run `flynn repository reset`, and push the smaller history",
+            )
+
+    async def check_tree(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> None:
+        """Raise `PushRefused` if a commit has too many files and directories, or its files are too large."""
+        count = total_bytes = 0
+        async with aclosing(self._entries(repository, commit, quarantine)) as entries:
+            async for _, size_bytes in entries:
+                count, total_bytes = count + 1, total_bytes + size_bytes
+                if count > TREE_ENTRIES_MAX:
+                    raise PushRefused(
+                        f"the commit has more than {TREE_ENTRIES_MAX} files and directories", hint=_SMALLER
+                    )
+                if total_bytes > SOURCE_BYTES_MAX:
+                    raise PushRefused(f"the commit's files exceed {SOURCE_BYTES_MAX // 1024**2} MiB", hint=_SMALLER)
+
+    async def _entries(
+        self, repository: Path, commit: str, quarantine: Mapping[str, str]
+    ) -> AsyncGenerator[tuple[bytes, int], None]:
+        """Yield the path and size in bytes of each file and directory of a commit. Raises `PushRefused`."""
+        words = ("ls-tree", "-r", "-t", "-l", "-z", END_OF_OPTIONS, commit)
+        rest = b""
+        async with aclosing(
+            self._stream(*words, cwd=repository, more=quarantine, bytes_max=LISTING_BYTES_MAX)
+        ) as chunks:
+            async for chunk in chunks:
+                *lines, rest = (rest + chunk).split(b"\0")
+                if len(rest) > CHUNK_BYTES:
+                    raise PushRefused("the commit has a path that is too long", hint=_SMALLER)
+                for line in lines:
+                    details, _, path = line.partition(b"\t")
+                    size = details.split()[-1]
+                    yield path, int(size) if size.isdigit() else 0
+
+    async def submodules(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> str:
+        """Return the commits of other repositories that a commit has as folders, in lines of `git ls-tree`."""
+        folders = await self._git("ls-tree", "-r", "-d", END_OF_OPTIONS, commit, cwd=repository, more=quarantine)
+        return "".join(line for line in folders.splitlines(keepends=True) if line.startswith("160000 "))
+
+    async def pack_refs(self, repository: Path) -> None:
+        """Write all branches and tags into one file, instead of a file and folders each."""
+        try:
+            await self._git("pack-refs", "--all", cwd=repository)
+        except ServiceError as error:  # they stay as they are, until the next push
+            log.warning("refs of %s: %s", repository.name, error.message)
+
+    def path(self, app_id: str) -> Path:
+        """Return where an app's repository is. Raises `Invalid`: the id cannot be a folder's name."""
+        if not _ID.fullmatch(app_id):
+            raise Invalid(f"app id {app_id[:80]!r}")
+        return self.folder / f"{app_id}.git"
+
+    async def prepare(self, app_id: str) -> Path:
+        """Return the app's repository, made if there is none."""
+        repository = self.path(app_id)
+        if not repository.is_dir():
+            fresh = self.folder / f"new-{secrets.token_hex(8)}"
+            await self._git("init", "--quiet", "--bare", "--template=", "--initial-branch=master", str(fresh))
+            fresh.rename(repository)
+        return repository
+
+    def ids(self) -> list[str]:
+        """Return the ids of the apps that have a repository."""
+        return sorted(path.name.removesuffix(".git") for path in self.folder.glob("*.git"))
+
+    async def remove(self, app_id: str) -> None:
+        """Remove an app's repository."""
+        gone = self.folder / f"gone-{secrets.token_hex(8)}"
+        (self.folder / f"{app_id}.git").rename(gone)
+        await asyncio.to_thread(shutil.rmtree, gone)
+
+    def receive_command(self, repository: Path) -> list[str]:
+        """Return the command line that takes a push, through our hook."""
+        settings = {
+            "core.hooksPath": str(self.hooks),
+            "receive.maxInputSize": str(PUSH_BYTES_MAX),
+            "receive.unpackLimit": "1",  # a pack, not a file for each object
+            "receive.fsckObjects": "true",
+            **{f"receive.fsck.{finding}": "ignore" for finding in HARMLESS},
+            "receive.shallowUpdate": "true",  # so that the hook sees what is cut off
+            "receive.denyDeletes": "false",
+            "receive.denyNonFastForwards": "false",
+            "receive.autogc": "true",
+            "receive.advertisePushOptions": "true",
+            "gc.autoDetach": "true",
+        }
+        options = [part for name, value in settings.items() for part in ("-c", f"{name}={value}")]
+        return ["git", *options, "receive-pack", str(repository)]
+
+    def upload_command(self, repository: Path) -> list[str]:
+        """Return the command line that serves a clone or fetch."""
+        options = ["-c", f"core.hooksPath={self.hooks / 'none'}"]
+        return ["git", *options, "upload-pack", "--strict", f"--timeout={SILENCE_S}", str(repository)]
+
+    async def are_same(
+        self, repository: Path, old: str, new: str, paths: Sequence[str], quarantine: Mapping[str, str]
+    ) -> bool:
+        """Tell whether two commits have the same files at some pathspecs, or everywhere; not if the old one is gone."""
+        with suppress(Internal):
+            words = ("diff-tree", "-r", END_OF_OPTIONS, old, new, "--", *paths)
+            return not await self._git(*words, cwd=repository, more=quarantine)
+        return False
+
+    async def has_same_large_files(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> bool:
+        """Tell whether a commit has the pointers of Git LFS that the last push had, wherever they are."""
+        with suppress(Internal):  # there was none
+            words = ("diff-tree", "-r", "--text", "-G^oid sha256:", END_OF_OPTIONS, "HEAD", commit)
+            return not await self._git(*words, cwd=repository, more=quarantine)
+        return False
+
+    def archive(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> AsyncIterator[bytes]:
+        """Yield a tar of a commit's files, also of one that is not accepted yet."""
+        # `check_tree` is not enough: attributes such as export-subst make files grow. Tar headers need room too.
+        bytes_max = SOURCE_BYTES_MAX + 2048 * TREE_ENTRIES_MAX
+        words = ("archive", "--format=tar", END_OF_OPTIONS, commit)
+        return self._stream(*words, cwd=repository, more=quarantine, bytes_max=bytes_max)
+
+    async def has_dockerfile(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> bool:
+        """Tell whether a commit has a Dockerfile in any folder, also one that is not accepted yet."""
+        async with aclosing(self._entries(repository, commit, quarantine)) as entries:
+            async for path, size_bytes in entries:
+                if size_bytes and path.rpartition(b"/")[2] == b"Dockerfile":
+                    return True
+        return False
+
+    async def bundle(
+        self, repository: Path, refs: Mapping[str, str], known: Mapping[str, str], quarantine: Mapping[str, str]
+    ) -> AsyncIterator[bytes]:
+        """Yield a git bundle of all `refs`, without the objects of whoever has those that are `known`.
+
+        `git bundle` would leave out refs that are known, and sees none that are not accepted yet.
+        """
+        named = [f"{id} {ref}" for ref, id in refs.items() if ref != "HEAD"]
+        yield "\n".join(["# v2 git bundle", *named, "", ""]).encode()
+        wanted = {id for ref, id in refs.items() if ref != "HEAD"}
+        had = {f"^{id}" for ref, id in known.items() if ref != "HEAD"}
+        words = ("pack-objects", "--revs", "--thin", "--delta-base-offset", "--stdout", "-q")
+        given = "\n".join([*wanted, *had, ""])
+        async for chunk in self._stream(*words, cwd=repository, more=quarantine, given=given):
+            yield chunk
+
+    async def take(self, repository: Path, bundle: Path) -> None:
+        """Make all branches and tags what a bundle says."""
+        words = ("--quiet", "--prune", "--no-write-fetch-head", END_OF_OPTIONS, str(bundle), "+refs/*:refs/*")
+        await self._git("fetch", *words, cwd=repository)
+
+    async def point_head(self, repository: Path, ref: str) -> None:
+        """Make the deployed branch the one that a clone checks out."""
+        await self._git("symbolic-ref", END_OF_OPTIONS, "HEAD", ref, cwd=repository)
+
+    async def _stream(
+        self, *arguments: str, cwd: Path, more: Mapping[str, str], given: str = "", bytes_max: int | None = None
+    ) -> AsyncGenerator[bytes, None]:
+        """Run git with `given` as its input, and yield what it writes. Raises `PushRefused` beyond `bytes_max`."""
+        process = await asyncio.create_subprocess_exec(
+            "git",
+            *arguments,
+            cwd=cwd,
+            env={**git_environment(), **more},
+            start_new_session=True,  # it ends when we say so, not when the job is asked to stop
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.DEVNULL,
+        )
+        assert process.stdin is not None
+        assert process.stdout is not None
+        limit_memory(process.pid)
+        total_bytes = 0
+        try:
+            process.stdin.write(given.encode())
+            process.stdin.close()
+            while chunk := await process.stdout.read(CHUNK_BYTES):
+                total_bytes += len(chunk)
+                if bytes_max is not None and total_bytes > bytes_max:
+                    message = f"the commit is too large: git {arguments[0]} wrote more than {bytes_max // 1024**2} MiB"
+                    raise PushRefused(message, hint=_SMALLER)
+                yield chunk
+            if await process.wait() != 0:
+                raise BuildFailed(f"git {arguments[0]} failed: the commit cannot be read")
+        finally:
+            if process.returncode is None:
+                process.kill()
+                await process.communicate()  # asyncio sees the end of a process only after its pipe was read
+
+    async def _git(
+        self, *arguments: str, cwd: Path | None = None, given: str = "", more: Mapping[str, str] = {}
+    ) -> str:
+        process = await asyncio.create_subprocess_exec(
+            "git",
+            *arguments,
+            cwd=cwd,
+            env={**git_environment(), **more},
+            start_new_session=True,  # it ends when we say so, not when the job is asked to stop
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.PIPE,
+        )
+        assert process.stdin is not None
+        limit_memory(process.pid)
+
+        async def read(stream: asyncio.StreamReader | None) -> bytearray:
+            data = bytearray()
+            while stream and (chunk := await stream.read(CHUNK_BYTES)):
+                if len(data) <= OUTPUT_BYTES_MAX:
+                    data += chunk
+                elif process.returncode is None:
+                    process.kill()
+            return data
+
+        process.stdin.write(given.encode())
+        process.stdin.close()
+        output, complaint, _ = await asyncio.gather(read(process.stdout), read(process.stderr), process.wait())
+        if len(output) > OUTPUT_BYTES_MAX:
+            raise Internal(f"git {arguments[0]} wrote more than {OUTPUT_BYTES_MAX // 1024**2} MiB")
+        if process.returncode != 0:
+            text = complaint.decode("utf-8", "replace").strip()
+            if "No space left" in text:
+                raise DiskFull("the disk of the git server is full", hint="free space on the host, then push again")
+            raise Internal(f"git {arguments[0]} failed: {text[-300:]}")
+        return output.decode("utf-8", "replace")

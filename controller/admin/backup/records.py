@@ -1,0 +1,53 @@
+"""Read the store records in a backup, and adapt them to the cluster that they are restored on."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Iterator
+
+import msgspec
+
+from controller.admin.backup.save import Record
+from controller.admin.bootstrap.actions import PREFIX
+from controller.state import keyspace
+from controller.state.store import encode
+from controller.types import Artifact
+from discovery.wire.errors import NotFound
+from hostd.client import HostClient
+from hostd.types import VolumeRecord
+
+IMAGE_PREFIX = f"{PREFIX}artifact-"
+Contents = Iterator[tuple[str, Iterator[bytes]]]
+
+
+def read_records(contents: Contents) -> list[Record]:
+    """Consume the first entry of `archive.contents`, which holds the store's keys."""
+    _, pieces = next(contents)
+    return [msgspec.json.decode(line, type=Record) for line in b"".join(pieces).splitlines()]
+
+
+def platform_images(records: Iterable[Record]) -> set[str]:
+    """Return the keys of the artifacts that the bootstrap created for the platform's images."""
+    made = (record.value for record in records if record.key.startswith(IMAGE_PREFIX))
+    return {keyspace.artifact(msgspec.json.decode(value)["id"]) for value in made}
+
+
+async def with_local_image(host: HostClient, value: bytes) -> bytes:
+    """Return an encoded image artifact with the layers of the host's image of the same name, if it has one."""
+    artifact = msgspec.json.decode(value, type=Artifact)
+    try:
+        image = await host.image(artifact.meta["image"])
+    except NotFound:
+        return value
+    return encode(msgspec.structs.replace(artifact, layers=image.layers, config=image.config))
+
+
+def as_missing(volume: VolumeRecord) -> VolumeRecord:
+    """Return the record for a volume that a backup lacks. It keeps its ID, so the original is used if it turns up."""
+    return msgspec.structs.replace(volume, state="missing", move=None, error="", obsolete={})
+
+
+async def as_body(pieces: Iterator[bytes]) -> AsyncIterator[bytes]:
+    """Yield the pieces of an archive entry as a request body."""
+    for piece in pieces:
+        if piece:
+            yield piece

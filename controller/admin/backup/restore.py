@@ -1,0 +1,212 @@
+"""`hostd restore`: makes a fresh cluster, of any size, what a backup holds.
+
+The file is read once to its end before anything is changed. Then the platform gets the old cluster's keys, so that
+people's `flynn` and git go on as before, and runs on with the images of this one. Apps are recorded, their volumes and
+blobs come back, and only then is the store told how many jobs they want. So nothing runs without its data, and a
+restore that was interrupted can be begun again.
+
+Example: hostd restore /root/cluster.tar.zst
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import msgspec
+
+from controller.admin import rootcommand
+from controller.admin.backup import archive
+from controller.admin.backup.blobs import Blobs
+from controller.admin.backup.records import (
+    IMAGE_PREFIX,
+    as_body,
+    as_missing,
+    platform_images,
+    read_records,
+    with_local_image,
+)
+from controller.admin.backup.restore_app import restore_app
+from controller.admin.backup.save import Record, volumes_of
+from controller.admin.bootstrap.actions import PREFIX, Inception
+from controller.admin.bootstrap.command import MANIFEST, Printer, bootstrap, read_file
+from controller.admin.bootstrap.steps import SecretStep
+from controller.admin.rootcommand import Sockets, say
+from controller.admin.rotate import UNFINISHED, configure_clis
+from controller.scheduler.volumes import new_volume_id
+from controller.state import keyspace
+from controller.state.store import ControllerStore, encode
+from controller.state.validation import is_system
+from discovery.wire.errors import Conflict
+from hostd.client import Nodes
+from hostd.types import VolumeRecord
+from router.client import Routes
+
+MARK = f"{PREFIX}restoring"
+"""Names the backup whose restore has begun and not ended."""
+_JOBS = (keyspace.FORMATIONS, keyspace.DEPLOYMENTS, keyspace.SCHEDULES)
+_LOOK_S = 0.5
+
+
+class Restore:
+    """One restore, on the host with these sockets."""
+
+    def __init__(self, sockets: Sockets) -> None:
+        self._sockets = sockets
+        self._store = sockets.store
+        self._records = ControllerStore(sockets.store)
+        self._routes = Routes(sockets.store)
+
+    async def make_room(self, backup_id: str, records: Sequence[Record], *, may_remove: bool) -> None:
+        """Remove the apps that are there, which only an earlier try may have left. Raises `Conflict`."""
+        mark = await self._store.get(MARK)
+        apps = [app for app in await self._records.apps() if not is_system(app)]
+        if apps and not may_remove and (mark is None or mark.value.decode() != backup_id):
+            names = ", ".join(app.name for app in apps[:5])
+            raise Conflict(
+                f"this cluster has {len(apps)} apps: {names}",
+                hint="restore on a fresh one, restore one app with --app, or remove them and their data: --remove-apps",
+            )
+        if not may_remove:
+            await self._spare_originals(records)
+        for app in apps:
+            await self._records.delete_app(app)
+            await self._routes.remove_owned(app.id)
+        if apps:
+            say("Waiting until nothing is left of the apps that were here")
+        while (await self._store.range(keyspace.DELETED)).items:
+            await asyncio.sleep(_LOOK_S)
+        await self._store.put(MARK, backup_id.encode())
+
+    async def _spare_originals(self, records: Sequence[Record]) -> None:
+        """Drop the records that still have the backup's volume IDs, so that deleting their apps leaves the data.
+
+        A machine of the old cluster may have joined with these volumes, and they are newer than the backup.
+        """
+        for saved in volumes_of(records).values():
+            current = (await self._records.volumes(saved.app_id)).get(f"{saved.app_id}.{saved.name}")
+            if current and current.id == saved.id:
+                await self._store.delete(keyspace.volume(saved.app_id, saved.name))
+
+    async def take_over(self, records: Sequence[Record], *, has_new_keys: bool = False) -> None:
+        """Start the platform with the old cluster's domain, and with its keys and certificate or with new ones."""
+        steps = read_file(MANIFEST).steps if has_new_keys else ()
+        replaced = {PREFIX + step.id for step in steps if isinstance(step, SecretStep)}
+        inception = await Inception.open(self._sockets)
+        controller = await inception.app("controller")
+        await inception.stop_all(controller.id)  # they only listen to the key that they were started with
+        await Nodes(self._store).new_generation()
+        await self._routes.remove_owned(controller.id)  # one has the certificate
+        for record in records:
+            if record.key.startswith(PREFIX) and not record.key.startswith((IMAGE_PREFIX, MARK, *replaced)):
+                await self._store.put(record.key, record.value)
+        for key in replaced:  # this cluster's own keys may be the backup's too, so the bootstrap generates new ones
+            await self._store.delete(key)
+        await bootstrap(self._sockets.run_dir, "", Printer(is_json=False), manifest=read_file(MANIFEST), has_cli=True)
+
+    async def record(self, records: Sequence[Record]) -> None:
+        """Write what the apps are. What ran in an image of the old platform runs in this one's of the same name."""
+        images = platform_images(records)
+        for record in records:
+            if record.key in images:
+                await self._store.put(record.key, await with_local_image(self._sockets.host, record.value))
+            elif not record.key.startswith((PREFIX, UNFINISHED, keyspace.VOLUMES, *_JOBS)):
+                await self._store.put(record.key, record.value)
+        for volume in volumes_of(records).values():  # an app whose volume the backup lacks must wait for it
+            await self._store.put(keyspace.volume(volume.app_id, volume.name), encode(as_missing(volume)))
+
+    async def fill(self, records: Sequence[Record], contents: Iterator[tuple[str, Iterator[bytes]]]) -> None:
+        """Bring volumes and blobs back. Volumes that were on one node are on one again, for jobs may need several."""
+        hosts = sorted(instance.id for instance in await self._sockets.services.instances("hostd"))
+        blobs = await Blobs.open(self._sockets)
+        homes: dict[str, str] = {}
+        volumes = volumes_of(records)
+        for name, pieces in contents:
+            folder, _, rest = name.partition("/")
+            if folder == "volumes":
+                home = homes.setdefault(volumes[name].host_id, hosts[len(homes) % len(hosts)])
+                volume = await upload_volume(self._sockets, volumes[name], home, pieces)
+                await self._store.put(keyspace.volume(volume.app_id, volume.name), encode(volume))
+                say(f"volume {volume.name} of app {volume.app_name} is on {home}")
+            elif folder == "blobs":
+                await blobs.keep(rest, as_body(pieces))
+
+    async def start(self, records: Sequence[Record]) -> None:
+        """Tell the controller how many jobs the apps want."""
+        for record in records:
+            if record.key.startswith(_JOBS):
+                await self._store.put(record.key, record.value)
+        await self._store.delete(MARK)
+
+
+async def upload_volume(sockets: Sockets, saved: VolumeRecord, host_id: str, pieces: Iterator[bytes]) -> VolumeRecord:
+    """Store a volume of a backup on a host under a new ID, and return its record, which the caller writes."""
+    volume = msgspec.structs.replace(as_missing(saved), id=new_volume_id(), host_id=host_id, state="ready")
+    async with sockets.node(host_id) as host:
+        await host.put_volume(volume.name_on_host, as_body(pieces))
+    return volume
+
+
+async def restore(
+    run_dir: Path, path: Path, *, may_remove: bool, identity: Path | None = None, has_new_keys: bool = False
+) -> None:
+    """Restore a backup. Raises `Invalid` (it is damaged) or `Conflict` (there are apps) before it changes anything."""
+    index = await asyncio.to_thread(archive.check, path, identity)
+    say(f"{path} is whole; {index}" + "".join(f"\nmissing: {what}" for what in index.missing))
+    async with rootcommand.opened(run_dir) as sockets:
+        work = Restore(sockets)
+        with archive.contents(path, identity) as contents:
+            records = read_records(contents)
+            await work.make_room(index.id, records, may_remove=may_remove)
+            await work.take_over(records, has_new_keys=has_new_keys)
+            await work.record(records)
+            await work.fill(records, contents)
+        await work.start(records)
+        if has_new_keys:
+            await configure_clis(sockets)
+    apps = sum(record.key.startswith(keyspace.APPS) for record in records)
+    say(f"Restored {apps} apps, which start now; see: flynn apps")
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command and return its exit status."""
+    made = rootcommand.parser(
+        "restore",
+        "Make this fresh cluster what a backup holds: apps, volumes, repositories, keys.\n"
+        "With --app, restore only that app, on any cluster, and leave everything else as it is.\n"
+        "After an interruption the same command begins again.",
+        example="/root/cluster.tar.zst",
+        statuses="64 the file is damaged, 66 it has no such app,\n"
+        "69 a node does not answer or the backup lacks part of the app, 70 a step failed,\n"
+        "75 there are apps, or the app's name, domain or port is taken",
+    )
+    made.add_argument("file", metavar="FILE", type=Path, help="what `hostd backup` wrote")
+    made.add_argument("--app", metavar="NAME", help="restore only this app")
+    made.add_argument("--overwrite", action="store_true", help="with --app: replace the app and its data if it exists")
+    made.add_argument("--remove-apps", action="store_true", help="first remove the apps that are here, with their data")
+    made.add_argument("--identity", type=Path, metavar="FILE", help="the private key for a backup encrypted with age")
+    made.add_argument(
+        "--new-keys", action="store_true", help="generate new platform keys instead of using the backup's"
+    )
+    given = made.parse_args(argv)
+    if given.app is None and given.overwrite:
+        made.error("--overwrite needs --app")
+    if given.app is not None and (given.remove_apps or given.new_keys):
+        made.error("--app changes neither other apps nor keys: leave out --remove-apps and --new-keys")
+    if given.app is not None:
+        work = restore_app(given.run_dir, given.file, given.app, may_overwrite=given.overwrite, identity=given.identity)
+    else:
+        work = restore(
+            given.run_dir,
+            given.file,
+            may_remove=given.remove_apps,
+            identity=given.identity,
+            has_new_keys=given.new_keys,
+        )
+    return rootcommand.status_of("restore", lambda: asyncio.run(work))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

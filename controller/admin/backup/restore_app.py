@@ -1,0 +1,490 @@
+"""`hostd restore --app`: restore one app from a cluster backup while everything else keeps running.
+
+1. Check that nothing the app needs belongs to another app.
+2. Stage: upload the volumes under new IDs, then the blobs, artifacts and releases. Nothing refers to these yet.
+3. Commit: one transaction switches the app, its volume records and its repository, and removes its formations and
+   schedules. Only from then on does the controller delete the replaced volumes.
+4. Finish: stop the old jobs, set the routes, and write the formation and the schedules.
+
+A `Journal` in the store makes this repeatable. Before the commit it names the staged volumes, which the next run
+deletes. A run first rewrites the journal by compare-and-swap, and the commit requires the revision that the run wrote.
+So a staged volume is either deleted or committed, never both, even if two runs overlap. After the commit, the journal
+tells the next run to repeat only step 4.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from controller.admin import rootcommand
+from controller.admin.backup import archive
+from controller.admin.backup.blobs import Blobs
+from controller.admin.backup.records import (
+    Contents,
+    as_body,
+    as_missing,
+    platform_images,
+    read_records,
+    with_local_image,
+)
+from controller.admin.backup.save import Record, volumes_of
+from controller.admin.bootstrap.actions import PREFIX
+from controller.admin.rootcommand import Sockets, say
+from controller.apps.cron import next_due
+from controller.scheduler import ports
+from controller.scheduler.volumes import new_volume_id
+from controller.state import keyspace, ownership
+from controller.state.missing_blobs import find_missing, needed_blobs
+from controller.state.store import SWAP_TRIES, ControllerStore, encode, event_put
+from controller.types import PUSH_KEYS, REPOSITORY_KEYS, App, Artifact, Deployment, Formation, Release, Schedule
+from discovery.client import compare_exists, compare_missing, compare_revision, compare_value
+from discovery.types import Compare, Delete, Operation, Put
+from discovery.wire import clock
+from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Unavailable
+from hostd.client import Nodes
+from hostd.types import Strict, VolumeRecord, serious_conditions
+from router import client as router
+from router.types import Route
+
+T = TypeVar("T")
+DELETION_TIMEOUT_S = 120.0
+POLL_S = 0.5
+_CLUSTER = f"{PREFIX}cluster"
+_AGAIN = "run the same command again"
+
+
+class Journal(Strict, frozen=True, kw_only=True):
+    """A restore in progress. `staged` maps the names of uploaded volumes that no record refers to to their hosts."""
+
+    backup_id: str
+    staged: dict[str, str] = {}
+    is_committed: bool = False
+
+
+def _domain(cluster: bytes) -> str:
+    return msgspec.json.decode(cluster, type=dict[str, str])["domain"]
+
+
+class SavedApp:
+    """What a backup holds of one app. No I/O. Raises `NotFound` if the backup has no app of that name."""
+
+    def __init__(self, name: str, records: Sequence[Record], index: archive.Index) -> None:
+        self.values = {record.key: record.value for record in records}
+        apps = {app.name: app for app in self._below(keyspace.APPS, App)}
+        if name not in apps:
+            raise NotFound(f"the backup has no app {name[:60]!r}", hint=f"it has: {', '.join(sorted(apps)) or 'none'}")
+        self.app = app = apps[name]
+        self.backup_id = index.id
+        self.entries = {piece.name.rpartition("/")[0] for piece in index.pieces}
+        self.releases = self._below(keyspace.releases(app.id), Release)
+        self.release = next((each for each in self.releases if each.id == app.release_id), None)
+        self.processes = list(self.release.processes.values()) if self.release else []
+        self.schedules = self._below(keyspace.schedules(app.id), Schedule)
+        self.volumes = {entry: each for entry, each in volumes_of(records).items() if each.app_id == app.id}
+        self.artifacts = sorted({keyspace.artifact(id) for each in self.releases for id in each.artifact_ids})
+        self.images = platform_images(records)
+
+    def _below(self, prefix: str, into: type[T]) -> list[T]:
+        return [msgspec.json.decode(value, type=into) for key, value in self.values.items() if key.startswith(prefix)]
+
+    def history(self) -> dict[str, bytes]:
+        """Return the keys and values of the releases and their outcomes."""
+        prefixes = (keyspace.releases(self.app.id), keyspace.outcomes(self.app.id))
+        return {key: value for key, value in self.values.items() if key.startswith(prefixes)}
+
+    def digests(self) -> set[str]:
+        """Return the digests of the repository's blobs and of the layers of all releases."""
+        artifacts = (msgspec.json.decode(self.values[key], type=Artifact) for key in self.artifacts)
+        layers = {layer.digest for artifact in artifacts for layer in artifact.layers}
+        return layers.union(*needed_blobs(self.app, self.values).values())
+
+    def formation(self) -> Formation:
+        """Return the current release's formation. A deployment that was in progress counts as not begun."""
+        app = self.app
+        counts = next(
+            (
+                f.processes
+                for f in self._below(keyspace.formations(app.id), Formation)
+                if f.release_id == app.release_id
+            ),
+            {},
+        )
+        for deployment in self._below(keyspace.DEPLOYMENTS, Deployment):
+            if deployment.app_id == app.id and not deployment.finished_at:
+                counts = deployment.old_processes
+        return Formation(app_id=app.id, release_id=app.release_id, processes=counts, updated_at=clock.now_s())
+
+    def routes(self, domain: str) -> list[Route]:
+        """Return the routes, with the default domain moved below `domain`, the domain of the target cluster."""
+        old, new = (f"{self.app.name}.{each}" for each in (_domain(self.values[_CLUSTER]), domain))
+        routes = [each for each in self._below(router.PREFIX, Route) if each.owner == self.app.id]
+        moved = (
+            replace(each, domain=new, certificate="", private_key="") if each.domain == old != new else each
+            for each in routes
+        )
+        return list({router.key_of(each): each for each in moved}.values())
+
+
+class AppRestore:
+    """One restore of one app."""
+
+    def __init__(self, sockets: Sockets, saved: SavedApp, domain: str, *, may_overwrite: bool) -> None:
+        self._sockets = sockets
+        self._store = sockets.store
+        self._records = ControllerStore(sockets.store)
+        self._router = router.Routes(sockets.store)
+        self._saved = saved
+        self._app = saved.app
+        self._domain = domain
+        self._routes = saved.routes(domain)
+        self._may_overwrite = may_overwrite
+        self._journal_key = keyspace.restoring(saved.app.id)
+        self._journal = Journal(backup_id=saved.backup_id)
+        self._revision = 0
+        """The revision at which this run last wrote or adopted the journal."""
+
+    async def run(self, contents: Contents, blobs: Blobs) -> list[str]:
+        """Restore the app from the remaining entries of the archive. Return what the backup lacked, for the operator.
+
+        Raises:
+            Conflict: the app exists or is busy, or another app has its name, a route or a port. Nothing has changed.
+            Unavailable: a node, the store or the blob store failed. The call can be repeated.
+        """
+        available = {f"sha256:{entry[6:]}" for entry in self._saved.entries if entry.startswith("blobs/")}
+        available |= (await blobs.list()).keys()
+        if await self._adopt_journal():
+            say(f"Resuming the interrupted restore of {self._app.name}; its data is already in place")
+        else:
+            await self._check(available)
+            volumes = await self._place_volumes()
+            await self._wait_for_deletion()
+            await self._discard_staged()
+            try:
+                await self._stage(contents, volumes, blobs)
+                await self._commit(volumes.values(), available)
+            except Exception:
+                with suppress(ServiceError):  # the next run does it otherwise
+                    await self._discard_staged()
+                raise
+        await self._finish()
+        return await self._gaps(available)
+
+    # the journal
+
+    async def _adopt_journal(self) -> bool:
+        """Read an earlier run's journal. Return whether it committed this backup and the app is unchanged since."""
+        found = await self._records.get(self._journal_key, Journal)
+        if found is None:
+            return False
+        journal, self._revision = found
+        self._journal = replace(self._journal, staged=journal.staged)
+        app = await self._store.get(keyspace.app(self._app.id))
+        is_unchanged = app is not None and app.mod_revision == self._revision
+        return journal.is_committed and journal.backup_id == self._saved.backup_id and is_unchanged
+
+    async def _write_journal(self, staged: dict[str, str]) -> None:
+        journal = replace(self._journal, staged=staged)
+        guard = compare_revision(self._journal_key, self._revision)
+        done = await self._store.txn([guard], [Put(self._journal_key, encode(journal))])
+        if not done.succeeded:
+            raise Conflict(f"another restore of {self._app.name} interfered", hint=f"if none is running, {_AGAIN}")
+        self._journal, self._revision = journal, done.revision
+
+    async def _discard_staged(self) -> None:
+        """Delete volumes that were staged but not committed. Those on unreachable nodes stay in the journal."""
+        await self._write_journal(self._journal.staged)  # from here on, no earlier commit can succeed
+        left = {}
+        for name, host_id in self._journal.staged.items():
+            try:
+                async with self._sockets.node(host_id) as host:
+                    with suppress(NotFound):
+                        await host.remove_volume(name)
+            except ServiceError:
+                left[name] = host_id
+        await self._write_journal(left)
+
+    # checks
+
+    async def _check(self, available: Collection[str]) -> list[Compare]:
+        """Raise `Conflict` if the app cannot be restored now. Return the comparisons under which it can."""
+        app = self._app
+        current, revision = await self._records.get(keyspace.app(app.id), App) or (None, 0)
+        names = {each.id: each.name for each in await self._records.apps()}
+        for id, name in names.items():
+            if (id == app.id) != (name == app.name):
+                raise Conflict(
+                    f"the {'ID' if id == app.id else 'name'} of app {app.name} now belongs to another app "
+                    f"({name}, ID {id}; the backup has ID {app.id})",
+                    hint=f"delete that app first with `flynn -a {name} delete`, or restore on another cluster",
+                )
+        await self._check_routes(names)
+        await self._check_fixed_ports(names)
+        if current is None:
+            return [
+                compare_missing(key(text)) for key in (keyspace.app, keyspace.app_name) for text in (app.id, app.name)
+            ]
+        if not self._may_overwrite:
+            raise Conflict(
+                f"app {app.name} exists",
+                hint="--overwrite replaces its releases, settings, routes, repository and volumes with the backup's",
+            )
+        locks = {"deployment": keyspace.deploying(app.id), "push": PUSH_KEYS + app.id}
+        for what, key in locks.items():
+            if await self._store.get(key):
+                raise Conflict(f"a {what} to {app.name} is in progress", hint="try again when it has ended")
+        if any(each.move for each in (await self._records.volumes(app.id)).values()):
+            raise Conflict(f"a volume of {app.name} is being moved", hint="try again when that has ended")
+        if self._lacks("slug", available) and current.release_id != app.release_id:
+            raise Conflict(f"the backup lacks the slug of {app.name}, which could not start", hint="use another backup")
+        return [compare_revision(keyspace.app(app.id), revision), *map(compare_missing, locks.values())]
+
+    async def _check_routes(self, names: dict[str, str]) -> None:
+        present = await self._router.list()
+        own = {router.key_of(each) for each in present if each.owner == self._app.id}
+        others = [each for each in present if each.owner != self._app.id]
+        for route in (each for each in self._routes if router.key_of(each) not in own):
+            if other := router.clash(router.check(route), others, is_default=self._is_default(route)):
+                holder = names.get(other.owner, "")
+                raise Conflict(
+                    f"{self._app.name} needs {router.name_of(route)}, but {router.name_of(other)} is now routed to "
+                    + (f"app {holder}" if holder else "an app that is being deleted"),
+                    hint=f"flynn -a {holder} route remove {other.id}" if holder else "try again in two minutes",
+                )
+            for name in set(names.values()) - {self._app.name}:
+                if f".{route.domain}".endswith(f".{name}.{self._domain}"):
+                    message = f"{self._app.name} needs {route.domain}, which is in the default domain of app {name}"
+                    raise Conflict(message, hint="delete that app first, or restore on another cluster")
+
+    async def _check_fixed_ports(self, names: dict[str, str]) -> None:
+        for port in (port for process in self._saved.processes for port in process.ports):
+            found = await self._records.get(f"{ports.PREFIX}{port.number}", ports.Reservation)
+            if found and port.protocol == "tcp" and found[0].app_id != self._app.id:
+                holder = names.get(found[0].app_id)
+                raise Conflict(
+                    f"{self._app.name} needs port {port.number}, which is now reserved for "
+                    + (f"app {holder}" if holder else "a deleted app"),
+                    hint="a port is released about two minutes after its app is deleted",
+                )
+
+    def _is_default(self, route: Route) -> bool:
+        return route.domain == f"{self._app.name}.{self._domain}"
+
+    def _lacks(self, kind: str, available: Collection[str]) -> bool:
+        return any(digest not in available for digest in needed_blobs(self._app, self._saved.values).get(kind, ()))
+
+    async def _wait_for_deletion(self) -> None:
+        """Wait until the controller has cleaned up after the deleted app, or it would remove the restored one too."""
+        key, deadline_s = keyspace.deleted(self._app.id), clock.monotonic_s() + DELETION_TIMEOUT_S
+        if await self._store.get(key):
+            say(f"Waiting until the deletion of {self._app.name} has finished")
+        while await self._store.get(key):
+            if clock.monotonic_s() > deadline_s:
+                raise Unavailable(
+                    f"the deletion of {self._app.name} has not finished: a node with its jobs or volumes may be down",
+                    hint="see `hostd nodes`; start that node or `hostd remove --force` it, then " + _AGAIN,
+                )
+            await asyncio.sleep(POLL_S)
+
+    # staging
+
+    async def _place_volumes(self) -> dict[str, VolumeRecord]:
+        """Return new records for the volumes in the archive, by entry name. Volumes that shared a node do so again."""
+        up = {each.id: each for each in await self._sockets.services.instances("hostd")}
+        nodes = [each for each in await Nodes(self._store).list() if each.id in up and not each.is_superseded]
+        current = [each for each in (await self._records.volumes(self._app.id)).values() if each.has_data]
+        saved = {entry: each for entry, each in self._saved.volumes.items() if entry in self._saved.entries}
+        placed = {}
+        for origin in {each.host_id for each in saved.values()}:
+            names = {each.name for each in self._saved.volumes.values() if each.host_id == origin}
+            mounts = {f"{self._app.id}.{name}" for name in names}
+            users = [each for each in self._saved.processes if any(mount.name in mounts for mount in each.volumes)]
+            tags = {tag for process in users for tag in process.tags.items()}
+            homes = {each.host_id for each in current if each.name in names}
+            ranked = sorted(
+                (
+                    any(each.blocks_placement for each in serious_conditions(up[node.id].meta)),
+                    node.id not in homes,
+                    node.id != origin,
+                    node.id,
+                )
+                for node in nodes
+                if not node.is_draining and tags <= node.tags.items()
+            )
+            if not ranked:
+                needs = "".join(f", with the tag {name}={value}" for name, value in sorted(tags))
+                raise Conflict(
+                    f"volume {min(names)} of {self._app.name} needs a node that is up and not drained{needs}",
+                    hint="see `hostd nodes`, `hostd undrain` and `hostd tag`",
+                )
+            for entry, each in saved.items():
+                if each.host_id == origin:
+                    placed[entry] = replace(as_missing(each), id=new_volume_id(), host_id=ranked[0][-1], state="ready")
+        return placed
+
+    async def _stage(self, contents: Contents, volumes: dict[str, VolumeRecord], blobs: Blobs) -> None:
+        await self._write_journal(self._journal.staged | {each.name_on_host: each.host_id for each in volumes.values()})
+        saved = self._saved
+        pending = {*volumes, *(f"blobs/{digest.removeprefix('sha256:')}" for digest in saved.digests())} & saved.entries
+        for entry, pieces in contents:
+            if volume := volumes.get(entry):
+                say(f"Copying volume {volume.name} to node {volume.host_id}")
+                async with self._sockets.node(volume.host_id) as host:
+                    await host.put_volume(volume.name_on_host, as_body(pieces))  # returns when it is on disk
+            elif entry in pending:
+                await blobs.keep(entry.removeprefix("blobs/"), as_body(pieces))
+            pending.discard(entry)
+        if pending:
+            raise Invalid("the backup file changed while it was being read", hint=_AGAIN)
+        for key in saved.artifacts:  # other apps may use an artifact that exists, so it is left as it is
+            value = saved.values[key]
+            value = await with_local_image(self._sockets.host, value) if key in saved.images else value
+            await self._store.txn([compare_missing(key)], [Put(key, value)])
+        for key, value in saved.history().items():
+            await self._store.txn([compare_missing(key)], [Put(key, value)])
+
+    # committing
+
+    async def _commit(self, volumes: Collection[VolumeRecord], available: Collection[str]) -> None:
+        app, saved = self._app, self._saved
+        needed = [keyspace.release(app.id, app.release_id)] if saved.release else []
+        needed += [keyspace.artifact(id) for id in (saved.release.artifact_ids if saved.release else ())]
+        for _ in range(SWAP_TRIES):
+            guards = await self._check(available)  # again, because staging can take hours
+            await self._write_journal(self._journal.staged)
+            guards += [compare_revision(self._journal_key, self._revision), compare_missing(keyspace.deleted(app.id))]
+            guards += map(compare_exists, needed)
+            counter = await self._store.get(keyspace.release_number(app.id))
+            guards.append(compare_revision(keyspace.release_number(app.id), counter.mod_revision if counter else 0))
+            number = max([int(counter.value) if counter else 0, *(each.number for each in saved.releases)])
+            writes: list[Operation] = [
+                Put(keyspace.app(app.id), encode(replace(app, updated_at=clock.now_s()))),
+                Put(keyspace.app_name(app.name), app.id.encode()),
+                Put(keyspace.release_number(app.id), str(number).encode()),
+                Delete(keyspace.formations(app.id), is_prefix=True),
+                Delete(keyspace.schedules(app.id), is_prefix=True),
+                Put(self._journal_key, encode(Journal(backup_id=saved.backup_id, is_committed=True))),
+                event_put("app", app.id, app.id, app),
+            ]
+            repository = REPOSITORY_KEYS + app.id
+            is_whole = repository in saved.values and not self._lacks("git repository", available)
+            if is_whole or (repository in saved.values and not await self._store.get(repository)):
+                writes.append(Put(repository, saved.values[repository]))
+            for before, after in await self._volume_changes(volumes):
+                key = keyspace.volume(app.id, after.name)
+                guards.append(compare_value(key, encode(before)) if before else compare_missing(key))
+                writes.append(Put(key, encode(after)))
+            if (done := await self._store.txn(guards, writes)).succeeded:
+                self._revision = done.revision
+                say(f"The data of {app.name} is in place")
+                return
+        raise Conflict(f"{app.name} kept changing during the restore, and was not replaced", hint=_AGAIN)
+
+    async def _volume_changes(self, staged: Iterable[VolumeRecord]) -> list[tuple[VolumeRecord | None, VolumeRecord]]:
+        """Return (present, new) volume records. A present volume of which the backup has no copy is kept."""
+        current = {each.name: each for each in (await self._records.volumes(self._app.id)).values()}
+        up = {each.id for each in await self._sockets.services.instances("hostd")}
+        new = {each.name: as_missing(each) for each in self._saved.volumes.values() if each.name not in current}
+        uploaded = {each.name_on_host: each for each in staged}
+        leftovers = {name: host_id for name, host_id in self._journal.staged.items() if name not in uploaded}
+        for volume in uploaded.values():
+            obsolete = dict(leftovers)
+            old = current.get(volume.name)
+            if old and old.host_id in up and old.state != "missing":  # any other copy may be newer than the backup
+                obsolete |= old.obsolete | {old.name_on_host: old.host_id}
+            new[volume.name] = replace(volume, obsolete=obsolete)
+        return [(current.get(name), volume) for name, volume in new.items()]
+
+    # finishing
+
+    async def _finish(self) -> None:
+        app, saved, now_s = self._app, self._saved, clock.now_s()
+        await self._stop_jobs()
+        await self._set_routes()
+        unchanged = [compare_revision(key, self._revision) for key in (self._journal_key, keyspace.app(app.id))]
+        unchanged.append(compare_missing(keyspace.deploying(app.id)))
+        history = saved.history()
+        for prefix in (keyspace.releases(app.id), keyspace.outcomes(app.id)):
+            for item in (await self._store.range(prefix)).items:
+                if item.key not in history:
+                    await self._store.txn(unchanged, [Delete(item.key)])
+        writes: list[Operation] = [Delete(self._journal_key)]
+        if app.release_id:
+            writes.append(Put(keyspace.formation(app.id, app.release_id), encode(saved.formation())))
+        for each in saved.schedules:
+            schedule = replace(each, due_at=next_due(each, now_s), waiting="", runs=())
+            writes.append(Put(keyspace.schedule(app.id, each.name), encode(schedule)))
+        if not (await self._store.txn(unchanged, writes)).succeeded:
+            raise Conflict(f"{app.name} was changed before its restore had finished", hint=f"{_AGAIN} with --overwrite")
+
+    async def _stop_jobs(self) -> None:
+        """End the old jobs first, so that a singleton of the old release never runs beside the restored one."""
+        for instance in await self._sockets.services.instances("hostd"):
+            async with self._sockets.node(instance.id) as host:
+                with suppress(Unavailable):  # the scheduler handles the jobs of a node that is failing
+                    jobs = await host.jobs({"app": self._app.id}, is_active=True)
+                    for job in jobs:
+                        await host.stop(job.spec.id)
+                    for job in jobs:
+                        with suppress(NotFound):
+                            await host.wait(job.spec.id)
+
+    async def _set_routes(self) -> None:
+        wanted = {router.key_of(each): each for each in self._routes}
+        for route in await self._router.list(self._app.id):
+            if restored := wanted.pop(router.key_of(route), None):
+                await self._store.txn(
+                    [compare_value(router.key_of(route), encode(route))], [Put(router.key_of(route), encode(restored))]
+                )
+            else:
+                await self._router.remove(route.id)
+        for route in wanted.values():
+            await self._router.add(route, is_default=self._is_default(route))
+
+    async def _gaps(self, available: Collection[str]) -> list[str]:
+        app, saved = self._app, self._saved
+        gaps = [
+            f"{each.message}. {each.hint}" for each in find_missing(saved.values, available) if each.app == app.name
+        ]
+        current = await self._records.volumes(app.id)
+        for volume in (each for entry, each in saved.volumes.items() if entry not in saved.entries):
+            now = current.get(f"{app.id}.{volume.name}")
+            outcome = (
+                f"its processes wait. Use another backup, or run `flynn -a {app.name} volume reset {volume.name}`"
+                if now and now.state == "missing"
+                else "it was left as it is"
+            )
+            gaps.append(f"the backup has no copy of volume {volume.name}, so {outcome}")
+        return gaps
+
+
+async def restore_app(
+    run_dir: Path, path: Path, name: str, *, may_overwrite: bool = False, identity: Path | None = None
+) -> None:
+    """Restore the app `name` from the backup at `path`.
+
+    Raises `Invalid` (a damaged file), `NotFound` or `Conflict` before it changes anything. Raises `Unavailable` if a
+    step failed, or after the restore if the backup lacked a volume or a blob of the app.
+    """
+    index = await asyncio.to_thread(archive.check, path, identity)
+    async with rootcommand.opened(run_dir) as sockets:
+        if (cluster := await sockets.store.get(_CLUSTER)) is None:
+            raise Unavailable("this cluster has no platform yet", hint="hostd bootstrap")
+        with archive.contents(path, identity) as contents:
+            saved = SavedApp(name, read_records(contents), index)
+            work = AppRestore(sockets, saved, _domain(cluster.value), may_overwrite=may_overwrite)
+            try:
+                gaps = await work.run(contents, await Blobs.open(sockets))
+            except Unavailable as error:
+                raise Unavailable(f"{name} is not restored yet: {error.message}", hint=error.hint or _AGAIN) from error
+    for volume in sorted(ownership.per_node_volumes(saved.release)):
+        say(f"Volume {volume.partition('.')[2]} is separate on each node, and is not part of backups")
+    if gaps:
+        raise Unavailable(f"{name} was restored only in part: " + "; ".join(gaps))
+    say(f"Restored {name}, which starts now; see: flynn -a {name} ps")

@@ -1,0 +1,182 @@
+"""`hostd backup`: writes everything of the cluster that cannot be made again into one file.
+
+That is: the store's keys but for those about the present machines and jobs, the volumes of apps, and the blob store's
+slugs and git bundles. Not in it: images, which are built or pulled again, build caches, volumes of what runs once on
+each node, and logs. Apps run on; one that writes to a volume is held still while that is copied.
+
+Example: hostd backup /root/cluster.tar.zst
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+from collections.abc import AsyncIterator, Collection, Iterable, Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import IO
+
+import msgspec
+
+from controller.admin import rootcommand
+from controller.admin.backup.archive import Index, Writer
+from controller.admin.backup.blobs import Blobs
+from controller.admin.backup.encryption import encrypting
+from controller.admin.bootstrap.actions import PREFIX
+from controller.admin.bootstrap.command import BUCKET
+from controller.admin.rootcommand import Sockets, say
+from controller.scheduler import ports
+from controller.scheduler.volumes import problem_of
+from controller.state import keyspace
+from controller.state.missing_blobs import find_missing
+from discovery.types import KeyValue
+from discovery.wire.errors import Conflict, Internal, Invalid, NotFound, Unavailable
+from hostd.client import Nodes
+from hostd.types import MIB, NODES, UPDATES, Strict, VolumeRecord
+
+_OF_MACHINES = (
+    NODES.removesuffix("nodes/"), keyspace.DELETED, keyspace.EVENTS, keyspace.WAITING, keyspace.LEADER, ports.PREFIX,
+    UPDATES,
+    keyspace.RESTORING,
+    PREFIX + BUCKET,  # two clusters in one folder would remove each other's blobs
+)  # fmt: skip
+
+
+class Record(Strict, frozen=True):
+    """A key of the store, and what it says."""
+
+    key: str
+    value: bytes
+
+
+def lasting(items: Sequence[KeyValue]) -> list[Record]:
+    """Return what is true on other machines, too: nothing of nodes, leases, deleted apps and the platform's own apps.
+
+    Whatever names one of these apps or its deployments, by their random ids, belongs to it. Pure.
+    """
+
+    def is_of(ids: Collection[str], item: KeyValue) -> bool:
+        return any(id in item.key or id.encode() in item.value for id in ids)
+
+    def below(prefix: str) -> list[KeyValue]:
+        return [item for item in items if item.key.startswith(prefix)]
+
+    gone = {msgspec.json.decode(item.value, type=dict[str, str])["id"] for item in below(f"{PREFIX}app-")}
+    gone |= {item.key.removeprefix(keyspace.DELETED) for item in below(keyspace.DELETED)}
+    gone |= {item.key.removeprefix(keyspace.DEPLOYMENTS) for item in below(keyspace.DEPLOYMENTS) if is_of(gone, item)}
+    return [
+        Record(item.key, item.value)
+        for item in items
+        if not item.lease and not item.key.startswith(_OF_MACHINES) and not is_of(gone, item)
+    ]
+
+
+def volumes_of(records: Iterable[Record]) -> dict[str, VolumeRecord]:
+    """Return the volumes that hold data, by their names in the archive, `volumes/APP/NAME`. Pure."""
+    found = (
+        msgspec.json.decode(each.value, type=VolumeRecord) for each in records if each.key.startswith(keyspace.VOLUMES)
+    )
+    return {f"volumes/{each.app_name}/{each.name}": each for each in found if each.has_data}
+
+
+async def _save_volumes(sockets: Sockets, records: Iterable[Record], archive: Writer) -> None:
+    """Add each volume to the archive, or note why it is missing and what ends that."""
+    members = {node.id for node in await Nodes(sockets.store).list() if not node.is_superseded}
+    for name, volume in volumes_of(records).items():
+        if volume.host_id not in members:
+            archive.miss(problem_of(volume, "removed"))
+            continue
+        async with sockets.node(volume.host_id) as host, AsyncExitStack() as stack:
+            try:
+                content = await stack.enter_async_context(host.volume(volume.name_on_host))
+            except NotFound:
+                archive.miss(problem_of(msgspec.structs.replace(volume, state="missing"), "up"))
+            except Unavailable as error:
+                archive.miss(
+                    f"volume {volume.name} of app {volume.app_name} cannot be read from node {volume.host_id} "
+                    f"({error.message}). Take another backup when that node is working again"
+                )
+            else:
+                await archive.add(name, content)
+
+
+async def _lines(records: Iterable[Record]) -> AsyncIterator[bytes]:
+    for record in records:
+        yield msgspec.json.encode(record) + b"\n"
+
+
+async def save(run_dir: Path, file: IO[bytes]) -> Index:
+    """Write a backup of the cluster to a file. Raises `ServiceError`: the store or a blob store does not answer."""
+    archive = Writer(file)
+    async with rootcommand.opened(run_dir) as sockets:
+        records = lasting((await sockets.store.range("")).items)
+        await archive.add("store", _lines(records))
+        await _save_volumes(sockets, records, archive)
+        blobs = await Blobs.open(sockets)
+        saved = set()
+        for digest, places in (await blobs.list()).items():
+            with contextlib.suppress(NotFound):  # it was removed meanwhile
+                async with blobs.read(digest, places) as content:
+                    await archive.add(f"blobs/{digest.removeprefix('sha256:')}", content)
+                saved.add(digest)
+        for lost in find_missing({record.key: record.value for record in records}, saved):
+            archive.miss(f"{lost.message}. {lost.hint}")
+    return archive.finish()
+
+
+def _save(run_dir: Path, path: Path, recipients: Sequence[str]) -> Index:
+    """Write beside, sync, rename: the file is there as a whole or not at all."""
+    if path.exists():
+        raise Conflict(f"{path} exists", hint="choose another name")
+    draft = path.with_name(f".{path.name}.{os.getpid()}.draft")
+    try:
+        with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            with encrypting(file, recipients) as stream:
+                index = asyncio.run(save(run_dir, stream))
+            file.flush()
+            os.fsync(file.fileno())
+        draft.rename(path)
+    except OSError as error:
+        raise Internal(f"{path}: {error.strerror}", hint="nothing was written there") from error
+    finally:
+        draft.unlink(missing_ok=True)
+    return index
+
+
+def back_up(run_dir: Path, name: str, recipients: Sequence[str] = ()) -> None:
+    """Write a backup to a file or `-`. Raises `Unavailable` afterwards if it lacks something."""
+    if name == "-":
+        if sys.stdout.isatty():
+            raise Invalid("a backup is nothing for a terminal", hint="hostd backup - | ssh other 'cat >FILE'")
+        with encrypting(sys.stdout.buffer, recipients) as stream:
+            index = asyncio.run(save(run_dir, stream))
+        sys.stdout.buffer.flush()
+    else:
+        path = Path(name)
+        index = _save(run_dir, path, recipients)
+        say(f"{path}: {index}, {path.stat().st_size / MIB:.1f} MiB")
+    if index.missing:
+        raise Unavailable("the backup lacks something: " + "; ".join(index.missing))
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command and return its exit status."""
+    made = rootcommand.parser(
+        "backup",
+        "Write all apps with their volumes, slugs and repositories, and the cluster's keys, into one file.",
+        example="/root/cluster.tar.zst",
+        statuses="64 bad input, 69 volumes or blobs are missing,\n70 the disk fails, 75 the file exists",
+    )
+    made.add_argument("file", metavar="FILE", help="a new file, or - for the standard output")
+    made.add_argument(
+        "--encrypt-to", action="append", default=[], metavar="RECIPIENT",
+        help="encrypt with age to this age or SSH public key; may be repeated",
+    )  # fmt: skip
+    given = made.parse_args(argv)
+    return rootcommand.status_of("backup", lambda: back_up(given.run_dir, given.file, given.encrypt_to))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,443 @@
+"""Carries out the steps of a bootstrap; a step that runs again changes nothing.
+
+The records of the platform's own apps are written through discovery's socket, which only root on the host can open.
+The controller does not change them, so the cluster's key is not enough; it only reports progress.
+
+Random values (keys, ids) are kept in discovery under `/bootstrap/STEP`. Releases have ids made from their content: the
+same image and settings are the same release, others are deployed. Called by `bootstrap`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import logging
+import secrets as dice
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Self, TypeVar
+from urllib.parse import urlsplit
+
+import msgspec
+
+from controller.admin.bootstrap import secrets
+from controller.admin.bootstrap.steps import (
+    AddApp,
+    AddRoute,
+    AnyStep,
+    AppPlan,
+    CreateArtifact,
+    DeployApp,
+    GenRandom,
+    GenSshKey,
+    GenTlsCert,
+    Log,
+    RunApp,
+    Wait,
+)
+from controller.admin.rootcommand import Sockets
+from controller.apps import rollout
+from controller.client import ControllerClient
+from controller.errors import AppNotFound, AppProtected, DeploymentInProgress, StepFailed
+from controller.scheduler import translate
+from controller.state import validation
+from controller.state.deployments import Deployments
+from controller.state.store import ControllerStore
+from controller.types import App, Artifact, NewApp, NewArtifact, NewDeployment, NewRelease, Release
+from discovery.types import Instance
+from discovery.wire import clock
+from discovery.wire.errors import Invalid, ServiceError, Unavailable
+from discovery.wire.http.client import Caller
+from discovery.wire.tls.services import HTTPS_SERVICES
+from hostd.client import HostClient
+from hostd.types import ENDED, HostStatus, Job
+from router.client import Routes
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+PREFIX = "/bootstrap/"
+HOST_PATIENCE_S = 120.0
+"""For so long hostd and its store may take to start, on a machine that has other things to do."""
+CONTROLLER_PATIENCE_S = 60.0
+JOBS_UP_S = 180.0
+REGISTERED_S = 120.0
+SOUND_S, STEADY_S = 15.0, 1.0
+LOOK_S = 0.1
+LAST_LINES = 10
+Tell = Callable[[str], None]
+
+
+def content_id(*parts: object) -> str:
+    """Make an id from what it names."""
+    digest = hashlib.sha256()
+    for part in parts:
+        digest.update(msgspec.json.encode(part, order="deterministic") + b"\0")
+    return digest.hexdigest()[:32]
+
+
+class Inception:
+    """A cluster in the making: one host, its discovery, and the outputs of the steps so far."""
+
+    def __init__(self, sockets: Sockets, status: HostStatus) -> None:
+        _, self._host, self._store, self._services = sockets
+        self._peer = sockets.peer
+        self._records = ControllerStore(self._store)
+        self.status = status
+        self._plans: dict[str, AppPlan] = {}
+        self.outputs: dict[str, dict[str, str]] = {}
+
+    @classmethod
+    async def open(cls, sockets: Sockets) -> Self:
+        """Ask the host who it is, and give one that is just starting some time. Raises `Unavailable`."""
+        deadline = clock.monotonic_s() + HOST_PATIENCE_S
+        while True:
+            try:
+                return cls(sockets, await sockets.host.status())
+            except Unavailable as error:
+                if clock.monotonic_s() > deadline:
+                    raise Unavailable(f"hostd does not answer: {error.message}", hint="start it: hostd up") from error
+            await asyncio.sleep(0.2)
+
+    async def carry_out(self, step: AnyStep, tell: Tell) -> dict[str, str]:
+        """Run one step and return its outputs; `tell` prints text for people."""
+        match step:
+            case GenRandom():
+                made = await self.once(step.id, lambda: secrets.generate(step))
+                if step.is_shown:
+                    tell(made["value"])
+                return made
+            case GenSshKey():
+                return await self.once(step.id, lambda: secrets.generate(step))
+            case GenTlsCert():
+                made = await self.once(step.id, lambda: secrets.generate(step))
+                tell(f"pin: {made['pin']}")
+                return made
+            case RunApp():
+                return await self._run_app(step)
+            case AddApp():
+                return await self._add_app(step)
+            case DeployApp():
+                return await self._deploy_app(step.app)
+            case CreateArtifact():
+                return {"id": (await self._create_artifact(step.image)).id}
+            case AddRoute():
+                return {"id": await self._add_route(step)}
+            case Wait():
+                await self._wait(step)
+                return {}
+            case Log():
+                tell(step.text)
+                return {}
+
+    async def kept(self, name: str) -> dict[str, str]:
+        """Return what a step has left. Raises `StepFailed`: this cluster was never bootstrapped."""
+        if (kept := await self._store.get(PREFIX + name)) is None:
+            raise StepFailed("this cluster has no platform yet", hint="hostd bootstrap", step=name)
+        return msgspec.json.decode(kept.value, type=dict[str, str])
+
+    async def once(self, name: str, make: Callable[[], dict[str, str]]) -> dict[str, str]:
+        """Return what `make` made the first time that this cluster was bootstrapped."""
+        with contextlib.suppress(StepFailed):
+            return await self.kept(name)
+        made = make()
+        await self._store.create(PREFIX + name, msgspec.json.encode(made))
+        return made
+
+    # what should run
+
+    async def _image(self, name: str) -> Artifact:
+        """Return the artifact of an image. Its id is random, so nobody can register other files under it before."""
+        image = await self._host.image(name)
+        content = content_id(image.layers, image.config)
+        made = await self.once(f"artifact-{content}", lambda: {"id": dice.token_hex(16)})
+        meta = {"image": name}
+        new = NewArtifact(id=made["id"], kind="image", layers=image.layers, config=image.config, meta=meta)
+        return validation.artifact(new, clock.now_s())
+
+    def _release(self, app: App, plan: AppPlan, artifact_id: str) -> Release:
+        new = NewRelease(
+            id=content_id(app.id, artifact_id, plan.env, plan.processes),
+            artifact_ids=(artifact_id,),
+            env=plan.env,
+            processes=plan.processes,
+        )
+        return validation.release(new, app, clock.now_s())
+
+    async def app(self, name: str) -> App:
+        """Return one of the platform's own apps as it is in the store, or as it will be."""
+        made = await self.once(f"app-{name}", lambda: {"id": dice.token_hex(16)})
+        return validation.app(NewApp(id=made["id"], name=name), clock.now_s(), is_system=True)
+
+    # without a controller
+
+    async def _run_app(self, step: RunApp) -> dict[str, str]:
+        """Start the app's jobs on this host unless they run; an app that has records starts as these say."""
+        plan = step.app
+        self._plans[step.id] = plan
+        new = await self.app(plan.name)
+        app_id = new.id
+        running = await self._host.jobs({"app": app_id}, is_active=True)
+        if running and not await self._is_sound(app_id, plan):
+            await self.stop_all(app_id)
+            running = []
+        if not [job for job in running if job.status != "stopping"]:
+            app, release, artifact = await self._known_or_new(new, plan)
+            place = replace(translate.place_of(await self._instance()), host_ip=self.status.host_ip)
+            for type, count in plan.scale.items():
+                for _ in range(count):
+                    spec = translate.job_spec(
+                        app=app,
+                        release=release,
+                        type=type,
+                        artifacts=[artifact],
+                        place=place,
+                        id=translate.job_id(app.name, type, dice.token_hex(5)),
+                        origin=translate.ORIGIN_BOOTSTRAP,
+                    )
+                    await self._until_up(await self._host.start(spec))
+        return {"id": app_id}
+
+    async def _add_app(self, step: AddApp) -> dict[str, str]:
+        """Record the running app, and deploy the current version of it.
+
+        An older controller cannot read a release with new fields, so it is replaced first.
+        """
+        plan = self._plans[step.app]
+        app = await self._records.create_app(await self.app(plan.name))
+        artifact = await self._create_artifact(plan.image)
+        if not await self._is_readable(self._release(app, plan, artifact.id)):
+            await self.stop_all(app.id)
+            await self._run_app(RunApp(id=step.app, app=plan))
+        return await self._deploy_app(plan)
+
+    async def _is_readable(self, release: Release) -> bool:
+        """Tell whether the running controller can read this release, by the error with which it refuses to take it."""
+        fields = {name: getattr(release, name) for name in NewRelease.__struct_fields__}
+        try:
+            await self._ask(lambda client: client.create_release(release.app_id, NewRelease(**fields)))
+        except AppProtected:
+            return True
+        except Invalid as error:
+            log.info("the running controller cannot read the new release: %s", error.message)
+            return False
+        return True  # it is from before system apps were protected
+
+    async def _is_sound(self, app_id: str, plan: AppPlan) -> bool:
+        """Tell whether the app's jobs stay up or have the current image: a version that keeps ending cannot update."""
+        layers = (await self._host.image(plan.image)).layers
+        steady: set[str] = set()
+        deadline = clock.monotonic_s() + SOUND_S
+        while clock.monotonic_s() < deadline:
+            jobs = await self._host.jobs({"app": app_id}, is_active=True)
+            if any(job.spec.layers == layers for job in jobs):
+                return True
+            up = {job.spec.id for job in jobs if job.is_up and job.status == "running"}
+            if up & steady:
+                return True
+            steady = up
+            await asyncio.sleep(STEADY_S)
+        return False
+
+    async def stop_all(self, app_id: str) -> None:
+        """Stop an app's jobs on all nodes that answer, and have no controller bring them back."""
+        with contextlib.suppress(AppNotFound, DeploymentInProgress):
+            app = await self._records.app(app_id)
+            await self._records.set_formation(app.id, app.release_id, lambda _: {})
+        nodes = Path(translate.place_of(await self._instance()).run_dir) / "api" / "nodes"
+        others = [path for path in nodes.glob("*.sock") if path.stem != self.status.host_id]
+        for path in others:
+            async with HostClient(f"unix://{path}") as host:
+                try:
+                    await _stop_jobs(host, app_id)
+                except ServiceError as error:
+                    log.warning("the jobs of %s are left: %s", path.stem, error.message)
+        await _stop_jobs(self._host, app_id)
+
+    async def _known_or_new(self, new: App, plan: AppPlan) -> tuple[App, Release, Artifact]:
+        """Return what to run; the records of an app that exists are brought up to the current image."""
+        artifact = await self._image(plan.image)
+        release = msgspec.structs.replace(self._release(new, plan, artifact.id), number=1)
+        try:
+            app = await self._records.app(new.id)
+        except AppNotFound:
+            return new, release, artifact
+        if app.release_id and app.release_id != release.id:
+            await self._records.create_artifact(artifact)
+            release = await self._records.create_release(release)
+            before = (await self._records.formation(app.id, app.release_id)).processes
+            await self._records.set_formation(app.id, release.id, lambda _: before or plan.scale)
+            await self._records.set_formation(app.id, app.release_id, lambda _: {})
+            await self._records.change_app(app.id, lambda a: msgspec.structs.replace(a, release_id=release.id))
+        return app, release, artifact
+
+    async def _instance(self) -> Instance:
+        """Return the host's registration, which appears a moment after the host has started."""
+        deadline = clock.monotonic_s() + REGISTERED_S
+        while clock.monotonic_s() < deadline:
+            for instance in await self._services.instances("hostd"):
+                if instance.id == self.status.host_id:
+                    return instance
+            await asyncio.sleep(LOOK_S)
+        raise Unavailable(f"host {self.status.host_id} is not registered in discovery", hint="hostd status")
+
+    async def _until_up(self, job: Job) -> None:
+        deadline = clock.monotonic_s() + JOBS_UP_S
+        while not job.is_up:
+            if job.status in ENDED or clock.monotonic_s() > deadline:
+                raise StepFailed(await self._why(job), hint=f"hostd log {job.spec.id}", job_id=job.spec.id)
+            await asyncio.sleep(LOOK_S)
+            job = await self._host.job(job.spec.id)
+
+    async def _why(self, job: Job) -> str:
+        if job.error is not None:
+            return f"job {job.spec.id} could not start: {job.error.message}"
+        how = f"ended with status {job.exit_status}" if job.status in ENDED else f"was not up within {JOBS_UP_S:g} s"
+        try:
+            lines = [line.text async for line in self._host.log(job.spec.id, lines=LAST_LINES)]
+        except ServiceError:
+            lines = []
+        return f"job {job.spec.id} {how}" + "".join(f"\n  {line}" for line in lines)
+
+    # with the controller
+
+    async def _ask(self, act: Callable[[ControllerClient], Awaitable[T]]) -> T:
+        """Do something with the controller, wherever it answers now. Every use of this may be repeated."""
+        key = self.outputs["controller-key"]["value"]
+        deadline = clock.monotonic_s() + CONTROLLER_PATIENCE_S
+        last = Unavailable("the controller has no instance", hint="hostd ps, hostd log JOB")
+        while clock.monotonic_s() < deadline:
+            for instance in await self._services.instances("controller"):
+                address = f"https://{instance.host}:{instance.port}"
+                async with ControllerClient(address, key, peer=self._peer("controller")) as client:
+                    try:
+                        return await act(client)
+                    except Unavailable as error:
+                        last = error
+            await asyncio.sleep(LOOK_S)
+        raise last
+
+    async def _create_artifact(self, image: str) -> Artifact:
+        return await self._records.create_artifact(await self._image(image))
+
+    async def _deploy_app(self, plan: AppPlan) -> dict[str, str]:
+        """Make the app what the plan says, and wait until its jobs are up."""
+        new = await self.app(plan.name)
+        await self._records.create_app(new)
+        artifact = await self._create_artifact(plan.image)
+        wanted = self._release(new, plan, artifact.id)
+        if (await self._records.app(new.id)).release_id != wanted.id:
+            await self._deploy(new, await self._records.create_release(wanted))
+        await self._scale(new.id, wanted.id, plan)
+        await self._until_all_up(new.id, wanted.id, plan)
+        return {"id": new.id, "release_id": wanted.id}
+
+    async def change_environment(self, name: str, variables: dict[str, str], *, unset: str = "") -> None:
+        """Deploy a platform app with other variables and without `unset`; wait until its jobs are up."""
+        app = await self._records.app((await self.app(name)).id)
+        now = await self._records.release(app.id, app.release_id)
+        count = (await self._records.formation(app.id, now.id)).processes
+        env = {key: value for key, value in (now.env | variables).items() if key != unset}
+        plan = AppPlan(name=name, image="", env=env, processes=now.processes, scale=count)
+        wanted = self._release(app, plan, now.artifact_ids[0])
+        if wanted.id != now.id:
+            await self._deploy(app, await self._records.create_release(wanted))
+        await self._until_all_up(app.id, wanted.id, plan)
+
+    async def _deploy(self, app: App, release: Release) -> None:
+        """Deploy a release; the controller that leads carries it out."""
+        try:
+            new = NewDeployment(release_id=release.id)
+            deployment = await rollout.begin(self._records, app, release, new)
+        except DeploymentInProgress as error:  # of a bootstrap that was cut short: it must end first
+            deployment = await Deployments(self._records).get(error.detail["deployment_id"])
+        while not deployment.finished_at:
+            await asyncio.sleep(LOOK_S)
+            id = deployment.id
+            deployment = await self._ask(lambda client: client.deployment(id))  # noqa: B023 — awaited at once
+        if deployment.status == "failed":
+            raise StepFailed(f"the deployment failed: {deployment.error}", deployment_id=deployment.id)
+        if deployment.new_release_id != release.id:
+            await self._deploy(app, release)
+
+    async def _scale(self, app_id: str, release_id: str, plan: AppPlan) -> None:
+        """Scale up to the plan; what people scaled higher stays."""
+
+        def scaled(now: dict[str, int]) -> dict[str, int]:
+            return now | {type: max(count, now.get(type, 0)) for type, count in plan.scale.items()}
+
+        await self._records.set_formation(app_id, release_id, scaled)
+
+    async def _until_all_up(self, app_id: str, release_id: str, plan: AppPlan) -> None:
+        deadline = clock.monotonic_s() + JOBS_UP_S
+        while True:
+            jobs = await self._ask(lambda client: client.jobs(app_id, is_all=True))
+            jobs = [job for job in jobs if job.release_id == release_id]
+            up = [job for job in jobs if job.state == "up"]
+            if all(sum(job.type == type for job in up) >= count for type, count in plan.scale.items()):
+                return
+            ended = [job for job in jobs if job.state in ("crashed", "failed")]
+            if clock.monotonic_s() > deadline:
+                raise StepFailed(
+                    f"{plan.name} was not up within {JOBS_UP_S:g} s"
+                    + (f"; {await self._why(await self._host.job(ended[-1].id))}" if ended else ""),
+                    hint="hostd ps, hostd log JOB",
+                )
+            await asyncio.sleep(LOOK_S)
+
+    async def _add_route(self, step: AddRoute) -> str:
+        new, app, routes = step.route, await self._records.app(step.app), Routes(self._store)
+        wanted = (new.kind, new.domain, new.path, new.port)
+        there = [each for each in await routes.list(app.id) if (each.kind, each.domain, each.path, each.port) == wanted]
+        route = there[0] if there else await routes.add(validation.route(new, app, clock.now_s()))
+        certificate = {"certificate": new.certificate, "private_key": new.private_key} if new.certificate else {}
+        await routes.change(route.id, proxy_token=step.proxy_token, **certificate)
+        return route.id
+
+    # waiting
+
+    async def _wait(self, step: Wait) -> None:
+        deadline = clock.monotonic_s() + step.timeout_s
+        last = "nothing answered"
+        while clock.monotonic_s() < deadline:
+            try:
+                if step.tcp:
+                    await _connect(step.tcp)
+                    return
+                last = await self._status_of(step)
+                if last == str(step.status):
+                    return
+            except (ServiceError, OSError) as error:
+                last = str(error) or type(error).__name__
+            await asyncio.sleep(LOOK_S)
+        raise StepFailed(
+            f"{step.tcp or step.url or step.service} did not answer as it should in {step.timeout_s:g} s: {last}",
+            hint="hostd ps, hostd log JOB",
+        )
+
+    async def _status_of(self, step: Wait) -> str:
+        url = urlsplit(step.url)
+        address, target = f"{url.scheme}://{url.netloc}", url.path + ("?" + url.query if url.query else "")
+        if step.service:
+            instances = await self._services.instances(step.service)
+            if not instances:
+                return f"service {step.service} has no instance"
+            scheme = "https" if step.service in HTTPS_SERVICES else "http"
+            address, target = f"{scheme}://{instances[0].host}:{instances[0].port}", step.path
+        headers = {"Host": step.host} if step.host else {}
+        async with Caller(address, timeout_s=5, peer=self._peer(step.service) if step.service else None) as caller:
+            status, _ = await caller.exchange("GET", target or "/", headers=headers, timeout_s=5)
+        return str(status)
+
+
+async def _stop_jobs(host: HostClient, app_id: str) -> None:
+    for job in await host.jobs({"app": app_id}):
+        await host.stop(job.spec.id, is_waiting=True)
+
+
+async def _connect(address: str) -> None:
+    parts = urlsplit(f"tcp://{address}")
+    async with asyncio.timeout(5):
+        _, writer = await asyncio.open_connection(parts.hostname, parts.port)
+    writer.close()

@@ -1,0 +1,221 @@
+"""`hostd bootstrap`: starts the platform on a host, step by step, and prints the line that adds the cluster.
+
+Uses the sockets of hostd and discovery. Every step is safe to run again, so after a failure the same command continues.
+Refuses to begin when another program has a port that the router needs, or when the cluster has another domain.
+
+Example: hostd bootstrap --domain example.test
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import datetime
+import itertools
+import logging
+import os
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+
+from controller.admin import rootcommand
+from controller.admin.bootstrap import ports
+from controller.admin.bootstrap.actions import HOST_PATIENCE_S, Inception
+from controller.admin.bootstrap.steps import AnyStep, DeployApp, Manifest, RunApp, filled, read_manifest
+from controller.cli import config
+from controller.cli.cluster import CHECK_TIMEOUT_S, GIT_PORT, make_cluster
+from controller.cli.session import ControllerCaller, refresh
+from controller.errors import DomainFixed
+from discovery.wire import clock
+from discovery.wire.errors import Invalid, ServiceError
+
+DEFAULT_DOMAIN = "cluster.test"
+MANIFEST = Path(__file__).parent / "manifest.json"
+BUCKET = "bucket"
+"""What is kept under this name is set by `hostd blobstore`."""
+
+
+class Printer:
+    """Prints each step as `HH:MM:SS.micros action id [text]`, or as one JSON object a line."""
+
+    def __init__(self, *, is_json: bool) -> None:
+        self._is_json = is_json
+
+    def say(self, step: AnyStep, state: str, text: str = "") -> None:
+        now = clock.now_s()
+        if self._is_json:
+            line = {"at": now, "action": step.action, "id": step.id, "state": state, "text": text}
+            print(msgspec.json.encode(line).decode(), flush=True)
+        elif state != "done":
+            at = datetime.datetime.fromtimestamp(now).astimezone()
+            failed = "error: " if state == "error" else ""
+            print(f"{at:%H:%M:%S.%f} {step.action} {step.id} {failed}{text}".rstrip(), flush=True)
+
+
+def router_ports(manifest: Manifest) -> list[int]:
+    """Return the fixed ports that the manifest's jobs need on the host."""
+    plans = [step.app for step in manifest.steps if isinstance(step, RunApp | DeployApp)]
+    return sorted({p.number for plan in plans for t in plan.processes.values() for p in t.ports if p.number})
+
+
+async def settle_domain(inception: Inception, domain: str, default: str = DEFAULT_DOMAIN) -> str:
+    """Return the domain that the first bootstrap chose. Raises `DomainFixed` if another one is asked for now."""
+    kept = (await inception.once("cluster", lambda: {"domain": domain or default}))["domain"]
+    if domain and domain != kept:
+        raise DomainFixed(
+            f"this cluster is {kept}, not {domain}", hint="`hostd purge` starts over; domains cannot change"
+        )
+    return kept
+
+
+async def cluster_outputs(inception: Inception) -> dict[str, str]:
+    """Return the values of the manifest's `{{cluster.*}}`. Raises `StepFailed` if no domain was chosen yet."""
+    status = inception.status
+    outside_ip = status.outside_ip or status.host_ip  # an older hostd does not say it
+    return {
+        "domain": (await inception.kept("cluster"))["domain"],
+        "host_ip": status.host_ip,
+        "outside_ip": outside_ip,
+        "git_address": f"{outside_ip}:{GIT_PORT}",
+        "bucket": (await inception.once(BUCKET, lambda: {"access": ""}))["access"],
+    }
+
+
+async def run_steps(inception: Inception, manifest: Manifest, printer: Printer) -> None:
+    """Carry out every step in order, but apps that follow each other side by side; what fails ends it."""
+
+    async def run(raw: AnyStep) -> None:
+        step = filled(raw, inception.outputs)
+        printer.say(step, "start")
+        try:
+            made = await inception.carry_out(step, lambda text: printer.say(step, "info", text))
+        except ServiceError as error:
+            printer.say(step, "error", error.message)
+            raise
+        inception.outputs[step.id] = made
+        printer.say(step, "done")
+
+    for is_deployment, steps in itertools.groupby(manifest.steps, lambda step: isinstance(step, DeployApp)):
+        if is_deployment:
+            ended = await asyncio.gather(*map(run, steps), return_exceptions=True)
+            for error in filter(None, ended):
+                raise error
+        else:
+            for step in steps:
+                await run(step)
+
+
+def configure_cli(inception: Inception, host_socket: Path) -> None:
+    """Add the cluster to the `flynn` command of whoever runs this. Raises `Invalid` if its file cannot be written."""
+    cluster, key = inception.outputs["cluster"], inception.outputs["controller-key"]["value"]
+    pin = inception.outputs["controller-cert"]["pin"]
+    known = make_cluster("default", cluster["domain"], key, f"{cluster['host_ip']}:{GIT_PORT}", pin, cluster["host_ip"])
+    known = msgspec.structs.replace(known, host_socket=str(host_socket))
+    config.save(config.load().added(known, is_default=True, is_forced=True))
+    refresh(known, ControllerCaller(known, CHECK_TIMEOUT_S))
+    print("Cluster 'default' added (default)")
+
+
+async def bootstrap(
+    run_dir: Path,
+    domain: str,
+    printer: Printer,
+    *,
+    manifest: Manifest,
+    has_cli: bool = False,
+    has_steps: bool = True,
+    default_domain: str = DEFAULT_DOMAIN,
+) -> None:
+    """Start the platform on the host whose sockets are in `run_dir`. A step that failed has been printed.
+
+    Without steps only the `flynn` command gets what it needs, on a host whose cluster has a platform.
+    """
+    async with rootcommand.opened(run_dir, store_timeout_s=HOST_PATIENCE_S) as sockets:
+        inception = await Inception.open(sockets)
+        await settle_domain(inception, domain, default_domain)
+        inception.outputs["cluster"] = await cluster_outputs(inception)
+        if has_steps:
+            await run_steps(inception, manifest, printer)
+        else:
+            for name in ("controller-key", "controller-cert"):
+                inception.outputs[name] = await inception.kept(name)
+        if has_cli:
+            configure_cli(inception, run_dir / "api" / "hostd.sock")
+
+
+def read_file(path: Path) -> Manifest:
+    """Read the manifest. Raises `Invalid`, naming the file."""
+    try:
+        return read_manifest(path.read_bytes())
+    except OSError as error:
+        raise Invalid(f"{path}: {error.strerror}") from error
+
+
+def check_domain(text: str) -> str:
+    """Return the domain in normal form. Raises `Invalid`."""
+    labels = text.lower().rstrip(".").split(".")
+    allowed = set("abcdefghijklmnopqrstuvwxyz0123456789-")
+    if len(text) > 200 or not all(0 < len(label) < 64 and set(label) <= allowed for label in labels):
+        raise Invalid(f"{text[:80]!r} is not a domain", hint="such as example.test")
+    return ".".join(labels)
+
+
+def parser() -> argparse.ArgumentParser:
+    parser = rootcommand.parser(
+        "bootstrap",
+        "Start the platform on this host: controller, router, git-receive and blob store.\n"
+        "Safe to run again at any time.",
+        example="--domain example.test",
+        statuses="75 a port is taken or the domain is another, 69 hostd does not answer, 70 a step failed",
+    )
+    parser.add_argument(
+        "--domain",
+        default=os.environ.get("CLUSTER_DOMAIN", ""),
+        metavar="DOMAIN",
+        help=f"apps are at APP.DOMAIN (default: what it was the first time, else {DEFAULT_DOMAIN})",
+    )
+    parser.add_argument(
+        "--default-domain",
+        default=DEFAULT_DOMAIN,
+        metavar="DOMAIN",
+        help="for a new cluster without --domain",
+    )
+    parser.add_argument(
+        "--manifest",
+        default=MANIFEST,
+        type=Path,
+        metavar="FILE",
+        help="the steps, as JSON (default: the platform's own)",
+    )
+    parser.add_argument("--check", action="store_true", help="only see whether the ports are free; needs no hostd")
+    parser.add_argument("--configure-cli", action="store_true", help="add the cluster to your flynn command, too")
+    parser.add_argument("--no-steps", action="store_true", help="only that: another node has started the platform")
+    parser.add_argument("--json", action="store_true", dest="is_json", help="print one JSON object a line")
+    return parser
+
+
+def carry_out(given: argparse.Namespace) -> None:
+    manifest = read_file(given.manifest)
+    domain = check_domain(given.domain) if given.domain else ""
+    ports.check(router_ports(manifest), os.environ)
+    if not given.check:
+        printer, has_cli, has_steps = Printer(is_json=given.is_json), given.configure_cli, not given.no_steps
+        asyncio.run(
+            bootstrap(
+                given.run_dir, domain, printer, manifest=manifest, has_cli=has_cli, has_steps=has_steps,
+                default_domain=check_domain(given.default_domain),
+            )
+        )  # fmt: skip
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command and return its exit status."""
+    given = parser().parse_args(argv)
+    logging.basicConfig(level=logging.ERROR)
+    return rootcommand.status_of("bootstrap", lambda: carry_out(given), again="run it again to go on")
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,84 @@
+"""Copies blobs off a node that is about to be removed, so that the removal does not drop the last copy of any."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from controller.admin.backup.blobs import SERVICE, Blobs
+from controller.admin.rootcommand import Sockets, say
+from controller.state.missing_blobs import BLOBSTORE_KEY, find_missing, read_records
+from discovery.wire.errors import Conflict, NotFound, ServiceError, Unavailable
+
+LIST_TIMEOUT_S = 15.0
+
+
+async def evacuate(sockets: Sockets, node_id: str) -> None:
+    """Ensure that every blob on a node is also on another node.
+
+    If the node's blob store is unreachable, check instead that the other nodes have every blob that an app needs.
+
+    Raises:
+        Conflict: the node is unreachable, and an app needs a blob that no other reachable node has.
+        Unavailable: the store or every blob store is down, or a blob could not be copied.
+    """
+    if await sockets.store.get(BLOBSTORE_KEY) is None:  # never bootstrapped
+        return
+    records = await read_records(sockets.store)  # before the listing: a blob is stored before a record names it
+    blobs = await Blobs.open(sockets)
+    leaving: list[str] = []
+    staying: list[str] = []
+    for each in await sockets.services.instances(SERVICE):
+        (leaving if each.meta.get("host_id") == node_id else staying).append(f"https://{each.host}:{each.port}")
+    sources, targets = await asyncio.gather(_list_reachable(blobs, leaving), _list_reachable(blobs, staying))
+
+    if not sources:
+        if missing := find_missing(records, _digests(targets)):
+            details = "".join(f"\n  {condition.message}" for condition in missing)
+            raise Conflict(f"the blob store on node {node_id} is unreachable and may have the last copies:{details}")
+        say(
+            f"The blob store on {node_id} is unreachable. The other nodes have every app's current slug and repository."
+        )
+        return
+
+    if not (last_copies := _digests(sources) - _digests(targets)):
+        return
+    say(f"Copying {len(last_copies)} blobs from {node_id} to the other nodes.")
+    for digest in sorted(last_copies):
+        await _copy(blobs, digest, list(sources), list(targets))
+    # A blob that the source no longer lists was garbage collected. A failed listing of the source must raise.
+    remaining = last_copies & {digest for place in sources for digest in await blobs.digests_at(place)}
+    if remaining := remaining - _digests(await _list_reachable(blobs, staying)):
+        raise Unavailable(f"{len(remaining)} blobs are still only on node {node_id}")
+
+
+def _digests(listings: dict[str, set[str]]) -> set[str]:
+    return set[str]().union(*listings.values())
+
+
+async def _list_reachable(blobs: Blobs, places: Sequence[str]) -> dict[str, set[str]]:
+    """Return the digests at each blob store that answers. A dead node's instance stays registered for a while."""
+    listings = {}
+
+    async def add(place: str) -> None:
+        try:
+            async with asyncio.timeout(LIST_TIMEOUT_S):
+                listings[place] = await blobs.digests_at(place)
+        except (ServiceError, TimeoutError) as error:
+            say(f"Failed to list the blobs at {place}: {str(error) or 'timed out'}")
+
+    await asyncio.gather(*map(add, places))
+    return listings
+
+
+async def _copy(blobs: Blobs, digest: str, sources: Sequence[str], targets: Sequence[str]) -> None:
+    """Copy a blob to the first target that accepts it. Raises `Unavailable` if none does."""
+    reason = "no other node has a reachable blob store"
+    for target in targets:
+        try:
+            return await blobs.copy(digest, sources, target)
+        except NotFound:  # garbage collected since the listing
+            return
+        except ServiceError as error:
+            reason = error.message
+    raise Unavailable(f"failed to copy blob {digest}: {reason}")

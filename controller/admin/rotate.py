@@ -1,0 +1,332 @@
+"""`hostd rotate`: replace the cluster's CA and every secret that the bootstrap generated, while apps keep serving.
+
+The CA is replaced first (`hostd.node.rotation`). Its key goes from node to node and never into the store. The other
+secrets do live in the store, so they are generated only after the old CA has lost its access to it. They are replaced
+in three deployments of the platform's apps, which accept every key of a comma-separated list and send the first:
+`old,new`, then `new,old`, then `new`.
+
+The cluster works in every intermediate state, and a rotation can begin in any of them. An interrupted rotation is
+therefore completed by a new one with new secrets. This also shuts out a node that was removed in between.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets as random
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from controller.admin import rootcommand
+from controller.admin.bootstrap import secrets
+from controller.admin.bootstrap.actions import PREFIX, Inception
+from controller.admin.bootstrap.command import MANIFEST, cluster_outputs, read_file
+from controller.admin.bootstrap.steps import (
+    AddRoute,
+    AppPlan,
+    DeployApp,
+    GenRandom,
+    Log,
+    Manifest,
+    Outputs,
+    RunApp,
+    SecretStep,
+    filled,
+    references,
+)
+from controller.admin.rootcommand import Sockets, say
+from discovery.client import Store, compare_value
+from discovery.errors import TransactionFailed
+from discovery.types import Put
+from discovery.wire import clock
+from discovery.wire.errors import Conflict, ServiceError, Unauthorized, Unavailable
+from discovery.wire.http.sync_client import BlockingCaller
+from hostd.client import HostClient
+from hostd.types import PROBLEMS, Condition, NewAuthority, NodeStatus
+
+T = TypeVar("T")
+
+LOCK = "/discoverd/rotation/lock"
+PREVIOUS_KEYS = "/discoverd/rotation/previous-keys"
+"""JSON: for each `gen-random` step, the replaced keys that some job may still be sending."""
+UNFINISHED = PROBLEMS + "rotation"
+LOCK_TTL_S = 20
+RELOAD_S = 3.0
+"""Every daemon applies a changed `ca.pem` within this time. The slowest is the router, which polls once a second."""
+SETTLE_TIMEOUT_S = 120.0
+_POLL_S = 0.5
+_RESTART_VARIABLE = "CA_ROTATION"
+"""Set to a new value to restart an app's jobs. The first deployment of the keys removes it."""
+_AGAIN = "the cluster keeps working; run `hostd rotate` again to finish"
+_NOT_REPLACED = """
+The previous cluster key, pin and SSH host key are no longer valid. Certificates from `hostd tls client` and open join
+tokens are revoked. Not replaced: app variables, certificates of app routes, S3 and registry credentials, and users'
+SSH keys (review them with `flynn key`). Older backups hold the old keys: restore them with --new-keys."""
+_EXTERNAL_STORE = """Warning: this command cannot replace the client certificate of an external store (`store_cert`).
+A removed node that still has a valid one can read the new keys. Revoke it at the store, and then rotate."""
+
+
+def secret_variables(manifest: Manifest, outputs: Outputs) -> dict[str, dict[str, str]]:
+    """Return, for each platform app, the variables that refer to a generated secret, filled from `outputs`."""
+    ids = {step.id for step in manifest.steps if isinstance(step, SecretStep)}
+    found = {}
+    for plan in _plans(manifest):
+        if env := {name: text for name, text in plan.env.items() if references(text) & ids}:
+            step = filled(DeployApp(id=plan.name, app=msgspec.structs.replace(plan, env=env, processes={})), outputs)
+            assert isinstance(step, DeployApp)
+            found[plan.name] = step.app.env
+    return found
+
+
+def _plans(manifest: Manifest) -> list[AppPlan]:
+    return [step.app for step in manifest.steps if isinstance(step, RunApp | DeployApp)]
+
+
+class Rotation:
+    """One run of `hostd rotate`. `owner` is the value of the lock that it holds."""
+
+    def __init__(self, sockets: Sockets, inception: Inception, manifest: Manifest, owner: bytes) -> None:
+        self._sockets = sockets
+        self._store = sockets.store
+        self._inception = inception
+        self._outputs = inception.outputs
+        self._manifest = manifest
+        self._secret_steps = [step for step in manifest.steps if isinstance(step, SecretStep)]
+        self._owner = owner
+        self._nodes: list[NodeStatus] = []
+
+    async def prepare(self) -> None:
+        """Read the current secrets and check that every node answers. Changes nothing. Raises `Unavailable`."""
+        for step in self._secret_steps:
+            self._outputs[step.id] = await self._inception.kept(step.id)
+        self._outputs["cluster"] = await cluster_outputs(self._inception)
+        self._nodes = await self._sockets.host.nodes()
+        await self._on_nodes(lambda host: host.status())
+
+    async def run(self) -> None:
+        """Replace and verify everything. Raises `ServiceError`."""
+        if any(node.vote == "elsewhere" for node in self._nodes):
+            say(_EXTERNAL_STORE)
+        message = "A key rotation is running or was interrupted, so old keys may still be valid."
+        unfinished = Condition("rotation", message, "If `hostd rotate` is not running, run it again.")
+        await self._write(Put(UNFINISHED, msgspec.json.encode([unfinished])))
+        old_key = self._outputs["controller-key"]["value"]
+        await self.replace_authority()
+        await self.replace_keys()
+        await self._begin("[7/7] Updating root's flynn configuration, and verifying the keys through every router")
+        await configure_clis(self._sockets)
+        for node in self._nodes:
+            await self._verify_router(node, old_key)
+        await self._store.delete(UNFINISHED)
+        await self._report()
+
+    async def replace_authority(self) -> None:
+        """Replace the CA on all nodes."""
+        new = await self._sockets.host.generate_authority()
+        public = NewAuthority(certificate=new.certificate)
+        await self._begin("[1/7] Trusting the new CA beside the old one")
+        await self._change_authority("trust", public)
+        await self._restart_store_clients()
+        await self._begin("[2/7] Reissuing all certificates from the new CA")
+        await self._change_authority("switch", NewAuthority(certificate=new.certificate, key=new.key))
+        await self._restart_store_clients()
+        await self._begin("[3/7] Dropping the old CA, and verifying that every node refuses it")
+        await self._change_authority("drop", public)
+        await self._on_nodes(
+            lambda host: host.change_authority("verify", msgspec.structs.replace(public, probe=new.probe))
+        )
+
+    async def _change_authority(self, step: str, new: NewAuthority) -> None:
+        await self._on_nodes(lambda host: host.change_authority(step, new))
+        await asyncio.sleep(RELOAD_S)
+
+    async def _restart_store_clients(self) -> None:
+        """Restart the apps that have a store certificate, because a job receives it and `ca.pem` only at its start."""
+        plans = [plan for plan in _plans(self._manifest) if any(p.store_prefixes for p in plan.processes.values())]
+        await self._deploy({plan.name: {_RESTART_VARIABLE: random.token_hex(4)} for plan in plans})
+
+    async def replace_keys(self) -> None:
+        """Replace the output of every step that generates a secret."""
+        new = {step.id: secrets.generate(filled(step, self._outputs)) for step in self._secret_steps}  # type: ignore[arg-type]
+        stored = await self._store.get(PREVIOUS_KEYS)
+        previous = msgspec.json.decode(stored.value, type=dict[str, list[str]]) if stored else {}
+        old = {
+            step.id: [self._outputs[step.id]["value"], *previous.get(step.id, [])]
+            for step in self._secret_steps
+            if isinstance(step, GenRandom)
+        }
+        await self._begin("[4/7] Accepting the new keys beside the old ones")
+        await self._deploy_keys({id: [*keys, new[id]["value"]] for id, keys in old.items()})
+
+        await self._begin("[5/7] Switching to the new keys, SSH host key and controller certificate")
+        records = [Put(PREFIX + id, msgspec.json.encode(output)) for id, output in new.items()]
+        await self._write(Put(PREVIOUS_KEYS, msgspec.json.encode(old)), *records)
+        self._outputs.update(new)
+        await self._deploy_keys({id: [new[id]["value"], *keys] for id, keys in old.items()})
+        for step in self._manifest.steps:
+            if isinstance(step, AddRoute):
+                await self._inception.carry_out(filled(step, self._outputs), say)
+        await asyncio.sleep(RELOAD_S)
+
+        await self._begin("[6/7] Dropping the old keys")
+        await self._store.delete(PREVIOUS_KEYS)
+        await self._deploy_keys({})
+
+    async def _deploy_keys(self, lists: Mapping[str, Sequence[str]]) -> None:
+        outputs = self._outputs | {id: {"value": ",".join(keys)} for id, keys in lists.items()}
+        await self._deploy(secret_variables(self._manifest, outputs), unset=_RESTART_VARIABLE)
+
+    async def _deploy(self, variables: Mapping[str, dict[str, str]], *, unset: str = "") -> None:
+        """Deploy apps with these variables, and wait until no node runs a job of theirs with other values."""
+        for name, env in variables.items():
+            await self._inception.change_environment(name, env, unset=unset)
+            deadline_s = clock.monotonic_s() + SETTLE_TIMEOUT_S
+            while stale := await self._stale_jobs(name, env):
+                if clock.monotonic_s() > deadline_s:
+                    raise Unavailable(f"{', '.join(stale)} still run with old keys", hint="stop them with `hostd stop`")
+                await asyncio.sleep(_POLL_S)
+            say(f"      {name} is redeployed")
+
+    async def _stale_jobs(self, name: str, env: dict[str, str]) -> list[str]:
+        labels = {"app": (await self._inception.app(name)).id}
+        found = await self._on_nodes(lambda host: host.jobs(labels, is_active=True))
+        return [job.spec.id for jobs in found for job in jobs if not env.items() <= job.spec.env.items()]
+
+    async def _verify_router(self, node: NodeStatus, old_key: str) -> None:
+        """Check that a node presents the new pinned certificate, accepts the new cluster key and refuses the old."""
+        url, pin = f"https://controller.{self._outputs['cluster']['domain']}", self._outputs["controller-cert"]["pin"]
+
+        async def ask(key: str) -> None:
+            caller = BlockingCaller(url, key=key, pin=pin, connect_to=node.address, timeout_s=10.0)
+            await asyncio.to_thread(caller.request, "GET", "/cluster")
+
+        deadline_s = clock.monotonic_s() + SETTLE_TIMEOUT_S
+        while True:
+            try:
+                await ask(self._outputs["controller-key"]["value"])
+                with contextlib.suppress(Unauthorized):
+                    await ask(old_key)
+                    raise Conflict("the old cluster key is still accepted")
+                return
+            except ServiceError as error:
+                if clock.monotonic_s() > deadline_s:
+                    raise Unavailable(f"the router on node {node.id}: {error.message}") from error
+            await asyncio.sleep(_POLL_S)
+
+    async def _report(self) -> None:
+        platform = {(await self._inception.app(plan.name)).id for plan in _plans(self._manifest)}
+        for jobs in await self._on_nodes(lambda host: host.jobs(is_active=True)):
+            for job in jobs:
+                if job.spec.store_prefixes and job.spec.labels.get("app") not in platform:
+                    say(f"Warning: restart job {job.spec.id}; its certificate for the store is from the old CA.")
+        say(f"Replaced the CA and all platform keys on {', '.join(node.id for node in self._nodes)}.{_NOT_REPLACED}")
+        say("\nOn every other computer that uses this cluster, run:")
+        for step in self._manifest.steps:
+            if isinstance(step, Log):
+                await self._inception.carry_out(filled(step, self._outputs), lambda text: say(_cluster_add_line(text)))
+
+    async def _begin(self, phase: str) -> None:
+        """Announce a phase, after checking that this run still has the lock and that the nodes are the same."""
+        await self._write()
+        before = {(node.id, node.uuid) for node in self._nodes}
+        if changed := before ^ {(node.id, node.uuid) for node in await self._sockets.host.nodes()}:
+            raise Conflict(f"node {min(changed)[0]} joined or was removed during the rotation")
+        say(phase)
+
+    async def _write(self, *puts: Put) -> None:
+        """Write atomically. Raises `Conflict` if the lock was lost."""
+        if not (await self._store.txn([compare_value(LOCK, self._owner)], puts)).succeeded:
+            raise Conflict("this rotation lost its lock")
+
+    async def _on_nodes(self, act: Callable[[HostClient], Awaitable[T]]) -> list[T]:
+        return await _on_nodes(self._sockets, self._nodes, act)
+
+
+def _cluster_add_line(text: str) -> str:
+    """Return the bootstrap's last line, changed to replace an existing entry."""
+    return text.splitlines()[-1].replace("flynn cluster add", "flynn cluster add --force")
+
+
+async def _on_nodes(
+    sockets: Sockets, nodes: Iterable[NodeStatus], act: Callable[[HostClient], Awaitable[T]]
+) -> list[T]:
+    """Call every node in turn. Raises the first `ServiceError`, with the node's name."""
+    results = []
+    for node in nodes:
+        async with sockets.node(node.id) as host:
+            try:
+                results.append(await act(host))
+            except Conflict as error:
+                raise Conflict(f"node {node.id}: {error.message}") from error
+            except ServiceError as error:
+                hint = f"every node must be up: start {node.id}, or `hostd remove {node.id}` if it is gone"
+                raise Unavailable(f"node {node.id}: {error.message}", hint=hint) from error
+    return results
+
+
+async def configure_clis(sockets: Sockets) -> None:
+    """Write the current cluster key to root's `flynn` configuration on every node. Raises `Unavailable`."""
+    await _on_nodes(sockets, await sockets.host.nodes(), lambda host: host.configure_cli())
+
+
+@contextlib.asynccontextmanager
+async def _locked(store: Store) -> AsyncIterator[bytes]:
+    """Hold the cluster-wide lock and yield its value. Raises `Conflict` if another rotation keeps it."""
+    owner, deadline_s = random.token_hex(16).encode(), clock.monotonic_s() + 1.5 * LOCK_TTL_S
+    if await store.get(LOCK):
+        say("Waiting for the lock of an earlier rotation to expire")
+    while await store.get(LOCK) and clock.monotonic_s() < deadline_s:
+        await asyncio.sleep(_POLL_S)
+    lease = await store.lease_grant(LOCK_TTL_S)
+    try:
+        await store.create(LOCK, owner, lease=lease)
+    except TransactionFailed:
+        raise Conflict("another `hostd rotate` is running", hint="wait until it has finished") from None
+
+    async def renew() -> None:
+        while True:
+            await asyncio.sleep(LOCK_TTL_S / 5)
+            with contextlib.suppress(ServiceError):  # the next phase notices a lost lock
+                await store.lease_keep_alive(lease)
+
+    renewing = asyncio.ensure_future(renew())  # a TaskGroup would wrap the caller's error in an ExceptionGroup
+    try:
+        yield owner
+    finally:
+        renewing.cancel()
+        with contextlib.suppress(ServiceError):
+            await store.lease_revoke(lease)
+
+
+async def rotate(run_dir: Path) -> None:
+    """Rotate the keys of the cluster of the host whose sockets are in `run_dir`. Raises `ServiceError`."""
+    async with rootcommand.opened(run_dir, store_timeout_s=30.0) as sockets, _locked(sockets.store) as owner:
+        rotation = Rotation(sockets, await Inception.open(sockets), read_file(MANIFEST), owner)
+        await rotation.prepare()
+        try:
+            await rotation.run()
+        except ServiceError as error:
+            error.hint = f"{error.hint}; {_AGAIN}" if error.hint else _AGAIN
+            raise
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command and return its exit status."""
+    parser = rootcommand.parser(
+        "rotate",
+        "Replace the cluster key, the platform's internal keys, the SSH host key, the controller's certificate\n"
+        "and the certificate authority. Apps keep serving. Every node must be up.\n"
+        "After an interruption, run the command again on any node.",
+        example="",
+        statuses="69 a node does not answer, 70 a deployment failed, 75 another rotation runs or a check failed",
+    )
+    given = parser.parse_args(argv)
+    return rootcommand.status_of("rotate", lambda: asyncio.run(rotate(given.run_dir)), again=_AGAIN)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,218 @@
+"""The client of the blob store: temporary blobs, tickets for build jobs, and keeping a slug.
+
+`address` may be `https://NAME.discoverd`; then its instances are looked up (SRV). A kept blob lies at two of
+them, a temporary one at the instance that took it. Tickets contain the instance's own address, because build jobs do
+not look services up. Called by `build`, `receive`, and by the instances among themselves (`copies`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import re
+import secrets
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, Literal, TypeVar
+from urllib.parse import urlsplit
+
+from controller.blobstore.errors import BlobNotFound, DiskFull
+from controller.blobstore.types import Blob, Disk, NewTicket
+from controller.client import service_of
+from discovery.client import resolve
+from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
+from discovery.wire.http.client import Caller
+from discovery.wire.tls.services import Peer
+
+T = TypeVar("T")
+UPLOAD_TIMEOUT_S = 600.0
+LOOK_TIMEOUT_S = 5.0
+STALL_S = 30.0
+
+
+def _path(digest: str) -> str:
+    """Return the URL path of a stored blob. Raises `Invalid`: the digest is malformed."""
+    if not re.fullmatch(r"sha256:[0-9a-f]{64}", digest):
+        raise Invalid(f"invalid blob digest {digest[:80]!r}")
+    return f"/sha256/{digest.removeprefix('sha256:')}"
+
+
+class Shelf:
+    """Speaks to the blob store at `address`; it sends the first key of the comma list `keys`."""
+
+    def __init__(self, address: str, keys: str, *, peer: Peer | None = None) -> None:
+        self._peer = peer
+        self.address = address.rstrip("/")
+        self._key = keys.split(",")[0]
+
+    async def places(self) -> list[str]:
+        """Return the base URLs of all instances, in random order."""
+        if service := service_of(self.address):
+            return [f"{urlsplit(self.address).scheme}://{host}:{port}" for host, port in await resolve(service)]
+        return [self.address] if self.address else []
+
+    async def place(self) -> str:
+        """Return the base URL of an instance that answers and has free space. Raises `Unavailable`, `DiskFull`."""
+        failure: ServiceError = Unavailable(f"{self.address} has no instance", hint="the blob store may be starting")
+        for place in await self.places():
+            try:
+                if (await self.disk(place)).free_bytes > 0:
+                    return place
+                node = urlsplit(place).hostname
+                failure = DiskFull(
+                    f"the blob store's disk is full on node {node}", hint="free space there, then push again"
+                )
+            except Unavailable as error:
+                failure = error
+        raise failure
+
+    async def _ping(self, place: str) -> None:
+        """Find out soon whether an instance answers: one whose node was lost stays registered for some 15 s."""
+        await self._ask(place, "GET", "/ping", timeout_s=LOOK_TIMEOUT_S)
+
+    @asynccontextmanager
+    async def _caller(self, place: str) -> AsyncIterator[Caller]:
+        """Open a connection with the key, if the instance is still registered: another job may have its port by now."""
+        if place not in await self.places():
+            raise Unavailable(f"the blob store is no longer at {place}", hint="push again")
+        async with Caller(place, key=self._key, peer=self._peer) as caller:
+            yield caller
+
+    async def _ask(self, place: str, method: str, path: str, **details: Any) -> Any:
+        async with self._caller(place) as caller:
+            return await caller.request(method, path, **details)
+
+    def ca_pem(self) -> str:
+        """Return the CA bundle with which a build job verifies the blob store; empty without TLS."""
+        return self._peer.files.ca_file.read_text(encoding="ascii") if self._peer else ""
+
+    def layer_url(self, digest: str) -> str:
+        """Return where hosts fetch a kept blob from, true as long as the store exists."""
+        return f"{self.address}{_path(digest)}"
+
+    async def ticket(
+        self, place: str, method: Literal["GET", "PUT"], name: str, *, for_s: float, bytes_max: int = 0
+    ) -> str:
+        """Return a URL at `place` that permits one request on a temporary blob. `drop` revokes it."""
+        new = NewTicket(token=secrets.token_hex(32), method=method, ttl_s=for_s, bytes_max=bytes_max)
+        await self._ask(place, "POST", f"/temp/{name}/tickets", body=new)
+        return f"{place}/temp/{name}?ticket={new.token}"
+
+    async def read_ticket(self, places: Sequence[str], name: str, digests: Collection[str], *, for_s: float) -> str:
+        """Return a token that permits reading the stored blobs `digests` at those of `places` that answer.
+
+        `drop` of `name` revokes it at one place.
+        """
+        new = NewTicket(token=secrets.token_hex(32), method="GET", ttl_s=for_s, digests=frozenset(digests))
+
+        async def register(place: str) -> None:
+            with contextlib.suppress(Unavailable):  # each blob has a second copy
+                await self._ask(place, "POST", f"/temp/{name}/tickets", body=new, timeout_s=LOOK_TIMEOUT_S)
+
+        await asyncio.gather(*map(register, places))
+        return new.token
+
+    async def put(self, place: str, name: str, content: AsyncIterator[bytes]) -> None:
+        """Store a temporary blob from a stream."""
+        await self._ask(place, "PUT", f"/temp/{name}", data=content, timeout_s=UPLOAD_TIMEOUT_S)
+
+    async def read(self, place: str, name: str, into: type[T]) -> T:
+        """Return a temporary blob's JSON. Raises `BlobNotFound`."""
+        found: T = await self._ask(place, "GET", f"/temp/{name}", into=into)
+        return found
+
+    async def keep(self, place: str, name: str, *, app_id: str = "") -> Blob:
+        """Keep a temporary blob by its hash, and count it against an app. Raises `BlobNotFound`, `QuotaExceeded`."""
+        path, query = f"/temp/{name}/keep", {"app": app_id}
+        kept: Blob = await self._ask(place, "POST", path, into=Blob, query=query, timeout_s=UPLOAD_TIMEOUT_S)
+        return kept
+
+    async def disk(self, place: str) -> Disk:
+        found: Disk = await self._ask(place, "GET", "/disk", into=Disk, timeout_s=LOOK_TIMEOUT_S)
+        return found
+
+    async def store(self, digest: str, content: AsyncIterator[bytes], *, timeout_s: float) -> None:
+        """Keep a blob whose digest is known. Raises `DigestMismatch`."""
+        path = _path(digest)
+        await self._ask(await self.place(), "PUT", path, data=content, timeout_s=timeout_s)
+
+    async def copy(self, place: str, digest: str, content: AsyncIterator[bytes], *, kept_at: float) -> None:
+        """Store a blob that another instance has kept at that time. Raises `DigestMismatch`."""
+        path = f"{_path(digest)}?kept_at={int(kept_at)}"
+        await self._ask(place, "PUT", path, data=content, timeout_s=UPLOAD_TIMEOUT_S)
+
+    async def fetch(self, digest: str, path: Path) -> None:
+        """Write a kept blob to a file, from any instance that has it whole.
+
+        Raises:
+            BlobNotFound: none has it.
+            DiskFull: there is no room for the file.
+            Unavailable: one that may have it does not answer, or only a damaged one.
+        """
+        failures: list[ServiceError] = []
+        for place in await self.places():
+            try:
+                return await self._fetch(place, digest, path)
+            except ServiceError as error:
+                failures.append(error)
+            except TimeoutError:
+                failures.append(Unavailable(f"the blob store at {place} stalls"))
+        others = (error for error in failures if not isinstance(error, NotFound))
+        raise next(others, None) or BlobNotFound(f"no blob {digest} at {len(failures)} instances")
+
+    async def _fetch(self, place: str, digest: str, path: Path) -> None:
+        """Fetch from one instance. What breaks off is resumed, as long as each try brings more (RFC 9110, 14)."""
+        found = hashlib.sha256()
+        with path.open("wb") as file:
+
+            def write(part: bytes) -> None:
+                found.update(part)
+                try:
+                    file.write(part)
+                except OSError as error:
+                    raise DiskFull(f"no room for a blob: {error.strerror}") from error
+
+            while True:
+                offset_bytes = file.tell()
+                try:
+                    await self._read(place, digest, offset_bytes, write)
+                    break
+                except (Unavailable, TimeoutError) as error:
+                    if isinstance(error, DiskFull) or file.tell() == offset_bytes:
+                        raise
+        if f"sha256:{found.hexdigest()}" != digest:
+            raise Unavailable(f"blob {digest} came damaged from {place}")
+
+    async def _read(self, place: str, digest: str, offset_bytes: int, write: Callable[[bytes], None]) -> None:
+        await self._ping(place)
+        headers = {"Range": f"bytes={offset_bytes}-"} if offset_bytes else {}
+        async with asyncio.timeout(STALL_S) as stall, self._caller(place) as caller:
+            async with caller.stream("GET", _path(digest), headers=headers) as parts:
+                async for part in parts:
+                    stall.reschedule(asyncio.get_running_loop().time() + STALL_S)
+                    write(part)
+
+    async def kept(self, place: str) -> list[Blob]:
+        found: list[Blob] = await self._ask(place, "GET", "/sha256", into=list[Blob])
+        return found
+
+    async def all_kept(self) -> set[str]:
+        """Return the digests of what is kept at the instances that answer."""
+        found: set[str] = set()
+        for place in await self.places():
+            with contextlib.suppress(ServiceError):
+                found |= {blob.digest for blob in await self.kept(place)}
+        return found
+
+    async def drop_kept(self, place: str, digest: str, *, min_age_s: float) -> None:
+        """Remove a blob unless the instance stored it within `min_age_s`, by its own clock. A missing one is fine."""
+        with contextlib.suppress(NotFound):
+            path = _path(digest)
+            await self._ask(place, "DELETE", path, query={"min_age_s": str(int(min_age_s))})
+
+    async def drop(self, place: str, name: str) -> None:
+        """Remove a temporary blob and revoke its tickets; gone already is fine."""
+        with contextlib.suppress(NotFound):
+            await self._ask(place, "DELETE", f"/temp/{name}")

@@ -1,0 +1,73 @@
+"""Tickets: random tokens that give a build job narrow access to one instance of the blob store, without a key.
+
+git-receive registers a ticket at an instance, which holds it in memory. So no other instance accepts it, a restart
+ends it, and its lifetime is measured on one monotonic clock.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from controller.blobstore.errors import TicketRefused
+from controller.blobstore.types import NewTicket
+from discovery.wire import clock
+
+TTL_S_MAX = 3600.0
+
+
+@dataclass
+class Ticket:
+    """A registered ticket. It belongs to the temporary blob `name`, and is revoked when that is removed."""
+
+    name: str
+    terms: NewTicket
+    expires_at_s: float
+    is_used: bool = False
+    transfers: int = 0
+
+    def check_valid(self) -> None:
+        """Raise `TicketRefused` if the ticket has expired or was revoked."""
+        if clock.monotonic_s() >= self.expires_at_s:
+            raise TicketRefused("the ticket has expired, or its build has ended", hint="push again")
+
+
+class Tickets:
+    """The tickets of one instance, by token."""
+
+    def __init__(self) -> None:
+        self._tickets: dict[str, Ticket] = {}
+
+    def add(self, name: str, terms: NewTicket) -> None:
+        """Register a ticket for at most `TTL_S_MAX`. Registering a token again changes nothing."""
+        now_s = clock.monotonic_s()
+        self._tickets = {token: each for token, each in self._tickets.items() if each.expires_at_s > now_s}
+        self._tickets.setdefault(terms.token, Ticket(name, terms, now_s + min(terms.ttl_s, TTL_S_MAX)))
+
+    def revoke(self, name: str) -> None:
+        """End the tickets of a temporary blob, including those with a transfer in progress."""
+        for ticket in self._tickets.values():
+            if ticket.name == name:
+                ticket.expires_at_s = 0.0
+
+    def use(self, token: str, method: str, name: str) -> Ticket:
+        """Spend a single-use ticket for `method` on the temporary blob `name`. Raises `TicketRefused`."""
+        ticket = self._find(token)
+        if (ticket.terms.method, ticket.name) != (method, name) or ticket.terms.digests:
+            raise TicketRefused(f"the ticket does not permit {method} of {name}")
+        if ticket.is_used:
+            raise TicketRefused(f"the ticket for {name} was already used", hint="push again")
+        ticket.is_used = True
+        return ticket
+
+    def permit_read(self, token: str, digest: str) -> Ticket:
+        """Return the ticket if it lists the stored blob `digest`. Raises `TicketRefused`."""
+        ticket = self._find(token)
+        if digest not in ticket.terms.digests:
+            raise TicketRefused(f"the ticket does not permit reading {digest}")
+        return ticket
+
+    def _find(self, token: str) -> Ticket:
+        if (ticket := self._tickets.get(token)) is None:
+            raise TicketRefused("this instance of the blob store has no such ticket", hint="push again")
+        ticket.check_valid()
+        return ticket

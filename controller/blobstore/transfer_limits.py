@@ -1,0 +1,72 @@
+"""Bounds on what clients can make the blob store hold: transfers in memory, and new blobs of one app on disk."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import struct
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+
+from controller.blobstore.errors import QuotaExceeded
+from discovery.wire import clock
+from hostd.types import MIB
+
+log = logging.getLogger(__name__)
+
+BUDGET_WINDOW_S = 3 * 3600.0
+"""Longer than an unused blob stays, so that the budget also bounds what awaits garbage collection."""
+
+
+class TransferPool:
+    """Lets `transfers_max` transfers run at a time, and disconnects one that makes no progress for `stall_s`.
+
+    A transfer holds a few chunks in memory, so this bounds the bytes in flight. Further clients wait and hold none.
+    """
+
+    def __init__(self, transfers_max: int, stall_s: float) -> None:
+        self._slots = asyncio.Semaphore(transfers_max)
+        self._stall_s = stall_s
+
+    @asynccontextmanager
+    async def slot(self, transport: asyncio.Transport) -> AsyncIterator[Callable[[], None]]:
+        """Wait for a slot, and yield the function that reports progress. Raises `ConnectionError` after a stall."""
+        loop = asyncio.get_running_loop()
+        async with self._slots:
+            try:
+                async with asyncio.timeout(self._stall_s) as deadline:
+                    yield lambda: deadline.reschedule(loop.time() + self._stall_s)
+            except TimeoutError as error:
+                log.info("disconnecting %s: no progress in %g s", transport.get_extra_info("peername"), self._stall_s)
+                _reset(transport)
+                raise ConnectionAbortedError("the transfer stalled") from error
+
+
+def _reset(transport: asyncio.Transport) -> None:
+    """Close with a TCP reset, so that the kernel drops unsent data too (SO_LINGER in socket(7))."""
+    if (link := transport.get_extra_info("socket")) is not None:
+        with suppress(OSError):
+            link.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    transport.abort()
+
+
+class AppBudgets:
+    """Limits the bytes of slugs and git bundles that each app stores through one instance in `BUDGET_WINDOW_S`."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._charges: list[tuple[float, str, int]] = []
+
+    def charge(self, app_id: str, size_bytes: int) -> None:
+        """Count a blob against the app's budget. Raises `QuotaExceeded`, and then counts nothing."""
+        now_s = clock.monotonic_s()
+        self._charges = [charge for charge in self._charges if charge[0] > now_s - BUDGET_WINDOW_S]
+        used_bytes = sum(size for _, owner, size in self._charges if owner == app_id)
+        if used_bytes + size_bytes > self._bytes_max:
+            raise QuotaExceeded(
+                f"this app's pushes stored {used_bytes // MIB} MiB in the last {BUDGET_WINDOW_S / 3600:g} hours, and "
+                f"another {size_bytes // MIB} MiB would exceed the limit of {self._bytes_max // MIB} MiB",
+                hint="push again later, and make the slug smaller with .slugignore",
+            )
+        self._charges.append((now_s, app_id, size_bytes))

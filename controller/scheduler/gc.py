@@ -1,0 +1,144 @@
+"""Removes what deleted apps leave: their volumes, and SSH keys that were limited to them.
+
+A deleted app stays marked in the store until its last job has ended and its volumes are removed, so a later turn
+finishes what a crash or an unreachable host interrupts. `sweep` forgets slugs that no release uses; git-receive, which
+has the blob store's key, then removes their blobs. Run by `scheduler.loop`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Iterable, Sequence
+
+from controller.scheduler.desired import Wanted
+from controller.scheduler.hosts import Hosts
+from controller.state import keyspace, ownership, release_history
+from controller.state.store import ControllerStore
+from controller.types import App, Release
+from discovery.wire import clock
+from discovery.wire.errors import ServiceError
+from hostd.types import ENDED, parse_volume_name
+
+log = logging.getLogger(__name__)
+TURN_S = 10.0
+SLUG_KEEP_S = 600.0
+"""How long a slug without a release stays, and a release that is not deployed: a push does both a moment later."""
+INACTIVE_SLUGS_MAX = 10
+"""How many slugs an app keeps for rollbacks, unless its meta says otherwise."""
+META_INACTIVE_SLUGS = "gc.max_inactive_slug_releases"
+
+
+def stale(releases: Sequence[Release], slugs: Collection[str], active: Collection[str], kept_max: int) -> list[Release]:
+    """Return the releases of one app (newest first) whose idle slug is not among the `kept_max` newest idle ones.
+
+    `slugs` are the ids of all slugs, `active` those of releases that run or are current. Pure.
+    """
+    of = {release.id: next((id for id in release.artifact_ids if id in slugs), "") for release in releases}
+    running = {of[release.id] for release in releases if release.id in active}
+    idle = list(dict.fromkeys(slug for slug in of.values() if slug and slug not in running))
+    return [release for release in releases if of[release.id] in idle[kept_max:]]
+
+
+class Ages:
+    """Measures on the monotonic clock how long things have existed. Their own timestamps come from other nodes."""
+
+    def __init__(self) -> None:
+        self._first_seen_s: dict[str, float] = {}
+
+    def older_than(self, age_s: float, ids: Iterable[str]) -> set[str]:
+        """Return those of `ids` that were in every call for at least `age_s`, and forget all that are not in `ids`."""
+        now_s = clock.monotonic_s()
+        self._first_seen_s = {id: self._first_seen_s.get(id, now_s) for id in ids}
+        return {id for id, seen_s in self._first_seen_s.items() if now_s - seen_s >= age_s}
+
+
+class Removal:
+    """What the leading controller removes."""
+
+    def __init__(self, store: ControllerStore, wanted: Wanted, hosts: Hosts) -> None:
+        self._store = store
+        self._wanted = wanted
+        self._hosts = hosts
+        self._deleted_apps, self._releases, self._slugs = Ages(), Ages(), Ages()
+
+    async def run(self) -> None:
+        """Remove until cancelled."""
+        while True:
+            await asyncio.sleep(TURN_S)
+            try:
+                if self._wanted.is_current:
+                    await self.turn()
+            except ServiceError as error:
+                log.warning("removing what deleted apps left is tried again: %s", error.message)
+
+    async def turn(self) -> None:
+        """Finish with every deleted app whose last job has ended."""
+        await self._remove_logs()
+        living = {job.spec.labels.get("app") for job in self._hosts.jobs() if job.status not in ENDED}
+        for app_id in self._deleted_apps.older_than(TURN_S, self._wanted.deleted_apps):
+            if app_id not in living:
+                if await self._remove_volumes(app_id):
+                    await self._store.release_ssh_keys(app_id)
+                    await self._store.bury(app_id)
+
+    async def _remove_logs(self) -> None:
+        """Remove ended jobs of apps that do not exist, with their logs. This also covers a node that returns later."""
+        for host in [host for host in self._hosts.all.values() if host.is_current]:
+            for job in list(host.jobs.values()):
+                labels = job.spec.labels
+                is_ours = {"app", "app_name", "release"} <= labels.keys()
+                if not is_ours or job.status not in ENDED or labels["app"] in self._wanted.apps:
+                    continue
+                try:
+                    if await self._store.raw.get(keyspace.app(labels["app"])) is None:  # the watch may lag
+                        await host.client.forget(job.spec.id)
+                except ServiceError as error:
+                    log.warning("failed to remove the log of %s from %s: %s", job.spec.id, host.id, error.message)
+                    break
+
+    async def sweep(self) -> None:
+        """Forget releases that are too old to roll back to, then the slugs that no release uses."""
+        old = self._releases.older_than(
+            SLUG_KEEP_S, [each.id for each in await self._store.list_of(keyspace.RELEASES, Release)]
+        )
+        slugs = {artifact.id for artifact in await self._store.all_artifacts() if artifact.kind == "slug"}
+        for app in list(self._wanted.apps.values()):
+            releases = await self._store.history(app.id)
+            # Refused pushes must not displace the release that a rollback would go to.
+            previous = [release_history.target(releases, each) for each in releases if each.id == app.release_id]
+            kept = self._active(app) | {each.id for each in previous if each}
+            for release in stale(releases, slugs, kept, _kept_max(app)):
+                if release.id in old and await self._store.remove_release(app, release.id):
+                    log.info("release v%d of %s is removed: newer ones are kept", release.number, app.name)
+        await self._store.forget_slugs(self._slugs.older_than(SLUG_KEEP_S, slugs))
+
+    def _active(self, app: App) -> set[str]:
+        formations = [each for each in self._wanted.formations_of(app.id) if each.processes]
+        deployments = [each for each in self._wanted.unfinished() if each.app_id == app.id]
+        found = {app.release_id, *(each.release_id for each in formations)}
+        return found | {id for each in deployments for id in (each.old_release_id, each.new_release_id)}
+
+    async def _remove_volumes(self, app_id: str) -> bool:
+        """Delete a deleted app's volumes from all hosts that answer; return whether none is left on a member node."""
+        records = (await self._store.volumes(app_id)).values()
+        ids = {each.id for each in records} | {each.move.id for each in records if each.move}
+        obsolete = {name for each in records for name in each.obsolete}
+        homes = {each.host_id for each in records if each.host_id and each.state != "missing"}
+        is_done = all(self._hosts.node_state(home) != "down" for home in homes)
+        for host in [host for host in self._hosts.all.values() if host.is_current]:
+            try:
+                for name in [volume.name for volume in await host.client.volumes()]:
+                    parsed = parse_volume_name(name)
+                    if name in obsolete or (parsed.id in ids if parsed else ownership.is_of(app_id, name)):
+                        await host.client.remove_volume(name)
+                        log.info("volume %s is removed from %s", name, host.id)
+            except ServiceError as error:
+                log.warning("volumes of deleted app %s on %s: %s", app_id, host.id, error.message)
+                is_done = False
+        return is_done
+
+
+def _kept_max(app: App) -> int:
+    text = app.meta.get(META_INACTIVE_SLUGS, "")
+    return int(text) if text.isdecimal() else INACTIVE_SLUGS_MAX

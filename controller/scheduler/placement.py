@@ -1,0 +1,112 @@
+"""Picks the host for a job, or says why none will do; pure. Called by `loop`, and by `jobs` for one-off jobs.
+
+`refusal` has the constraints. Of the hosts that meet them, a healthy one wins, then the one where that kind failed
+least often, then the one with the fewest jobs of that kind, then the least loaded, then the lowest id. Health is only a
+preference, so jobs still start if every node is sick, or if their volume is on a sick one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from controller.scheduler.diff import Claim, SeenJob
+from controller.scheduler.observed import Host, Kind, kind_of
+from hostd.types import MIB
+
+NAMED_MAX = 3
+"""How many hosts a reason names."""
+
+
+@dataclass(frozen=True)
+class Need:
+    """What a job wants of its host. `homes` are the hosts of its volumes, by the volume's name."""
+
+    kind: Kind
+    claim: Claim = field(default_factory=Claim)
+    tags: Mapping[str, str] = field(default_factory=dict)
+    homes: Mapping[str, str] = field(default_factory=dict)
+    is_global: bool = False
+    failures: Mapping[str, int] = field(default_factory=dict)
+    """Recent failures of this kind of job, by host."""
+
+
+def refusal(need: Need, host: Host) -> str:
+    """Return why a host cannot take the job, empty if it can."""
+    facts, claim = host.facts, need.claim
+    for volume, home in need.homes.items():
+        if home != host.id:
+            return f"volume {volume.removeprefix(need.kind[0] + '.')} is on {home}"
+    if not facts.is_reachable:
+        return "does not answer"
+    if facts.is_draining and not need.is_global and not need.homes:  # neither of these can run elsewhere
+        return "is being drained"
+    for name, value in need.tags.items():
+        if facts.tags.get(name) != value:
+            return f"has no tag {name}={value}"
+    if claim.numbers and (taken := claim.numbers & host.numbers.keys()):
+        return f"port {min(taken)} is taken"
+    if claim.memory_bytes and 0 < facts.memory_bytes < host.memory_bytes + claim.memory_bytes:
+        return f"has no {claim.memory_bytes // MIB} MiB of memory left"
+    return ""
+
+
+def place(need: Need, hosts: Iterable[Host]) -> str | None:
+    """Return the id of the host to use, or `None` when none will do. The least loaded of `hosts` has to come first."""
+    best: Host | None = None
+    lowest = (False, 0, 0)
+    for host in hosts:
+        cost = (host.facts.is_sick, need.failures.get(host.id, 0), host.by_kind.get(need.kind, 0))
+        if (best is None or cost < lowest) and not refusal(need, host):
+            best, lowest = host, cost
+            if not any(cost):
+                break
+    return best.id if best is not None else None
+
+
+def is_suspect(need: Need, host: Host) -> bool:
+    """Return whether a host is only a last resort for this job."""
+    return host.facts.is_sick or bool(need.failures.get(host.id))
+
+
+def evens_load(job: SeenJob, source: Host, target: Host, cpu_millis: Mapping[str, int]) -> bool:
+    """Return whether moving a job evens out the load of two hosts; `cpu_millis` is the lasting load by host.
+
+    The source must stay ahead by one more such job, because a deploy alone can leave a gap of two. No move makes the
+    job's own kind less even, and each lowers the sum of load squared per CPU, so moves cannot go in circles.
+    """
+    kind, weight = kind_of(job.group), job.claim.cpu_millis
+    if target.by_kind.get(kind, 0) >= source.by_kind.get(kind, 0):
+        return False
+    after = (cpu_millis.get(target.id, 0) + weight) / target.facts.cpus
+    return weight > 0 and after <= (cpu_millis[source.id] - 2 * weight) / source.facts.cpus
+
+
+def crowded(jobs: Sequence[SeenJob], need: Need, hosts: Iterable[Host]) -> SeenJob | None:
+    """Return the job of a group that should move: a host could have it that has at least two fewer of them."""
+    counts = Counter(job.host_id for job in jobs)
+    if max(counts.values(), default=0) < 2:
+        return None
+    most, host_id = max((count, host_id) for host_id, count in counts.items())
+    better = place(need, (host for host in hosts if not is_suspect(need, host)))
+    if better is None or counts[better] > most - 2:
+        return None
+    return max((job for job in jobs if job.host_id == host_id), key=lambda job: (job.created_at, job.id))
+
+
+def why_none(need: Need, hosts: Iterable[Host]) -> str:
+    """Say for people why no host takes a job: `no node can take it: port 80 is taken (one, two)`."""
+    refused: defaultdict[str, list[str]] = defaultdict(list)
+    hosts = list(hosts)
+    homes = [host for host in hosts if host.id in need.homes.values()]
+    if len(set(need.homes.values())) == len(homes) == 1:  # the other nodes are no candidates
+        names = ", ".join(sorted(name.removeprefix(need.kind[0] + ".") for name in need.homes))
+        return f"it needs volume {names} on node {homes[0].id}: {refusal(need, homes[0])}"
+    for host in hosts:
+        refused[refusal(need, host)].append(host.id)
+    parts = []
+    for why, ids in sorted(refused.items()):
+        more = f" and {len(ids) - NAMED_MAX} more" if len(ids) > NAMED_MAX else ""
+        parts.append(f"{why} ({', '.join(sorted(ids)[:NAMED_MAX])}{more})")
+    return f"no node can take it: {'; '.join(parts)}" if parts else "there is no node"

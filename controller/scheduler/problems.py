@@ -1,0 +1,129 @@
+"""Publish the apps that are not running as desired, for `hostd doctor`. Runs in the leading controller.
+
+A rollout or a change of scale is not a problem. A process type is reported if its jobs cannot be placed, keep failing,
+or stay below the desired count for longer than they may take to start. All durations are on the monotonic clock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
+
+import msgspec
+
+from controller.scheduler.desired import Wanted
+from controller.scheduler.diff import Group
+from controller.scheduler.hosts import Hosts, group_of
+from controller.scheduler.volumes import problem_of
+from controller.state.store import ControllerStore
+from discovery.wire import clock
+from discovery.wire.errors import ServiceError
+from hostd.types import ENDED, PROBLEMS, Condition, Job
+
+log = logging.getLogger(__name__)
+
+KEY = PROBLEMS + "controller"
+INTERVAL_S = 5.0
+WAITING_GRACE_S = 5.0
+START_GRACE_S = 60.0
+FAILURES_MIN = 3
+FAILURE_WINDOW_S = 300.0
+FAILURE_HOLD_S = 15.0
+"""How long a crash loop is still reported while all jobs are up, because they are up between the crashes."""
+
+
+class AppProblems:
+    """`waiting` returns the scheduler's reasons for not starting jobs, by app ID and group."""
+
+    def __init__(
+        self,
+        store: ControllerStore,
+        wanted: Wanted,
+        hosts: Hosts,
+        waiting: Callable[[], Mapping[str, Mapping[Group, str]]],
+    ) -> None:
+        self._store = store
+        self._wanted = wanted
+        self._hosts = hosts
+        self._waiting = waiting
+        self._ended: set[str] | None = None
+        self._failures: defaultdict[Group, list[tuple[float, Job]]] = defaultdict(list)
+        self._short_since_s: dict[Group, float] = {}
+
+    async def run(self) -> None:
+        """Publish every change until cancelled."""
+        published: list[Condition] | None = None
+        while True:
+            try:
+                if self._wanted.is_current and (found := await self._find(clock.monotonic_s())) != published:
+                    await self._store.raw.put(KEY, msgspec.json.encode(found))
+                    published = found
+            except ServiceError as error:
+                log.warning("failed to publish app problems: %s", error.message)
+                published = None
+            await asyncio.sleep(INTERVAL_S)
+
+    async def _find(self, now_s: float) -> list[Condition]:
+        self._count_failures(now_s)
+        found, short_since_s = [], {}
+        deploying = {each.app_id for each in self._wanted.unfinished()}
+        for app in list(self._wanted.apps.values()):
+            for group, count in self._wanted.counts(app.id).items():
+                jobs = [job for job in self._hosts.fleet.jobs_of(app.id) if job.group == group]
+                up = sum(job.state == "up" for job in jobs)
+                waiting = self._waiting().get(app.id, {}).get(group, "")
+                desired = max(count, len(jobs))  # a global process has count 1, and a job on each node
+                is_short = up < desired or bool(waiting)
+                if is_short:
+                    short_since_s[group] = self._short_since_s.get(group, now_s)
+                short_s = now_s - short_since_s.get(group, now_s)
+                failures = self._failures.get(group, [])
+                if len(failures) >= FAILURES_MIN and (is_short or now_s - failures[-1][0] < FAILURE_HOLD_S):
+                    kind, reason = "app-failing", f"keeps failing, most recently {_describe(failures[-1][1])}"
+                elif waiting and short_s >= WAITING_GRACE_S:
+                    kind, reason = "app-waiting", f"is waiting: {waiting}"
+                elif app.id not in deploying and short_s > START_GRACE_S and short_s > await self._start_s(group):
+                    kind, reason = "app-degraded", f"has only {up} of {desired} jobs up"
+                else:
+                    continue
+                hint = f"See `flynn -a {app.name} ps -a` and `flynn -a {app.name} log -t {group.type}`."
+                found.append(Condition(kind, f"Process {group.type} of app {app.name} {reason}.", hint, app=app.name))
+        self._short_since_s = short_since_s
+        return found + self._missing_volumes({each.app for each in found if each.kind == "app-waiting"})
+
+    def _missing_volumes(self, waiting_apps: Collection[str]) -> list[Condition]:
+        """Report missing volumes that no job waits for, as when one was deleted under a running job."""
+        found = []
+        for volume in self._wanted.volumes.values():
+            if volume.state != "missing" or volume.app_id not in self._wanted.apps or volume.app_name in waiting_apps:
+                continue
+            if problem := problem_of(volume, self._hosts.node_state(volume.host_id)):
+                hint = "A job that is still running may hold the only copy. Save its data before that job ends."
+                found.append(Condition("volume-missing", f"The {problem}.", hint, app=volume.app_name))
+        return found
+
+    async def _start_s(self, group: Group) -> float:
+        """Return how long the group's health checks allow for a start."""
+        process = (await self._store.release(group.app_id, group.release_id)).processes.get(group.type)
+        return max((port.check.start_timeout_s for port in process.ports), default=0.0) if process else 0.0
+
+    def _count_failures(self, now_s: float) -> None:
+        """Record the jobs that ended by themselves since the last call. Earlier ones have no known age."""
+        ended = {job.spec.id: job for job in self._hosts.jobs() if job.status in ENDED}
+        for id in ended.keys() - self._ended if self._ended is not None else ():
+            job = ended[id]
+            if not job.is_stop_asked and job.end_reason != "lost":
+                self._failures[group_of(job)].append((now_s, job))
+        self._ended = set(ended)
+        for group, failures in list(self._failures.items()):
+            failures[:] = [each for each in failures[-FAILURES_MIN:] if now_s - each[0] < FAILURE_WINDOW_S]
+            if not failures:
+                del self._failures[group]
+
+
+def _describe(job: Job) -> str:
+    if job.error:
+        return f"on node {job.host_id}: {job.error.message}"
+    return f"on node {job.host_id}: {job.end_reason or 'exited'} with status {job.exit_status}"

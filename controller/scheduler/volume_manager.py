@@ -1,0 +1,228 @@
+"""The leader's work on volumes: finding them on the hosts, moving them, and stopping jobs that use a replaced copy.
+
+A move has four steps. Each can be repeated, so a new leader continues where the old one stopped.
+
+1. Seal: the source host renames the volume to `NAME+ID.MOVE_ID`, which it does only when no job has it mounted. From
+   then on no job can mount it, not even one whose start was already on its way.
+2. Copy: the target host pulls it, compares digests, syncs it, and only then names it `NAME+MOVE_ID`.
+3. Switch: one store write sets the record's ID to `MOVE_ID` and its host to the target. This is the commit point.
+4. The sealed original is deleted.
+
+A move that fails before step 3 is given up, and the original is renamed back as soon as its host answers.
+A replaced copy is deleted only while a host confirms that it has the current one, because it may be the last one left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from controller.scheduler.desired import Wanted
+from controller.scheduler.hosts import Host, Hosts
+from controller.scheduler.volumes import without_move
+from controller.state.store import ControllerStore
+from controller.types import NodeState
+from discovery.wire import clock
+from discovery.wire.errors import DeadlineExceeded, NotFound, ServiceError, Unavailable
+from hostd.errors import VolumeInUse
+from hostd.types import ENDED, Job, VolumeMove, VolumeName, VolumeRecord, VolumeSource, parse_volume_name
+
+log = logging.getLogger(__name__)
+SURVEY_S = 5.0
+"""How often hosts are asked for their volumes. It is also done whenever a host or a volume record changes."""
+PAUSE_S = 0.2
+HOST_TIMEOUT_S = 5.0
+HOSTS_KNOWN_S = 30.0
+
+
+def located(volume: VolumeRecord, inventory: Mapping[str, Collection[str]], node_state: NodeState) -> VolumeRecord:
+    """Return the record that matches what hosts have. `inventory` has the volume IDs of each host that answered. Pure.
+
+    A copy on another host is adopted only if the recorded one is known to be lost. A host that is merely down may
+    still be writing to its own.
+    """
+    if volume.id in inventory.get(volume.host_id, ()):
+        return replace(volume, state="ready")
+    if volume.host_id in inventory:
+        volume = replace(volume, state="missing")
+    holders = sorted(host_id for host_id, ids in inventory.items() if volume.id in ids)
+    if holders and (volume.state == "missing" or node_state == "removed"):
+        return replace(volume, host_id=holders[0], state="ready")
+    return volume
+
+
+def _is_replaced(job: Job, volumes: Mapping[str, VolumeRecord]) -> bool:
+    """Return whether a job has mounted a copy that is being moved or is no longer the app's volume."""
+    for mount in job.spec.volumes:
+        parsed = parse_volume_name(mount.name)
+        volume = volumes.get(f"{job.spec.labels.get('app')}.{parsed.name}") if parsed else None
+        if volume and (volume.move or (volume.name_on_host, volume.host_id) != (mount.name, job.host_id)):
+            return True
+    return False
+
+
+class VolumeKeeper:
+    """Keeps the volume records and the hosts in agreement."""
+
+    def __init__(self, store: ControllerStore, wanted: Wanted, hosts: Hosts) -> None:
+        self._store = store
+        self._wanted = wanted
+        self._hosts = hosts
+        self._moves: dict[str, asyncio.Task[None]] = {}
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        surveyed, surveyed_s = None, 0.0
+        async with asyncio.TaskGroup() as group:
+            while True:
+                seen = self._hosts.bell.count
+                if self._wanted.is_current and self._wanted.volumes and self._hosts.is_known(HOSTS_KNOWN_S):
+                    self._supervise_moves(group)
+                    await self._stop_jobs_of_replaced_copies()
+                    state = (dict(self._wanted.volumes), self._answering())
+                    if state != surveyed or clock.monotonic_s() - surveyed_s >= SURVEY_S:
+                        surveyed, surveyed_s = state, clock.monotonic_s()
+                        await self._survey(*state)
+                await self._hosts.bell.wait(seen, SURVEY_S)
+                await asyncio.sleep(PAUSE_S)  # job events come in bursts
+
+    def _answering(self) -> list[Host]:
+        return [host for host in self._hosts.all.values() if host.is_current]
+
+    async def _stop_jobs_of_replaced_copies(self) -> None:
+        for job in [job for host in self._answering() for job in host.jobs.values()]:
+            if job.status in ENDED or job.status == "stopping" or not _is_replaced(job, self._wanted.volumes):
+                continue
+            try:
+                async with asyncio.timeout(HOST_TIMEOUT_S):
+                    # The job may be newer than what the watch has delivered.
+                    if _is_replaced(job, await self._store.volumes(job.spec.labels["app"])):
+                        log.info("stop %s on %s: its volume is being moved or was replaced", job.spec.id, job.host_id)
+                        await self._hosts.stop(job.spec.id)
+            except (ServiceError, TimeoutError) as error:
+                log.warning("stop %s: %s", job.spec.id, error)
+
+    # finding volumes
+
+    async def _survey(self, volumes: Mapping[str, VolumeRecord], hosts: Collection[Host]) -> None:
+        """Compare records with the hosts' volumes. The records were read first, so a new volume is not missed."""
+        answers = await asyncio.gather(*map(_names_on, hosts))
+        found = {host: names for host, names in zip(hosts, answers, strict=True) if names is not None}
+        inventory = {host.id: {name.id for name in names} for host, names in found.items()}
+        sealed = {name.id: (host, name) for host, names in found.items() for name in names if name.move_id}
+        for volume in volumes.values():
+            if volume.move or volume.app_id not in self._wanted.apps:
+                continue
+            try:
+                if volume.id in sealed:
+                    await self._unseal(volume, *sealed[volume.id])
+                node_state = self._hosts.node_state(volume.host_id)
+                after = volume if volume.state == "new" else located(volume, inventory, node_state)
+                if volume.state == "new" or volume.id in inventory.get(after.host_id, ()):
+                    after = replace(after, obsolete=await self._delete_obsolete(volume))
+                if after != volume and await self._store.swap_volumes((volume, after)):
+                    log.info("volume %s on %s is %s", after.name_on_host, after.host_id or "no node", after.state)
+            except ServiceError as error:
+                log.warning("volume %s: %s", volume.name_on_host, error.message)
+
+    async def _unseal(self, volume: VolumeRecord, host: Host, sealed: VolumeName) -> None:
+        """Rename the original back if its move was given up.
+
+        A volume is sealed only after its move was recorded, and move IDs are not reused. So if a record read after
+        the sealed name was seen has the same ID and not that move, the move can never commit.
+        """
+        now = (await self._store.volumes(volume.app_id)).get(f"{volume.app_id}.{volume.name}")
+        if now and now.id == sealed.id and not (now.move and now.move.id == sealed.move_id):
+            await host.client.rename_volume(str(sealed), now.name_on_host)
+
+    async def _delete_obsolete(self, volume: VolumeRecord) -> dict[str, str]:
+        """Delete replaced copies; return those that have to be tried again."""
+        left = {}
+        for name, host_id in volume.obsolete.items():
+            try:
+                if self._hosts.node_state(host_id) != "removed":
+                    async with asyncio.timeout(HOST_TIMEOUT_S):
+                        await self._host(host_id).client.remove_volume(name)
+            except NotFound:
+                pass
+            except (ServiceError, TimeoutError):  # the host is down, or a job is still stopping
+                left[name] = host_id
+        return left
+
+    def _host(self, host_id: str) -> Host:
+        if self._hosts.node_state(host_id) != "up":
+            raise Unavailable(f"node {host_id} is down")
+        return self._hosts.all[host_id]
+
+    # moving volumes
+
+    def _supervise_moves(self, group: asyncio.TaskGroup) -> None:
+        moving = {
+            each.move.id: each
+            for each in self._wanted.volumes.values()
+            if each.move and each.app_id in self._wanted.apps
+        }
+        for id, task in list(self._moves.items()):
+            if id not in moving or task.done():
+                self._moves.pop(id).cancel()
+        for id, volume in moving.items():
+            if id not in self._moves:
+                self._moves[id] = group.create_task(self._move(volume), name="volume move")
+
+    async def _move(self, volume: VolumeRecord) -> None:
+        assert volume.move is not None
+        move, sealed = volume.move, VolumeName(volume.app_name, volume.name, volume.id, volume.move.id)
+        log.info("moving volume %s from %s to %s", volume.name_on_host, volume.host_id, move.host_id)
+        error = await self._copy_while_hosts_are_up(volume, move, str(sealed))
+        if error:
+            log.warning("volume %s stays on %s: %s", volume.name_on_host, volume.host_id, error)
+            after = without_move(volume, error)
+        else:
+            obsolete = volume.obsolete | {str(sealed): volume.host_id}
+            after = replace(volume, id=move.id, host_id=move.host_id, move=None, obsolete=obsolete)
+        try:
+            await self._store.swap_volumes((volume, after))
+        except ServiceError as failure:  # `_supervise_moves` starts it again
+            log.warning("the move of volume %s is retried: %s", volume.name_on_host, failure.message)
+
+    async def _copy_while_hosts_are_up(self, volume: VolumeRecord, move: VolumeMove, sealed: str) -> str:
+        """Seal and copy; return why that failed, or an empty string. A host that loses power closes no connection."""
+        copying = asyncio.ensure_future(self._copy(volume, move, sealed))
+        try:
+            while not (await asyncio.wait({copying}, timeout=PAUSE_S))[0]:
+                if lost := {volume.host_id, move.host_id} - self._hosts.all.keys():
+                    return f"node {min(lost)} went down"
+            copying.result()
+        except DeadlineExceeded as error:  # its message names a local socket
+            log.warning("copy of volume %s: %s", volume.name_on_host, error.message)
+            return f"node {volume.host_id} or node {move.host_id} stopped answering during the copy"
+        except ServiceError as error:
+            return error.message
+        finally:
+            copying.cancel()
+        return ""
+
+    async def _copy(self, volume: VolumeRecord, move: VolumeMove, sealed: str) -> None:
+        copy = str(VolumeName(volume.app_name, volume.name, move.id))
+        while True:
+            with suppress(VolumeInUse):  # its jobs are being stopped, or a former leader's copy is ending
+                await self._host(volume.host_id).client.rename_volume(volume.name_on_host, sealed)
+                await self._host(move.host_id).client.pull_volume(
+                    copy, VolumeSource(host_id=volume.host_id, name=sealed)
+                )
+                return
+            await asyncio.sleep(PAUSE_S)
+
+
+async def _names_on(host: Host) -> list[VolumeName] | None:
+    """Return the volumes with an ID that a host has; `None` if it does not answer."""
+    try:
+        async with asyncio.timeout(HOST_TIMEOUT_S):
+            return [name for volume in await host.client.volumes() if (name := parse_volume_name(volume.name))]
+    except (ServiceError, TimeoutError) as error:
+        log.warning("cannot list the volumes of %s: %s", host.id, error)
+        return None

@@ -1,0 +1,124 @@
+"""Keeps deployments in discovery's store, with their steps; a lock key allows one at a time for each app.
+
+Every change that a deployment makes checks that lock, so of two controllers that both believe to lead only one
+gets further. Called by `deploy` and `api`.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncIterator, Sequence
+
+import msgspec
+
+from controller.errors import DeploymentNotFound
+from controller.state import keyspace
+from controller.state.store import SWAP_TRIES, ControllerStore, encode, event_put, outcome_put, without_deployments
+from controller.types import App, Deployment, DeploymentEvent, DeploymentStatus, Formation
+from discovery.client import compare_exists, compare_missing, compare_revision, compare_value
+from discovery.types import Compare, Delete, Operation, Put
+from discovery.wire import clock
+from discovery.wire.errors import Conflict
+
+PER_APP_MAX = 20
+
+
+class Deployments:
+    def __init__(self, store: ControllerStore) -> None:
+        self._store = store
+
+    async def of_app(self, app_id: str) -> list[Deployment]:
+        """List an app's deployments, newest first."""
+        found = [d for d in await self._store.list_of(keyspace.DEPLOYMENTS, Deployment) if d.app_id == app_id]
+        return sorted(found, key=lambda d: -d.created_at)
+
+    async def get(self, deployment_id: str) -> Deployment:
+        """Raise `DeploymentNotFound` if there is none."""
+        found = await self._store.get(keyspace.deployment(deployment_id), Deployment)
+        if found is None:
+            raise DeploymentNotFound(f"no deployment {deployment_id[:64]!r}", hint="flynn deployment lists them")
+        return found[0]
+
+    async def base_of(self, app_id: str, new_release_id: str) -> tuple[App, list[Formation], list[Compare]]:
+        """Return what a deployment is planned from, and the comparisons that hold while the plan is valid."""
+        app, revision = await self._store.app_at(app_id)
+        found: list[Formation] = []
+        unchanged = [compare_missing(keyspace.deploying(app_id)), compare_revision(keyspace.app(app_id), revision)]
+        for release_id in sorted({app.release_id, new_release_id} - {""}):
+            formation, revision = await self._store.formation_at(app_id, release_id)
+            unchanged.append(compare_revision(keyspace.formation(app_id, release_id), revision))
+            found.append(formation)
+        return app, found, unchanged
+
+    async def begin(self, app: App, deployment: Deployment, unchanged: Sequence[Compare]) -> bool:
+        """Record a deployment; `False` when `unchanged` does not hold.
+
+        One for the deployer locks the app. One that had nothing to replace, and so has ended, moves it at once.
+        """
+        writes: list[Operation] = [Put(keyspace.deploying(app.id), deployment.id.encode())]
+        if deployment.finished_at:
+            after = msgspec.structs.replace(app, release_id=deployment.new_release_id, updated_at=clock.now_s())
+            writes = [Put(keyspace.app(app.id), encode(after)), outcome_put(app.id, deployment.new_release_id)]
+            if deployment.old_release_id:
+                writes.append(Delete(keyspace.formation(app.id, deployment.old_release_id)))
+        writes += [
+            Put(keyspace.deployment(deployment.id), encode(deployment)),
+            self.event(deployment, status=deployment.status),
+            event_put("deployment", app.id, deployment.id, deployment),
+            *without_deployments([each for each in await self.of_app(app.id) if each.finished_at][PER_APP_MAX:]),
+        ]
+        done = await self._store.raw.txn(unchanged, writes)
+        if not done.succeeded:
+            await self._store.explain(app.id, "")
+        return done.succeeded
+
+    def event(self, deployment: Deployment, status: DeploymentStatus, **details: str) -> Put:
+        """Make the write that records one step of a deployment; `details` are further fields of its event."""
+        now = clock.now_s()
+        event = DeploymentEvent(deployment_id=deployment.id, status=status, at=now, **details)
+        name = f"{int(now * 1e6):017d}-{secrets.token_hex(2)}"
+        return Put(keyspace.deployment_events(deployment.id) + name, encode(event))
+
+    async def add_events(self, deployment: Deployment, events: Sequence[Put]) -> None:
+        """Record steps, unless the app was deleted meanwhile."""
+        await self._store.raw.txn([compare_exists(keyspace.deployment(deployment.id))], list(events))
+
+    async def finish(self, deployment: Deployment, *, release_id: str = "", error: str = "") -> None:
+        """Record the end, unlock the app and, with `release_id`, make that release current; remove empty formations."""
+        status: DeploymentStatus = "failed" if error else "complete"
+        ended = msgspec.structs.replace(deployment, status=status, error=error, finished_at=clock.now_s())
+        lock = keyspace.deploying(deployment.app_id)
+        for _ in range(SWAP_TRIES):
+            app, revision = await self._store.app_at(deployment.app_id)
+            after = msgspec.structs.replace(app, release_id=release_id or app.release_id, updated_at=clock.now_s())
+            keep = release_id or deployment.old_release_id
+            spent = [f for f in await self._store.formations(app.id) if not f.processes and f.release_id != keep]
+            done = await self._store.raw.txn(
+                [compare_revision(keyspace.app(app.id), revision), compare_value(lock, deployment.id.encode())],
+                [
+                    Put(keyspace.app(app.id), encode(after)),
+                    Put(keyspace.deployment(ended.id), encode(ended)),
+                    Delete(lock),
+                    outcome_put(app.id, deployment.new_release_id, error),
+                    *(Delete(keyspace.formation(app.id, formation.release_id)) for formation in spent),
+                    self.event(ended, status=status, error=error),
+                    event_put("deployment", app.id, ended.id, ended),
+                ],
+            )
+            if done.succeeded:
+                return
+            await self._store.explain(app.id, deployment.id)
+        raise Conflict("this app changes too fast", retry=True)
+
+    async def steps(self, deployment_id: str) -> AsyncIterator[DeploymentEvent]:
+        """Yield a deployment's events from the first; ends with the last."""
+        await self.get(deployment_id)
+        async for change in self._store.raw.watch(keyspace.deployment_events(deployment_id)):
+            if change.value is None:
+                if not change.is_current:
+                    return  # pruned, or its app was deleted
+                continue
+            event = msgspec.json.decode(change.value, type=DeploymentEvent)
+            yield event
+            if event.status in ("complete", "failed"):
+                return

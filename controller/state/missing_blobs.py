@@ -1,0 +1,127 @@
+"""Finds blobs that an app needs and no blob store has: its current slug, its git bundles and its Git LFS objects.
+
+Slugs of older releases are not reported, because nothing could bring them back and the app works without them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Mapping
+
+import msgspec
+
+from controller.state import keyspace
+from controller.types import App, Artifact, Release
+from discovery.client import Services, Store
+from discovery.wire.errors import ServiceError, Unavailable
+from discovery.wire.http.client import Caller
+from discovery.wire.tls.services import Peer, TlsFiles
+from hostd.types import PROBLEMS, Condition
+
+log = logging.getLogger(__name__)
+
+CHECK_INTERVAL_S = 30.0
+PROBLEMS_KEY = PROBLEMS + "blobs"
+REPOSITORIES = "/buildpack/repositories/"
+"""Where git-receive records each app's repository."""
+BLOBSTORE_KEY = "/bootstrap/blobstore-key"
+_DIGESTS_SHOWN = 3
+_IF_DOWN = "If a node is down, start it. Otherwise "
+_HINTS = {
+    "slug": "commit and run `git push -o rebuild flynn main` to build it again",
+    "git repository": "run `git push flynn main` from a complete clone",
+    "Git LFS objects": "run `git lfs push --all flynn main` from a complete clone",
+}
+
+
+class _Blob(msgspec.Struct):
+    digest: str
+
+
+class _Repository(msgspec.Struct):
+    bundles: list[_Blob]
+    files: list[str] = []
+
+
+def find_missing(records: Mapping[str, bytes], stored: Collection[str]) -> list[Condition]:
+    """Return one condition for each app and kind of blob that is not among the digests `stored`. Pure.
+
+    `records` are keys of the store with their values: at least the apps, their current releases, the artifacts and
+    the repositories.
+    """
+    found = []
+    for app in (
+        msgspec.json.decode(value, type=App) for key, value in records.items() if key.startswith(keyspace.APPS)
+    ):
+        for what, needed in needed_blobs(app, records).items():
+            if missing := sorted(digest for digest in set(needed) if digest not in stored):
+                more = f" and {len(missing) - _DIGESTS_SHOWN} more" if len(missing) > _DIGESTS_SHOWN else ""
+                digests = ", ".join(missing[:_DIGESTS_SHOWN]) + more
+                message = f"no reachable blob store has the {what} of app {app.name} ({digests})"
+                found.append(Condition("blob", message, f"{_IF_DOWN}{_HINTS[what]}.", app=app.name))
+    return found
+
+
+def needed_blobs(app: App, records: Mapping[str, bytes]) -> dict[str, list[str]]:
+    """Return the digests that an app needs, by kind: `slug`, `git repository` and `Git LFS objects`. Pure."""
+    needed: dict[str, list[str]] = {}
+    if release := records.get(keyspace.release(app.id, app.release_id)):
+        values = (records.get(keyspace.artifact(id)) for id in msgspec.json.decode(release, type=Release).artifact_ids)
+        layers = (layer for value in values if value for layer in msgspec.json.decode(value, type=Artifact).layers)
+        needed["slug"] = [layer.digest for layer in layers if "://blobstore.discoverd/" in layer.url]
+    if value := records.get(REPOSITORIES + app.id):
+        repository = msgspec.json.decode(value, type=_Repository)
+        needed["git repository"] = [bundle.digest for bundle in repository.bundles]
+        needed["Git LFS objects"] = repository.files
+    return needed
+
+
+async def read_records(store: Store) -> dict[str, bytes]:
+    """Return the records that `find_missing` needs."""
+    records = {item.key: item.value for item in (await store.range(keyspace.APPS)).items}
+    for app in [msgspec.json.decode(value, type=App) for value in records.values()]:
+        if release := await store.get(keyspace.release(app.id, app.release_id)):
+            records[release.key] = release.value
+    for prefix in (keyspace.ARTIFACTS, REPOSITORIES):
+        records |= {item.key: item.value for item in (await store.range(prefix)).items}
+    return records
+
+
+class MissingBlobs:
+    """Publishes the missing blobs for `hostd doctor`."""
+
+    def __init__(self, store: Store, services: Services, tls: TlsFiles) -> None:
+        self._store = store
+        self._services = services
+        self._peer = Peer("blobstore", TlsFiles(tls.ca_file))
+
+    async def run(self) -> None:
+        """Check until cancelled."""
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            try:
+                await self.check()
+            except ServiceError as error:
+                log.info("failed to check for missing blobs: %s", error.message)
+
+    async def check(self) -> None:
+        """Bring `PROBLEMS_KEY` up to date. Raises `ServiceError`: the store or a blob store does not answer."""
+        records = await read_records(self._store)  # first: a blob is stored before a record names it
+        missing = find_missing(records, await self._stored())
+        before = await self._store.get(PROBLEMS_KEY)
+        if missing:  # the lease keeps the report out of backups, and ends it if no controller checks any more
+            lease = await self._store.lease_grant(int(4 * CHECK_INTERVAL_S))
+            await self._store.put(PROBLEMS_KEY, msgspec.json.encode(missing), lease=lease)
+        elif before:
+            await self._store.delete(PROBLEMS_KEY)
+
+    async def _stored(self) -> set[str]:
+        kept, instances = await self._store.get(BLOBSTORE_KEY), await self._services.instances("blobstore")
+        if kept is None or not instances:
+            raise Unavailable("the blob store is not running")
+        key, digests = msgspec.json.decode(kept.value, type=dict[str, str])["value"], set[str]()
+        for instance in instances:
+            async with Caller(f"https://{instance.host}:{instance.port}", key=key, peer=self._peer) as caller:
+                digests |= {blob.digest for blob in await caller.request("GET", "/sha256", into=list[_Blob])}
+        return digests

@@ -1,0 +1,493 @@
+"""Keeps the controller's records in discovery's store: typed reads, and writes by compare-and-swap.
+
+A change and its `Event` are one transaction. Rules between records (no name twice) are checked here, single records
+before, by `admit`. Called by `api`, `deployments` and `scheduler.loop`.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
+from typing import Any, TypeVar
+
+import msgspec
+
+from controller.errors import (
+    AppExists,
+    AppNotFound,
+    ArtifactNotFound,
+    DeploymentInProgress,
+    KeyExists,
+    KeyNotFound,
+    ReleaseNotFound,
+)
+from controller.state import keyspace, ownership
+from controller.types import (
+    PUSH_KEYS,
+    REPOSITORY_KEYS,
+    App,
+    Artifact,
+    Deployment,
+    Event,
+    Formation,
+    Key,
+    Release,
+)
+from discovery.client import Store, compare_exists, compare_missing, compare_revision, compare_value
+from discovery.types import Delete, Operation, Put
+from discovery.wire import clock
+from discovery.wire.errors import Conflict
+from hostd.types import MIB, VolumeMount, VolumeRecord
+
+T = TypeVar("T")
+EVENTS_MAX = 1000
+CACHE_MAX = 512
+VOLUME_BYTES = 10240 * MIB
+"""How much an app's volume can hold when its release does not say."""
+SWAP_TRIES = 20
+
+
+encode = msgspec.json.encode
+
+
+def new_id() -> str:
+    """Make an identifier: 128 random bits, hex."""
+    return secrets.token_hex(16)
+
+
+def event_put(kind: str, app_id: str = "", object_id: str = "", data: Any = None) -> Put:
+    """Make the write that records an event; its id is the store's revision, known only when read."""
+    now = clock.now_s()
+    event = Event(
+        id=0, at=now, kind=kind, app_id=app_id, object_id=object_id, data=msgspec.to_builtins(data) if data else {}
+    )
+    return Put(f"{keyspace.EVENTS}{int(now * 1e6):017d}-{secrets.token_hex(4)}", encode(event))
+
+
+def outcome_put(app_id: str, release_id: str, error: str = "") -> Put:
+    """Make the write that records that a release served, or with `error` that it failed."""
+    key = keyspace.outcomes(app_id, release_id) + ("failed" if error else "served")
+    return Put(key, encode(error.partition("\n")[0].removesuffix("; its last lines:")[:300]))
+
+
+def event_from(value: bytes, revision: int) -> Event:
+    return msgspec.structs.replace(msgspec.json.decode(value, type=Event), id=revision)
+
+
+def without_deployments(deployments: Iterable[Deployment]) -> list[Operation]:
+    """Make the writes that remove deployments with their events."""
+    return [
+        operation
+        for each in deployments
+        for operation in (
+            Delete(keyspace.deployment(each.id)),
+            Delete(keyspace.deployment_events(each.id), is_prefix=True),
+        )
+    ]
+
+
+class ControllerStore:
+    """The records of one cluster."""
+
+    def __init__(self, store: Store, *, volume_bytes: int = VOLUME_BYTES) -> None:
+        self.raw = store
+        self._volume_bytes = volume_bytes
+        self._cache: dict[str, Any] = {}
+
+    # reading
+
+    async def get(self, key: str, into: type[T]) -> tuple[T, int] | None:
+        """Return a record and the revision at which it was last written."""
+        found = await self.raw.get(key)
+        return None if found is None else (msgspec.json.decode(found.value, type=into), found.mod_revision)
+
+    async def list_of(self, prefix: str, into: type[T]) -> list[T]:
+        found = await self.raw.range(prefix)
+        return [msgspec.json.decode(item.value, type=into) for item in found.items]
+
+    async def _immutable(self, key: str, into: type[T]) -> T | None:
+        if key not in self._cache:
+            found = await self.get(key, into)
+            if found is None:
+                return None
+            if len(self._cache) >= CACHE_MAX:
+                self._cache.pop(next(iter(self._cache)))
+            self._cache[key] = found[0]
+        cached: T = self._cache[key]
+        return cached
+
+    async def _add(self, key: str, record: Any, event: Put) -> bool:
+        """Write a new record with its event; `False`: there is one already."""
+        return (await self.raw.txn([compare_missing(key)], [Put(key, encode(record)), event])).succeeded
+
+    # apps
+
+    async def apps(self) -> list[App]:
+        return sorted(await self.list_of(keyspace.APPS, App), key=lambda app: app.name)
+
+    async def app(self, app: str) -> App:
+        """Return an app by name or id. Raises `AppNotFound`."""
+        named = await self.raw.get(keyspace.app_name(app))
+        found = await self.get(keyspace.app(named.value.decode() if named else app), App)
+        if found is None:
+            shown = app if len(app) <= 60 else app[:57] + "..."
+            raise AppNotFound(f"no app {shown!r}", hint="flynn apps lists them, flynn create NAME makes one")
+        return found[0]
+
+    async def app_at(self, app_id: str) -> tuple[App, int]:
+        """Return an app that was there a moment ago, and the revision of its record. Raises `AppNotFound`."""
+        found = await self.get(keyspace.app(app_id), App)
+        if found is None:
+            raise AppNotFound("the app was deleted meanwhile")
+        return found
+
+    async def create_app(self, app: App) -> App:
+        """Add an app; the same id and name again is the same app. Raises `AppExists`, also for another app's id."""
+        done = await self.raw.txn(
+            [compare_missing(key(text)) for key in (keyspace.app, keyspace.app_name) for text in (app.id, app.name)],
+            [
+                Put(keyspace.app(app.id), encode(app)),
+                Put(keyspace.app_name(app.name), app.id.encode()),
+                event_put("app", app.id, app.id, app),
+            ],
+        )
+        if done.succeeded:
+            return app
+        known = await self.get(keyspace.app(app.id), App)
+        if known is not None and known[0].name == app.name:
+            return known[0]
+        raise AppExists(f"an app named {app.name} exists already", hint="choose another name, or use that app with -a")
+
+    async def change_app(
+        self, app_id: str, change: Callable[[App], App], *, is_between_deployments: bool = False
+    ) -> App:
+        """Change an app by compare-and-swap. Raises `DeploymentInProgress` if it has to be between deployments."""
+        key = keyspace.app(app_id)
+        guards = [compare_missing(keyspace.deploying(app_id))] if is_between_deployments else []
+        for _ in range(SWAP_TRIES):
+            before, revision = await self.app_at(app_id)
+            after = msgspec.structs.replace(change(before), updated_at=clock.now_s())
+            writes = [Put(key, encode(after)), event_put("app", app_id, app_id, after)]
+            if (await self.raw.txn([compare_revision(key, revision), *guards], writes)).succeeded:
+                return after
+            if guards:
+                await self.explain(app_id, "")
+        raise Conflict(f"{key} changes too fast", retry=True)
+
+    async def delete_app(self, app: App) -> int:
+        """Remove an app's records, but not its routes; its jobs end soon after. Return how many releases it had."""
+        releases = await self.releases(app.id)
+        deployments = [d for d in await self.list_of(keyspace.DEPLOYMENTS, Deployment) if d.app_id == app.id]
+        done = await self.raw.txn(
+            [compare_exists(keyspace.app(app.id))],
+            [
+                Delete(keyspace.app(app.id)),
+                Delete(keyspace.app_name(app.name)),
+                Delete(keyspace.releases(app.id), is_prefix=True),
+                Delete(keyspace.outcomes(app.id), is_prefix=True),
+                Delete(keyspace.release_number(app.id)),
+                Delete(keyspace.formations(app.id), is_prefix=True),
+                Delete(keyspace.schedules(app.id), is_prefix=True),
+                Delete(keyspace.deploying(app.id)),
+                Put(keyspace.deleted(app.id), encode(clock.now_s())),
+                event_put("app_deleted", app.id, app.id, {"name": app.name}),
+                *without_deployments(deployments),
+            ],
+        )
+        if not done.succeeded:
+            raise AppNotFound(f"no app {app.name!r}")
+        return len(releases)
+
+    async def reset_repository(self, app: App) -> None:
+        """Record the app's git repository as empty. Raises `Conflict` during a push."""
+        # Not a deletion: git-receive would record a node's remaining copy again.
+        empty = Put(REPOSITORY_KEYS + app.id, encode({"bundles": [], "head": "refs/heads/main"}))
+        writes = [empty, event_put("repository_deleted", app.id, app.id)]
+        if not (await self.raw.txn([compare_missing(PUSH_KEYS + app.id)], writes)).succeeded:
+            raise Conflict(f"a push to {app.name} is in progress", hint="try again when it has ended")
+
+    async def bury(self, app_id: str) -> None:
+        """Forget a deleted app: its last job has ended, its volumes are removed."""
+        await self.raw.txn([], [Delete(keyspace.deleted(app_id)), Delete(keyspace.volumes(app_id), is_prefix=True)])
+
+    # artifacts and releases
+
+    async def create_artifact(self, artifact: Artifact) -> Artifact:
+        event = event_put("artifact", "", artifact.id, {"kind": artifact.kind})
+        is_new = await self._add(keyspace.artifact(artifact.id), artifact, event)
+        return artifact if is_new else await self.artifact(artifact.id)
+
+    async def artifact(self, artifact_id: str) -> Artifact:
+        """Raise `ArtifactNotFound` if there is none."""
+        found = await self._immutable(keyspace.artifact(artifact_id), Artifact)
+        if found is None:
+            raise ArtifactNotFound(f"no artifact {artifact_id[:64]!r}")
+        return found
+
+    async def all_artifacts(self) -> list[Artifact]:
+        return await self.list_of(keyspace.ARTIFACTS, Artifact)
+
+    async def forget_slugs(self, candidates: Collection[str]) -> int:
+        """Forget those of the `candidates` that are slugs which no release uses; return how many."""
+        used = await self._used_artifacts()
+        artifacts = await self.all_artifacts()
+        gone = [a for a in artifacts if a.kind == "slug" and a.id not in used and a.id in candidates]
+        for artifact in gone:
+            await self.raw.delete(keyspace.artifact(artifact.id))
+            self._cache.pop(keyspace.artifact(artifact.id), None)
+        used = await self._used_artifacts() if gone else used
+        for artifact in gone:
+            if artifact.id in used:  # by a release made in between; a later one is refused
+                await self.raw.put(keyspace.artifact(artifact.id), encode(artifact))
+        return len(gone)
+
+    async def _used_artifacts(self) -> set[str]:
+        return {id for release in await self.list_of(keyspace.RELEASES, Release) for id in release.artifact_ids}
+
+    async def artifacts(self, ids: Sequence[str]) -> list[Artifact]:
+        return [await self.artifact(id) for id in ids]
+
+    async def releases(self, app_id: str) -> list[Release]:
+        """List an app's releases, newest first."""
+        return sorted(await self.list_of(keyspace.releases(app_id), Release), key=lambda r: -r.number)
+
+    async def history(self, app_id: str) -> list[Release]:
+        """List an app's releases with their outcomes, newest first. One that has ever served counts as served."""
+        outcomes = {item.key: item.value for item in (await self.raw.range(keyspace.outcomes(app_id))).items}
+
+        def with_outcome(release: Release) -> Release:
+            prefix = keyspace.outcomes(app_id, release.id)
+            if prefix + "served" in outcomes:
+                return msgspec.structs.replace(release, outcome="served")
+            if error := outcomes.get(prefix + "failed"):
+                return msgspec.structs.replace(release, outcome="failed", error=msgspec.json.decode(error, type=str))
+            return release
+
+        return [with_outcome(release) for release in await self.releases(app_id)]
+
+    def own_volumes(self, app_id: str, mounts: Sequence[VolumeMount]) -> tuple[VolumeMount, ...]:
+        """Return the mounts with the names of the app's own volumes, see `owned`. Raises `Invalid`."""
+        return ownership.own_volumes(app_id, mounts, size_bytes=self._volume_bytes)
+
+    async def check_services(self, app: App, names: Collection[str]) -> None:
+        """Refuse services of other apps: whoever registers a service receives its traffic. Raises `Invalid`."""
+        has_bare = not all(ownership.is_own_service(app, name) for name in names)
+        ownership.check_services(names, app, ownership.services_of(await self.releases(app.id)) if has_bare else ())
+
+    async def release(self, app_id: str, release: str) -> Release:
+        """Return a release by id or `vN`. Raises `ReleaseNotFound`."""
+        if release.startswith("v") and release[1:].isdecimal():
+            number = int(release[1:])
+            for candidate in await self.releases(app_id):
+                if candidate.number == number:
+                    return candidate
+        else:
+            found = await self._immutable(keyspace.release(app_id, release), Release)
+            if found is not None:
+                return found
+        raise ReleaseNotFound(f"no release {release[:64]!r}", hint="flynn release list shows them")
+
+    async def create_release(self, release: Release) -> Release:
+        """Add a release under the app's next number; the same id again is the same release."""
+        key = keyspace.release(release.app_id, release.id)
+        counter = keyspace.release_number(release.app_id)
+        for _ in range(SWAP_TRIES):
+            last = await self.raw.get(counter)
+            number = int(last.value) + 1 if last else 1
+            numbered = msgspec.structs.replace(release, number=number)
+            done = await self.raw.txn(
+                [
+                    compare_missing(key),
+                    compare_exists(keyspace.app(release.app_id)),
+                    *(compare_exists(keyspace.artifact(id)) for id in set(release.artifact_ids)),
+                    compare_revision(counter, last.mod_revision if last else 0),
+                ],
+                [
+                    Put(key, encode(numbered)),
+                    Put(counter, str(number).encode()),
+                    event_put("release", release.app_id, release.id, {"number": number}),
+                ],
+            )
+            if done.succeeded:
+                return numbered
+            if (known := await self.get(key, Release)) is not None:
+                return known[0]
+            await self.app_at(release.app_id)
+            for id in release.artifact_ids:
+                if await self.raw.get(keyspace.artifact(id)) is None:
+                    raise ArtifactNotFound(f"artifact {id[:64]} was removed: no release had it", hint="push again")
+        raise Conflict("releases of this app come too fast", retry=True)
+
+    async def remove_release(self, app: App, release_id: str) -> bool:
+        """Remove a release, unless the app changed since, or runs or deploys it now; tell whether it is gone."""
+        now = await self.get(keyspace.app(app.id), App)
+        formation, revision = await self.formation_at(app.id, release_id)
+        if now is None or now[0] != app or formation.processes:
+            return False
+        done = await self.raw.txn(
+            [
+                compare_revision(keyspace.app(app.id), now[1]),
+                compare_revision(keyspace.formation(app.id, release_id), revision),
+                compare_missing(keyspace.deploying(app.id)),
+            ],
+            [
+                Delete(keyspace.release(app.id, release_id)),
+                Delete(keyspace.outcomes(app.id, release_id), is_prefix=True),
+                Delete(keyspace.formation(app.id, release_id)),
+                event_put("release_deleted", app.id, release_id),
+            ],
+        )
+        self._cache.pop(keyspace.release(app.id, release_id), None)
+        return done.succeeded
+
+    # formations
+
+    async def formations(self, app_id: str) -> list[Formation]:
+        return await self.list_of(keyspace.formations(app_id), Formation)
+
+    async def formation(self, app_id: str, release_id: str) -> Formation:
+        """Return the formation of a release; one that was never scaled is empty."""
+        return (await self.formation_at(app_id, release_id))[0]
+
+    async def formation_at(self, app_id: str, release_id: str) -> tuple[Formation, int]:
+        """Return it with the revision of its record, 0 if there is none."""
+        found = await self.get(keyspace.formation(app_id, release_id), Formation)
+        return found or (Formation(app_id=app_id, release_id=release_id), 0)
+
+    async def set_formation(
+        self,
+        app_id: str,
+        release_id: str,
+        change: Callable[[dict[str, int]], dict[str, int]],
+        *,
+        deployment_id: str = "",
+    ) -> Formation:
+        """Change counts by compare-and-swap: for the deployment that is in progress, or while none is."""
+        key, lock = keyspace.formation(app_id, release_id), keyspace.deploying(app_id)
+        guard = compare_value(lock, deployment_id.encode()) if deployment_id else compare_missing(lock)
+        for _ in range(SWAP_TRIES):
+            before, revision = await self.formation_at(app_id, release_id)
+            after = {name: count for name, count in change(dict(before.processes)).items() if count > 0}
+            if revision and before.processes == after:
+                return before
+            formation = msgspec.structs.replace(before, processes=after, updated_at=clock.now_s())
+            done = await self.raw.txn(
+                [guard, compare_revision(key, revision), compare_exists(keyspace.app(app_id))],
+                [Put(key, encode(formation)), event_put("scale", app_id, release_id, {"processes": after})],
+            )
+            if done.succeeded:
+                return formation
+            await self.explain(app_id, deployment_id)
+        raise Conflict("this formation changes too fast", retry=True)
+
+    async def set_waiting(self, waiting: dict[str, dict[str, str]]) -> None:
+        """Tell why jobs wait, by app and process type."""
+        await self.raw.put(keyspace.WAITING, encode(waiting))
+
+    async def waiting(self, app_id: str) -> dict[str, str]:
+        """Return why an app's jobs wait, by process type."""
+        found = await self.get(keyspace.WAITING, dict[str, dict[str, str]])
+        return found[0].get(app_id, {}) if found else {}
+
+    async def explain(self, app_id: str, deployment_id: str) -> None:
+        """Raise the reason why a guarded write failed; return if another write was merely faster."""
+        lock = await self.raw.get(keyspace.deploying(app_id))
+        holder = lock.value.decode() if lock else ""
+        if holder != deployment_id:
+            raise DeploymentInProgress(
+                "a deployment of this app is in progress" if holder else "this deployment is over",
+                hint="flynn deployment shows it; try again when it is done",
+                deployment_id=holder,
+            )
+        await self.app_at(app_id)
+
+    # SSH keys
+
+    async def ssh_keys(self) -> list[Key]:
+        return sorted(await self.list_of(keyspace.SSH_KEYS, Key), key=lambda key: key.created_at)
+
+    async def ssh_key(self, fingerprint: str) -> Key:
+        """Return a key by MD5 or `SHA256:` fingerprint. Raises `KeyNotFound`."""
+        if fingerprint.upper().startswith("SHA256:"):
+            for key in await self.ssh_keys():
+                if key.sha256.removeprefix("SHA256:") == fingerprint[7:].rstrip("="):
+                    return key
+        else:
+            found = await self.get(keyspace.ssh_key(fingerprint.lower().removeprefix("md5:")), Key)
+            if found is not None:
+                return found[0]
+        raise KeyNotFound(f"no SSH key {fingerprint[:80]}", hint="flynn key list shows the registered ones")
+
+    async def add_ssh_key(self, key: Key) -> Key:
+        """Raise `KeyExists` when it is registered already."""
+        event = event_put("key", "", key.fingerprint, {"comment": key.comment})
+        if not await self._add(keyspace.ssh_key(key.fingerprint), key, event):
+            raise KeyExists(
+                f"key {key.fingerprint} is registered already",
+                hint="to change its apps: flynn key remove it, then add it again",
+            )
+        return key
+
+    async def remove_ssh_key(self, fingerprint: str) -> None:
+        """Raise `KeyNotFound` if there is none."""
+        key = await self.ssh_key(fingerprint)
+        await self.raw.txn(
+            [compare_exists(keyspace.ssh_key(key.fingerprint))],
+            [Delete(keyspace.ssh_key(key.fingerprint)), event_put("key_deleted", "", key.fingerprint)],
+        )
+
+    async def release_ssh_keys(self, app_id: str) -> None:
+        """Take a deleted app from the keys limited to it. A key without another app goes: no limit means all apps."""
+        for key in await self.ssh_keys():
+            if app_id in key.apps:
+                left = tuple(id for id in key.apps if id != app_id)
+                name = keyspace.ssh_key(key.fingerprint)
+                act = Put(name, encode(msgspec.structs.replace(key, apps=left))) if left else Delete(name)
+                await self.raw.txn([compare_exists(name)], [act])
+
+    # volumes and events
+
+    async def volumes(self, app_id: str) -> dict[str, VolumeRecord]:
+        """Return an app's volumes by the names that its releases use, `APPID.NAME`."""
+        return {f"{app_id}.{each.name}": each for each in await self.list_of(keyspace.volumes(app_id), VolumeRecord)}
+
+    async def swap_volumes(self, *changes: tuple[VolumeRecord | None, VolumeRecord]) -> bool:
+        """Replace volume records atomically, each pair being (expected or `None`, new).
+
+        Returns `False` and changes nothing if a record is not as expected, or if its app was deleted.
+        """
+        guards, writes = [], []
+        for before, after in changes:
+            key = keyspace.volume(after.app_id, after.name)
+            guards += [compare_value(key, encode(before)) if before else compare_missing(key)]
+            guards += [compare_exists(keyspace.app(after.app_id))]
+            writes += [Put(key, encode(after)), event_put("volume", after.app_id, after.name, after)]
+        return (await self.raw.txn(guards, writes)).succeeded
+
+    async def add_events(self, events: Sequence[Put]) -> None:
+        await self.raw.txn([], list(events))
+
+    async def prune_events(self) -> None:
+        """Drop the oldest events beyond `EVENTS_MAX`."""
+        found = await self.raw.range(keyspace.EVENTS)
+        oldest_first = sorted(found.items, key=lambda item: item.mod_revision)
+        surplus = [Delete(item.key) for item in oldest_first[: max(0, len(found.items) - EVENTS_MAX)]]
+        for start in range(0, len(surplus), 100):
+            await self.raw.txn([], surplus[start : start + 100])
+
+    async def events(self, *, app_id: str = "", since: int | None = None) -> AsyncIterator[Event]:
+        """Yield the kept events after `since` (none if `None`), one of kind `current`, then every new one."""
+
+        past = await self.raw.range(keyspace.EVENTS)
+        if since is not None:
+            for item in sorted(past.items, key=lambda item: item.mod_revision):
+                event = event_from(item.value, item.mod_revision)
+                if event.id > since and app_id in ("", event.app_id):
+                    yield event
+        async for change in self.raw.watch(keyspace.EVENTS, from_revision=past.revision + 1):
+            if change.is_current:
+                yield Event(id=past.revision, at=clock.now_s(), kind="current")
+            elif change.value is not None:
+                event = event_from(change.value, change.revision)
+                if app_id in ("", event.app_id):
+                    yield event

@@ -1,0 +1,374 @@
+"""How our daemons ask over HTTP: a typed client that raises the server's own errors.
+
+It stands on asyncio's streams and on llhttp, the parser that uvicorn uses as well. Commands, which must start fast, use
+`wire.blocking` instead; both speak the same protocol.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import ssl
+import string
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Any, TypeVar, overload
+from urllib.parse import quote, urlencode, urlsplit
+
+import httptools
+import msgspec
+
+from discovery.wire import clock
+from discovery.wire.errors import DeadlineExceeded, Internal, Unavailable, error_of
+from discovery.wire.keepalive import notice_loss
+from discovery.wire.tls.services import Peer
+
+if TYPE_CHECKING:
+    from discovery.wire.attach.websocket import WebSocket
+
+T = TypeVar("T")
+LINE_BYTES_MAX = 8 * 1024 * 1024
+IDLE_S = 15.0
+"""How long a connection is kept for the next request; ours are kept open for longer by every server of ours."""
+_READ_BYTES = 256 * 1024
+_REPEATABLE = frozenset({"GET", "HEAD", "PUT", "DELETE"})
+_BROKEN = (OSError, httptools.HttpParserError)
+
+
+class _Protocol(asyncio.StreamReaderProtocol):
+    """Hangs up when the server does: a connection that is half open keeps an ended job's network for a minute."""
+
+    def eof_received(self) -> bool:
+        super().eof_received()
+        return False
+
+
+class _Connection:
+    """One connection to the server."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.reader = reader
+        self.writer = writer
+        self.used_at_s = 0.0
+
+    def is_usable(self) -> bool:
+        return not self.reader.at_eof() and clock.monotonic_s() < self.used_at_s + IDLE_S
+
+    async def send(self, head: bytes, data: bytes | AsyncIterator[bytes]) -> None:
+        if isinstance(data, bytes):
+            self.writer.write(head + data)
+        else:
+            self.writer.write(head)
+            async for part in data:
+                if part:
+                    self.writer.write(b"%x\r\n%b\r\n" % (len(part), part))
+                    await self.writer.drain()
+            self.writer.write(b"0\r\n\r\n")
+        await self.writer.drain()
+
+
+class Answer:
+    """One answer: its status, and its body as it comes (`async for`)."""
+
+    def __init__(self, reader: asyncio.StreamReader) -> None:
+        self.status = 0
+        self.headers: dict[bytes, bytes] = {}
+        self.is_last = False
+        self._reader = reader
+        self._parser = httptools.HttpResponseParser(self)
+        self._parts: list[bytes] = []
+        self._is_whole = False
+
+    # What the parser tells
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self.headers[name.lower()] = value
+
+    def on_headers_complete(self) -> None:
+        status = self._parser.get_status_code()
+        self.status = 0 if status < 200 else status  # after "100 Continue" comes the answer itself
+
+    def on_body(self, data: bytes) -> None:
+        self._parts.append(data)
+
+    def on_message_complete(self) -> None:
+        self._is_whole = bool(self.status)
+        self.is_last = not self._parser.should_keep_alive()
+
+    # What the client asks for
+
+    async def begin(self) -> None:
+        """Wait for the status."""
+        while not self.status:
+            await self._read()
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        while self._parts or not self._is_whole:
+            if self._parts:
+                parts, self._parts = self._parts, []
+                yield parts[0] if len(parts) == 1 else b"".join(parts)
+            else:
+                await self._read()
+
+    async def read(self) -> bytes:
+        """Return the whole body."""
+        while not self._is_whole:
+            await self._read()
+        return b"".join(self._parts)
+
+    def has_left_free(self) -> bool:
+        """Tell whether the connection can take the next request."""
+        return self._is_whole and not self.is_last
+
+    async def _read(self) -> None:
+        if data := await self._reader.read(_READ_BYTES):
+            self._parser.feed_data(data)
+        elif self.status and not self.headers.keys() & {b"content-length", b"transfer-encoding"}:
+            self._is_whole = self.is_last = True  # such a body ends with the connection
+        else:
+            raise ConnectionResetError("the connection was closed in the middle")
+
+
+class Caller:
+    """Speaks to one server: a base URL, or a unix socket with any host name in the URL.
+
+    `address` may be `http://host:port`, `https://…` or `unix:///path/to.sock`. `prefix` comes before every path.
+    With a `peer`, an `https://` server must have that service's certificate, whatever the host in `address` is.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        *,
+        key: str = "",
+        tls: ssl.SSLContext | None = None,
+        timeout_s: float = 30.0,
+        prefix: str = "",
+        peer: Peer | None = None,
+    ) -> None:
+        self.address = address
+        self.timeout_s = timeout_s
+        self._tls = tls
+        self._peer = peer
+        self._url = urlsplit(address)
+        self._prefix = self._url.path.rstrip("/") + prefix if self._url.scheme != "unix" else prefix
+        self._headers = {"Host": self._url.netloc.rpartition("@")[2] or "unix"}
+        if key:
+            self._headers["Authorization"] = "Basic " + base64.b64encode(f":{key}".encode()).decode()
+        self._open: set[_Connection] = set()
+        self._idle: list[_Connection] = []
+
+    async def close(self) -> None:
+        """Close all connections."""
+        for connection in list(self._open):
+            self._drop(connection)
+
+    async def __aenter__(self) -> Caller:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    @overload
+    async def request(self, method: str, path: str, *, into: type[T], body: Any = ..., query: dict[str, str] | None = ..., timeout_s: float | None = ..., data: Any = ...) -> T: ...  # fmt: skip  # noqa: E501
+    @overload
+    async def request(self, method: str, path: str, *, into: None = ..., body: Any = ..., query: dict[str, str] | None = ..., timeout_s: float | None = ..., data: Any = ...) -> bytes: ...  # fmt: skip  # noqa: E501
+
+    async def request(
+        self,
+        method: str,
+        path: str,
+        *,
+        into: Any = None,
+        body: Any = None,
+        query: dict[str, str] | None = None,
+        timeout_s: float | None = None,
+        data: bytes | AsyncIterator[bytes] | None = None,
+    ) -> Any:
+        """Send one request and decode the answer as `into` (raw bytes if `None`).
+
+        Raises:
+            ServiceError: whatever the server raised; `Unavailable` when it cannot be reached,
+                `DeadlineExceeded` after `timeout_s`.
+        """
+        payload = data if data is not None else b"" if body is None else msgspec.json.encode(body)
+        headers = {} if body is None else {"Content-Type": "application/json"}
+        status, raw = await self.exchange(
+            method, path, data=payload, query=query, headers=headers, timeout_s=timeout_s or self.timeout_s
+        )
+        if status >= 400:
+            raise error_of(status, raw, self.address)
+        return raw if into is None else self._decode(raw, into, path)
+
+    async def exchange(
+        self,
+        method: str,
+        path: str,
+        *,
+        timeout_s: float,
+        data: bytes | AsyncIterator[bytes] = b"",
+        query: dict[str, str] | None = None,
+        headers: Mapping[str, str] = {},
+    ) -> tuple[int, bytes]:
+        """Send one request; return the status and the body of the answer, whatever they are.
+
+        Raises:
+            Unavailable: the server was not reached, it has not seen the request.
+            DeadlineExceeded: no answer came, in time or before the connection broke; it may have been carried out.
+        """
+        try:
+            async with asyncio.timeout(timeout_s), self._answer(method, path, data, query, headers) as answer:
+                return answer.status, await answer.read()
+        except TimeoutError as error:
+            raise DeadlineExceeded(f"{method} {self.address}{path}: no answer in {timeout_s:g} s") from error
+        except _BROKEN as error:
+            raise DeadlineExceeded(f"{self.address} cannot be reached any more: {error}") from error
+
+    def _decode(self, raw: bytes, into: type[T], path: str) -> T:
+        try:
+            return msgspec.json.decode(raw, type=into)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            raise Internal(
+                f"{self.address}{path}: the answer is not understood: {error}", hint="is it of another version?"
+            ) from error
+
+    @asynccontextmanager
+    async def stream(
+        self,
+        method: str,
+        path: str,
+        *,
+        body: Any = None,
+        query: dict[str, str] | None = None,
+        headers: dict[str, str] | None = None,
+    ) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Open a streaming answer and yield its parts; it has no deadline but the connection's."""
+        payload = b"" if body is None else msgspec.json.encode(body)
+        try:
+            async with self._answer(method, path, payload, query, headers or {}) as answer:
+                if answer.status >= 400:
+                    raise error_of(answer.status, await answer.read(), self.address)
+                if headers and "Range" in headers and answer.status != 206:
+                    raise Unavailable(f"{self.address} does not go on where it broke off: it answers {answer.status}")
+                yield aiter(answer)
+        except _BROKEN as error:
+            raise Unavailable(f"{self.address}: the stream broke: {error}") from error
+
+    async def events(self, path: str, into: type[T], query: dict[str, str] | None = None) -> AsyncIterator[T]:
+        """Follow a Server-Sent Events endpoint; ends when the server ends it.
+
+        Raises:
+            ServiceError: the server's own, at once or in the middle; `Unavailable` when the connection breaks.
+        """
+        async with self.stream("GET", path, query=query) as parts:
+            is_error = False
+            pending = b""
+            async for part in parts:
+                *lines, pending = (pending + part).split(b"\n")
+                if len(pending) > LINE_BYTES_MAX:
+                    raise Internal(f"{self.address}{path}: an event of over {LINE_BYTES_MAX} bytes")
+                for line in lines:
+                    if line.startswith(b"event: error"):
+                        is_error = True
+                    elif line.startswith(b"data: "):
+                        if is_error:
+                            raise error_of(500, line[6:], self.address)
+                        yield self._decode(line[6:], into, path)
+
+    @asynccontextmanager
+    async def websocket(self, path: str, query: dict[str, str] | None = None) -> AsyncIterator[WebSocket]:
+        """Open an attach connection; see `wire.attach` for its frames."""
+        from discovery.wire.attach.websocket import WebSocket  # only who attaches needs their library
+        from discovery.wire.attach.wsclient import Client
+
+        connection = await self._connect()
+        try:
+            client = Client(self.address, self._target(path, query), self._headers)
+            websocket = WebSocket(connection.reader, connection.writer, client)
+            async with asyncio.timeout(self.timeout_s):
+                await websocket.open()
+            yield websocket
+            await websocket.close()
+        except TimeoutError as error:
+            raise Unavailable(f"{self.address}{path}: no answer in {self.timeout_s:g} s") from error
+        except OSError as error:
+            raise Unavailable(f"{self.address}{path}: the connection broke: {error}") from error
+        finally:
+            self._drop(connection)
+
+    @asynccontextmanager
+    async def _answer(
+        self,
+        method: str,
+        path: str,
+        data: bytes | AsyncIterator[bytes],
+        query: dict[str, str] | None,
+        headers: Mapping[str, str],
+    ) -> AsyncIterator[Answer]:
+        """Ask on a connection that is free or new, and yield what comes."""
+        length = {"Content-Length": str(len(data))} if isinstance(data, bytes) else {"Transfer-Encoding": "chunked"}
+        fields = "".join(f"{name}: {value}\r\n" for name, value in (self._headers | length | dict(headers)).items())
+        head = f"{method} {self._target(path, query)} HTTP/1.1\r\n{fields}\r\n".encode()
+        while True:
+            is_used = (kept := self._kept()) is not None
+            connection = kept or await self._connect()
+            answer = Answer(connection.reader)
+            try:
+                try:
+                    await connection.send(head, data)
+                    await answer.begin()
+                except _BROKEN:
+                    if is_used and method in _REPEATABLE and isinstance(data, bytes):
+                        continue  # the server closed it in the moment in which we asked
+                    raise
+                yield answer
+                return
+            finally:
+                if answer.has_left_free():
+                    connection.used_at_s = clock.monotonic_s()
+                    self._idle.append(connection)
+                else:
+                    self._drop(connection)
+
+    def _target(self, path: str, query: dict[str, str] | None) -> str:
+        more = ("&" if "?" in path else "?") + urlencode(query) if query else ""
+        return quote(self._prefix + path, safe=string.punctuation) + more
+
+    def _kept(self) -> _Connection | None:
+        while self._idle:
+            connection = self._idle.pop()
+            if connection.is_usable():
+                return connection
+            self._drop(connection)
+        return None
+
+    async def _connect(self) -> _Connection:
+        """Open a connection. Raises `Unavailable`."""
+        url, loop = self._url, asyncio.get_running_loop()
+        reader = asyncio.StreamReader(_READ_BYTES, loop)
+        protocol = _Protocol(reader, loop=loop)
+        try:
+            async with asyncio.timeout(self.timeout_s):
+                if url.scheme == "unix":
+                    transport, _ = await loop.create_unix_connection(lambda: protocol, url.path)
+                else:
+                    is_tls = url.scheme == "https"
+                    port = url.port or (443 if is_tls else 80)
+                    tls = (self._tls or True) if is_tls else None
+                    name = None
+                    if is_tls and self._peer:
+                        tls, name = self._peer.files.client_context(), self._peer.name
+                    transport, _ = await loop.create_connection(
+                        lambda: protocol, url.hostname or "", port, ssl=tls, server_hostname=name
+                    )
+        except (OSError, TimeoutError) as error:
+            raise Unavailable(f"{self.address} cannot be reached: {str(error) or 'no answer'}") from error
+        notice_loss(transport.get_extra_info("socket"))
+        connection = _Connection(reader, asyncio.StreamWriter(transport, protocol, reader, loop))
+        self._open.add(connection)
+        return connection
+
+    def _drop(self, connection: _Connection) -> None:
+        self._open.discard(connection)
+        if not connection.writer.is_closing():
+            connection.writer.transport.abort()

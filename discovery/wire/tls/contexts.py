@@ -1,0 +1,125 @@
+"""The TLS contexts of both ends of a mutual connection: 1.2 at least, both certified by one known authority.
+
+Used by `hostd.node.tls_listener` and by whoever speaks to it; apart from `wire.mutual`, because commands must start
+fast.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import socket
+import ssl
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from discovery.wire import clock
+
+log = logging.getLogger(__name__)
+
+TRUST_CHECK_S = 1.0
+"""How often a listener checks for connections whose CA is no longer trusted."""
+_NOT_YET_VALID, _EXPIRED = 9, 10  # X509_V_ERR_CERT_*, see X509_STORE_CTX_get_error(3)
+
+
+def server_context(authority: Path, certificate: Path) -> ssl.SSLContext:
+    """Return the context of a server that lets in whom `authority` has certified.
+
+    `certificate` holds the server's own, with its key. Raises `OSError`: a file is missing or does not parse
+    (`ssl.SSLError` is one).
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    context.options |= ssl.OP_NO_RENEGOTIATION
+    context.num_tickets = 0  # nothing is resumed: a ticket would outlive the certificate's check
+    context.load_verify_locations(authority)
+    context.load_cert_chain(certificate)
+    return context
+
+
+def client_context(certificate: str, key: str, authority: str) -> ssl.SSLContext:
+    """Return the context of a client; `authority` is PEM text, the other two are files (may be the same).
+
+    Raises `OSError`: a file is missing or does not parse.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.load_verify_locations(cadata=authority)
+    context.load_cert_chain(certificate, key)
+    return context
+
+
+class ReloadingContext:
+    """A TLS context that is rebuilt when one of its files changes. Call it once for each handshake.
+
+    TLS checks a certificate only during the handshake, so a connection would outlive the removal of its CA from the
+    trust file. `track` and `close_distrusted` end such connections.
+    """
+
+    def __init__(self, build: Callable[[], ssl.SSLContext], files: Sequence[Path]) -> None:
+        """Build the first context. Raises `OSError`: a file is missing or does not parse."""
+        self._build = build
+        self._files = files
+        self._version = self._read_version()
+        self._context = build()
+        self._dropped: set[object] = set()
+        """The subjects of the CAs that were trusted once and are not now."""
+        self._connections: WeakKeyDictionary[Any, tuple[object, socket.socket]] = WeakKeyDictionary()
+
+    def __call__(self) -> ssl.SSLContext:
+        """Return the context of the current files, or the previous one while they are unusable."""
+        if (version := self._read_version()) != self._version:
+            try:
+                context = self._build()
+            except (OSError, ValueError) as error:
+                log.warning("failed to reload %s: %s", ", ".join(map(str, self._files)), error)
+                if not isinstance(error, ssl.SSLError | FileNotFoundError | ValueError):
+                    return self._context  # out of descriptors, for example: the same files may load next time
+            else:
+                self._dropped = (self._dropped | _subjects(self._context)) - _subjects(context)
+                self._context = context
+            self._version = version
+        return self._context
+
+    def track(self, transport: Any) -> None:
+        """Remember an asyncio transport whose handshake used this context."""
+        if certificate := transport.get_extra_info("peercert"):
+            self._connections[transport] = certificate["issuer"], transport.get_extra_info("socket")
+
+    def close_distrusted(self) -> None:
+        """Close the tracked connections whose peer was certified by a CA that has left the trust file."""
+        self()
+        for transport, (issuer, link) in list(self._connections.items()):
+            if issuer in self._dropped:
+                del self._connections[transport]
+                with contextlib.suppress(OSError):  # already closed
+                    link.shutdown(socket.SHUT_RDWR)  # `abort` would leave a running `sendfile` blocked
+
+    def _read_version(self) -> list[tuple[int, int, int]]:
+        version = []
+        for path in self._files:
+            with contextlib.suppress(OSError):
+                status = path.stat()
+                version.append((status.st_ino, status.st_mtime_ns, status.st_size))
+        return version
+
+
+def _subjects(context: ssl.SSLContext) -> set[object]:
+    return {certificate["subject"] for certificate in context.get_ca_certs()}
+
+
+def reloading_server_context(authority: Path, certificate: Path) -> ReloadingContext:
+    """Return a `server_context` that follows its files. Raises `OSError`."""
+    return ReloadingContext(lambda: server_context(authority, certificate), (authority, certificate))
+
+
+def explain_refusal(error: ssl.SSLCertVerificationError) -> str:
+    """Return why a peer's certificate was refused, with the likely cause."""
+    if error.verify_code in (_NOT_YET_VALID, _EXPIRED):
+        return f"{error.verify_message}; check this node's clock, which reads {time.ctime(clock.now_s())}"
+    return f"{error.verify_message}; the peer may belong to another cluster, or one side missed `hostd rotate`"

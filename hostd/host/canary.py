@@ -1,0 +1,100 @@
+"""Decide whether failing starts are the node's fault, and set the `starts` condition.
+
+An error alone does not say whether the app or the node is broken. So after repeated failures hostd starts a canary job
+that is known to be good. The condition is set while the canary fails to start. It clears without any other job
+being sent to the node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+
+from discovery.wire.errors import ServiceError, Unavailable
+from hostd.conditions import Conditions
+from hostd.errors import HostFull
+from hostd.host.images import Images
+from hostd.jobs.jobs import Jobs
+from hostd.types import Condition, Job, JobSpec
+
+INTERVAL_S = 3.0
+FAILURES_MIN = 2
+_TIMEOUT_S = 30.0
+_LABELS = {"hostd": "canary"}
+
+
+def _may_be_node_fault(job: Job) -> bool:
+    """Return whether the job failed to start for a reason other than its spec or its command."""
+    error = job.error
+    if job.status != "failed" or error is None:
+        return False
+    return error.family in ("internal", "unavailable") and "exit_code" not in error.detail
+
+
+class Canary:
+    """Watches the job starts of one node."""
+
+    def __init__(self, node: str, jobs: Jobs, images: Images, conditions: Conditions) -> None:
+        self._node = node
+        self._jobs = jobs
+        self._images = images
+        self._conditions = conditions
+        self._failures = 0
+        self._is_suspect = asyncio.Event()
+
+    async def run(self) -> None:
+        """Watch until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._count_failures())
+            while True:
+                await self._is_suspect.wait()
+                await asyncio.sleep(INTERVAL_S)
+                if self._is_suspect.is_set():
+                    await self._check()
+
+    async def _count_failures(self) -> None:
+        while True:
+            with contextlib.suppress(Unavailable):  # events were dropped; watch again
+                async for event in self._jobs.records.watch({}):
+                    if event.kind == "started":
+                        self._recovered()
+                    elif event.kind == "ended" and event.job and _may_be_node_fault(event.job):
+                        self._failures += 1
+                        if self._failures >= FAILURES_MIN:
+                            self._is_suspect.set()
+
+    def _recovered(self) -> None:
+        self._failures = 0
+        if not self._conditions.has("starts"):  # once it is set, only the canary clears it
+            self._is_suspect.clear()
+
+    async def _check(self) -> None:
+        try:
+            reason = await self._start_canary()
+        except HostFull as error:
+            reason = error.message
+        except (ServiceError, TimeoutError):  # no base image yet, shutting down, or merely slow: no verdict
+            return
+        if reason:
+            message = f"Node {self._node} cannot start jobs: {reason}."
+            hint = f"Check `hostd status` and hostd's log on {self._node}. It takes jobs again once a test job starts."
+            self._conditions.set("starts", Condition("starts", message, hint, blocks_placement=True))
+        else:
+            self._conditions.set("starts", None)
+            self._recovered()
+
+    async def _start_canary(self) -> str:
+        """Run the canary and return why it failed to start, or an empty string."""
+        layers = (await self._images.get("base")).layers
+        id = f"canary-{secrets.token_hex(4)}"
+        await self._jobs.start(JobSpec(id=id, layers=layers, args=("/bin/true",), has_log=False, labels=_LABELS))
+        try:
+            async with asyncio.timeout(_TIMEOUT_S):
+                job = await self._jobs.wait(id)
+        except TimeoutError:
+            await self._jobs.stop(id, is_waiting=True)
+            await self._jobs.forget(id)
+            raise
+        await self._jobs.forget(id)
+        return job.error.message if job.status == "failed" and job.error else ""

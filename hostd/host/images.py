@@ -1,0 +1,105 @@
+"""The host's images as people ask about them; none goes that a job uses. Called by `hostd.api`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+import msgspec
+
+from discovery.wire.errors import Conflict, ServiceError
+from hostd.client import HostClient
+from hostd.errors import ImageNotFound
+from hostd.jobs.records import Records
+from hostd.runtime.storage.manager import FilesStep
+from hostd.types import Image, ImageUser, Pruned
+from rootfs.errors import RootfsError, StoreBusy
+from rootfs.types import PLATFORM_IMAGES
+from rootfs.types import ImageConfig as StoredConfig
+from rootfs.types import Layer as StoredLayer
+
+log = logging.getLogger(__name__)
+_COPY_RETRY_S = 2.0
+
+
+class Images:
+    """The images of one host, and the jobs that use them."""
+
+    def __init__(self, files: FilesStep, records: Records) -> None:
+        self._files = files
+        self._records = records
+
+    async def list(self) -> list[Image]:
+        found = await asyncio.to_thread(self._files.images.images)
+        return [msgspec.convert(image, Image, from_attributes=True) for image in found]
+
+    async def get(self, name: str) -> Image:
+        """Return one image.
+
+        Raises:
+            ImageNotFound
+        """
+        try:
+            found = await asyncio.to_thread(self._files.images.image, name)
+        except RootfsError as error:
+            hint = "`hostd image list` shows them, `hostd image build` makes them"
+            raise ImageNotFound(f"no image {name[:80]!r}", hint=hint) from error
+        return msgspec.convert(found, Image, from_attributes=True)
+
+    def blob(self, digest: str) -> Path:
+        """Return the file of a layer. Raises `ImageNotFound`."""
+        if not self._files.images.has_blob(digest):
+            raise ImageNotFound(f"no image here has {digest[:80]!r}")
+        return self._files.images.blob(digest)
+
+    async def copy_from(self, others: Callable[[], Iterable[str]]) -> None:
+        """Unpack the platform's images once all are here: from other hosts after a join, or from `make up`."""
+        store = self._files.images
+        while missing := PLATFORM_IMAGES - {image.name for image in await asyncio.to_thread(store.images)}:
+            for address in list(others()):
+                try:
+                    with store.busy():
+                        async with HostClient(address) as host:
+                            for image in await host.images():
+                                if image.name in missing:
+                                    await self._copy(image)
+                                    missing -= {image.name}
+                except (ServiceError, RootfsError) as error:
+                    log.warning("the images of another host cannot be copied yet: %s", error)
+            await asyncio.sleep(_COPY_RETRY_S)
+        await self._files.warm()
+
+    async def _copy(self, image: Image) -> None:
+        store = self._files.images
+        for layer in image.layers:
+            await self._files.fetch(layer, store)
+        layers = msgspec.convert(image.layers, tuple[StoredLayer, ...], from_attributes=True)
+        config = msgspec.convert(image.config, StoredConfig, from_attributes=True)
+        await asyncio.to_thread(store.set_image, image.name, layers, config)
+        log.info("image %s is here now", image.name)
+
+    async def user(self, name: str, user: str) -> ImageUser:
+        """Return whom a name means in an image (empty: the image's own `User`)."""
+        image = await self.get(name)
+        return await self._files.user_in(image.layers, user or image.config.user or "0")
+
+    async def remove(self, name: str) -> None:
+        """Forget an image. Raises `Conflict`: a job uses it."""
+        image = await self.get(name)
+        digests = [layer.digest for layer in image.layers]
+        for record in self._records.active():
+            spec = record.job.spec
+            if [layer.digest for layer in spec.layers[: len(digests)]] == digests:
+                raise Conflict(f"image {image.name} is in use by {spec.id}", hint="stop that job first")
+        await asyncio.to_thread(self._files.images.remove_image, image.name)
+
+    async def prune(self) -> Pruned:
+        """Remove what no image and no job needs."""
+        digests = {layer.digest for record in self._records for layer in record.job.spec.layers}
+        try:
+            freed_bytes = await asyncio.to_thread(self._files.images.collect, digests)
+        except StoreBusy as error:
+            raise Conflict(str(error), hint=error.hint) from error
+        return Pruned(freed_bytes=freed_bytes, layers=await self._files.collect(digests))

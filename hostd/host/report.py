@@ -1,0 +1,118 @@
+"""Collect what `hostd doctor` and `hostd nodes` show: a report of this node, and the reports of all nodes.
+
+Every wait is short and all nodes are asked in parallel, so a frozen node or a store without quorum delays the answer
+by a few seconds at most.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+
+import msgspec
+
+from discovery.client import Services, Store
+from discovery.types import StoreStatus
+from discovery.wire.errors import ServiceError
+from discovery.wire.http.client import Caller
+from hostd.client import HostClient
+from hostd.jobs.context import Parts
+from hostd.node import self_update
+from hostd.types import (
+    CONTROLLER_LEADER,
+    PLATFORM_SERVICES,
+    PROBLEMS,
+    ClusterReport,
+    Condition,
+    Node,
+    NodeReport,
+    StoreView,
+)
+
+STORE_TIMEOUT_S = 3.0
+NODE_TIMEOUT_S = 5.0
+
+
+async def node_report(parts: Parts) -> NodeReport:
+    """Describe this node, and the store as it appears from here."""
+    config = parts.config
+    store, store_error = None, ""
+    if config.has_discovery:
+        try:
+            async with asyncio.timeout(STORE_TIMEOUT_S):
+                store = await _store_view(f"unix://{config.discovery_socket}")
+        except TimeoutError:
+            store_error = f"no answer in {STORE_TIMEOUT_S:g} s"
+        except ServiceError as error:
+            store_error = error.message
+    disk, memory = os.statvfs(config.state_dir), parts.checks.memory()
+    return NodeReport(
+        host_id=config.host_id,
+        version=self_update.version(),
+        jobs_running=len(parts.records.active()),
+        disk_bytes=(disk.f_blocks - disk.f_bfree + disk.f_bavail) * disk.f_frsize,
+        disk_free_bytes=disk.f_bavail * disk.f_frsize,
+        memory_bytes=memory.size_bytes,
+        memory_available_bytes=memory.available_bytes,
+        conditions=parts.conditions.current(),
+        obstacles=await parts.network.obstacles(),
+        clock_offsets_s=parts.peers.clock_offsets_s() if parts.peers else {},
+        store=store,
+        store_error=store_error,
+    )
+
+
+async def _store_view(address: str) -> StoreView:
+    """Read the store. Raises `Unavailable` if this node is not in contact with a quorum."""
+    async with Store(address) as store, Services(address) as services, Caller(address) as caller:
+        leader = await store.get(CONTROLLER_LEADER)  # linearizable, so what follows is current
+        status = await caller.request("GET", "/status", into=StoreStatus)
+        if not status.is_connected:  # an agent answers reads from its copy
+            raise ServiceError(f"the external store at {status.follows} does not answer")
+        instances = {name: await services.instances(name) for name in ("hostd", *PLATFORM_SERVICES)}
+        problems = [each for item in (await store.range(PROBLEMS)).items for each in _decode(item.key, item.value)]
+    leader_job = leader.value.decode() if leader else None
+    return StoreView(
+        is_external=status.role == "agent",
+        members=tuple(status.members),
+        services={
+            name: tuple(each.meta.get("host_id", each.id) for each in found) for name, found in instances.items()
+        },
+        controller_leader=next(
+            (each.meta.get("host_id", "") for each in instances["controller"] if each.meta.get("job_id") == leader_job),
+            "",
+        ),
+        problems=tuple(problems),
+    )
+
+
+def _decode(key: str, value: bytes) -> list[Condition]:
+    try:
+        return msgspec.json.decode(value, type=list[Condition])
+    except ValueError as error:
+        return [Condition("store", f"The store key {key} is not a list of conditions: {error}.", "Delete the key.")]
+
+
+async def cluster_report(parts: Parts) -> ClusterReport:
+    """Ask every node that this one knows for its report."""
+    config = parts.config
+    nodes = {config.host_id: Node(id=config.host_id, address=config.host_ip)}
+    nodes |= parts.cluster.membership.roster.nodes if parts.cluster else {}
+    reports: dict[str, NodeReport] = {}
+
+    async def ask(name: str) -> None:
+        if name == config.host_id:
+            reports[name] = await node_report(parts)
+            return
+        async with HostClient(f"unix://{config.api_socket.parent}/nodes/{name}.sock") as client:
+            try:
+                report = await client.report(timeout_s=NODE_TIMEOUT_S)
+            except ServiceError:
+                return
+        if report.host_id == name:  # another node may have taken over the address
+            reports[name] = report
+
+    async with asyncio.TaskGroup() as group:
+        for name in nodes:
+            group.create_task(ask(name))
+    return ClusterReport(host_id=config.host_id, nodes=tuple(nodes[name] for name in sorted(nodes)), reports=reports)

@@ -1,0 +1,115 @@
+"""Measure what every living job and the machine use at this moment, from plain files of the kernel.
+
+One turn over 500 jobs costs some 30 ms of CPU, in slices between which the loop serves others. Nothing is kept: rates
+are for who asks twice. What the kernel or the machine cannot say is 0. Called by `hostd.api` and `hostd.host.metrics`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from discovery.wire import clock
+from hostd.jobs.context import Parts
+from hostd.jobs.store import Record
+from hostd.runtime.cgroup.tree import Incidents, field, pressure_in, read
+from hostd.types import JobStats, NodeStats, Stats
+
+_SLICE_JOBS = 25
+_TICK_S = 1 / os.sysconf("SC_CLK_TCK")
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+
+
+async def measure(parts: Parts, met: Callable[[str], Incidents], *, has_pressure: bool) -> Stats:
+    """Measure the machine and its living jobs; the pressure of each job costs half as much again as all the rest."""
+    links = link_bytes(read_all("/proc/self/net/dev"))
+    found = []
+    for count, record in enumerate(parts.records.active(), 1):
+        found.append(_job(parts, record, met(record.job.spec.id), links, has_pressure=has_pressure))
+        if count % _SLICE_JOBS == 0:
+            await asyncio.sleep(0)
+    return Stats(at=clock.now_s(), node=_node(parts), jobs=tuple(found))
+
+
+def _job(
+    parts: Parts, record: Record, met: Incidents, links: dict[str, tuple[int, int]], *, has_pressure: bool
+) -> JobStats:
+    spec = record.job.spec
+    name = record.network.netns_name if record.network is not None else None
+    sent, received = links.get(name or "", (0, 0))  # what the host's end receives, the job has sent
+    log, disk = parts.logs.opened(spec.id), parts.files.usage(spec.id)
+    usage = parts.cgroups.usage(spec.id, has_quota=spec.resources.cpu_quota_millis > 0)
+    return JobStats(
+        id=spec.id,
+        usage=msgspec.structs.replace(usage, oom_kills=met.oom_kills, forks_refused=met.forks_refused),
+        memory_limit_bytes=spec.resources.memory_bytes,
+        pids_limit=spec.resources.pids_max,
+        started_at=record.job.started_at,
+        restarts=record.restarts,
+        network_received_bytes=received,
+        network_sent_bytes=sent,
+        log_bytes=0 if log is None else log.position,
+        log_dropped_bytes=0 if log is None else log.bytes_dropped,
+        temp_disk_bytes=0 if disk is None else disk.used_bytes,
+        temp_disk_limit_bytes=0 if disk is None else spec.resources.temp_disk_bytes,
+        pressure=parts.cgroups.pressure(spec.id) if has_pressure else {},
+    )
+
+
+def _node(parts: Parts) -> NodeStats:
+    memory = read("/proc/meminfo").replace(":", " ").replace("kB", "")
+    disk = os.statvfs(parts.config.state_dir)
+    hostd_memory, hostd_cpu_s = process(os.getpid())
+    spawner_memory, spawner_cpu_s = process(parts.spawner.pid)
+    return NodeStats(
+        cpus=os.cpu_count() or 1,
+        cpu_s=busy_s(read("/proc/stat")),
+        memory_bytes=field(memory, "MemTotal") * 1024,
+        memory_available_bytes=field(memory, "MemAvailable") * 1024,
+        disk_bytes=disk.f_blocks * disk.f_frsize,
+        disk_free_bytes=disk.f_bavail * disk.f_frsize,
+        networks_ready=parts.network.ready,
+        networks_wanted=parts.config.netns_pool,
+        hostd_memory_bytes=hostd_memory,
+        hostd_cpu_s=hostd_cpu_s,
+        spawner_memory_bytes=spawner_memory,
+        spawner_cpu_s=spawner_cpu_s,
+        pressure=pressure_in("/proc/pressure"),
+    )
+
+
+def read_all(file: str) -> str:
+    """Return a whole file of any length, nothing if it is not there."""
+    try:
+        return Path(file).read_text()
+    except OSError:
+        return ""
+
+
+def link_bytes(text: str) -> dict[str, tuple[int, int]]:
+    """Read /proc/net/dev: what each link received and sent, in bytes."""
+    found = {}
+    for line in text.splitlines()[2:]:
+        name, _, numbers = line.partition(":")
+        words = numbers.split(None, 9)
+        found[name.strip()] = (int(words[0]), int(words[8]))
+    return found
+
+
+def busy_s(text: str) -> float:
+    """Read /proc/stat: user, nice, system, irq, softirq and stolen time of all cores; guests are part of user."""
+    words = text.partition("\n")[0].split()[1:]
+    times = [int(word) for word in words]
+    return (sum(times[:3]) + sum(times[5:8])) * _TICK_S
+
+
+def process(pid: int) -> tuple[int, float]:
+    """Return the resident bytes and the CPU time of a process; zeros when it is gone."""
+    words = read(f"/proc/{pid}/stat").rpartition(")")[2].split()
+    if len(words) < 22:
+        return 0, 0.0
+    return int(words[21]) * _PAGE_BYTES, (int(words[11]) + int(words[12])) * _TICK_S

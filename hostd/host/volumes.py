@@ -1,0 +1,166 @@
+"""The host's volumes as people ask about them, and copies of those that jobs write to. Called by `hostd.api`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import ParamSpec, TypeVar
+
+import msgspec
+from starlette.responses import Response
+
+from discovery.wire.errors import Internal, Invalid, NotFound, Unavailable
+from discovery.wire.http.server import Call, parts_of
+from discovery.wire.keepalive import limit_retransmission
+from hostd.admission import check_volume_name
+from hostd.client import HostClient
+from hostd.errors import VolumeInUse
+from hostd.node import tarstream
+from hostd.runtime.cgroup.tree import CgroupStep
+from hostd.runtime.storage.manager import FilesStep
+from hostd.runtime.storage.volumes import DATA, READING, digest
+from hostd.types import Snapshot, Volume, parse_volume_name
+from rootfs.layers.removal import remove_tree
+from rootfs.oci.store import sync_dir
+
+_TAR = ("--sparse", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
+MOVE_STALL_S = 30
+"""How long the node that receives a volume may accept no data before the transfer is aborted."""
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Volumes:
+    """The volumes of one host; `store` does what needs no look at the jobs, blocking."""
+
+    def __init__(self, files: FilesStep, cgroups: CgroupStep) -> None:
+        self.store = files.volumes
+        self._files = files
+        self._cgroups = cgroups
+
+    def list(self) -> list[Volume]:
+        found = []
+        for name in self.store.names():
+            with contextlib.suppress(NotFound, FileNotFoundError):  # removed meanwhile
+                found.append(self.get(name))
+        return found
+
+    def get(self, name: str) -> Volume:
+        """Return one volume. Raises `NotFound`."""
+        size_bytes, parsed = self.store.size_bytes(name), parse_volume_name(name)
+        path, app = str(self.store.place(name)), parsed.app if parsed else ""
+        return Volume(name=name, path=path, used_by=self.store.users(name), size_bytes=size_bytes, app=app)
+
+    async def resize(self, name: str, size_bytes: int) -> Volume:
+        """Let a volume that no job uses hold more. Raises `Unavailable`: this kernel has no file systems in files."""
+        if self._files.disks.refusal:
+            raise Unavailable(f"volumes have no bound here: {self._files.disks.refusal}")
+        await asyncio.to_thread(self.store.resize, name, size_bytes)
+        return self.get(name)
+
+    async def snapshot(self, name: str, snapshot: str, *, may_freeze: bool) -> Snapshot:
+        """Copy a volume; jobs that write to it are held still meanwhile, if that is allowed. Raises `VolumeInUse`."""
+        users = self.store.users(name)
+        if users and not may_freeze:
+            raise VolumeInUse(
+                f"volume {name} is in use by {', '.join(users)}",
+                hint="stop these jobs, or have them held still while it is copied: --freeze",
+            )
+        try:
+            for job_id in users:
+                await self._cgroups.freeze(job_id)
+            made = await _to_its_end(self.store.snapshot, name, snapshot)
+        finally:
+            for job_id in users:
+                self._cgroups.thaw(job_id)
+        return msgspec.structs.replace(made, frozen=users)
+
+    async def send(self, call: Call, name: str) -> Response:
+        """Answer with a volume as it is now, as a tar of `data`; see `snapshot` for its jobs."""
+        if call.flag("unused"):  # needs no snapshot, so a volume can leave a full disk
+            # The app is stopped until this ends. Without a limit, a receiver that lost power holds it for 15 minutes.
+            limit_retransmission(call.transport.get_extra_info("socket"), MOVE_STALL_S)
+            with self.store.unused(name) as path:
+                return await tarstream.send(call, path.parent, name, *_TAR, f"--transform=s,^[^/]*,{DATA},S")
+        copy = f"{READING}{secrets.token_hex(4)}"
+        try:
+            await self.snapshot(name, copy, may_freeze=True)
+            return await tarstream.send(call, self.store.place(name, copy).parent, DATA, *_TAR)
+        finally:
+            with contextlib.suppress(NotFound):  # it was never made
+                await _to_its_end(self.store.remove_snapshot, name, copy)
+
+    async def receive(self, call: Call, name: str) -> None:
+        """Make a volume what `send` has sent. Raises `Invalid` (it is not that, or not whole) or `VolumeInUse`."""
+        staging = self.store.stage()
+        try:
+            await _extract(name, parts_of(call), staging)
+            await _to_its_end(self.store.put, name, staging)
+        finally:
+            await _to_its_end(remove_tree, staging)
+
+    async def digest(self, name: str) -> str:
+        """Return the digest of an unused volume. Raises `NotFound` or `VolumeInUse`."""
+        with self.store.unused(name) as path:
+            return await _to_its_end(digest, path)
+
+    async def pull(self, name: str, source: HostClient, source_name: str) -> None:
+        """Copy an unused volume from another host. It appears as `name` only once it is verified and on disk.
+
+        Does nothing if `name` exists. Raises `Internal` if the copy differs, or what the other host raised.
+        """
+        if check_volume_name(name) in self.store.names():
+            await _to_its_end(sync_dir, self.store.path)  # the call that created it may have been killed before this
+            return
+        staging = self.store.stage()
+        try:
+            expected = await source.volume_digest(source_name)
+            async with source.volume(source_name, is_unused=True) as content:
+                await _extract(name, content, staging)
+            if await _to_its_end(digest, staging / DATA) != expected:
+                raise Internal(f"the copy of volume {source_name} differs from the original", hint="try again")
+            await _to_its_end(self.store.put, name, staging)
+        finally:
+            await _to_its_end(remove_tree, staging)
+
+
+async def _extract(name: str, content: AsyncIterator[bytes], staging: Path) -> None:
+    """Unpack a volume's tar into `staging`. Raises `Invalid`."""
+    tar = await asyncio.create_subprocess_exec(
+        "tar", "-C", str(staging), *_TAR, "-xpf", "-", DATA,
+        stdin=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    assert tar.stdin is not None
+    assert tar.stderr is not None
+    # Read while writing: on a full disk tar reports every file, and would block on a full pipe.
+    reading = asyncio.ensure_future(tar.stderr.read())
+    try:
+        async for part in content:
+            try:
+                tar.stdin.write(part)
+                await tar.stdin.drain()
+            except ConnectionError:  # tar has exited, and its message says why
+                break
+        tar.stdin.close()
+        complaint = await reading
+        await tar.wait()
+    finally:
+        reading.cancel()
+        if tar.returncode is None:
+            tar.kill()
+            await tar.wait()
+    if tar.returncode:
+        raise Invalid(f"volume {name}: tar: {complaint[-300:].decode(errors='replace').strip()}")
+
+
+async def _to_its_end(function: Callable[P, T], *arguments: P.args, **named: P.kwargs) -> T:
+    """Run a function in a thread; who is cancelled, as when the client has left, waits for its end all the same."""
+    running = asyncio.ensure_future(asyncio.to_thread(function, *arguments, **named))
+    try:
+        return await asyncio.shield(running)
+    except asyncio.CancelledError:
+        await asyncio.wait({running})
+        raise

@@ -1,0 +1,49 @@
+"""The parts of a node that all its jobs share, opened by `hostd.daemon`."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+from hostd.conditions import Conditions
+from hostd.config import Config
+from hostd.jobs.records import Records
+from hostd.jobs.store import Store
+from hostd.logs.logs import Logs
+from hostd.node.checks import Checks
+from hostd.node.cluster.join import Joining
+from hostd.node.cluster.nodes import Cluster
+from hostd.node.cluster.probes import Peers
+from hostd.node.discovery_process import DiscoveryProcess
+from hostd.node.registry import Registry
+from hostd.runtime.cgroup.tree import CgroupStep
+from hostd.runtime.launch import Launcher
+from hostd.runtime.network.manager import NetworkStep
+from hostd.runtime.spawner.client import Spawner
+from hostd.runtime.storage.manager import FilesStep
+from hostd.types import Condition
+
+
+@dataclass(frozen=True, kw_only=True)
+class Parts:
+    """`starts` bounds how many jobs are launched at once. A host without discovery lacks the last four."""
+
+    config: Config
+    conditions: Conditions
+    checks: Checks
+    retirement: Condition | None
+    """Set on a node that is no longer a member: it runs no jobs and has no cluster."""
+    store: Store
+    records: Records
+    logs: Logs
+    spawner: Spawner
+    network: NetworkStep
+    files: FilesStep
+    cgroups: CgroupStep
+    launcher: Launcher
+    starts: asyncio.Semaphore
+    registry: Registry
+    discovery: DiscoveryProcess | None
+    cluster: Cluster | None
+    joining: Joining | None
+    peers: Peers | None

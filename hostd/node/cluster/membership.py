@@ -1,0 +1,245 @@
+"""Keep this node's roster current, and retire the node when it is no longer a member.
+
+The store is the authority on who is a member. While the store cannot be read, a peer's roster with a higher revision
+stands in for it. Each node is the authority on its own address, and the record with the highest serial wins.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import random
+from collections.abc import Awaitable, Callable
+
+from msgspec.structs import replace
+
+from discovery.client import Services, Store
+from discovery.errors import LeaseNotFound
+from discovery.types import Delete, StoreStatus
+from discovery.wire import clock
+from discovery.wire.errors import ServiceError
+from discovery.wire.http.client import Caller
+from discovery.wire.tls import identity as roles
+from hostd.client import Nodes, next_generation
+from hostd.config import Config
+from hostd.node import identity
+from hostd.node.cluster import mesh, roster_exchange
+from hostd.node.cluster import roster as rosters
+from hostd.types import ROSTER, Node, Roster, Standing
+
+log = logging.getLogger(__name__)
+
+CHECK_S = 2.0
+_STORE_TIMEOUT_S = 2.0
+_RETRY_S = 0.25
+_GREETINGS_MAX = 8
+"""How many peers are greeted at a time; more would only matter in a large cluster whose etcd is down."""
+_HOST_INSTANCES = "/discoverd/instances/hostd/"
+
+
+class Membership:
+    """The roster as this node knows it. `on_change` is called with the members by name whenever they change."""
+
+    def __init__(self, config: Config, on_change: Callable[[dict[str, Node]], Awaitable[None]]) -> None:
+        address = f"unix://{config.discovery_socket}"
+        self._config = config
+        self._on_change = on_change
+        self._store = Store(address, timeout_s=_STORE_TIMEOUT_S)
+        self._services = Services(address, timeout_s=_STORE_TIMEOUT_S)
+        self._discovery = Caller(address, timeout_s=_STORE_TIMEOUT_S)
+        self._records = Nodes(self._store)
+        self._adopting = asyncio.Lock()
+        self._is_stale = asyncio.Event()
+        self._has_peers = asyncio.Event()
+        self._greeted: set[str] = set()
+        self._saved = Roster()
+        self.uuid = identity.node_uuid(config)
+        self.roster = Roster()
+
+    async def open(self) -> None:
+        """Start from the roster on disk, repairing its files if necessary."""
+        await asyncio.to_thread(rosters.repair, self._config)
+        self._saved = rosters.read(self._config)
+        await self._adopt(lambda _: self._saved)
+
+    async def close(self) -> None:
+        """Close the connections to the store."""
+        for client in (self._store, self._services, self._discovery):
+            await client.close()
+
+    async def run(self) -> None:
+        """Follow the store and the peers until cancelled. Raises `Unavailable` if the node's key cannot be created."""
+        certificate = await identity.ensure_key(self._config)
+        mesh_key = await mesh.own_key(self._config)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._follow_store(certificate, mesh_key))
+            group.create_task(self._follow_peers())
+            group.create_task(self._serve_peers())
+            async for _ in self._store.watch(ROSTER):
+                self._is_stale.set()
+
+    async def _adopt(self, change: Callable[[Roster], Roster]) -> None:
+        """Replace the roster with `change(roster)`, keeping newer addresses; apply it and save it."""
+        async with self._adopting:
+            before = self.roster
+            roster = rosters.with_addresses(change(before), before.nodes.values())
+            if (own := roster.nodes.get(self._config.host_id)) and own.uuid == self.uuid:
+                roster = rosters.with_node(roster, rosters.moved(own, self._config.host_ip))
+            self.roster = roster
+            if roster.cluster.removed or roster.nodes.keys() - {self._config.host_id}:
+                self._has_peers.set()
+            if roster.members != before.members:
+                await self._on_change(roster.members)
+            if (roster.cluster, roster.nodes) != (self._saved.cluster, self._saved.nodes):
+                try:
+                    await asyncio.to_thread(rosters.write, self._config, roster)
+                    self._saved = roster
+                except OSError as error:  # after a reboot, the peers make up for an old copy
+                    log.warning("cannot save %s: %s", self._config.nodes_file, error.strerror)
+
+    def _retire_if(self, standing: Standing, source: str) -> bool:
+        if standing in ("member", "unknown"):
+            return False
+        log.error("%s reports that this node was %s: stopping all jobs and the store", source, standing)
+        identity.retire(self._config, standing)
+        return True
+
+    # The store
+
+    async def _follow_store(self, certificate: str, mesh_key: str) -> None:
+        self._is_stale.set()
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CHECK_S):
+                    await self._is_stale.wait()
+            try:
+                if self._is_stale.is_set() or self._is_new_store(await self._status(), self.roster):
+                    self._is_stale.clear()
+                    await self._sync(certificate, mesh_key)
+            except ServiceError as error:
+                log.debug("cannot read the roster from the store: %s", error.message)
+                self._is_stale.set()
+                await asyncio.sleep(_RETRY_S)
+
+    async def _status(self) -> StoreStatus:
+        return await self._discovery.request("GET", "/status", into=StoreStatus)
+
+    @staticmethod
+    def _is_new_store(status: StoreStatus, roster: Roster) -> bool:
+        """Return whether the store was forced or restored since the roster's generation began."""
+        return status.store_id not in ("", roster.cluster.store_id)
+
+    async def _sync(self, certificate: str, mesh_key: str) -> None:
+        """Read the roster, write this node's record if it is out of date, and adopt the result."""
+        stored = await self._records.roster()
+        status = await self._status()  # after the read, so that it never describes an earlier store
+
+        def wanted(roster: Roster) -> Roster:
+            return self._wanted(roster, self._own_record(roster, certificate, mesh_key), status)
+
+        if wanted(stored) != stored:
+            stored = await self._records.update(wanted)
+        if self._retire_if(rosters.standing(stored, self._config.host_id, self.uuid), "the store"):
+            return
+        if stored.cluster.generation != self.roster.cluster.generation:
+            log.info("cluster %s, generation %s", stored.cluster.id, stored.cluster.generation)
+        await self._adopt(lambda _: stored)
+        for node in stored.nodes.values():
+            if node.is_superseded:
+                await self._revoke(node)
+
+    def _own_record(self, stored: Roster, certificate: str, mesh_key: str) -> Node:
+        config = self._config
+        own = rosters.with_addresses(stored, self.roster.nodes.values()).nodes.get(config.host_id)
+        if own is None or own.uuid != self.uuid:
+            own = Node(id=config.host_id, uuid=self.uuid, address=config.host_ip, joined_at=clock.now_s())
+        endpoint = mesh.endpoint(f"{config.outside_ip}:{config.mesh_port}", own.endpoint) if mesh_key else ""
+        return replace(
+            rosters.moved(own, config.host_ip), certificate=certificate, mesh_key=mesh_key, endpoint=endpoint
+        )
+
+    def _wanted(self, stored: Roster, own: Node, status: StoreStatus) -> Roster:
+        """Return what the store's roster should be, as far as this node decides it."""
+        if not stored.cluster.id:  # a new cluster, or every member lost its store
+            known = self.roster.cluster
+            cluster = replace(next_generation(known), id=known.id or identity.new_id(), store_id=status.store_id)
+            return rosters.with_node(replace(stored, cluster=cluster, nodes=self.roster.nodes | stored.nodes), own)
+        if self._is_new_store(status, stored):
+            cluster = replace(next_generation(stored.cluster), store_id=status.store_id)
+            return rosters.forced(stored, own, [member.id for member in status.members], cluster)
+        standing = rosters.standing(stored, own.id, own.uuid)
+        if standing == "replaced" and len(stored.nodes) == 1:
+            # The only node of an external etcd was reinstalled. No other node could remove its predecessor.
+            stored = rosters.without(stored, stored.nodes[own.id])
+            return rosters.with_node(replace(stored, cluster=next_generation(stored.cluster)), own)
+        return rosters.with_node(stored, own) if standing in ("member", "unknown") else stored
+
+    async def remove(self, node: Node) -> None:
+        """Record that a node was removed, and end its services. Raises `Unavailable`."""
+        await self._revoke(node)  # first, so that repeating an interrupted removal still finds the node
+        stored = await self._records.update(lambda roster: rosters.without(roster, node))
+        await self._adopt(lambda _: stored)
+
+    async def _revoke(self, node: Node) -> None:
+        """End the lease that holds a node's services, and its jobs' access to the store. Raises `Unavailable`."""
+        instance = await self._store.get(_HOST_INSTANCES + node.id)
+        if instance is not None and instance.lease:
+            with contextlib.suppress(LeaseNotFound):
+                await self._store.lease_revoke(instance.lease)
+        await self._store.txn([], [Delete(f"{roles.GRANTS}{node.id}/", is_prefix=True)])
+
+    # The peers
+
+    async def _serve_peers(self) -> None:
+        async def on_greeting(node: Node) -> None:
+            if rosters.with_addresses(self.roster, [node]) != self.roster:
+                log.info("node %s is now at %s", node.id, node.address)
+                await self._adopt(lambda roster: rosters.with_addresses(roster, [node]))
+
+        await self._has_peers.wait()
+        await roster_exchange.serve(self._config, lambda: self.roster, on_greeting)
+
+    async def _follow_peers(self) -> None:
+        """Greet every peer once, then those that are down, and all of them while the store cannot be read."""
+        await self._has_peers.wait()
+        await self._greet(self._peers(), has_store=False)  # at once: a superseded node must not start a second cluster
+        while True:
+            await asyncio.sleep(CHECK_S)
+            try:
+                await self._store.get(_HOST_INSTANCES + self._config.host_id)  # fails without a quorum
+                up = {instance.id for instance in await self._services.instances("hostd")}
+            except ServiceError:
+                await self._greet(self._peers(), has_store=False)
+            else:
+                peers = [node for node in self._peers() if node.id not in up or node.uuid not in self._greeted]
+                await self._greet(peers, has_store=True)
+
+    def _peers(self) -> list[Node]:
+        return [node for node in self.roster.members.values() if node.uuid != self.uuid and node.certificate]
+
+    async def _greet(self, peers: list[Node], *, has_store: bool) -> None:
+        own = self.roster.nodes.get(self._config.host_id)
+        if own is None:
+            return
+        peers = random.sample(peers, min(len(peers), _GREETINGS_MAX))
+        replies = await asyncio.gather(*(roster_exchange.greet(self._config, own, peer) for peer in peers))
+        answered = [(peer, reply) for peer, reply in zip(peers, replies, strict=True) if reply is not None]
+        for peer, reply in answered:
+            self._greeted.add(peer.uuid)
+            if reply.roster is not None:
+                await self._merge(reply.roster, has_store=has_store)
+        for peer, reply in answered:
+            # Checked after merging, because another reply may have shown that this peer was itself removed.
+            if rosters.standing(self.roster, peer.id, peer.uuid) == "member":
+                self._retire_if(reply.standing, f"node {peer.id}")
+
+    async def _merge(self, theirs: Roster, *, has_store: bool) -> None:
+        def merged(ours: Roster) -> Roster:
+            is_same_store = (theirs.cluster.id, theirs.cluster.store_id) == (ours.cluster.id, ours.cluster.store_id)
+            if not has_store and is_same_store and theirs.revision > ours.revision:
+                self._is_stale.set()  # the store has the last word
+                return theirs
+            return rosters.with_addresses(ours, theirs.nodes.values())
+
+        await self._adopt(merged)

@@ -1,0 +1,53 @@
+"""Find the largest packet that reaches another node, on a path that may drop larger ones without an ICMP error.
+
+This is packetization layer path MTU discovery (RFC 8899) over a fixed list of sizes. `hostd.node.cluster.probes` sends
+the
+probes. All sizes are those of the whole IP packet, in bytes.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Mapping
+
+from hostd.types import Condition
+
+SIZES = (576, 800, 1000, 1100, 1200, 1240, 1280, 1320, 1340, 1360, 1380, 1400, 1420, 1450, 1480, 1500, 4000, 9000)
+ROUNDS = 3
+"""A size is given up after it was lost in this many consecutive rounds (MAX_PROBES in RFC 8899)."""
+
+
+class Search:
+    """The search for one peer."""
+
+    def __init__(self) -> None:
+        self._largest: deque[int] = deque(maxlen=ROUNDS)
+
+    def sizes(self, ceiling: int) -> list[int]:
+        """Return the sizes to probe next: the current one and the next larger, or all of them after a loss."""
+        sizes = [*(size for size in SIZES if size < ceiling), ceiling]
+        if self._largest and self._largest[-1] and self._largest[-1] == max(self._largest):
+            return [size for size in sizes if size >= min(self._largest[-1], ceiling)][:2]
+        return sizes if self._largest else [ceiling]
+
+    def record(self, passed: Collection[int]) -> None:
+        """Record the sizes that arrived in a round. Leave out rounds in which a small probe was lost too."""
+        self._largest.append(max(passed, default=0))
+
+    def mtu(self, ceiling: int) -> int:
+        """Return the largest size that arrived recently, at most `ceiling`; 0 if it is not known yet."""
+        largest = min(max(self._largest, default=0), ceiling)
+        return largest if largest == ceiling or len(self._largest) == ROUNDS else 0
+
+
+def condition(node: str, mtus: Mapping[str, int], *, is_on_mesh: bool) -> Condition | None:
+    """Return a condition if `mtus` has any peer. It maps those to which `node` sends too large packets to their MTU."""
+    if not mtus:
+        return None
+    mtu, peers = min(mtus.values()), ", ".join(sorted(mtus))
+    message = f"Large packets from node {node} to {peers} are dropped, so large transfers hang. {mtu} bytes still pass."
+    if is_on_mesh:
+        hint = f"Set `mesh_mtu = {mtu}` in /etc/hostd/hostd.toml on {node}, and restart hostd."
+    else:
+        hint = f"Set the MTU of the network interface on {node} to {mtu}, or repair the network between the nodes."
+    return Condition("mtu", message, hint)

@@ -1,0 +1,211 @@
+"""Probe the other nodes' clocks, programs and path MTUs, and set the `clock`, `version` and `mtu` conditions.
+
+The probes are UDP datagrams between the nodes' API port numbers. They do not use the API itself, because a clock that
+is wrong by days makes every TLS handshake fail, and that is when the measurement is needed most. Each socket is
+connected to one node, so the kernel drops datagrams from any other address. A reply must repeat the probe's random
+nonce. A reply contains only the time and the program version.
+
+The offset is estimated as in SNTP (RFC 4330, section 5). The peer read its clock at some moment during the round trip,
+so the error is at most half the round trip. A slow node therefore widens the error, but never appears to be wrong.
+
+Padded probes measure the path MTU. On a mesh, the result becomes the MTU of the route to that node. The device keeps
+its own MTU, so that larger probes can still be sent and the route recovers with the path.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import socket
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from discovery.wire import clock
+from discovery.wire.errors import Unavailable
+from hostd.conditions import CLOCK_SKEW_MAX_S, Conditions, clock_condition, version_condition
+from hostd.node.cluster import mesh, pathmtu
+from hostd.types import Condition, Node
+from netns.links import device_mtu
+
+log = logging.getLogger(__name__)
+
+PROBE_INTERVAL_S = 3.0
+_REPLY_WAIT_S = 1.0
+_SAMPLE_TTL_S = 10.0
+_PACKET_BYTES_MAX = pathmtu.SIZES[-1]
+_HEADER_BYTES = 28  # IPv4 and UDP
+_IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE, _IP_MTU = 10, 3, 14  # ip(7)
+
+
+class _Probe(msgspec.Struct, tag=True):
+    nonce: int
+
+
+class _Reply(msgspec.Struct, tag=True):
+    nonce: int
+    time_s: float
+    version: str
+
+
+_DECODER = msgspec.json.Decoder(_Probe | _Reply)
+
+
+class _Sample(NamedTuple):
+    """The peer's wall clock read `time_s` when our monotonic clock read `at_s`."""
+
+    time_s: float
+    at_s: float
+    version: str
+
+
+class _Link:
+    """The socket to one peer. It answers the peer's probes and keeps the latest reply to ours."""
+
+    def __init__(self, local: tuple[str, int], address: str, version: str) -> None:
+        """Raises `OSError`: the port is taken, or there is no route to the peer."""
+        self.address = address
+        self.sample: _Sample | None = None
+        self.search = pathmtu.Search()
+        self._padded: dict[int, int] = {}  # the size of each padded probe of this round, by nonce
+        self._passed: set[int] = set()
+        self._version = version
+        self._nonce, self._sent_at_s = -1, 0.0
+        self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        try:
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # all links share the local port
+            self._socket.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)  # never fragment
+            self._socket.bind(local)
+            self._socket.connect((address, local[1]))
+        except OSError:
+            self._socket.close()
+            raise
+        asyncio.get_running_loop().add_reader(self._socket, self._receive)
+
+    def close(self) -> None:
+        asyncio.get_running_loop().remove_reader(self._socket)
+        self._socket.close()
+
+    def route_mtu(self) -> int:
+        """Return the size up to which the kernel sends packets to the peer, in bytes; 0 without a route."""
+        try:
+            return min(self._socket.getsockopt(socket.IPPROTO_IP, _IP_MTU), _PACKET_BYTES_MAX)
+        except OSError:
+            return 0
+
+    def probe(self, ceiling: int) -> None:
+        """Start a round: padded probes of at most `ceiling` bytes, then a small one whose reply ends the round."""
+        is_answering = self.sample is not None and self.sample.at_s >= self._sent_at_s
+        sizes = self.search.sizes(ceiling) if is_answering and ceiling else []
+        self._padded, self._passed = {secrets.randbits(63): size for size in sizes}, set()
+        for nonce, size in self._padded.items():
+            self._send(_Probe(nonce), size)
+        self._nonce, self._sent_at_s = secrets.randbits(63), clock.monotonic_s()
+        self._send(_Probe(self._nonce))
+
+    def _send(self, message: _Probe | _Reply, packet_bytes: int = 0) -> None:
+        with contextlib.suppress(OSError):  # the same as a lost datagram
+            self._socket.send(msgspec.json.encode(message).ljust(packet_bytes - _HEADER_BYTES))
+
+    def _receive(self) -> None:
+        try:
+            message = _DECODER.decode(self._socket.recv(_PACKET_BYTES_MAX))
+        except (OSError, ValueError):  # an ICMP error for an earlier probe, or not our protocol
+            return
+        round_trip_s = clock.monotonic_s() - self._sent_at_s
+        if isinstance(message, _Probe):
+            self._send(_Reply(message.nonce, clock.now_s(), self._version))
+        elif message.nonce in self._padded:
+            self._passed.add(self._padded[message.nonce])
+        elif message.nonce == self._nonce and round_trip_s <= _REPLY_WAIT_S:
+            self.sample = _Sample(message.time_s, self._sent_at_s + round_trip_s / 2, message.version)
+            if self._padded:
+                self.search.record(self._passed)
+                self._padded = {}
+
+
+class Peers:
+    """Probes the other nodes from `local`, which is this node's (address, API port).
+
+    `mesh_device` names the WireGuard device through which they are reached; it is empty without a mesh.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        local: tuple[str, int],
+        version: str,
+        nodes: Callable[[], Mapping[str, Node]],
+        mesh_device: str = "",
+    ) -> None:
+        self._mesh_device = mesh_device
+        self._name = name
+        self._local = local
+        self._version = version
+        self._nodes = nodes
+        self._links: dict[str, _Link] = {}
+
+    def clock_offsets_s(self) -> dict[str, float]:
+        """Return how far each node's clock is ahead of the local one, within 0.5 s. Omit nodes that do not reply."""
+        # Samples are tied to the monotonic clock, so a step of our own wall clock shows at once.
+        elapsed_to, now = clock.monotonic_s(), clock.now_s()
+        offsets = {name: each.time_s + (elapsed_to - each.at_s) - now for name, each in self._samples().items()}
+        return offsets | {self._name: 0.0}
+
+    def _samples(self) -> dict[str, _Sample]:
+        oldest_s = clock.monotonic_s() - _SAMPLE_TTL_S
+        return {name: link.sample for name, link in self._links.items() if link.sample and link.sample.at_s > oldest_s}
+
+    async def run(self, conditions: Conditions) -> None:
+        """Probe and update the conditions until cancelled."""
+        try:
+            while True:
+                self._reconcile_links()
+                for link in self._links.values():
+                    link.probe(self._ceiling(link))
+                await asyncio.sleep(_REPLY_WAIT_S)
+                skew_max_s = CLOCK_SKEW_MAX_S - (2 if conditions.has("clock") else 0)  # hysteresis
+                conditions.set("clock", clock_condition(self._name, self.clock_offsets_s(), skew_max_s))
+                versions = {name: each.version for name, each in self._samples().items()}
+                conditions.set("version", version_condition(self._name, versions | {self._name: self._version}))
+                conditions.set("mtu", await self._apply_mtus())
+                await asyncio.sleep(PROBE_INTERVAL_S - _REPLY_WAIT_S)
+        finally:
+            while self._links:
+                self._links.popitem()[1].close()
+
+    def _ceiling(self, link: _Link) -> int:
+        return min(device_mtu(self._mesh_device), _PACKET_BYTES_MAX) if self._mesh_device else link.route_mtu()
+
+    async def _apply_mtus(self) -> Condition | None:
+        """Give each route on the mesh its path's MTU, and return a condition for routes that remain too large."""
+        too_large = {}
+        for name in self._samples():
+            link = self._links[name]
+            ceiling = self._ceiling(link)
+            mtu = link.search.mtu(ceiling)
+            if mtu in (0, link.route_mtu()):
+                continue
+            if self._mesh_device:
+                try:
+                    await mesh.set_route_mtu(self._mesh_device, link.address, mtu if mtu < ceiling else 0)
+                    log.info("the path MTU to node %s is %d bytes", name, mtu)
+                    continue
+                except Unavailable as error:
+                    log.warning("cannot set the MTU of the route to node %s: %s", name, error.message)
+            if mtu < link.route_mtu():
+                too_large[name] = mtu
+        return pathmtu.condition(self._name, too_large, is_on_mesh=bool(self._mesh_device))
+
+    def _reconcile_links(self) -> None:
+        wanted = {name: node.address for name, node in self._nodes().items() if name != self._name}
+        for name in [name for name, link in self._links.items() if wanted.get(name) != link.address]:
+            self._links.pop(name).close()
+        for name in wanted.keys() - self._links.keys():
+            try:
+                self._links[name] = _Link(self._local, wanted[name], self._version)
+            except OSError as error:
+                log.debug("cannot probe node %s: %s", name, error)

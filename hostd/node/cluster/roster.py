@@ -1,0 +1,128 @@
+"""Pure functions over a `Roster`, and the copy of it that each node keeps on disk for a cold start."""
+
+from __future__ import annotations
+
+import errno
+import logging
+from collections.abc import Collection
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from hostd.config import Config
+from hostd.types import ClusterRecord, Node, Roster, Standing
+from rootfs.oci.store import write_durably
+
+log = logging.getLogger(__name__)
+
+REMOVED_MAX = 64
+"""How many removed nodes the cluster remembers, so that it can tell them when they return."""
+
+
+def _load(path: Path) -> Roster | None:
+    """Return the roster in a file, or `None` if the file is missing or damaged."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Roster)
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return None
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.EIO):
+            return None
+        raise
+
+
+def read(config: Config) -> Roster:
+    """Return the saved roster, from the backup if necessary. It is empty if neither file is usable."""
+    return _load(config.nodes_file) or _load(config.nodes_backup_file) or Roster()
+
+
+def write(config: Config, roster: Roster) -> None:
+    """Replace both files, each atomically. Raises `OSError`.
+
+    The backup is written first, so it is never older than the main file, even after a crash. Falling back to it
+    therefore cannot bring back a removed node or a previous cluster.
+    """
+    for path in (config.nodes_backup_file, config.nodes_file):
+        write_durably(path, msgspec.json.encode(roster))
+
+
+def repair(config: Config) -> None:
+    """Restore a missing or damaged file from the other one. Failures are logged, because `read` needs only one."""
+    main, backup = config.nodes_file, config.nodes_backup_file
+    saved, spare = _load(main), _load(backup)
+    if saved == spare:
+        if saved is None and (main.exists() or backup.exists()):
+            log.error(
+                "%s and its backup are both unusable. If this node does not reconnect to its cluster, run "
+                "`hostd down`, copy that file from another node, and run `hostd up`",
+                main,
+            )
+        return
+    # If both are valid, the main file wins: a write was interrupted, or the operator replaced the file.
+    source, target = (backup, main) if saved is None else (main, backup)
+    try:
+        write_durably(target, source.read_bytes())
+    except OSError as error:
+        log.warning("cannot restore %s from %s: %s", target, source, error.strerror)
+    else:
+        log.warning("%s was missing, damaged or out of date: restored it from %s", target, source)
+
+
+def read_nodes(config: Config) -> dict[str, Node]:
+    """Return the members by name, as they were last seen."""
+    return read(config).members
+
+
+def standing(roster: Roster, name: str, uuid: str) -> Standing:
+    """Return what a node is to the cluster."""
+    if any(node.uuid == uuid for node in roster.cluster.removed):
+        return "removed"
+    node = roster.nodes.get(name)
+    if node is None:
+        return "unknown"
+    if node.uuid != uuid:
+        return "replaced"
+    return "superseded" if node.is_superseded else "member"
+
+
+def with_node(roster: Roster, node: Node) -> Roster:
+    """Return the roster with a node added, or its record replaced."""
+    return replace(roster, nodes=roster.nodes | {node.id: node})
+
+
+def without(roster: Roster, node: Node) -> Roster:
+    """Return the roster after a node was removed; unchanged if its name belongs to another node by now."""
+    if node.id not in roster.nodes or roster.nodes[node.id].uuid != node.uuid:
+        return roster
+    cluster = replace(roster.cluster, removed=(*roster.cluster.removed, node)[-REMOVED_MAX:])
+    return replace(
+        roster, cluster=cluster, nodes={name: each for name, each in roster.nodes.items() if name != node.id}
+    )
+
+
+def with_addresses(roster: Roster, seen: Collection[Node]) -> Roster:
+    """Return the roster with every address from `seen` that is newer than its own."""
+    for other in seen:
+        node = roster.nodes.get(other.id)
+        if node is not None and node.uuid == other.uuid and other.address_serial > node.address_serial:
+            roster = with_node(roster, replace(node, address=other.address, address_serial=other.address_serial))
+    return roster
+
+
+def moved(node: Node, address: str) -> Node:
+    """Return a node's record at `address`. Only the node itself may do this, which keeps its serials in order."""
+    return node if node.address == address else replace(node, address=address, address_serial=node.address_serial + 1)
+
+
+def forced(roster: Roster, own: Node, store_members: Collection[str], cluster: ClusterRecord) -> Roster:
+    """Return the roster of a new generation, `cluster`, in which nodes outside the new store are superseded."""
+    nodes = {
+        name: node if name in store_members else replace(node, is_superseded=True)
+        for name, node in roster.nodes.items()
+    }
+    cluster = replace(cluster, removed=tuple(node for node in cluster.removed if node.uuid != own.uuid))
+    roster = replace(roster, cluster=cluster, nodes=nodes)
+    if standing(roster, own.id, own.uuid) == "replaced":  # a snapshot was restored on a new machine with an old name
+        roster = without(roster, nodes[own.id])
+    return with_node(roster, replace(own, is_superseded=False))

@@ -1,0 +1,96 @@
+"""Direct contact between nodes, for what cannot go through the store.
+
+The firewall admits only recorded addresses to the store and the API. A node with a new address, a node that missed
+changes while it was off, and a removed node therefore cannot reach the store to find out. They greet their peers on
+`peer_port` instead, which is open to every address.
+
+Both ends authenticate by their own keys (`hostd.node.nodekey`), pinned in the roster. Any other client fails in the TLS
+handshake. The only request is `POST /greet`: it can change the caller's own address and nothing else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import ssl
+from collections.abc import Awaitable, Callable
+from functools import lru_cache
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from discovery.wire.errors import ServiceError, Unauthorized
+from discovery.wire.http.client import Caller
+from discovery.wire.http.server import Call, Endpoint, application, listen_tcp
+from discovery.wire.version import VERSION
+from hostd.config import ANY_ADDRESS, Config
+from hostd.node.cluster import roster as rosters
+from hostd.types import Greeting, GreetingReply, Node, Roster
+
+log = logging.getLogger(__name__)
+
+_TIMEOUT_S = 2.0
+_LISTEN_RETRY_S = 5.0
+
+
+@lru_cache(maxsize=16)
+def _context(own: Path, trusted: tuple[str, ...], *, is_server: bool) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False  # the pinned certificate identifies the peer, wherever it is
+    context.verify_mode = ssl.CERT_REQUIRED
+    if is_server:
+        context.num_tickets = 0
+    context.load_cert_chain(own)
+    for certificate in trusted:
+        with contextlib.suppress(ssl.SSLError):  # one bad record must not lock out the others
+            context.load_verify_locations(cadata=certificate)
+    return context
+
+
+async def greet(config: Config, own: Node, peer: Node) -> GreetingReply | None:
+    """Tell a peer this node's address and return its reply; `None` if that node does not answer."""
+    tls = _context(config.node_pem, (peer.certificate,), is_server=False)
+    greeting = Greeting(address=own.address, address_serial=own.address_serial)
+    # A mesh drops a removed node, which then reaches its peers only at their outside addresses.
+    for address in filter(None, (peer.address, peer.endpoint.partition(":")[0])):
+        try:
+            async with Caller(f"https://{address}:{config.peer_port}", tls=tls, timeout_s=_TIMEOUT_S) as caller:
+                return await caller.request("POST", "/greet", into=GreetingReply, body=greeting)
+        except ServiceError as error:
+            log.debug("node %s at %s: %s", peer.id, address, error.message)
+    return None
+
+
+def _known(roster: Roster) -> list[Node]:
+    return [node for node in (*roster.nodes.values(), *roster.cluster.removed) if node.certificate]
+
+
+async def serve(config: Config, current: Callable[[], Roster], on_greeting: Callable[[Node], Awaitable[None]]) -> None:
+    """Answer greetings until cancelled. `on_greeting` gets a member's record with the address that it announced."""
+
+    def context() -> ssl.SSLContext:
+        return _context(config.node_pem, tuple(node.certificate for node in _known(current())), is_server=True)
+
+    async def answer(call: Call) -> GreetingReply:
+        shown = call.transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        node = next((node for node in _known(current()) if ssl.PEM_cert_to_DER_cert(node.certificate) == shown), None)
+        if node is None:
+            raise Unauthorized("this certificate belongs to no node of this cluster")
+        standing = rosters.standing(current(), node.id, node.uuid)
+        if standing != "member":
+            return GreetingReply(standing=standing)
+        await on_greeting(replace(node, address=call.body.address, address_serial=call.body.address_serial))
+        return GreetingReply(standing=standing, roster=current())
+
+    endpoints = [Endpoint("POST", "/greet", answer, "Announce the caller's address", GreetingReply, request=Greeting)]
+    while True:
+        try:
+            async with listen_tcp(
+                application("hostd peers", VERSION, endpoints), ANY_ADDRESS, config.peer_port, context=context
+            ):
+                await asyncio.Event().wait()
+        except OSError as error:
+            log.error("cannot listen on peer_port %d: %s; retrying", config.peer_port, error.strerror)
+            await asyncio.sleep(_LISTEN_RETRY_S)

@@ -1,0 +1,148 @@
+"""The programs that are installed on this node, and how other nodes download them.
+
+A program is one build of the platform, identified by a hash of its source. `vagrant/provision.sh` installs it:
+
+    PREFIX/programs/ID          a virtual environment with our packages; `source` in it is what other nodes download
+    PREFIX/libraries/HASH       the pinned libraries, shared by all programs with the same lock file
+    PREFIX/venv                 a symlink to the boot program: the one that the node starts after a reboot
+
+An installed program is never modified, so the old one still works while the new one is being checked.
+"""
+
+from __future__ import annotations
+
+import functools
+import platform
+import re
+import sys
+from pathlib import Path
+
+from starlette.responses import Response
+
+from discovery.wire.errors import Invalid, NotFound, Unavailable
+from discovery.wire.http.server import Call
+from discovery.wire.version import VERSION
+from hostd.config import Config
+from hostd.node import tarstream
+
+_OWN = Path(sys.prefix).resolve()
+PREFIX = _OWN.parent.parent
+SOURCE = _OWN / "source"
+_SPAWNER_MODULES = (
+    "child",
+    "children",
+    "connection",
+    "daemon",
+    "exit_status",
+    "root",
+    "server",
+    "syscall_program",
+    "zygote",
+)
+SPAWNER_FILES = (
+    *(f"hostd/runtime/spawner/{name}.py" for name in _SPAWNER_MODULES),
+    "netns/errors.py",
+    "netns/syscalls.py",
+)
+"""The modules that the spawner runs."""
+
+
+def fingerprint() -> str:
+    """Return the ID of the running program; empty if hostd runs from a checkout."""
+    return _OWN.name if (_OWN / ".program").exists() else ""
+
+
+def directory(id: str) -> Path:
+    """Return where a program is or would be installed. Raises `Invalid` for a malformed ID."""
+    if not re.fullmatch(r"[0-9a-f]{12}", id):
+        raise Invalid(f"{id[:40]!r} is not a program ID", hint="`hostd status` shows the ID of the running program")
+    return PREFIX / "programs" / id
+
+
+def is_installed(id: str) -> bool:
+    """Return whether a program is completely installed."""
+    return (directory(id) / ".program").exists()
+
+
+def boot_program() -> str:
+    """Return the ID of the program that starts after a reboot; empty if hostd runs from a checkout."""
+    return (PREFIX / "venv").readlink().name if fingerprint() else ""
+
+
+def of_process(pid: int) -> str:
+    """Return the ID of the program whose interpreter a process runs; empty if there is none."""
+    try:
+        executable = Path(f"/proc/{pid}/cmdline").read_bytes().partition(b"\0")[0].decode(errors="replace")
+    except OSError:
+        return ""
+    match = re.search(r"/programs/([0-9a-f]{12})/bin/[^/]+$", executable)
+    return match[1] if match else ""
+
+
+def store_trial_file(config: Config) -> Path:
+    """Return the file that names a program whose store may run although it is not the boot program."""
+    return config.run_dir / "store-trial"
+
+
+def store_program(config: Config) -> str:
+    """Return the program that the store must run from.
+
+    That is the boot program until an update is ready to check the new store. An update therefore restarts hostd
+    and the store separately, and can postpone the store while the quorum depends on it.
+    """
+    try:
+        is_on_trial = store_trial_file(config).read_text() == fingerprint()
+    except FileNotFoundError:
+        is_on_trial = False
+    return fingerprint() if is_on_trial else boot_program()
+
+
+def is_spawner_outdated(pid: int) -> bool:
+    """Return whether a spawner runs other code than this program's.
+
+    An unchanged spawner is kept, because its successor cannot read the exit status of jobs that it did not start.
+    """
+    other = of_process(pid)
+    if not fingerprint() or other in ("", fingerprint()):
+        return False
+    theirs = directory(other) / "source"
+    try:
+        return any((theirs / name).read_bytes() != (SOURCE / name).read_bytes() for name in SPAWNER_FILES)
+    except FileNotFoundError:
+        return True
+
+
+@functools.cache
+def version() -> str:
+    """Return the version of the running program with its fingerprint, such as `0.1.0+3f2a9c01b7de`."""
+    return "+".join(filter(None, (VERSION, fingerprint())))
+
+
+def fitting() -> str:
+    """Return what must be equal on two machines for the libraries to be copied: Python, architecture, prefix."""
+    return f"{sys.version_info.major}.{sys.version_info.minor}-{platform.machine()}-{PREFIX}"
+
+
+def check() -> None:
+    """Make sure that there is a program to give away. Raises `Unavailable`."""
+    if not SOURCE.is_dir():
+        raise Unavailable(f"there is no {SOURCE} to give to others", hint="`make up` installs the program there")
+
+
+async def send(call: Call) -> Response:
+    """Send the source of the program in the path parameter `id` (default: the running one) as a tar.zst.
+
+    Raises `Unavailable` (hostd runs from a checkout), `Invalid` or `NotFound`.
+    """
+    check()
+    id = call.path.get("id", fingerprint())
+    if not is_installed(id):
+        raise NotFound(f"program {id} is not installed on this node")
+    return await tarstream.send(call, directory(id), "source", "--exclude=__pycache__", "--zstd")
+
+
+async def send_libraries(call: Call) -> Response:
+    """Send the running program's libraries as a tar.zst. Raises `Unavailable`."""
+    check()
+    libraries = (_OWN / "libraries").resolve()
+    return await tarstream.send(call, libraries.parent, libraries.name, "--exclude=__pycache__", "--zstd")

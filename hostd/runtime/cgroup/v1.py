@@ -1,0 +1,264 @@
+"""A job's limits on cgroup v1: one directory in each of the hierarchies memory, cpu, cpuacct, pids and blkio.
+
+Beside a mounted v2 (a hybrid machine) the job gets a directory there, too: it carries no limits, but the kernel counts
+CPU time and pressure in it and kills all of it at once. In `cpu`
+jobs are beside the host's own processes, not together in a directory: one that has to yield does so to both, and what
+it takes is not held against the other jobs.
+Not enforced by v1's kernel: io limits on buffered writes, which its flusher threads do (reads, O_DIRECT and O_SYNC
+writes are), and the io weight with any disk scheduler but BFQ. Limits are set through cgroupspy, figures are read
+without it: it takes three times the CPU, and `hostd stats` reads seven files a job. The JVM heeds no limit unless it
+finds itself in a cpuset as well, so all jobs are in one, which holds what the machine has. Made by
+`hostd.runtime.cgroup.detect.open_cgroups`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from cgroupspy.controllers import BlkIOController, Controller, CpuController, MemoryController
+from cgroupspy.interfaces import BaseFileInterface, IntegerFile
+from cgroupspy.nodes import Node
+
+from hostd.runtime.cgroup.tree import (
+    IO_WEIGHT_DEFAULT,
+    CgroupStep,
+    Incidents,
+    Memory,
+    field,
+    io_limits,
+    mkdir,
+    number,
+    quota_us,
+    read,
+    remove_tree,
+    write,
+)
+from hostd.types import Resources, Usage
+from netns.errors import KernelError
+
+
+class _Pids(Controller):  # type: ignore[misc]
+    max = IntegerFile("pids.max")
+
+
+class _Freezer(Controller):  # type: ignore[misc]
+    state = BaseFileInterface("freezer.state")
+
+
+class _BlkIO(BlkIOController):  # type: ignore[misc]
+    """With v2's names of the limits; in the library two of these files have a space at their end."""
+
+    rbps = BaseFileInterface("blkio.throttle.read_bps_device")
+    wbps = BaseFileInterface("blkio.throttle.write_bps_device")
+    riops = BaseFileInterface("blkio.throttle.read_iops_device")
+    wiops = BaseFileInterface("blkio.throttle.write_iops_device")
+    bfq_weight = IntegerFile("blkio.bfq.weight")
+
+
+_CONTROLLERS = {"memory": MemoryController, "cpu": CpuController, "pids": _Pids, "blkio": _BlkIO, "freezer": _Freezer}
+_NOWHERE = "/nonexistent/"
+_VISIBLE = ("memory", "cpu", "pids", "cpuacct")
+_LIMITING = ("memory", "cpu", "pids", "blkio")
+_UNLIMITED_BYTES = 2**62
+"""Without a limit, memory.limit_in_bytes reads just below 2**63."""
+_CPUSET = ("cpuset.cpus", "cpuset.mems")
+
+
+class CgroupV1(CgroupStep):
+    """`roots` are the hierarchies by controller; `device` is `MAJOR:MINOR` of the disk under the jobs' files."""
+
+    version = 1
+
+    def __init__(self, roots: dict[str, Path], unified: Path | None, parent: str, device: str = "") -> None:
+        self._roots = {name: roots[name] for name in (*_LIMITING, "cpuacct") if name in roots}
+        self._device = device
+        beside = [unified] if unified is not None else []
+        self._v2 = f"{beside[0]}/{parent}/" if beside else _NOWHERE
+        if not beside:
+            self._roots |= {name: roots[name] for name in ("freezer",) if name in roots}
+        super().__init__([*self._roots.values(), *beside], parent, flat=self._roots.get("cpu"))
+        self._prefixes = {name: self._begin(root, parent) for name, root in self._roots.items()}
+        self.missing = self._find_missing(roots)
+        # nobody can enter a cpuset without CPUs, as those are in which somebody else's container begins
+        has_cpuset = "cpuset" in roots and all(read(f"{roots['cpuset']}/{name}").strip() for name in _CPUSET)
+        self._cpuset = roots["cpuset"] / parent if has_cpuset else None
+
+    def _ensure_tops(self) -> None:
+        super()._ensure_tops()
+        if self._cpuset is not None:
+            mkdir(self._cpuset)
+            self._cpuset.chmod(0o755)  # whatever the daemon's umask: jobs look at it
+            for name in _CPUSET:
+                write(self._cpuset / name, read(str(self._cpuset.parent / name)))
+
+    async def teardown(self) -> None:
+        """Kill all jobs that are left and remove what is ours."""
+        await super().teardown()
+        if self._cpuset is not None:
+            await remove_tree(self._cpuset)
+
+    def procs(self, job_id: str) -> tuple[str, ...]:
+        """Return the files into which a process writes `0` to be one of the job's."""
+        shared = () if self._cpuset is None else (f"{self._cpuset}/cgroup.procs",)
+        return (*super().procs(job_id), *shared)
+
+    def _find_missing(self, roots: dict[str, Path]) -> tuple[str, ...]:
+        found = [name for name in _LIMITING if name not in roots]
+        if "memory" in roots and not (roots["memory"] / "memory.memsw.limit_in_bytes").exists():
+            found.append("memory.memsw (swap is avoided, not bounded)")
+        if "blkio" in roots:
+            if not self._device:
+                found.append("blkio device (no disk found under the state directory)")
+            if not (roots["blkio"] / "blkio.throttle.read_bps_device").exists():
+                found.append("blkio.throttle")
+        if self._v2 == _NOWHERE and "cpuacct" not in roots:
+            found.append("cpuacct")
+        return tuple(found)
+
+    def _weight_file(self, job_id: str) -> Path:
+        return Path(self._path("cpu", job_id) + "cpu.shares")
+
+    def weight(self, cpu_millis: int) -> str:
+        """Return the shares."""
+        return str(max(2, cpu_millis * 1024 // 1000))
+
+    def _path(self, controller: str, job_id: str) -> str:
+        """Return the job's directory with a slash; one that does not exist if the machine lacks the controller."""
+        return f"{self._prefixes.get(controller, _NOWHERE)}{job_id}/"
+
+    def _has(self, controller: str, job_id: str, name: str) -> bool:
+        return controller in self._roots and Path(self._path(controller, job_id) + name).exists()
+
+    def _set(self, controller: str, job_id: str, name: str, value: object) -> None:
+        """Set one property of a controller; one that the machine lacks is in `missing`."""
+        if controller in self._roots:
+            group = _CONTROLLERS[controller](Node(self._path(controller, job_id)))
+            try:
+                setattr(group, name, value)
+            except OSError as error:
+                file = group.filepath(group.get_interface(name).filename).decode()
+                raise KernelError(error.errno or 0, "write", f"{file} = {value}") from error
+
+    def _limit(self, job_id: str, resources: Resources) -> None:
+        self._set("memory", job_id, "limit_in_bytes", resources.memory_bytes)
+        if self._has("memory", job_id, "memory.memsw.limit_in_bytes"):
+            self._set("memory", job_id, "memsw_limit_in_bytes", resources.memory_bytes + resources.swap_bytes)
+        elif not resources.swap_bytes:
+            self._set("memory", job_id, "swappiness", 0)
+        self._set("cpu", job_id, "shares", self.weight(resources.cpu_millis))
+        if resources.cpu_quota_millis:
+            self._set("cpu", job_id, "cfs_quota_us", quota_us(resources))
+        self._set("pids", job_id, "max", resources.pids_max)
+        if resources.io_weight != IO_WEIGHT_DEFAULT and self._has("blkio", job_id, "blkio.bfq.weight"):
+            self._set("blkio", job_id, "bfq_weight", resources.io_weight)
+        if self._device:
+            self.limit_disk(job_id, resources, self._device)
+
+    def limit_disk(self, job_id: str, resources: Resources, device: str) -> None:
+        """Set blkio.throttle."""
+        for name, value in io_limits(resources).items():
+            self._set("blkio", job_id, name, f"{device} {value}")
+
+    def _set_frozen(self, job_id: str, is_frozen: bool) -> None:
+        if "freezer" in self._roots:
+            self._set("freezer", job_id, "state", "FROZEN" if is_frozen else "THAWED")
+        else:
+            super()._set_frozen(job_id, is_frozen)
+
+    def _is_frozen(self, job_id: str) -> bool:
+        return read(self._path("freezer", job_id) + "freezer.state") == "FROZEN\n" or super()._is_frozen(job_id)
+
+    def _view(self, job_id: str) -> dict[str, str]:
+        found = {self._path(name, job_id).rstrip("/"): name for name in _VISIBLE if name in self._roots}
+        if self._cpuset is not None:
+            found[str(self._cpuset)] = "cpuset"
+        return {name: directory for directory, name in found.items()}
+
+    def unenforced(self, resources: Resources) -> tuple[str, ...]:
+        """Return the fields that this job asks for and that this machine cannot enforce."""
+        found = []
+        if resources.io_weight != IO_WEIGHT_DEFAULT and not self._is_bfq():
+            found.append("io_weight (the disk's scheduler is not BFQ)")
+        if io_limits(resources):
+            if "blkio" not in self._roots or not self._device:
+                found.append("io limits")
+            elif resources.io_write_bytes_per_s or resources.io_write_ops_per_s:
+                found.append("io write limits for buffered writes (cgroup v1 throttles direct and synchronous ones)")
+        if resources.swap_bytes and any(name.startswith("memory.memsw") for name in self.missing):
+            found.append("swap_bytes")
+        return tuple(found)
+
+    def _is_bfq(self) -> bool:
+        return "blkio" in self._roots and "[bfq]" in read(f"/sys/dev/block/{self._device}/queue/scheduler")
+
+    def _kill_once(self, job_id: str) -> None:
+        with suppress(KernelError):
+            self._set("pids", job_id, "max", 0)
+        with suppress(FileNotFoundError):
+            Path(f"{self._v2}{job_id}/cgroup.kill").write_text("1")
+        self._kill_each(job_id)
+        if "freezer" in self._roots:
+            self.thaw(job_id)  # v1's freezer holds back the signal, too
+
+    def incidents(self, job_id: str) -> Incidents:
+        """Read memory.oom_control, the highest memory use and pids.events."""
+        memory = self._path("memory", job_id)
+        kills = field(read(memory + "memory.oom_control"), "oom_kill")
+        return Incidents(
+            oom_kills=kills,
+            is_host_oom=kills > 0 and not _was_full(memory),
+            forks_refused=field(read(self._path("pids", job_id) + "pids.events"), "max"),
+        )
+
+    def shared_memory_limits(self) -> Iterator[Memory]:
+        """Read memory.limit_in_bytes of the jobs' parent, and of the root, which has one inside a container."""
+        if "memory" not in self._roots:
+            return
+        for directory in (self._prefixes["memory"], f"{self._roots['memory']}/"):
+            limit = number(directory + "memory.limit_in_bytes")
+            if 0 < limit < _UNLIMITED_BYTES:
+                stat = read(directory + "memory.stat")
+                cache = field(stat, "total_inactive_file") + field(stat, "total_active_file")
+                yield Memory(limit, max(0, limit - number(directory + "memory.usage_in_bytes") + cache))
+
+    def usage(self, job_id: str, *, has_quota: bool = True) -> Usage:
+        """Return what the job uses now, without what `incidents` says; each file costs some 10 us."""
+        memory, cpu, pids = (self._path(name, job_id) for name in ("memory", "cpu", "pids"))
+        blkio = self._path("blkio", job_id)
+        used = number(memory + "memory.usage_in_bytes")
+        read_bytes, written_bytes = _io(read(blkio + "blkio.throttle.io_service_bytes"))
+        reads, writes = _io(read(blkio + "blkio.throttle.io_serviced"))
+        return Usage(
+            memory_bytes=max(0, used - field(read(memory + "memory.stat"), "total_inactive_file")),
+            cpu_s=self._cpu_s(job_id),
+            cpu_throttled_s=field(read(cpu + "cpu.stat"), "throttled_time") / 1e9 if has_quota else 0.0,
+            pids=number(pids + "pids.current"),
+            io_read_bytes=read_bytes,
+            io_write_bytes=written_bytes,
+            io_read_ops=reads,
+            io_write_ops=writes,
+        )
+
+    def _cpu_s(self, job_id: str) -> float:
+        if self._v2 != _NOWHERE:
+            return field(read(f"{self._v2}{job_id}/cpu.stat"), "usage_usec") / 1e6
+        return number(self._path("cpuacct", job_id) + "cpuacct.usage") / 1e9
+
+
+def _was_full(memory: str) -> bool:
+    """Tell whether the limit was ever met, give or take what one charge may ask for (failcnt is 0 in Linux 6.18)."""
+    limit = number(memory + "memory.limit_in_bytes")
+    return number(memory + "memory.max_usage_in_bytes") >= limit - limit // 32
+
+
+def _io(text: str) -> tuple[int, int]:
+    """Add up `MAJOR:MINOR Read|Write NUMBER` over the devices."""
+    read_total = written_total = 0
+    for line in text.splitlines():
+        if " Read " in line:
+            read_total += int(line.rpartition(" ")[2])
+        elif " Write " in line:
+            written_total += int(line.rpartition(" ")[2])
+    return read_total, written_total

@@ -1,0 +1,550 @@
+"""Launch step two: give a job its network, taken from a small pool of ready namespaces.
+
+Owns the node's bridge, subnet, port numbers and NAT rules. Refuses numbers that somebody holds. Nothing above
+`netns` learns how it is done. Called by `hostd.runtime.launch` (apply, undo) and `hostd.daemon`
+(prepare, reconcile, run, set_members, teardown).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import secrets
+import socket
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import AsyncExitStack, closing, suppress
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from pathlib import Path
+
+import msgspec
+
+from discovery.wire.clock import monotonic_s
+from discovery.wire.errors import Unavailable
+from hostd.config import Config
+from hostd.errors import HostFull
+from hostd.runtime.network import subnet
+from hostd.runtime.network.ports import Ports
+from hostd.runtime.spawner.client import Spawner
+from hostd.types import APP_PORTS, Port
+from netns import nat_legacy, nat_nft, sysctls
+from netns.addresses import AddressPool
+from netns.errors import Exhausted, KernelError
+from netns.firewalls import Firewalls
+from netns.links import Links, device_mtu, mac_of, open_links
+from netns.nat import JOB_SOURCE_PORTS, Client, Nat, NatConfig, Publication
+from netns.nat_backends import open_nat
+from netns.redirect import Redirects, redirect
+
+_log = logging.getLogger(__name__)
+
+_COMPARE_INTERVAL_S = {"nft": 10.0, "legacy": 60.0}  # comparing costs 10 ms, with legacy 100
+_SWEEP_INTERVAL_S = 60.0  # naming all links costs 20 ms with 500 jobs, and strangers only waste memory
+_VANISH_TIMEOUT_S = 2.0
+_DEFAULT_MTU = 1500
+_ROUTES = "tcp.routes"
+"""In whose name the ports of TCP routes are published; no job's id has a dot."""
+_ENDED_MAX = 64
+"""So many namespaces of ended jobs may wait to be dropped; a job that ends then drops its own."""
+
+
+class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
+    """What a job got; goes into hostd's store. `netns_name` is None on the host's network.
+
+    `ip` is where the job's ports are reached from this host (the host's own address on the host's network);
+    `numbers` are the published ports in the spec's order, `ports` that part of the spec. `is_pinned`: the job can write
+    any packet, so the firewall holds it to its address.
+    """
+
+    netns_name: str | None
+    ip: str
+    numbers: tuple[int, ...]
+    ports: tuple[Port, ...] = ()
+    reaches_metadata: bool = False
+    is_pinned: bool = False
+    reaches_store: bool = False
+
+    def client(self) -> Client | None:
+        """Return what is to be special for this job's address, if anything is."""
+        if not self.netns_name or not (self.reaches_metadata or self.is_pinned or self.reaches_store):
+            return None
+        address = IPv4Address(self.ip)
+        mac = mac_of(address) if self.is_pinned else ""
+        return Client(address=address, reads_metadata=self.reaches_metadata, reaches_store=self.reaches_store, mac=mac)
+
+    def publications(self, job_id: str) -> tuple[Publication, ...]:
+        """Return what has to be published for this job."""
+        address = IPv4Address(self.ip) if self.netns_name else None
+        return tuple(
+            Publication(job_id=job_id, number=number, protocol=port.protocol, address=address, is_public=port.is_public)
+            for port, number in zip(self.ports, self.numbers, strict=True)
+        )
+
+
+@dataclass(frozen=True)
+class _Ready:
+    """A namespace with its veth up and its address set; both ends bear the same name."""
+
+    name: str
+    address: IPv4Address
+
+
+class NetworkStep:
+    """The network of this node's jobs."""
+
+    def __init__(self, config: Config, namespaces: Spawner, members: Iterable[IPv4Address] = ()) -> None:
+        """`config` has to say this host's address, and the range of jobs' addresses that was chosen for this start."""
+        self.namespaces = namespaces
+        self._config = config
+        self._subnet = IPv4Network(config.subnet)
+        self._gateway = IPv4Interface(f"{config.gateway}/{self._subnet.prefixlen}")
+        self._host_ip = IPv4Address(config.host_ip)
+        self._link_prefix = f"{config.bridge[:6]}-"  # 8 more characters make a link name's 15
+        self._addresses = AddressPool(self._subnet, start=secrets.randbelow(self._subnet.num_addresses))
+        self._ports = Ports(config.port_low, config.port_high)
+        self._jobs: dict[str, NetworkState] = {}
+        self._routed: list[Publication] = []
+        self._pool: deque[_Ready] = deque()
+        self._ended: deque[_Ready] = deque()
+        self._is_kept = False
+        self._keepers_lost = 0
+        self._is_low = asyncio.Event()
+        self._members: frozenset[IPv4Address] = frozenset((self._host_ip, *members))
+        self._mtu = 0
+        self._strangers: frozenset[str] = frozenset()
+        self._being_made: set[str] = set()
+        self._open = AsyncExitStack()
+        self._nat: Nat | None = None
+        self._links: Links | None = None
+        self._firewalls: Firewalls | None = None
+        self._obstacles: tuple[str, ...] = ()
+
+    @property
+    def backend(self) -> str:
+        """`nft` or `legacy`."""
+        return self._opened[1].backend
+
+    @property
+    def _opened(self) -> tuple[Links, Nat]:
+        if self._links is None or self._nat is None:
+            raise Unavailable("the host's network is not up yet")
+        return self._links, self._nat
+
+    async def prepare(self) -> None:
+        """Bring up rules, bridge and sysctls, in this order, so that nothing is forwarded unguarded.
+
+        Called once at start, before anything else; may be called again.
+
+        Raises:
+            NatUnavailable, KernelError
+        """
+        if self._nat is None:
+            self._nat = open_nat(_nat_config(self._config), self._config.nat_backend)  # type: ignore[arg-type]
+            self._open.callback(self._nat.close)
+        if self._firewalls is None:
+            self._firewalls = Firewalls(self._config.nat_name, self._config.bridge)
+            self._open.callback(self._firewalls.close)
+        if self._links is None:
+            self._links = await self._open.enter_async_context(open_links())
+        if not self._mtu:  # on a mesh, jobs' packets to other nodes have to fit into its own
+            mtus = await self._links.egress_mtu(), device_mtu(self._config.mesh_device)
+            self._mtu = min(filter(None, mtus), default=_DEFAULT_MTU)
+        await self._ensure()
+
+    async def _ensure(self) -> None:
+        """Bring the kernel's state to ours: skeleton, members, publications, bridge, sysctls."""
+        links, nat = self._opened
+        await nat.ensure_base()
+        if await nat.members() != self._members:
+            await nat.set_members(self._members)
+        await self._ensure_published(nat)
+        await self._set_clients(nat)
+        await nat.set_uplinks(await self._uplinks(links))
+        await links.ensure_bridge(self._config.bridge, self._gateway, self._mtu)
+        sysctls.ensure(_wanted_sysctls(self._config), _memory_of(self._config))
+        assert self._firewalls is not None
+        await self._firewalls.ensure()
+
+    async def _uplinks(self, links: Links) -> frozenset[str]:
+        """Return the devices from which the host must not route; none if it was a router before hostd started."""
+        if sysctls.original("ipv4/ip_forward", _memory_of(self._config)) != "0":
+            return frozenset()
+        addresses = (self._config.host_ip, self._config.outside_ip)
+        return await links.uplinks(addresses, self._link_prefix) | {self._config.mesh_device}
+
+    async def _set_clients(self, nat: Nat) -> None:
+        await nat.set_clients(client for state in self._jobs.values() if (client := state.client()))
+
+    async def _ensure_published(self, nat: Nat) -> None:
+        present = frozenset(await nat.publications())
+        if missing := [p for p in self._wanted() if p not in present]:
+            _log.warning("publishing %d ports again that were gone from the rules", len(missing))
+            await self._publish(missing)
+
+    async def _publish(self, publications: Iterable[Publication]) -> None:
+        """Publish ports, also to UDP clients that have been sending to them before."""
+        links, nat = self._opened
+        new = tuple(publications)
+        await nat.publish(new)
+        for publication in new:
+            if publication.protocol == "udp" and publication.address is not None:
+                await links.forget_udp_flows(publication.number, but=publication.address)
+
+    def _wanted(self) -> list[Publication]:
+        """Return what has to be published; a shared number in the name of the job that came last."""
+        every = (p for job_id, state in list(self._jobs.items()) for p in state.publications(job_id))
+        return list({(p.protocol, p.number): p for p in (*self._routed, *every)}.values())
+
+    async def reconcile(self, known: Mapping[str, NetworkState]) -> None:
+        """Take over the jobs that live on after a restart; remove every rule, veth and namespace of nobody."""
+        _, nat = self._opened
+        for job_id, state in known.items():
+            self._adopt(job_id, state)
+        await self._set_clients(nat)
+        await self._unpublish_strangers()
+        await self._ensure_published(nat)
+        await self.obstacles()
+        asked = list(self._pool)  # what joins the pool while we ask is in no answer, and is there all the same
+        held = [name for name in (await self.namespaces.listing()).netns if name.startswith(self._link_prefix)]
+        self._forget([ready for ready in asked if ready.name not in held and ready in self._pool])
+        for name in set(held) - self._names():
+            await self.namespaces.drop_netns(name)
+
+    def forget_pool(self) -> None:
+        """Hand out none of the ready namespaces any more: their keeper is dead. `run` compares with the next one."""
+        self._keepers_lost += 1
+        self._forget(list(self._pool))
+
+    def _forget(self, gone: Iterable[_Ready]) -> None:
+        for ready in gone:
+            self._pool.remove(ready)
+            self._addresses.give_back(ready.address)
+        self._is_low.set()
+
+    async def _unpublish_strangers(self) -> None:
+        _, nat = self._opened
+        for job_id in {p.job_id for p in await nat.publications()} - {*self._jobs, _ROUTES}:
+            await nat.unpublish(job_id)
+
+    def _adopt(self, job_id: str, state: NetworkState) -> None:
+        if job_id in self._jobs:
+            return
+        self._ports.adopt(job_id, state.ports, state.numbers)
+        if state.netns_name:
+            self._addresses.take(IPv4Address(state.ip))
+            self._ports.bind(job_id, state.ports)
+        self._jobs[job_id] = state
+
+    def _names(self) -> set[str]:
+        """Return the names of all veths and namespaces that somebody needs."""
+        of_jobs = {state.netns_name for state in self._jobs.values() if state.netns_name}
+        return of_jobs | {ready.name for ready in self._pool} | self._being_made
+
+    async def run(self) -> None:
+        """Keep the pool filled and the kernel as wanted, for ever; a task of the daemon's group."""
+        self._is_kept = True
+        try:
+            await self._keep()
+        finally:
+            self._is_kept = False
+
+    async def _keep(self) -> None:
+        interval_s = _COMPARE_INTERVAL_S[self.backend]
+        compared_at = swept_at = monotonic_s()
+        compared_after = self._keepers_lost
+        self._is_low.set()
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(interval_s):
+                    await self._is_low.wait()
+            self._is_low.clear()
+            try:
+                if (lost := self._keepers_lost) != compared_after:
+                    await self.reconcile({})
+                    compared_after = lost
+                await self._drop_ended()
+                await self._fill()
+                if monotonic_s() - compared_at >= interval_s:
+                    compared_at = monotonic_s()
+                    await self._ensure()
+                    await self._unpublish_strangers()
+                    if compared_at - swept_at >= _SWEEP_INTERVAL_S:
+                        swept_at = compared_at
+                        await self._sweep()
+                        await self.obstacles()
+            except Exception:  # noqa: BLE001 — one loop turn: the next one tries again
+                _log.exception("keeping the network in order failed; next try in %s s", interval_s)
+
+    async def _drop_ended(self) -> None:
+        """Drop the namespaces of ended jobs; their addresses are free from then on."""
+        while self._ended:
+            ended = self._ended.popleft()
+            try:
+                await self.namespaces.drop_netns(ended.name)
+            except BaseException:
+                self._ended.appendleft(ended)
+                raise
+            self._addresses.give_back(ended.address)
+
+    async def _fill(self) -> None:
+        while len(self._pool) < self._config.netns_pool:
+            try:
+                self._pool.append(await self._make())
+            except HostFull:  # every address is in use: jobs that end refill the pool
+                return
+
+    async def _sweep(self) -> None:
+        """Remove veths that belong to nobody in two turns running (a namespace's death takes a moment)."""
+        links, _ = self._opened
+        named = {name for _, name in socket.if_nameindex() if name.startswith(self._link_prefix)}
+        strangers = named - self._names()
+        if strangers:  # only then: asking which links are the bridge's own costs 0.5 ms of CPU a link
+            strangers &= await links.ports(self._config.bridge)
+        for name in strangers & self._strangers:
+            _log.warning("removing link %s that belongs to no job", name)
+            await links.remove(name)
+        self._strangers = frozenset(strangers)
+
+    async def _make(self, uid_base: int = 0, redirects: Redirects | None = None) -> _Ready:
+        """Make a namespace with an address, connected to the bridge; the user namespace of `uid_base` owns it."""
+        links, _ = self._opened
+        try:
+            address = self._addresses.take_next()
+        except Exhausted:
+            await self._drop_ended()
+            try:
+                address = self._addresses.take_next()
+            except Exhausted as error:
+                raise HostFull(str(error), hint="stop jobs, or give the host a larger subnet") from error
+        ready = _Ready(self._link_prefix + secrets.token_hex(4), address)
+        self._being_made.add(ready.name)
+        try:
+            await self._connect(links, ready, uid_base, redirects)
+        except BaseException:
+            self._addresses.give_back(address)
+            await self.namespaces.drop_netns(ready.name)
+            raise
+        finally:
+            self._being_made.discard(ready.name)
+        return ready
+
+    async def _connect(self, links: Links, ready: _Ready, uid_base: int, redirects: Redirects | None) -> None:
+        netns_fd, netlink_fd = await self.namespaces.create_netns(ready.name, uid_base)
+        try:
+            if redirects:
+                await redirect(netns_fd, redirects)
+        except BaseException:
+            os.close(netns_fd)
+            os.close(netlink_fd)
+            raise
+        address = IPv4Interface(f"{ready.address}/{self._subnet.prefixlen}")
+        await links.connect(ready.name, self._config.bridge, netns_fd, netlink_fd, address, self._mtu)
+
+    async def apply(
+        self,
+        job_id: str,
+        ports: tuple[Port, ...],
+        has_host_network: bool,
+        *,
+        reaches_metadata: bool = False,
+        reaches_store: bool = False,
+        has_power: bool = False,
+        uid_base: int = 0,
+    ) -> NetworkState:
+        """Give the job a namespace, an address and its published ports.
+
+        `has_power`: the job has capabilities over its network, so the namespace must belong to its user namespace (that
+        of `uid_base`, 0 = the host's). It is made for this job then, which takes longer than one of the pool. Raises
+        `PortTaken` (a number asked for belongs to a job or a process of the host), `HostFull` (no address or port is
+        left) or `KernelError`.
+        """
+        _, nat = self._opened
+        if job_id in self._jobs:
+            raise ValueError(f"job {job_id} has a network already")
+        try:
+            numbers = self._ports.take(job_id, ports)
+            redirects = {(p.protocol, n): p.target for p, n in zip(ports, numbers, strict=True) if p.target}
+            ready = None if has_host_network else await self._take_ready(uid_base if has_power else 0, redirects)
+            state = NetworkState(
+                netns_name=ready.name if ready else None,
+                ip=str(ready.address if ready else self._host_ip),
+                numbers=numbers,
+                ports=ports,
+                reaches_metadata=reaches_metadata,
+                reaches_store=reaches_store,
+                is_pinned=has_power,
+            )
+            self._jobs[job_id] = state
+            if ready is not None:
+                self._ports.bind(job_id, ports)
+            if state.client() is not None:
+                await self._repaired(lambda: self._set_clients(nat))
+            await self._repaired(lambda: self._publish(state.publications(job_id)))
+        except BaseException:
+            await self.undo(job_id)
+            raise
+        return state
+
+    async def _take_ready(self, uid_base: int, redirects: Redirects) -> _Ready:
+        if uid_base or redirects:
+            return await self._make(uid_base, redirects)
+        self._is_low.set()
+        return self._pool.popleft() if self._pool else await self._make()
+
+    async def undo(self, job_id: str) -> None:
+        """Take all back from the id alone; may be called twice, or without apply."""
+        links, nat = self._opened
+        state = self._jobs.pop(job_id, None)
+        async with AsyncExitStack() as undos:  # all run even if one fails, last first
+            undos.callback(self._ports.give_back, job_id)
+            if state is not None and state.netns_name:
+                ended = _Ready(state.netns_name, IPv4Address(state.ip))
+                if self._is_kept and len(self._ended) < _ENDED_MAX:  # a job's end waits for no word of the spawner's
+                    undos.callback(self._ended.append, ended)
+                    undos.callback(self._is_low.set)
+                else:
+                    undos.callback(self._addresses.give_back, ended.address)
+                    undos.push_async_callback(self.namespaces.drop_netns, ended.name)
+            for publication in state.publications(job_id) if state is not None else ():
+                if publication.protocol == "udp" and publication.address is not None:
+                    undos.push_async_callback(links.forget_udp_flows, publication.number)
+            if state is None or state.numbers:
+                undos.push_async_callback(self._repaired, lambda: nat.unpublish(job_id))
+            if state is not None and state.client() is not None:
+                undos.push_async_callback(self._repaired, lambda: self._set_clients(nat))
+            numbers = state.numbers if state is not None else ()
+            if heirs := [p for p in self._wanted() if p.number in numbers]:
+                undos.push_async_callback(self._publish, heirs)
+
+    async def set_members(self, addresses: Iterable[IPv4Address]) -> None:
+        """Open ports that are not public to these hosts (our own always is)."""
+        _, nat = self._opened
+        self._members = frozenset(addresses) | {self._host_ip}
+        await self._repaired(lambda: nat.set_members(self._members))
+
+    async def set_routed(self, numbers: Iterable[int]) -> None:
+        """Let jobs reach the ports of TCP routes, as everybody else does; the router has no spec that names them."""
+        _, nat = self._opened
+        self._routed = [Publication(job_id=_ROUTES, number=number, address=None, is_public=True) for number in numbers]
+
+        async def change() -> None:
+            if any(p.job_id == _ROUTES and p not in self._routed for p in await nat.publications()):
+                await nat.unpublish(_ROUTES)
+            await self._publish(p for p in self._wanted() if p.job_id == _ROUTES)
+
+        await self._repaired(change)
+
+    async def _repaired(self, act: Callable[[], Awaitable[None]]) -> None:
+        """Change rules; where somebody flushed ours (a firewall that was reloaded), put them back and change again.
+
+        Raises `KernelError`: the second time as well.
+        """
+        try:
+            await act()
+        except KernelError as error:
+            _log.warning("the firewall's rules are not as we left them, putting them back: %s", error)
+            await self._ensure()
+            await act()
+
+    @property
+    def ready(self) -> int:
+        """How many namespaces of the pool wait for a job."""
+        return len(self._pool)
+
+    def sysctls(self) -> dict[str, str]:
+        """Read the sysctls that this node depends on, as they are now."""
+        found = {name: sysctls.read(name) for name in _wanted_sysctls(self._config)}
+        return {name.replace("/", "."): value for name, value in found.items() if value is not None}
+
+    async def obstacles(self) -> tuple[str, ...]:
+        """Say what on this machine is in the jobs' way, and what helps; for `hostd status`. What is new is logged."""
+        links, _ = self._opened
+        assert self._firewalls is not None
+        await self._firewalls.ensure()
+        taken = await subnet.find_taken(links, self._config.bridge, self._members)
+        of_subnet = subnet.obstacle(self._subnet, self._config.subnet_file, taken)
+        ports = {(p.protocol, p.number) for p in self._wanted() if p.address is None and p.is_public}
+        found = tuple(filter(None, (of_subnet, *self._firewalls.obstacles(ports))))
+        for obstacle in found:
+            if obstacle not in self._obstacles:
+                _log.warning("%s", obstacle)
+        self._obstacles = found
+        return found
+
+    async def close(self) -> None:
+        """Let go of sockets and threads; the network stays as it is, for the next hostd."""
+        self._links = self._nat = self._firewalls = None
+        self._ports.close()
+        await self._open.aclose()
+
+    async def teardown(self) -> None:
+        """Remove rules, namespaces, bridge and restore the sysctls. Jobs should have ended before."""
+        try:
+            for name in (await self.namespaces.listing()).netns:
+                if name.startswith(self._link_prefix):
+                    await self.namespaces.drop_netns(name)
+        finally:
+            self._pool.clear()
+            await self.close()
+            await remove_leftovers(self._config)
+
+
+async def remove_leftovers(config: Config) -> None:
+    """Remove by name all that a node of this configuration has in the kernel; needs no spawner, nothing left is fine.
+
+    Namespaces that are dying get a moment to take their veths along; what then remains is deleted.
+    """
+    if nat_nft.is_live(config.nat_name):
+        with closing(nat_nft.NftNat(_nat_config(config))) as nft:
+            await nft.remove_all()
+    if nat_legacy.is_live(config.nat_name):
+        with closing(nat_legacy.LegacyNat(_nat_config(config))) as legacy:
+            await legacy.remove_all()
+    with closing(Firewalls(config.nat_name, config.bridge)) as firewalls:
+        await firewalls.remove()
+    async with open_links() as links:
+        deadline = monotonic_s() + _VANISH_TIMEOUT_S
+        while await links.ports(config.bridge) and monotonic_s() < deadline:
+            await asyncio.sleep(0.02)
+        for name in await links.ports(config.bridge):
+            await links.remove(name)
+        await links.remove(config.bridge)
+        await links.remove(config.mesh_device)
+    sysctls.restore(_memory_of(config))
+
+
+def _nat_config(config: Config) -> NatConfig:
+    store, _, store_port = config.store_address.rpartition(":")
+    return NatConfig(
+        name=config.nat_name,
+        bridge=config.bridge,
+        subnet=IPv4Network(config.subnet),
+        store=(IPv4Address(store), int(store_port)) if store else None,
+        guarded_ports=config.guarded_ports,
+        member_ports=config.member_ports,
+        blocked_networks=tuple(IPv4Network(network) for network in config.blocked_networks.split(",") if network),
+    )
+
+
+def _memory_of(config: Config) -> Path:
+    """Return where the sysctls are remembered as they were before us; it lives as long as a boot does."""
+    return config.run_dir / "network.json"
+
+
+def _wanted_sysctls(config: Config) -> dict[str, sysctls.Wanted]:
+    """Say what the kernel must do for us.
+
+    bridge-nf would push frames between two ports through the rules as if bridged, where isolation drops
+    translated ones. Connections that wait for a listener which closes move to the one that shares its port. Reserved
+    ports are never taken as the near end of the host's own connections.
+    """
+    automatic_ports = range(config.port_low, config.port_high + 1)
+    return {
+        "ipv4/ip_forward": sysctls.to("1"),
+        "ipv4/ip_local_reserved_ports": sysctls.including(JOB_SOURCE_PORTS, automatic_ports, APP_PORTS),
+        "ipv4/tcp_migrate_req": sysctls.to("1"),
+        "netfilter/nf_conntrack_tcp_timeout_close_wait": sysctls.to("3600"),
+        "bridge/bridge-nf-call-iptables": sysctls.to("0"),
+    }

@@ -1,0 +1,181 @@
+"""What the spawner holds: processes with their pipes, and namespaces. Standard library only; called by `parent`."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import signal
+import socket
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from hostd.runtime.spawner.connection import Connection
+from hostd.runtime.spawner.syscall_program import Note, failure, told
+from netns import syscalls
+from netns.errors import KernelError
+
+PIPE_BYTES = 256 * 1024  # what hostd reads at once; also what a job can say while hostd is away
+USER_IDS = 65536
+
+Asker = tuple[Connection, Any]
+"""Whom an answer goes to: the connection and its number for the call."""
+
+
+class Process:
+    """One process of ours, from clone3 until it is acked; `streams` are our ends of its pipes, by name."""
+
+    def __init__(self, job_id: str, pid: int, pidfd: int, channel: socket.socket | None, netns: str) -> None:
+        self.id = job_id
+        self.pid = pid
+        self.pidfd = pidfd
+        self.channel = channel
+        self.netns = netns
+        self.job_id = ""
+        self.uid_base = 0
+        self.streams: dict[str, int] = {}
+        self.state = "starting"
+        self.started_at = now_s()
+        self.ended_at = 0.0
+        self.status: int | None = None
+        self.failure: dict[str, Any] | None = None
+        self.table: tuple[int, list[Note]] | None = None  # until its program runs, or it is dead
+        self.is_known = False  # its spawn was answered: whoever asked knows that it is there
+        self.asker: Asker | None = None
+        self.takers: list[Asker] = []
+        self.killers: list[Asker] = []
+
+    @property
+    def is_alive(self) -> bool:
+        return self.state != "exited"
+
+    def read_table(self) -> dict[str, Any] | None:
+        """Return what failed of all that it had to do to become its program, and let go of the table."""
+        if self.table is None:
+            return None
+        fd, notes = self.table
+        self.table = None
+        with syscalls.closing(fd):
+            failed = failure(fd, notes)
+        return told(*failed) if failed is not None else None
+
+    def exit_message(self) -> dict[str, Any]:
+        return {"id": self.id, "pid": self.pid, "status": self.status, "at": self.ended_at}
+
+    def list_message(self) -> dict[str, Any]:
+        return {
+            "id": self.id,
+            "pid": self.pid,
+            "state": self.state,
+            "started_at": self.started_at,
+            "status": self.status,
+            "ended_at": self.ended_at,
+            "netns": self.netns,
+            "job_id": self.job_id,
+            "uid_base": self.uid_base,
+        }
+
+    def send_signal(self, number: int) -> None:
+        if self.is_alive:
+            with contextlib.suppress(ProcessLookupError):
+                signal.pidfd_send_signal(self.pidfd, number)
+
+
+def make_streams(request: dict[str, Any], pipes: list[int], mine: dict[str, int], theirs: dict[str, int]) -> None:
+    """Open the standard streams of a child (a terminal it opens itself) and its note, into our ends and its ends.
+
+    Pipes for its output are taken out of `pipes`, if hostd has sent some.
+    """
+    if request["note_path"]:
+        theirs["note"] = os.open(request["note_path"], os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
+    if request["has_tty"]:
+        return
+    if request["log_path"]:
+        flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
+        theirs["stdout"] = theirs["stderr"] = os.open(request["log_path"], flags, 0o640)
+    else:
+        for name in ("stdout", "stderr"):
+            mine[name] = pipes.pop(0) if pipes else make_pipe()
+            theirs[name] = _jobs_end(mine[name])
+    if request["has_stdin"]:
+        theirs["stdin"], mine["stdin"] = os.pipe()
+
+
+def make_pipe() -> int:
+    """Return the read end of a new pipe for a job's output."""
+    ours, narrow = os.pipe()
+    os.close(narrow)
+    return ours
+
+
+def _jobs_end(ours: int) -> int:
+    """Open the other end of a pipe, which can read as well: so the job never writes into a pipe without a reader.
+
+    Neither what it prints is lost nor is it killed by SIGPIPE while both hostd and the spawner are gone, and
+    what comes after them gets another end of the pipe from /proc/PID/fd.
+    """
+    fcntl.fcntl(ours, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+    return os.open(f"/proc/self/fd/{ours}", os.O_RDWR | os.O_CLOEXEC)
+
+
+def make_userns(base: int) -> int:
+    """Create a user namespace that maps IDs from 0 to the host's IDs from `base`, and return its fd.
+
+    The kernel charges inotify instances, namespaces and pending signals to the namespace's owner, which is the
+    effective UID of its creator. The owner is therefore `base`, so that a job cannot use up the quota of the host's
+    root or of another job. Source: namespaces(7), "The /proc/sys/user directory". Raises `KernelError`.
+    """
+
+    def create() -> None:
+        # Keep the capabilities: some distributions deny user namespaces to unprivileged processes.
+        syscalls.prctl(syscalls.PR_SET_SECUREBITS, syscalls.SECBIT_NO_SETUID_FIXUP)
+        os.setegid(base)
+        os.seteuid(base)
+        syscalls.unshare(syscalls.CLONE_NEWUSER)
+
+    with _stub(create) as pid:
+        for kind in ("uid_map", "gid_map"):
+            with open(f"/proc/{pid}/{kind}", "w") as file:
+                file.write(f"0 {base} {USER_IDS}")
+        return os.open(f"/proc/{pid}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
+
+
+def make_netns_of(userns: int) -> int:
+    """Make a network namespace that a user namespace owns: it is made by who is inside, and we could not come back."""
+
+    def enter() -> None:
+        syscalls.setns(userns, syscalls.CLONE_NEWUSER)
+        syscalls.unshare(syscalls.CLONE_NEWNET)
+
+    with _stub(enter) as pid:
+        return os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+
+
+@contextlib.contextmanager
+def _stub(act: Callable[[], None]) -> Iterator[int]:
+    """Have a child of ours do something, and keep it for the body, which looks at it under its pid."""
+    here, there = socket.socketpair()
+    pid, pidfd = syscalls.clone3(0, signal.SIGCHLD)
+    if pid == 0:
+        try:
+            here.close()
+            act()
+            there.send(b"d")
+            there.recv(1)
+        finally:
+            os._exit(0)
+    os.close(pidfd)
+    there.close()
+    try:
+        if here.recv(1) != b"d":
+            raise KernelError(errno.EPERM, "unshare", "a namespace in a child of the spawner")
+        yield pid
+    finally:
+        here.close()
+        os.waitpid(pid, 0)
+
+
+def now_s() -> float:
+    return time.time()  # noqa: TID251 — wire.clock is not for the spawner: the standard library only

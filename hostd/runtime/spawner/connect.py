@@ -1,0 +1,79 @@
+"""Connect to the spawner of a run directory, started first if there is none. Called by
+`hostd.runtime.spawner.client`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import sys
+from pathlib import Path
+
+from hostd.errors import SpawnerUnavailable
+from hostd.runtime.spawner import adoption
+
+SCRIPT = Path(__file__).with_name("daemon.py")
+SOCKET_NAME = "spawner.sock"
+START_S = 15.0
+NO_RSEQ = "glibc.pthread.rseq=0"  # see `seed`
+
+
+async def reach(run_dir: Path) -> socket.socket:
+    """Connect to the spawner, or clear away what is left of the last one, start one and connect to that."""
+    if connection := _connect(run_dir):
+        return connection
+    adoption.kill_stragglers(run_dir)
+    try:
+        await _start(run_dir)
+    except SpawnerUnavailable:
+        if connection := _connect(run_dir):  # somebody else has just started one
+            return connection
+        raise
+    return connect_to(run_dir)
+
+
+def connect_to(run_dir: Path) -> socket.socket:
+    if connection := _connect(run_dir):
+        return connection
+    raise SpawnerUnavailable(f"no spawner answers in {run_dir}")
+
+
+def _connect(run_dir: Path) -> socket.socket | None:
+    """Connect, or return None if nobody listens. A unix socket connects at once or not at all."""
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        connection.connect(str(run_dir / SOCKET_NAME))
+    except (FileNotFoundError, ConnectionRefusedError):
+        connection.close()
+        return None
+    except OSError as error:
+        connection.close()
+        raise SpawnerUnavailable(f"{run_dir / SOCKET_NAME}: {error.strerror}") from error
+    return connection
+
+
+async def _start(run_dir: Path) -> None:
+    """Start a spawner that outlives us: it leaves our session, and its starter ends once its socket answers."""
+    starter = await asyncio.create_subprocess_exec(
+        sys.executable,
+        "-SIE",
+        str(SCRIPT),
+        "--run-dir",
+        str(run_dir),
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.DEVNULL,
+        stderr=asyncio.subprocess.PIPE,
+        start_new_session=True,
+        cwd="/",
+        env={"PATH": os.defpath, "GLIBC_TUNABLES": NO_RSEQ},
+    )
+    try:
+        async with asyncio.timeout(START_S):
+            _, complaint = await starter.communicate()
+    except TimeoutError:
+        starter.kill()
+        await starter.wait()
+        raise SpawnerUnavailable(f"the spawner did not start within {START_S:g} s") from None
+    if starter.returncode != 0:
+        raise SpawnerUnavailable(f"the spawner did not start: {complaint.decode(errors='replace').strip()[-500:]}")

@@ -1,0 +1,81 @@
+"""Gives a job files that never lie on a disk: a small tmpfs that hostd writes and the job finds read-only.
+
+The content takes no other way: not through the plan, the spawner, an argument or the environment. The tmpfs hangs
+nowhere on the host; it goes with the job's last process and hostd's last fd of it, whoever crashes. Called by
+`hostd.runtime.storage.manager`; `hostd.admission` has checked them.
+
+Source: tmpfs(5), `noswap` in Documentation/filesystems/tmpfs.rst (Linux 6.4; older kernels may swap it out).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import posixpath
+from collections.abc import Sequence
+
+from hostd.admission import SECRETS, content_of, path_of
+from hostd.types import SecretFile
+from netns import syscalls
+from netns.errors import KernelError
+from rootfs import mounts
+from rootfs.mounts import Bind
+
+_FOLDER_MODE = 0o755  # whatever the daemon's umask
+_OPTIONS = (("size", "4m"), ("mode", "0755"))  # room for whole pages, and directories
+_IN_FOLDER, _ELSEWHERE = "folder", "file-{}"
+_ATTRIBUTES = syscalls.MOUNT_ATTR_NOSUID | syscalls.MOUNT_ATTR_NODEV | syscalls.MOUNT_ATTR_NOEXEC
+
+
+def make(secrets: Sequence[SecretFile], uid_base: int) -> int:
+    """Return an fd of a mount that holds them, owned as the job with this range of ids sees it."""
+    mount = _mount()
+    try:
+        os.chown(".", uid_base, uid_base, dir_fd=mount)
+        for index, secret in enumerate(secrets):
+            _write(mount, _inner_path(index, secret), secret, uid_base)
+    except BaseException:
+        os.close(mount)
+        raise
+    return mount
+
+
+def binds(secrets: Sequence[SecretFile], place: str) -> list[Bind]:
+    """Say what to bind where, once the mount hangs on `place`."""
+    files = {_inner_path(index, secret): path_of(secret) for index, secret in enumerate(secrets)}
+    places = [(inner, path, True) for inner, path in files.items() if not inner.startswith(_IN_FOLDER + "/")]
+    if len(places) < len(files):
+        places.append((_IN_FOLDER, SECRETS, False))
+    return [
+        Bind(source=f"{place}/{inner}", target=path, is_read_only=True, is_file=is_file, flags=mounts.MS_NOEXEC)
+        for inner, path, is_file in places
+    ]
+
+
+def _inner_path(index: int, secret: SecretFile) -> str:
+    path = path_of(secret)
+    if path.startswith(SECRETS + "/"):
+        return _IN_FOLDER + path.removeprefix(SECRETS)
+    return _ELSEWHERE.format(index)
+
+
+def _mount() -> int:
+    try:
+        return syscalls.fsmount("tmpfs", (*_OPTIONS, ("noswap", None)), _ATTRIBUTES)
+    except KernelError:
+        return syscalls.fsmount("tmpfs", _OPTIONS, _ATTRIBUTES)
+
+
+def _write(mount: int, path: str, secret: SecretFile, uid_base: int) -> None:
+    made = ""
+    for part in filter(None, posixpath.dirname(path).split("/")):
+        made = posixpath.join(made, part)
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(made, dir_fd=mount)
+        os.chmod(made, _FOLDER_MODE, dir_fd=mount)
+        os.chown(made, uid_base, uid_base, dir_fd=mount)
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600, dir_fd=mount)
+    with os.fdopen(fd, "wb") as file:
+        file.write(content_of(secret))
+        os.fchown(fd, uid_base + secret.uid, uid_base + secret.gid)
+        os.fchmod(fd, secret.mode)

@@ -1,0 +1,418 @@
+"""Keeps the host's volumes and their snapshots, and who has a volume mounted.
+
+A volume is a file `volumes/NAME` that holds a file system of the asked size (`hostd.runtime.storage.volume_disks`), or
+a
+directory, bounded by nothing but the host's disk, if no size was asked for when it was made. A snapshot is
+`snapshots/NAME/SNAP/data`, a copy that shares its blocks with the original where the file system can (reflink). A copy
+is made beside, brought to the disk and renamed: it is complete or not there. `open` ends what a crash cut short.
+Refuses a second job on a volume that one of them wants for itself, and to restore or remove one that is used. Blocking
+but for `hold`; called by `hostd.runtime.storage.manager` and, through threads, by the daemon.
+
+A volume whose name contains an ID (`hostd.types.VolumeName`) is never created by a mount. `reserve` creates it as a
+placeholder, an empty directory of mode 0, which the first mount replaces with the real volume. That mount knows the
+size and the image's initial content.
+
+Source: cp(1) of coreutils (`--reflink`, sparse files, xattrs, hard links), ioctl_ficlone(2).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import hashlib
+import logging
+import os
+import secrets
+import stat
+import tempfile
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+from discovery.wire.errors import AlreadyExists, Conflict, NotFound
+from hostd.admission import check_volume_name, is_volume_name
+from hostd.errors import HostFull, VolumeInUse, VolumeMissing
+from hostd.runtime.storage import loopdev, volume_disks
+from hostd.runtime.storage.volume_disks import VolumeDisk
+from hostd.types import MIB, Snapshot, VolumeMount, parse_volume_name
+from rootfs import commands
+from rootfs.layers.removal import remove_tree
+from rootfs.oci.store import sync_dir
+
+DATA, _NEW, _OLD = "data", ".new-", ".old-"
+READING = "being-read-"
+"""Begins the names of snapshots that are read from outside; they go when that ends."""
+_DIGEST_BLOCK_BYTES = 65536
+_log = logging.getLogger(__name__)
+
+
+class Volumes:
+    """The volumes of one state directory."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self.path = state_dir / "volumes"
+        self._snapshots = state_dir / "snapshots"
+        self._users: dict[str, dict[str, bool]] = {}
+        self._busy: set[str] = set()
+        self._one = threading.Lock()
+        self._guard = threading.Lock()
+        self._mounting: dict[str, threading.Lock] = {}
+
+    def open(self) -> None:
+        """Make the directories; undo or finish what a crash cut short."""
+        for folder in (self.path, self._snapshots):
+            folder.mkdir(parents=True, exist_ok=True)
+        for old in self.path.glob(f"{_OLD}*"):
+            name = old.name.removeprefix(_OLD)
+            if not (self.path / name).exists():
+                old.rename(self.path / name)  # a restore that had not got far enough never was
+            else:
+                remove_tree(old)
+        for copying in self._snapshots.glob(f"*/{_NEW}*"):  # its volume may still be frozen
+            if (path := self.path / copying.parent.name).is_file():
+                try:
+                    volume_disks.thaw(path)
+                except OSError as error:
+                    _log.error("volume %s may be frozen, jobs that use it have to be restarted: %s", path.name, error)
+        copies = (*self._snapshots.glob(f"*/{_NEW}*"), *self._snapshots.glob(f"*/{READING}*"))
+        for left in (*self.path.glob(f"{_NEW}*"), *copies):
+            remove_tree(left)
+
+    # --- who uses what
+
+    def hold(self, job_id: str, mounts: Iterable[VolumeMount]) -> None:
+        """Note that a job uses volumes. Raises `VolumeInUse`."""
+        wanted = tuple(mounts)
+        with self._guard:
+            for mount in wanted:
+                others = {user: alone for user, alone in self._users.get(mount.name, {}).items() if user != job_id}
+                self._check_free(mount.name)
+                if others and (mount.is_exclusive or any(others.values())):
+                    raise VolumeInUse(
+                        f"volume {mount.name} is in use by {', '.join(sorted(others))}",
+                        hint="a volume that is_exclusive serves one job at a time",
+                    )
+            for mount in wanted:
+                self._users.setdefault(mount.name, {})[job_id] = mount.is_exclusive
+
+    def _check_free(self, name: str) -> None:
+        if name in self._busy:
+            raise VolumeInUse(f"volume {name} is being copied, restored or removed", hint="try again later")
+
+    def let_go(self, job_id: str) -> None:
+        """Note that a job is gone."""
+        with self._guard:
+            for name in [name for name, users in self._users.items() if users.pop(job_id, None) is not None]:
+                if not self._users[name]:
+                    del self._users[name]
+
+    def users(self, name: str) -> tuple[str, ...]:
+        """Return the jobs that have the volume mounted."""
+        return tuple(sorted(self._users.get(name, ())))
+
+    @contextlib.contextmanager
+    def _kept_from_new_jobs(self, name: str, *, is_unused: bool = True) -> Iterator[None]:
+        with self._guard:
+            if is_unused and (users := self.users(name)):
+                raise VolumeInUse(f"volume {name} is in use by {', '.join(users)}", hint="stop these jobs first")
+            self._check_free(name)
+            self._busy.add(name)
+        try:
+            yield
+        finally:
+            with self._guard:
+                self._busy.discard(name)
+
+    # --- volumes
+
+    def names(self) -> tuple[str, ...]:
+        return tuple(sorted(path.name for path in self.path.iterdir() if is_volume_name(path.name)))
+
+    def ensure(self, name: str, size_bytes: int = 0, fill: Callable[[Path], None] | None = None) -> Path:
+        """Return where a volume lies, made if it is not there: with a size as a file, else as a directory.
+
+        `fill` puts into a new one what it begins with. Raises `HostFull`, or `VolumeMissing` for a name with an ID.
+        """
+        path = self.path / check_volume_name(name)
+        with self._mounting.setdefault(name, threading.Lock()):
+            if path.exists() and not _is_placeholder(path):
+                return path
+            if not path.exists() and (parsed := parse_volume_name(name)):
+                raise VolumeMissing(
+                    f"volume {parsed.name} of app {parsed.app} (ID {parsed.id}) is not on this node",
+                    hint=f"flynn -a {parsed.app} volume shows its state",
+                )
+            staging = self.path / f"{_NEW}{secrets.token_hex(6)}"
+            try:
+                self._make(staging, size_bytes, fill)
+                self._replace(name, staging)
+            except BaseException:
+                remove_tree(staging)
+                raise
+        return path
+
+    def reserve(self, name: str) -> None:
+        """Durably create a volume that its first mount will format and fill. Does nothing if the volume exists."""
+        with self._mounting.setdefault(check_volume_name(name), threading.Lock()):
+            with contextlib.suppress(FileExistsError):
+                (self.path / name).mkdir(mode=0)
+            sync_dir(self.path)
+
+    def rename(self, name: str, new_name: str) -> None:
+        """Durably rename an unused volume; repeating the call is harmless. Its snapshots keep the old name.
+
+        Raises `NotFound`, `AlreadyExists` or `VolumeInUse`.
+        """
+        target = self.path / check_volume_name(new_name)
+        with self._one:
+            if target.exists() and (self.path / check_volume_name(name)).exists():
+                raise AlreadyExists(f"volume {new_name} exists", hint="hostd volume list")
+            if not target.exists():
+                with self.unused(name) as path:
+                    path.rename(target)
+            sync_dir(self.path)
+
+    @contextlib.contextmanager
+    def unused(self, name: str) -> Iterator[Path]:
+        """Yield the path of a volume, which does not change inside the block. Raises `NotFound`, `VolumeInUse`."""
+        path = self._existing(name)
+        with self._kept_from_new_jobs(name):
+            # A file system is unmounted in the background after its last job has ended, and writes until then.
+            if path.is_file() and (found := loopdev.find(path)):
+                os.close(found[0])
+                raise VolumeInUse(f"volume {name} is still mounted", hint="try again in a moment")
+            yield path
+
+    @staticmethod
+    def _make(path: Path, size_bytes: int, fill: Callable[[Path], None] | None) -> None:
+        if not size_bytes:
+            path.mkdir()
+            path.chmod(0o755)  # whatever the daemon's umask: users of jobs who are not root pass through here
+            if fill is not None:
+                fill(path)
+                _sync(path)
+            return
+        volume_disks.make(path, size_bytes)
+        if fill is not None:
+            with contextlib.closing(volume_disks.mount(path)) as disk:  # closing waits until all is written
+                fill(Path(disk.source, volume_disks.DATA))
+
+    def mount(self, name: str, size_bytes: int = 0, fill: Callable[[Path], None] | None = None) -> VolumeDisk | None:
+        """Return one more mount of a volume, the caller's to close; `None` if it is a directory.
+
+        One that no job has mounted is grown to `size_bytes` first; none ever shrinks. Raises `LaunchFailed` (the volume
+        is damaged), or as `ensure`.
+        """
+        path = self.ensure(name, size_bytes, fill)
+        if path.is_dir():
+            return None
+        with self._mounting[name]:
+            return volume_disks.mount(path, size_bytes)
+
+    def resize(self, name: str, size_bytes: int) -> int:
+        """Let a volume that no job uses hold so much, or what it holds already; return how much that is.
+
+        The content of one without a bound is copied into a file system of its own. Raises `NotFound`, `VolumeInUse` (a
+        job has it mounted) or `HostFull` (no room; nothing changed).
+        """
+        path = self._existing(name)
+        if _is_placeholder(path):
+            raise Conflict(f"volume {name} has never been mounted", hint="its first job sets its size")
+        with self._one, self._kept_from_new_jobs(name):
+            if path.is_file():
+                volume_disks.mount(path, size_bytes).close()
+                return volume_disks.size_of(path)
+            staging = self.path / f"{_NEW}{secrets.token_hex(6)}"
+            try:
+                volume_disks.make(staging, size_bytes)
+                disk = volume_disks.mount(staging)
+                try:
+                    _copy(path, Path(disk.source, volume_disks.DATA))
+                except HostFull as error:
+                    text = f"volume {name} holds more than {size_bytes // MIB} MiB, or the host's disk is full"
+                    raise HostFull(text, hint="hostd volume df says how much it holds") from error
+                finally:
+                    disk.close()
+                self._replace(name, staging)
+            finally:
+                staging.unlink(missing_ok=True)
+        return size_bytes
+
+    def size_bytes(self, name: str) -> int:
+        """Return how much a volume can hold; 0: as much as the host's disk."""
+        path = self._existing(name)
+        return 0 if path.is_dir() else volume_disks.size_of(path)
+
+    def remove(self, name: str) -> None:
+        """Remove a volume and all that is in it; its snapshots stay. Raises `NotFound` or `VolumeInUse`."""
+        path = self._existing(name)
+        with self._one, self._kept_from_new_jobs(name):
+            gone = self.path / f"{_NEW}{secrets.token_hex(6)}"
+            path.rename(gone)
+            sync_dir(self.path)
+            remove_tree(gone)
+
+    def _existing(self, name: str) -> Path:
+        path = self.path / check_volume_name(name)
+        if not path.exists():
+            raise NotFound(f"no volume {name[:80]!r}", hint="hostd volume list")
+        return path
+
+    # --- snapshots
+
+    def snapshots(self, name: str = "") -> tuple[Snapshot, ...]:
+        """Return the snapshots of one volume, or of all; oldest first."""
+        found = [
+            Snapshot(volume=path.parent.name, name=path.name, created_at=path.stat().st_mtime)
+            for path in self._snapshots.glob(f"{check_volume_name(name) if name else '*'}/*")
+            if not path.name.startswith(".")
+        ]
+        return tuple(sorted(found, key=lambda each: (each.created_at, each.name)))
+
+    def snapshot(self, name: str, snapshot: str) -> Snapshot:
+        """Copy a volume as it is now; who calls sees to it that nobody writes meanwhile.
+
+        Raises `NotFound`, `AlreadyExists` (a snapshot of that name) or `HostFull` (no room; nothing is left).
+        """
+        source = self._existing(name)
+        target = self._snapshots / name / check_volume_name(snapshot)
+        with self._one, self._kept_from_new_jobs(name, is_unused=False):
+            if target.exists():
+                raise AlreadyExists(f"volume {name} has a snapshot {snapshot}", hint="choose another name")
+            target.parent.mkdir(exist_ok=True)
+            sync_dir(self._snapshots)
+            staging = Path(tempfile.mkdtemp(dir=target.parent, prefix=_NEW))
+            try:
+                with self._still(name, source):
+                    _copy(source, staging / DATA)
+                staging.rename(target)
+                sync_dir(target.parent)
+            except BaseException:
+                remove_tree(staging)
+                raise
+        return Snapshot(volume=name, name=snapshot, created_at=target.stat().st_mtime)
+
+    @contextlib.contextmanager
+    def _still(self, name: str, path: Path) -> Iterator[None]:
+        if path.is_dir():
+            yield
+            return
+        with self._mounting.setdefault(name, threading.Lock()), volume_disks.frozen(path):
+            yield
+
+    def restore(self, name: str, snapshot: str) -> None:
+        """Make a volume what it was; the snapshot stays. Raises `NotFound`, `VolumeInUse` or `HostFull`."""
+        source = self._existing_snapshot(name, snapshot) / DATA
+        with self._one, self._kept_from_new_jobs(name):
+            staging = self.stage()
+            try:
+                _copy(source, staging / DATA)
+                self._replace(name, staging / DATA)
+            finally:
+                remove_tree(staging)
+
+    def stage(self) -> Path:
+        """Make a folder for what is to become a volume (`put`)."""
+        return Path(tempfile.mkdtemp(dir=self.path, prefix=_NEW))
+
+    def put(self, name: str, staging: Path) -> None:
+        """Make a volume what lies in `staging` as `data`. Raises `VolumeInUse`."""
+        check_volume_name(name)
+        with self._one, self._kept_from_new_jobs(name):
+            _sync(staging)
+            self._replace(name, staging / DATA)
+
+    def _replace(self, name: str, new: Path) -> None:
+        path, old = self.path / name, self.path / f"{_OLD}{name}"
+        try:
+            if path.exists():
+                path.rename(old)
+            new.rename(path)  # a crash before this leaves `old`, which `open` puts back
+            sync_dir(self.path)
+        finally:
+            if old.exists() and not path.exists():
+                old.rename(path)
+            remove_tree(old)
+
+    def remove_snapshot(self, name: str, snapshot: str) -> None:
+        """Remove a snapshot. Raises `NotFound`."""
+        path = self._existing_snapshot(name, snapshot)
+        with self._one:
+            gone = path.with_name(f"{_NEW}{secrets.token_hex(6)}")
+            path.rename(gone)
+            remove_tree(gone)
+            with contextlib.suppress(OSError):
+                path.parent.rmdir()
+
+    def _existing_snapshot(self, name: str, snapshot: str) -> Path:
+        path = self._snapshots / check_volume_name(name) / check_volume_name(snapshot)
+        if not path.is_dir():
+            raise NotFound(f"volume {name} has no snapshot {snapshot[:80]!r}", hint=f"hostd volume snapshots {name}")
+        return path
+
+    def place(self, name: str, snapshot: str = "") -> Path:
+        """Return where a volume, or one of its snapshots, lies."""
+        return self._snapshots / name / snapshot / DATA if snapshot else self.path / name
+
+
+def _is_placeholder(path: Path) -> bool:
+    return path.stat().st_mode == stat.S_IFDIR and not any(path.iterdir())
+
+
+def digest(top: Path) -> str:
+    """Return a SHA-256 (hex) of a volume's names, modes, owners, link targets and file contents.
+
+    Equal for a volume and its copy, wherever their holes are. Sockets are left out, because tar(1) skips them.
+    """
+    total, pending = hashlib.sha256(), [top]
+    while pending:
+        path = pending.pop()
+        found = path.lstat()
+        content = ""
+        if stat.S_ISSOCK(found.st_mode):
+            continue
+        if stat.S_ISDIR(found.st_mode):
+            pending += sorted(path.iterdir())
+        elif stat.S_ISLNK(found.st_mode):
+            content = str(path.readlink())
+        elif stat.S_ISREG(found.st_mode):
+            content = f"{found.st_size} {_file_digest(path)}"
+        total.update(ascii((str(path.relative_to(top)), found.st_mode, found.st_uid, found.st_gid, content)).encode())
+    return total.hexdigest()
+
+
+def _file_digest(path: Path) -> str:
+    """Hash the blocks that are not all zeros, with their offsets. Holes are skipped unread (lseek(2), SEEK_DATA)."""
+    total, offset = hashlib.sha256(), 0
+    with path.open("rb", buffering=0) as file:
+        while True:
+            try:
+                offset = file.seek(offset, os.SEEK_DATA) // _DIGEST_BLOCK_BYTES * _DIGEST_BLOCK_BYTES
+            except OSError as error:
+                if error.errno != errno.ENXIO:  # ENXIO: no data follows
+                    raise
+                return total.hexdigest()
+            block = os.pread(file.fileno(), _DIGEST_BLOCK_BYTES, offset)
+            if block != bytes(len(block)):
+                total.update(offset.to_bytes(8) + block)
+            offset += _DIGEST_BLOCK_BYTES
+
+
+def _copy(source: Path, target: Path) -> None:
+    """Copy a tree with all that files have, and bring it to the disk; ends with us if we are killed."""
+    run("cp", "-a", "--reflink=auto", "-T", source, target)
+    _sync(target)
+
+
+def _sync(path: Path) -> None:
+    run("sync", "-f", path)  # coreutils' `sync -f` is syncfs(2)
+
+
+def run(*command: str | Path) -> None:
+    """Run a program that writes, such as cp. Raises `HostFull`."""
+    done = commands.run(*command)
+    if done.returncode != 0:
+        first = done.stderr.strip().partition("\n")[0][:300]
+        if os.strerror(errno.ENOSPC) in done.stderr:
+            raise HostFull(f"no room for the copy: {first}", hint="free some disk space")
+        raise OSError(errno.EIO, first)

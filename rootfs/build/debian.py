@@ -1,0 +1,122 @@
+"""Makes trees of Debian files: a first one with mmdebstrap, others on top of it with its own apt.
+
+A tree on top holds only what its packages add or change, because it is written through an overlay of those below.
+Nothing is synced to the disk on the way: a tree that a power cut may have torn is never used again. Called by
+`rootfs.build.images`.
+
+Source: mmdebstrap(1); the kernel's `filesystems/overlayfs.rst` (volatile mount).
+"""
+
+from __future__ import annotations
+
+import collections
+import os
+import shutil
+import subprocess
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+
+from rootfs.errors import BuildFailed, DiskFull
+
+# A builder that is killed takes all that runs under it along: the end of its pid namespace. Mounts go with theirs.
+_DIE_TOGETHER = ("setpriv", "--pdeathsig", "KILL", "unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
+_APT_OPTIONS = ('Acquire::Languages "none"', 'APT::Install-Recommends "false"')
+_BOOTSTRAP = (
+    "mmdebstrap",
+    "--variant=minbase",
+    "--mode=root",
+    "--format=directory",
+    "--skip=cleanup/apt/lists",  # the trees above need them in a moment
+    # Its own `--dpkgopt` has a slow filter before every package; what comes through here is left out of the layer.
+    """--setup-hook=mkdir -p "$1/etc/dpkg/dpkg.cfg.d"; printf %s "$DPKG_SETTINGS" >"$1/etc/dpkg/dpkg.cfg.d/hostd" """,
+)
+_DPKG_SETTINGS = """\
+path-exclude=/usr/share/man/*
+path-exclude=/usr/share/locale/*
+path-exclude=/usr/share/info/*
+path-exclude=/usr/share/doc/*
+path-include=/usr/share/doc/*/copyright
+"""
+# $1 where to mount, $2 the trees below, $3 the new one, $4 for overlayfs itself; then a command.
+_OVERLAY = """
+set -eu
+root=$1
+mount -t overlay overlay -o "lowerdir=$2,upperdir=$3,workdir=$4,volatile,redirect_dir=off,metacopy=off" "$root"
+shift 4
+"""
+_INSTALL = """
+mount -t proc proc "$root/proc"
+mount --rbind /dev "$root/dev"
+rm -f "$root/etc/resolv.conf"
+cat /etc/resolv.conf >"$root/etc/resolv.conf"
+printf %s "$APT_SETTINGS" >"$root/etc/apt/apt.conf.d/99mmdebstrap"
+printf '#!/bin/sh\\nexit 101\\n' >"$root/usr/sbin/policy-rc.d" # no service begins to serve here
+chmod 755 "$root/usr/sbin/policy-rc.d"
+echo "I: running apt-get update..."
+chroot "$root" apt-get update -qq
+echo "I: installing packages..."
+chroot "$root" apt-get install -qq "$@"
+rm "$root/usr/sbin/policy-rc.d"
+"""
+
+Progress = Callable[[str], None]
+
+
+class Debian:
+    """One release of Debian, and the archives that it comes from."""
+
+    def __init__(self, suite: str, archive: Iterable[str], apt_options: Iterable[str]) -> None:
+        self.suite = suite
+        self._archive = tuple(archive)
+        self._apt_options = (*_APT_OPTIONS, *apt_options)
+
+    def make_tree(self, packages: Sequence[str], below: Sequence[Path], scratch: Path, progress: Progress) -> Path:
+        """Return a new tree inside `scratch` with the packages, on the trees `below` (lowest first), if any.
+
+        Raises:
+            BuildFailed: with the last words of what failed.
+            DiskFull: the disk ran full meanwhile.
+        """
+        places = {name: scratch / name for name in ("root", "tree", "work", "nothing")}
+        for place in places.values():
+            place.mkdir()
+        lower = ":".join(map(str, reversed(below))) or str(places["nothing"])
+        overlay = [str(places["root"]), lower, str(places["tree"]), str(places["work"])]
+        settings = "".join(f"{line};\n" for line in self._apt_options)
+        if below:
+            script, arguments = _OVERLAY + _INSTALL, list(packages)
+        else:
+            if shutil.which("mmdebstrap") is None:
+                raise BuildFailed("mmdebstrap is not installed", hint="apt-get install mmdebstrap")
+            script, arguments = _OVERLAY + 'exec "$@"', [*_BOOTSTRAP, f"--include={','.join(packages)}"]
+            arguments += [*(f"--aptopt={line}" for line in self._apt_options), self.suite, overlay[0], *self._archive]
+        environment = {name: value for name, value in os.environ.items() if name != "TMPDIR"}
+        environment |= {"LC_ALL": "C.UTF-8", "DEBIAN_FRONTEND": "noninteractive"}
+        environment |= {"APT_SETTINGS": settings, "DPKG_SETTINGS": _DPKG_SETTINGS}
+        last = _follow([*_DIE_TOGETHER, "sh", "-c", script, "sh", *overlay, *arguments], environment, progress)
+        if last:
+            text = "\n  ".join(["Debian's packages cannot be installed:", *last])
+            if any("No space left" in line for line in last):
+                raise DiskFull(text, hint="free some disk space, then try again")
+            raise BuildFailed(text, hint="can this machine `apt-get update`?")
+        return places["tree"]
+
+
+def _follow(command: list[str], environment: dict[str, str], progress: Progress) -> list[str]:
+    """Run a command, pass its steps on as progress, and return its last lines if it failed."""
+    last: collections.deque[str] = collections.deque(["(no output)"], maxlen=15)
+    with subprocess.Popen(
+        command,
+        env=environment,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        errors="replace",
+    ) as process:
+        assert process.stdout is not None
+        for line in process.stdout:
+            last.append(line.rstrip())
+            if line.startswith("I: ") and line.rstrip().endswith("..."):
+                progress(line.removeprefix("I: ").strip())
+    return list(last) if process.returncode != 0 else []

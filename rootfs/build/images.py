@@ -1,0 +1,307 @@
+"""Builds the images that this host starts jobs from, with mmdebstrap and this machine's own Debian sources.
+
+Every layer is cached by what it is made from, in a folder that nodes and tests share, so only the first build
+takes minutes; the same sources give the same digest. A layer enters the cache whole or not at all. Builds may run side
+by side: a layer that one of them makes is waited for by the others. Refuses to run on anything but Debian, and as
+anybody but root. Called by `hostd image build`.
+"""
+
+from __future__ import annotations
+
+import collections
+import fcntl
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from time import monotonic
+
+import msgspec
+
+from rootfs.build import layer_tar, python_layers, recipes, sources
+from rootfs.build.debian import Debian
+from rootfs.build.recipes import Recipe
+from rootfs.errors import BuildFailed, DiskFull
+from rootfs.layers.unpack import unpack
+from rootfs.oci.store import Store, digest_of, sync_dir, try_lock
+from rootfs.types import DEBIAN_SUITE, Image, Layer, hex_of
+
+CACHE_DIR = Path("/var/cache/hostd/images")
+_FREE_BYTES_MIN = 4 * 1024**3
+_KEPT_OF_A_KIND = 8
+_APPS_IMAGE = "stack"
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+_AT_A_TIME = 3  # Debian's packages, our own, and downloads
+Progress = Callable[[str], None]
+
+
+def build_images(
+    store_dir: Path,
+    cache_dir: Path = CACHE_DIR,
+    repo_or_site_packages: Path | None = None,
+    names: Iterable[str] | None = None,
+    progress: Progress = print,
+    *,
+    suite: str = DEBIAN_SUITE,
+    is_fresh: bool = False,
+) -> tuple[Image, ...]:
+    """Build the named images (all if `None`) into the store at `store_dir` and return them.
+
+    `repo_or_site_packages` is where our packages lie, by default those that are running. `suite` is the release of
+    Debian that they stand on, whatever this machine runs. `is_fresh` builds the Debian and tool layers anew, with the
+    archive's newest packages.
+
+    Raises:
+        ImageMissing: a name without a recipe.
+        BuildFailed: says which image and why, with the last words of what failed.
+        DiskFull: less than 4 GiB are free for a build, or it ran full.
+    """
+    if os.geteuid() != 0:
+        raise BuildFailed("images are built as root", hint="sudo")
+    code_root = repo_or_site_packages or Path(__file__).resolve().parents[2]
+    store = Store(store_dir)
+    with _Cache.opened(cache_dir, progress) as cache, store.busy():
+        return _Build(cache, code_root, progress, suite=suite, is_fresh=is_fresh).run(store, names)
+
+
+class _Cache:
+    """Finished layers by key: `<key>.tar.zst` and `<key>.json`, the second written last."""
+
+    def __init__(self, path: Path, scratch: Path, progress: Progress) -> None:
+        self.path = path
+        self.scratch = scratch
+        self.used: set[str] = set()
+        self._progress = progress
+        self._trees = path / "trees" / _BOOT_ID.read_text().strip()  # they are not synced to the disk
+
+    @classmethod
+    @contextmanager
+    def opened(cls, path: Path, progress: Progress) -> Iterator[_Cache]:
+        path.mkdir(parents=True, exist_ok=True)
+        with (path / ".lock").open("w") as lock:
+            if try_lock(lock):  # nobody else builds here
+                shutil.rmtree(path / "tmp", ignore_errors=True)  # what an interrupted build left
+            fcntl.flock(lock, fcntl.LOCK_SH)
+            (path / "tmp").mkdir(exist_ok=True)
+            scratch = Path(tempfile.mkdtemp(prefix=f"{os.getpid()}-", dir=path / "tmp"))
+            cache = cls(path, scratch, progress)
+            try:
+                yield cache
+            finally:
+                shutil.rmtree(scratch, ignore_errors=True)
+                if try_lock(lock):
+                    shutil.rmtree(path / "tmp", ignore_errors=True)
+                    cache.prune()
+
+    @contextmanager
+    def held(self, key: str) -> Iterator[None]:
+        """Let nobody else make what has this key, in this process or another; first wait for whoever does."""
+        with (self.path / "tmp" / f"{key}.lock").open("w") as lock:
+            if not try_lock(lock):
+                self._progress(f"{key.partition('-')[0]}: waiting for another build that makes it")
+                fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
+
+    def file(self, key: str) -> Path:
+        return self.path / f"{key}.tar.zst"
+
+    def get(self, key: str) -> Layer | None:
+        """Return a finished layer; one whose file is not as long as it should be counts as none."""
+        try:
+            layer = msgspec.json.decode((self.path / f"{key}.json").read_bytes(), type=Layer)
+            is_whole = self.file(key).stat().st_size == layer.size_bytes
+        except (FileNotFoundError, msgspec.MsgspecError):
+            return None
+        return layer if is_whole else None
+
+    def forget(self, key: str) -> None:
+        (self.path / f"{key}.json").unlink(missing_ok=True)
+
+    def tree(self, key: str, layer: Layer) -> Path:
+        """Return a layer's files, unpacked if need be."""
+        with self.held(f"tree-{key}"):
+            tree = self._trees / hex_of(layer.digest)
+            if not tree.exists():
+                new = Path(tempfile.mkdtemp(dir=self.scratch))
+                unpack(self.file(key), new, digest=layer.digest)
+                self.keep_tree(layer, new)
+            return tree
+
+    def keep_tree(self, layer: Layer, tree: Path) -> None:
+        """Keep a layer's files for the layers on top of it."""
+        tree.chmod(0o755)
+        self._trees.mkdir(parents=True, exist_ok=True)
+        tree.rename(self._trees / hex_of(layer.digest))
+
+    def prune(self) -> None:
+        """Remove trees that were not used, and the oldest layers of each kind beyond a few: edits leave one each."""
+        layers = [self.get(key) for key in self.used]
+        kept = {self._trees / hex_of(layer.digest) for layer in layers if layer}
+        for tree in self.path.glob("trees/*/*"):
+            if tree not in kept:
+                shutil.rmtree(tree)
+        newest_first = sorted(self.path.glob("*.json"), key=lambda path: -path.stat().st_mtime_ns)
+        seen: collections.Counter[str] = collections.Counter()
+        for note in newest_first:
+            seen[note.stem.partition("-")[0]] += 1
+            if seen[note.stem.partition("-")[0]] > _KEPT_OF_A_KIND and note.stem not in self.used:
+                note.unlink()
+                self.file(note.stem).unlink(missing_ok=True)
+
+    def put(self, key: str, make: Callable[[Path], Layer]) -> Layer:
+        """Let `make` write a layer's file and keep it."""
+        temporary = self.scratch / f"{key}.tar.zst"
+        layer = make(temporary)
+        with temporary.open("rb") as file:
+            os.fsync(file.fileno())
+        temporary.replace(self.file(key))
+        note = self.scratch / f"{key}.json"
+        note.write_bytes(msgspec.json.encode(layer))
+        note.replace(self.path / note.name)
+        sync_dir(self.path)
+        return layer
+
+
+def _keep_old(store: Store, layers: list[Layer]) -> None:
+    """Give the image that apps were built on another name before a new one takes its own.
+
+    Their releases name its layers, and without an image that does so, too, these would be removed one day.
+    """
+    for old in store.images():
+        if old.name == _APPS_IMAGE and old.layers != tuple(layers):
+            store.set_image(f"{old.name}-{hex_of(old.digest)[:12]}", old.layers, old.config)
+
+
+class _Build:
+    def __init__(self, cache: _Cache, code_root: Path, progress: Progress, *, suite: str, is_fresh: bool) -> None:
+        self._cache = cache
+        self._code_root = code_root
+        self._progress = progress
+        self._is_fresh = is_fresh
+        self._recipes = recipes.load()
+        self._debian = Debian(suite, [each.line() for each in sources.archive(suite)], sources.apt_options())
+        self._keys: dict[str, str] = {}
+        self._finished: list[str] = []
+        self._count = 0
+
+    def run(self, store: Store, names: Iterable[str] | None) -> tuple[Image, ...]:
+        wanted = recipes.chosen(self._recipes, names)
+        layers: dict[tuple[str, str], Future[Layer]] = {}
+        self._count = sum(len(recipe.layers) + bool(recipe.packages) for recipe in wanted)
+        # Lower recipes come first in the list and in the queue, so whoever waits for one finds it running.
+        with ThreadPoolExecutor(_AT_A_TIME, thread_name_prefix="image") as threads:
+            for recipe in wanted:
+                names_below = [each.name for each in recipes.lineage(self._recipes, recipe.name)[:-1]]
+                below = [layers[name, "packages"] for name in names_below if (name, "packages") in layers]
+                if recipe.packages:
+                    layers[recipe.name, "packages"] = threads.submit(self._package_layer, recipe, below)
+                for kind in recipe.layers:
+                    layers[recipe.name, kind] = threads.submit(self._extra_layer, recipe, kind, below)
+            return tuple(self._store(store, recipe.name, layers) for recipe in wanted)
+
+    def _say(self, text: str) -> None:
+        """Pass on what happens, behind how many of the layers are done."""
+        self._progress(f"{len(self._finished)}/{self._count} {text}")
+
+    def _store(self, store: Store, name: str, made: dict[tuple[str, str], Future[Layer]]) -> Image:
+        parts = [(each, kind) for each in recipes.lineage(self._recipes, name) for kind in ("packages", *each.layers)]
+        layers = [made[each.name, kind].result() for each, kind in parts if (each.name, kind) in made]
+        for layer in layers:
+            key = self._keys[layer.digest]
+            source = self._cache.file(key)
+            if not store.has_blob(layer.digest):
+                if digest_of(source) != layer.digest:
+                    self._cache.forget(key)
+                    raise BuildFailed(f"{source} has rotted; it is forgotten", hint="build again")
+                store.add_blob(source, layer.digest, layer.size_bytes)
+        if name == _APPS_IMAGE:
+            _keep_old(store, layers)
+        image = store.set_image(name, layers, recipes.config_of(self._recipes, name))
+        size_mib = sum(layer.size_bytes for layer in layers) / 2**20
+        self._say(f"{name}: {image.digest[:19]}, {len(layers)} layers, {size_mib:.1f} MiB")
+        return image
+
+    def _layer(self, what: str, key: str, make: Callable[[Path], Layer], *, can_age: bool = True) -> Layer:
+        """Take a layer from the cache or make it, and say how long that took."""
+        with self._cache.held(key):
+            found = None if self._is_fresh and can_age else self._cache.get(key)
+            began = monotonic()
+            took = "" if found else " in {:.1f} s"
+            found = found or self._cache.put(key, make)
+        self._cache.used.add(key)
+        self._keys[found.digest] = key
+        self._finished.append(what)
+        self._say(f"{what}: {found.size_bytes / 2**20:.1f} MiB" + took.format(monotonic() - began))
+        return found
+
+    # --- Debian
+
+    def _package_layer(self, recipe: Recipe, below: list[Future[Layer]]) -> Layer:
+        layers = [each.result() for each in below]
+        packages = recipes.packages_key(self._recipes, recipe.name, self._debian.suite, os.uname().machine)
+        # What is on top of a layer fits exactly that one, so it is part of the key.
+        key = "-".join([recipe.name, packages, *(hex_of(layer.digest)[:12] for layer in layers[-1:])])
+
+        def make(target: Path) -> Layer:
+            free_bytes = shutil.disk_usage(self._cache.scratch).free
+            if free_bytes < _FREE_BYTES_MIN:
+                free = f"{self._cache.path} has {free_bytes / 2**30:.1f} GiB free"
+                raise DiskFull(free, hint="building needs about 4 GiB")
+            scratch = Path(tempfile.mkdtemp(dir=self._cache.scratch, prefix=f"{recipe.name}-"))
+            trees = [self._cache.tree(self._keys[layer.digest], layer) for layer in layers]
+            self._say(f"{recipe.name}: Debian {self._debian.suite}, {len(recipe.packages)} packages named")
+            tree = self._debian.make_tree(
+                recipe.packages, trees, scratch, lambda text: self._say(f"{recipe.name}: {text}")
+            )
+            layer = layer_tar.from_tree(tree, target)
+            if not layers:
+                self._cache.keep_tree(layer, tree)
+            return layer
+
+        return self._layer(recipe.name, key, make)
+
+    # --- tools and Python
+
+    def _extra_layer(self, recipe: Recipe, kind: recipes.ExtraLayer, below: list[Future[Layer]]) -> Layer:
+        if kind == "tools":
+            return self._tools(recipe)
+        lowest = below[0].result()  # the one that has Python
+        return self._deps(lowest) if kind == "deps" else self._code(lowest)
+
+    def _tools(self, recipe: Recipe) -> Layer:
+        what = f"{recipe.name} tools"
+        wheels = msgspec.json.encode(recipe.wheels, order="deterministic").decode()
+        key = f"tools-{recipes.key_of('tools', os.uname().machine, wheels)}"
+
+        def make(target: Path) -> Layer:
+            self._say(f"{what}: fetching {', '.join(wheel.requirement for wheel in recipe.wheels)}")
+            found = [python_layers.wheel_files(wheel, self._cache.scratch) for wheel in recipe.wheels]
+            return layer_tar.from_files((file for files in found for file in files), target)
+
+        return self._layer(what, key, make)
+
+    def _deps(self, lowest: Layer) -> Layer:
+        found = python_layers.deps()
+        versions = [f"{each.name}=={each.version}" for each in found]
+        key = f"deps-{recipes.key_of('deps', lowest.digest, *versions)}"
+
+        def make(target: Path) -> Layer:
+            self._say(f"deps: compiling {len(versions)} Python distributions")
+            tree = self._cache.tree(self._keys[lowest.digest], lowest)
+            files = python_layers.deps_files(python_layers.fit_for(tree, found, self._cache.scratch))
+            return layer_tar.from_files(python_layers.compiled(files, tree), target)
+
+        return self._layer("deps", key, make)
+
+    def _code(self, lowest: Layer) -> Layer:
+        files = python_layers.code_files(self._code_root)
+        key = f"code-{recipes.key_of('code', lowest.digest, python_layers.hash_of(files))}"
+
+        def make(target: Path) -> Layer:
+            tree = self._cache.tree(self._keys[lowest.digest], lowest)
+            return layer_tar.from_files(python_layers.compiled(files, tree), target)
+
+        return self._layer("code", key, make, can_age=False)

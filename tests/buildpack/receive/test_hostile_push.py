@@ -1,0 +1,127 @@
+"""Pushes from a custom client, which sends what the real git never would."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import subprocess
+
+import asyncssh
+import pytest
+
+from buildpack.receive import lfs_quota, repositories
+from tests.buildpack.conftest import DEADLINE_S, Git, Server
+
+ZERO = "0" * 40
+
+
+def packet(text: str) -> bytes:
+    return b"%04x" % (len(text.encode()) + 4) + text.encode()
+
+
+def pack_of(git: Git) -> bytes:
+    return subprocess.check_output(["git", "pack-objects", "--revs", "--stdout", "-q"], input=b"HEAD\n", cwd=git.folder)
+
+
+async def send(server: Server, command: str, data: bytes) -> str:
+    """Run an SSH command with `data` as its input, and return both of its output streams."""
+    async with (
+        asyncio.timeout(DEADLINE_S),
+        asyncssh.connect(
+            "127.0.0.1", server.port, username="git", client_keys=[server.key()], known_hosts=None, config=None
+        ) as connection,
+    ):
+        result = await connection.run(command, input=data, encoding=None)
+    assert isinstance(result.stdout, bytes)
+    assert isinstance(result.stderr, bytes)
+    return (result.stdout + result.stderr).decode(errors="replace")
+
+
+async def test_object_id_that_starts_with_a_dash_never_reaches_git(server: Server) -> None:
+    server.controller.add_app("example")
+    git = server.git()
+    await git.commit({"index.html": "hello"})
+    commit = (await git("rev-parse", "HEAD")).text.strip()
+    pack = pack_of(git)
+    marker = server.scratch / "marker"
+    ref = f"refs/heads/main\n{ZERO} --output={marker} refs/tags/x"
+    commands = packet(f"shallow {commit}") + packet(f"{ZERO} {commit} {ref}\0report-status") + b"0000"
+    answer = await send(server, "git-receive-pack example", commands + pack)
+    assert not marker.exists()
+    assert "invalid ref" in answer
+    assert not server.controller.releases
+
+
+async def test_limited_key_cannot_tell_which_apps_exist(server: Server) -> None:
+    server.hold("key", server.controller.add_app("own").id)
+    before = await send(server, "git-upload-pack other", b"0000")
+    server.controller.add_app("other")
+    assert await send(server, "git-upload-pack other", b"0000") == before
+    assert "may not use the app other" in before
+
+
+def commit_repeated(git: Git, content: bytes, depth: int) -> str:
+    """Return a tiny commit that has 10**depth copies of one file."""
+
+    def run(*words: str, given: bytes = b"") -> str:
+        return (
+            subprocess.check_output(["git", *words], input=given, cwd=git.folder, env=git.environment).decode().strip()
+        )
+
+    entry = "100644 blob " + run("hash-object", "-w", "--stdin", given=content)
+    for _ in range(depth):
+        entry = "040000 tree " + run("mktree", given="".join(f"{entry}\t{n}\n" for n in range(10)).encode())
+    return run("commit-tree", "-m", "many", entry.split()[-1])
+
+
+@pytest.mark.parametrize(("size_bytes", "depth", "reason"), [(1, 9, "files and directories"), (10**6, 4, "exceed")])
+async def test_tiny_push_of_a_huge_tree_is_refused(server: Server, size_bytes: int, depth: int, reason: str) -> None:
+    server.controller.add_app("example")
+    git = server.git()
+    await git.commit({})
+    pushed = await git(
+        "push", server.url("example"), f"{commit_repeated(git, bytes(size_bytes), depth)}:refs/heads/main"
+    )
+    assert pushed.status != 0
+    assert reason in pushed.text
+    assert not server.controller.jobs
+
+
+async def test_repository_size_is_limited(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(repositories, "REPOSITORY_BYTES_MAX", 100)
+    server.controller.add_app("example")
+    git = server.git()
+    await git.commit({"index.html": "hello"})
+    assert "the repository would take" in (await git("push", server.url("example"), "master")).text
+    assert not server.controller.jobs
+
+
+def put_object(content: str, suffix: str = "", size_bytes: int | None = None) -> bytes:
+    id = hashlib.sha256(content.encode()).hexdigest() + suffix
+    size = packet(f"size={len(content) if size_bytes is None else size_bytes}\n")
+    return packet(f"put-object {id}\n") + size + b"0001" + packet(content) + b"0000"
+
+
+@pytest.mark.parametrize(
+    ("operation", "data", "reason"),
+    [
+        ("download", put_object("marker"), "cannot upload"),
+        ("upload", put_object("marker", "?kept_at=4000000000"), "64 lowercase hex digits"),
+        ("upload", put_object("marker", size_bytes=1), "larger than"),
+        ("upload", packet("batch\n") + b"0001" + packet(f"{'a' * 64} 1\n") * 1001 + b"0000", "more than 1000"),
+    ],
+    ids=["download", "query", "size", "batch"],
+)
+async def test_invalid_lfs_request_stores_nothing(server: Server, operation: str, data: bytes, reason: str) -> None:
+    server.controller.add_app("example")
+    assert reason in await send(server, f"git-lfs-transfer example {operation}", data)
+    assert not list((server.blobs / "sha256").glob("*/*"))
+
+
+async def test_lfs_quota_is_per_app_and_outlasts_a_session(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lfs_quota, "APP_BYTES_MAX", 10)
+    for name in ("example", "other"):
+        server.controller.add_app(name)
+        assert "status 200" in await send(server, f"git-lfs-transfer {name} upload", put_object("marker"))
+    assert "quota" in await send(server, "git-lfs-transfer example upload", put_object("second"))
+    assert len(list((server.blobs / "sha256").glob("*/*"))) == 1

@@ -1,0 +1,178 @@
+"""Backups: what is in them, and that a damaged one is refused before anything is changed."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from controller.admin.backup import archive
+from controller.admin.backup.encryption import encrypting
+from controller.admin.backup.restore import MARK, Restore
+from controller.admin.backup.save import Record, lasting, volumes_of
+from controller.admin.rootcommand import Sockets
+from controller.scheduler import gc as removal
+from controller.state import keyspace
+from controller.state.store import ControllerStore, encode
+from controller.types import Artifact, NewApp
+from discovery.client import Services
+from discovery.types import KeyValue
+from discovery.wire.errors import Invalid
+from hostd.client import HostClient
+from hostd.types import Layer, VolumeRecord
+from tests.controller.client import ControllerClient
+from tests.controller.conftest import Discovery
+from tests.controller.fake_host import DIGEST, FakeHost
+
+APP, PLATFORM, DELETED = ("1" * 32), ("2" * 32), ("3" * 32)
+
+
+def item(key: str, value: bytes = b"", *, lease: int = 0) -> KeyValue:
+    return KeyValue(key=key, value=value, create_revision=1, mod_revision=1, version=1, lease=lease)
+
+
+def test_nothing_of_old_machines_and_of_the_platforms_own_apps_is_kept() -> None:
+    kept = [
+        item("/bootstrap/controller-key", b'{"value":"key"}'),
+        item("/buildpack/repositories/" + APP, b"{}"),
+        item(keyspace.app(APP), b"{}"),
+        item(keyspace.deployment("a" * 32), APP.encode()),
+        item("/patroni/config", b"{}"),
+    ]
+    gone = [
+        item("/bootstrap/app-controller", encode({"id": PLATFORM})),
+        item("/buildpack/pushes/" + APP, lease=7),
+        item("/discoverd/nodes/a", b"{}"),
+        item(keyspace.app_name("controller"), PLATFORM.encode()),
+        item(keyspace.release(PLATFORM, "b" * 32), b"{}"),
+        item(keyspace.deployment("c" * 32), PLATFORM.encode()),
+        item(keyspace.deployment_events("c" * 32) + "1", b"{}"),
+        item(keyspace.deleted(DELETED), b"1"),
+        item(keyspace.volume(DELETED, "data"), b"{}"),
+    ]
+    assert lasting([*gone, *kept]) == [Record(each.key, each.value) for each in kept]
+
+
+def test_volumes_are_named_by_app_and_exclude_build_caches_and_new_ones() -> None:
+    data = VolumeRecord(app_id=APP, app_name="shop", name="data", id="0" * 16, host_id="b", state="ready")
+    others = [msgspec.structs.replace(data, name="build-cache"), msgspec.structs.replace(data, name="x", state="new")]
+    records = [Record(keyspace.volume(APP, each.name), encode(each)) for each in (data, *others)]
+    assert volumes_of(records) == {"volumes/shop/data": data}
+
+
+async def parts(*content: bytes) -> AsyncIterator[bytes]:
+    for part in content:
+        yield part
+
+
+@pytest.fixture
+async def backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setattr(archive, "PIECE_BYTES", 4)
+    path = tmp_path / "backup"
+    with path.open("wb") as file:
+        writer = archive.Writer(file)
+        await writer.add("store", parts(b"abc", b"defghi"))
+        await writer.add("blobs/1", parts())
+        writer.finish()
+    return path
+
+
+def test_contents_come_back_in_their_order(backup: Path) -> None:
+    assert [(piece.name, piece.size_bytes) for piece in archive.check(backup).pieces] == [
+        ("store/000000", 4), ("store/000001", 4), ("store/000002", 1), ("blobs/1/000000", 0),
+    ]  # fmt: skip
+    with archive.contents(backup) as contents:
+        assert [(name, b"".join(pieces)) for name, pieces in contents] == [("store", b"abcdefghi"), ("blobs/1", b"")]
+
+
+def test_a_damaged_file_is_refused_unless_every_piece_is_there(backup: Path, tmp_path: Path) -> None:
+    whole, broken, pieces = backup.read_bytes(), tmp_path / "broken", archive.check(backup).pieces
+    damaged = [whole[:size] for size in range(len(whole))]
+    damaged += [whole[:at] + bytes([whole[at] ^ 0x10]) + whole[at + 1 :] for at in range(len(whole))]
+    refused = 0
+    for content in damaged:
+        broken.write_bytes(content)
+        try:
+            assert archive.check(broken).pieces == pieces
+        except Invalid:
+            refused += 1
+    assert refused > 0.9 * len(damaged)
+
+
+async def test_what_ran_in_an_image_of_the_old_platform_runs_in_this_ones(
+    discovery: Discovery, host: FakeHost, store: ControllerStore
+) -> None:
+    old = (Layer(digest="sha256:" + "b" * 64, size_bytes=1),)
+    stack = Artifact(id="1" * 32, kind="image", layers=old, meta={"image": "stack"})
+    own = msgspec.structs.replace(stack, id="2" * 32)
+    records = [
+        Record("/bootstrap/artifact-x", encode({"id": stack.id})),
+        *(Record(keyspace.artifact(each.id), encode(each)) for each in (stack, own)),
+    ]
+    async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
+        await Restore(Sockets(discovery.folder, hostd, store.raw, services)).record(records)
+    assert [layer.digest for layer in (await store.artifact(stack.id)).layers] == [DIGEST]
+    assert await store.artifact(own.id) == own
+
+
+async def test_repeating_a_restore_deletes_its_uploads_but_not_the_original_volumes(
+    discovery: Discovery,
+    host: FakeHost,
+    client: ControllerClient,
+    store: ControllerStore,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(removal, "TURN_S", 0.1)
+    app = await client.create_app(NewApp(name="shop"))
+    original = VolumeRecord(app_id=app.id, app_name="shop", name="data", id="0" * 16, host_id=host.id, state="ready")
+    saved = msgspec.structs.replace(original, name="logs", id="1" * 16)
+    uploaded = msgspec.structs.replace(saved, id="2" * 16)
+    host.volumes |= {original.name_on_host, uploaded.name_on_host}
+    assert await store.swap_volumes((None, original), (None, uploaded))
+    await store.raw.put(MARK, b"backup")
+    records = [Record(keyspace.volume(app.id, each.name), encode(each)) for each in (original, saved)]
+    async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
+        work = Restore(Sockets(discovery.folder, hostd, store.raw, services))
+        await asyncio.wait_for(work.make_room("backup", records, may_remove=False), 60)
+    assert host.volumes == {original.name_on_host}
+
+
+def age_key(path: Path) -> str:
+    """Create an identity and return its recipient."""
+    subprocess.run(["age-keygen", "-o", path], check=True, capture_output=True)
+    return subprocess.check_output(["age-keygen", "-y", path], text=True).strip()
+
+
+async def test_encrypted_backup_needs_its_identity_and_every_byte(tmp_path: Path) -> None:
+    path, identity, other = (tmp_path / name for name in ("backup.age", "identity", "other"))
+    recipient, _, content = age_key(identity), age_key(other), os.urandom(300_000)
+    with path.open("wb") as file, encrypting(file, [recipient]) as stream:
+        writer = archive.Writer(stream)
+        await writer.add("store", parts(content))
+        writer.finish()
+    whole = path.read_bytes()
+    assert content[1000:1032] not in whole  # zstd stores random bytes as they are
+    assert len(archive.check(path, identity).pieces) == 1
+    with archive.contents(path, identity) as contents:
+        assert b"".join(next(contents)[1]) == content
+    with pytest.raises(Invalid, match="is encrypted"):
+        archive.check(path)
+    with pytest.raises(Invalid, match="cannot decrypt"):
+        archive.check(path, other)
+    for damaged in (b"", whole[:100], whole[:150_000], whole[:-1], whole + b"x"):
+        path.write_bytes(damaged)
+        with pytest.raises(Invalid, match="cannot decrypt"):
+            archive.check(path, identity)
+
+
+@pytest.mark.parametrize("recipient", ["age1nonsense", "--output=/x", "AGE-SECRET-KEY-1MARKER"])
+def test_bad_recipient_is_refused_before_anything_is_written(tmp_path: Path, recipient: str) -> None:
+    with (tmp_path / "backup").open("wb") as file, pytest.raises(Invalid) as refusal, encrypting(file, [recipient]):
+        pass
+    assert "MARKER" not in refusal.value.message
+    assert (tmp_path / "backup").read_bytes() == b""

@@ -1,0 +1,164 @@
+"""Restoring one app: nothing is replaced before the commit, and a run can be repeated or overtaken."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
+
+import pytest
+
+from controller.admin.backup.archive import Index, Piece
+from controller.admin.backup.blobs import Blobs
+from controller.admin.backup.restore_app import AppRestore, SavedApp
+from controller.admin.backup.save import Record, lasting
+from controller.admin.rootcommand import Sockets
+from controller.scheduler import gc as removal
+from controller.scheduler import ports
+from controller.scheduler import volume_manager as keeper
+from controller.state import keyspace
+from controller.state.store import ControllerStore, encode
+from controller.types import Deployment, NewApp, NewDeployment, ProcessType
+from discovery.client import Services, Store
+from discovery.wire.errors import Conflict, Invalid
+from hostd.client import HostClient, Nodes
+from hostd.types import Node, Port, VolumeMount
+from tests.controller.client import ControllerClient
+from tests.controller.conftest import DOMAIN, Discovery, eventually, new_release
+from tests.controller.fake_host import FakeHost
+
+ENTRIES = ("volumes/shop/data", "volumes/shop/files")
+MOUNTS = (VolumeMount(name="data", path="/data"), VolumeMount(name="files", path="/files"))
+PROCESSES = {"db": ProcessType(args=("serve",), volumes=MOUNTS, ports=(Port(number=5432),))}
+
+
+@dataclass
+class Backup:
+    """A backup of a running app `shop` with two volumes, and no blobs."""
+
+    sockets: Sockets
+    records: list[Record]
+    entries: tuple[str, ...] = ENTRIES
+    domain: str = DOMAIN
+
+    def saved(self) -> SavedApp:
+        index = Index(made_at=0, pieces=[Piece(f"{entry}/000000", 1, "") for entry in self.entries])
+        return SavedApp("shop", self.records, index)
+
+    def work(self, *, may_overwrite: bool = True) -> AppRestore:
+        return AppRestore(self.sockets, self.saved(), self.domain, may_overwrite=may_overwrite)
+
+    def contents(self) -> Iterator[tuple[str, Iterator[bytes]]]:
+        return ((entry, iter([b"x"])) for entry in self.entries)
+
+    async def restore(self, *, may_overwrite: bool = True) -> list[str]:
+        return await self.work(may_overwrite=may_overwrite).run(self.contents(), Blobs([], ""))
+
+
+@pytest.fixture
+async def backup(discovery: Discovery, host: FakeHost, raw: Store, client: ControllerClient) -> AsyncIterator[Backup]:
+    await Nodes(raw).add(Node(id=host.id, address="127.0.0.1"))
+    await raw.put("/bootstrap/cluster", encode({"domain": DOMAIN}))
+    app = await client.create_app(NewApp(name="shop"))
+    release = await new_release(client, app, processes=PROCESSES)
+    deployment = await client.create_deployment("shop", NewDeployment(release_id=release.id, processes={"db": 1}))
+    assert [event.status async for event in client.deployment_events(deployment.id)][-1] == "complete"
+    async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
+        yield Backup(Sockets(discovery.folder, hostd, raw, services), lasting((await raw.range("")).items))
+
+
+@pytest.fixture(autouse=True)
+def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keeper, "SURVEY_S", 0.2)
+    monkeypatch.setattr(removal, "TURN_S", 0.1)
+
+
+def mounted(host: FakeHost) -> set[str]:
+    return {volume.name for job in host.up() for volume in job.spec.volumes}
+
+
+async def until_replaced(host: FakeHost, old: set[str]) -> None:
+    await eventually("only new copies are left", lambda: mounted(host) == host.volumes and not host.volumes & old)
+    assert len(host.volumes) == 2
+
+
+async def test_failure_after_the_first_volume_changes_nothing(backup: Backup, host: FakeHost) -> None:
+    old = set(host.volumes)
+    with pytest.raises(Invalid, match="changed while it was being read"):
+        await backup.work().run(iter([next(backup.contents())]), Blobs([], ""))
+    assert (host.volumes, mounted(host), host.stops) == (old, old, [])
+
+
+async def test_next_run_deletes_the_copies_of_a_killed_run(backup: Backup, host: FakeHost) -> None:
+    class Killed(BaseException):
+        pass
+
+    def killed() -> Iterator[tuple[str, Iterator[bytes]]]:
+        yield next(backup.contents())
+        raise Killed
+
+    old = set(host.volumes)
+    with pytest.raises(Killed):
+        await backup.work().run(killed(), Blobs([], ""))
+    assert (len(host.volumes), mounted(host)) == (3, old)
+    before = set(host.volumes)
+    assert await backup.restore() == []
+    await until_replaced(host, before)
+
+
+async def test_overtaken_run_cannot_commit_copies_that_were_deleted(
+    backup: Backup, host: FakeHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, slow = set(host.volumes), backup.work()
+    stage = slow._stage
+
+    async def overtaken(*arguments: object) -> None:
+        await stage(*arguments)  # type: ignore[arg-type]
+        await backup.restore()
+
+    monkeypatch.setattr(slow, "_stage", overtaken)
+    with pytest.raises(Conflict, match="another restore"):
+        await slow.run(backup.contents(), Blobs([], ""))
+    await until_replaced(host, old)
+
+
+async def test_volume_that_the_backup_lacks_is_kept(backup: Backup, host: FakeHost) -> None:
+    data, files = sorted(host.volumes)
+    backup.entries = ENTRIES[:1]
+    assert await backup.restore() == ["the backup has no copy of volume files, so it was left as it is"]
+    await eventually("it runs", lambda: files in mounted(host) and data not in host.volumes)
+
+
+async def test_deleted_app_is_restored_below_the_domain_of_this_cluster(
+    backup: Backup, host: FakeHost, client: ControllerClient
+) -> None:
+    old = set(host.volumes)
+    with pytest.raises(Conflict, match="app shop exists"):
+        await backup.restore(may_overwrite=False)
+    await ControllerStore(backup.sockets.store).delete_app(await client.app("shop"))
+    backup.domain = "elsewhere.test"
+    await backup.restore(may_overwrite=False)
+    await until_replaced(host, old)
+    assert [route.domain for route in await client.routes("shop")] == ["shop.elsewhere.test"]
+
+
+async def test_fixed_port_of_another_app_is_refused(backup: Backup, client: ControllerClient, raw: Store) -> None:
+    taken = ports.Reservation(first=5432, last=5432, app_id=(await client.create_app(NewApp(name="other"))).id)
+    await raw.put(taken.key, encode(taken))
+    with pytest.raises(Conflict, match="needs port 5432, which is now reserved for app other"):
+        await backup.restore()
+    assert not (await raw.range(keyspace.RESTORING)).items
+
+
+async def test_backup_during_a_deployment_restores_the_counts_from_before_it(backup: Backup) -> None:
+    app = backup.saved().app
+    running = Deployment(
+        id="d",
+        app_id=app.id,
+        old_release_id=app.release_id,
+        new_release_id="next",
+        status="running",
+        timeout_s=1,
+        old_processes={"db": 3},
+    )
+    backup.records.append(Record(keyspace.deployment(running.id), encode(running)))
+    assert backup.saved().formation().processes == {"db": 3}

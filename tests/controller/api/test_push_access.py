@@ -1,0 +1,149 @@
+"""git-receive's key against a real controller: it builds and deploys, and everything else is forbidden."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from buildpack.receive import build
+from buildpack.types import BuildResult
+from controller.blobstore.client import Shelf
+from controller.daemon import Controller
+from controller.errors import Forbidden
+from controller.state import validation
+from controller.types import (
+    BUILD_COMMAND,
+    RELEASE_COMMAND,
+    REVIEW_TEMPLATE,
+    NewApp,
+    NewArtifact,
+    NewDeployment,
+    NewJob,
+    NewRelease,
+    ProcessType,
+)
+from discovery.wire.http.client import Caller
+from hostd.types import Layer, Port, VolumeMount
+from tests.controller.client import ControllerClient
+from tests.controller.conftest import PUSH_KEY, new_release, running_app
+from tests.controller.fake_host import DIGEST, FakeHost
+
+LAYERS = (Layer(digest=DIGEST, size_bytes=1),)
+BODIES = {
+    "NewArtifact": {"kind": "image", "layers": []},
+    "NewRelease": {"artifact_ids": [], "env": {"A": "b"}},
+    "ReleaseRef": {"release_id": "v1"},
+    "NewDeployment": {"release_id": "v1"},
+    "Scale": {"processes": {}},
+    "NewJob": {"args": ["sh"]},
+    "NewSchedule": {"name": "a", "times": "* * * * *", "args": ["sh"]},
+    "NewKey": {"public_key": ""},
+    "NewReview": {"branch": "fix"},
+}
+
+
+@pytest.fixture
+async def pusher(controller: Controller) -> AsyncIterator[ControllerClient]:
+    async with ControllerClient(f"http://127.0.0.1:{controller.port}", PUSH_KEY) as client:
+        yield client
+
+
+async def test_key_is_forbidden_on_every_endpoint_outside_the_allow_list(
+    controller: Controller, client: ControllerClient, host: FakeHost
+) -> None:
+    app = await running_app(client, host, 1)
+    system = await controller.store.create_app(validation.app(NewApp(name="platform"), 1, is_system=True))
+    (job,), (deployment,) = await client.jobs(app.id), await controller.api.deployments.of_app(app.id)
+    anywhere = {"GET /cluster", "GET /apps/{app}", "GET /artifacts", "GET /keys/{fingerprint}"}
+    anywhere |= {"GET /deployments/{deployment}/events"}
+    ordinary = {"GET /apps/{app}/release", "GET /apps/{app}/jobs", "GET /apps/{app}/reviews", "PUT /apps/{app}/reviews"}
+    async with Caller(f"http://127.0.0.1:{controller.port}", key=PUSH_KEY) as caller:
+        for target, expected in ((app, anywhere | ordinary), (system, anywhere)):
+            allowed = set()
+            for endpoint in controller.api.endpoints():
+                path = endpoint.path.replace("{app}", target.id).replace("{job}", job.id)
+                path = re.sub(r"\{.*?\}", "x", path.replace("{deployment}", deployment.id))
+                body = msgspec.json.encode(BODIES.get(getattr(endpoint.request, "__name__", ""), {}))
+                status, answer = await caller.exchange(endpoint.method, path, data=body, timeout_s=20)
+                if status != Forbidden.http_status and b"request body: " not in answer:
+                    allowed.add(f"{endpoint.method} {endpoint.path}")
+            assert allowed == expected
+
+
+async def test_key_deploys_code_and_keeps_the_settings(
+    client: ControllerClient, pusher: ControllerClient, host: FakeHost
+) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    web = ProcessType(args=("old",), volumes=(VolumeMount(name="data", path="/data"),))
+    first = await new_release(client, app, processes={"web": web}, env={"A": "b"})
+    await client.create_deployment(app.id, NewDeployment(release_id=first.id))
+    slug = await pusher.create_artifact(NewArtifact(kind="slug", layers=LAYERS))
+    result = BuildResult(buildpack="", processes={"web": "a", "worker": "b"}, digest="", size_bytes=1, media_type="")
+    settings = build.BuildSettings(build_artifact=first.artifact_ids[0], stack_artifact=first.artifact_ids[0])
+
+    async def nothing() -> AsyncIterator[bytes]:
+        yield b""
+
+    async def say(_: str) -> None:
+        pass
+
+    source = build.Source(app=app, commit="a" * 40, branch="main", pusher="", content=nothing())
+    release = await build.Builder(pusher, Shelf("", ""), settings).deploy(source, build.Built(result, slug, {}), say)
+    assert (await client.current_release(app.id)).id == release.id
+
+    good = NewRelease(artifact_ids=release.artifact_ids, env=release.env, processes=release.processes)
+    changes: list[dict[str, Any]] = [
+        {"volumes": ()},
+        {"ports": (Port(number=5000, is_public=True),)},
+        {"env": {"B": "c"}},
+    ]
+    changes += [{"volumes": (VolumeMount(name="other", path="/other"),)}]
+    for bad in (
+        replace(good, env={"A": "changed"}),
+        *(replace(good, processes={"web": replace(release.processes["web"], **change)}) for change in changes),
+    ):
+        with pytest.raises(Forbidden):
+            await pusher.create_release(app.id, bad)
+    unset = await client.create_release(app.id, replace(good, env={}))
+    for new in (
+        NewDeployment(release_id=unset.id, base_id=release.id),
+        NewDeployment(release_id=release.id),
+        NewDeployment(release_id=release.id, base_id=release.id, processes={"web": 50}),
+    ):
+        with pytest.raises(Forbidden):
+            await pusher.create_deployment(app.id, new)
+    with pytest.raises(Forbidden):
+        await pusher.create_artifact(NewArtifact(id="chosen", kind="slug", layers=LAYERS))
+
+
+async def test_key_runs_only_builds_and_release_commands(client: ControllerClient, pusher: ControllerClient) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    release = await new_release(client, app, processes={"release": ProcessType(args=("migrate",))})
+    builder = NewJob(
+        args=BUILD_COMMAND,
+        artifact_ids=release.artifact_ids,
+        is_detached=True,
+        volumes=(VolumeMount(name="build-cache", path="/cache"),),
+        labels={"purpose": "build"},
+    )
+    command = NewJob(args=RELEASE_COMMAND, release_id=release.id, is_detached=True, labels={"purpose": "release"})
+    data = VolumeMount(name="data", path="/cache")
+    changes: list[dict[str, Any]] = [{"args": ("sh",)}, {"volumes": (data,)}, {"labels": {}}]
+    for new in (builder, command):
+        for change in changes:
+            with pytest.raises(Forbidden):
+                await pusher.run_job(app.id, replace(new, **change))
+        await pusher.stop_job(app.id, (await pusher.run_job(app.id, new)).id)
+
+
+async def test_key_deletes_only_review_apps(client: ControllerClient, pusher: ControllerClient) -> None:
+    parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE: ""}))
+    await pusher.delete_app((await pusher.ensure_review(parent.id, "fix")).id, has_volumes=True)
+    with pytest.raises(Forbidden):
+        await pusher.delete_app(parent.id)
+    assert await client.apps() == [parent]

@@ -1,0 +1,53 @@
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from controller.apps.reviews import REVIEW_APPS_MAX, names
+from controller.errors import AppProtected
+from controller.state.store import ControllerStore
+from controller.types import REVIEW_TEMPLATE, App, NewApp, NewDeployment, parse_app_name
+from discovery.wire.errors import Conflict
+from tests.controller.client import ControllerClient
+from tests.controller.conftest import new_release
+
+
+@pytest.mark.parametrize("parent", ["a", "a" * 32, "a" * 40])
+@pytest.mark.parametrize("branch", ["Fix/It--now_", "日本", "x" * 200])
+def test_every_branch_has_names_that_an_app_may_have(parent: str, branch: str) -> None:
+    for name in names(App(id="1", name=parent), branch):
+        assert parse_app_name(name) != parent
+
+
+async def test_no_branch_gets_the_app_of_somebody_else(client: ControllerClient) -> None:
+    parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE: ""}))
+    other = await client.create_app(NewApp(name="shop-review-a-b"))
+    made = [await client.ensure_review(parent.id, branch) for branch in ("a-b", "a/b", "a-b")]
+    assert made[0] == made[2]
+    assert len({other.id, made[0].id, made[1].id}) == 3
+    await client.delete_app(parent.id)
+    assert await client.apps() == [other]
+
+
+async def test_there_are_only_a_few_and_only_if_asked_for(client: ControllerClient) -> None:
+    with pytest.raises(Conflict, match="has not asked"):
+        await client.ensure_review((await client.create_app(NewApp(name="plain"))).id, "fix")
+    parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE: ""}))
+    for number in (*range(REVIEW_APPS_MAX), 0):
+        await client.ensure_review(parent.id, str(number))
+    with pytest.raises(Conflict, match="already"):
+        await client.ensure_review(parent.id, "more")
+
+
+async def test_a_template_gives_its_variables_unless_it_is_the_platforms(
+    client: ControllerClient, store: ControllerStore
+) -> None:
+    template = await client.create_app(NewApp(name="staging"))
+    release = await new_release(client, template, env={"KEY": "for tests"})
+    await client.create_deployment(template.id, NewDeployment(release_id=release.id))
+    parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE: template.id}))
+    first = await client.current_release((await client.ensure_review(parent.id, "one")).id)
+    assert (first.env, first.artifact_ids) == ({"KEY": "for tests"}, ())
+    await store.change_app(template.id, lambda app: replace(app, meta={"system": "true"}))
+    with pytest.raises(AppProtected):
+        await client.ensure_review(parent.id, "two")

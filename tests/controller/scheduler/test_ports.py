@@ -1,0 +1,100 @@
+"""A host port belongs to one app in the whole cluster, so a stale router table cannot lead to another app."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+
+from controller.scheduler import ports
+from controller.scheduler.ports import PortReservations
+from controller.types import NewApp, ProcessType, Scale
+from discovery.client import Services, Store
+from discovery.types import Instance
+from discovery.wire.errors import Conflict, Invalid
+from hostd.types import JobSpec, Port
+from router.client import PORTS_REPLIES
+from router.daemon import Router
+from router.haproxy.config import Settings
+from tests.controller.client import ControllerClient
+from tests.controller.conftest import Discovery, eventually, new_release, running_app
+from tests.controller.fake_host import FakeHost, free_port
+
+
+def job(app_id: str, number: int = 0) -> JobSpec:
+    return JobSpec(id="job", layers=(), args=(), ports=(Port(number=number),), labels={"app": app_id, "type": "web"})
+
+
+def numbers_of(spec: JobSpec) -> set[int]:
+    return {number for first, last in spec.ports[0].ranges for number in range(first, last + 1)}
+
+
+async def test_apps_get_disjoint_ports_that_grow_with_their_scale(client: ControllerClient, host: FakeHost) -> None:
+    small = await running_app(client, host, 1, "small")
+    large = await running_app(client, host, 1, "large")
+    await client.scale(large.id, Scale(processes={"web": 20}))
+    await eventually("all jobs are up", lambda: len(host.up()) == 21)
+    allowed: dict[str, set[int]] = {small.id: set(), large.id: set()}
+    for spec in host.starts:
+        allowed[spec.labels["app"]] |= numbers_of(spec)
+    assert allowed[small.id]
+    assert len(allowed[large.id]) >= 20
+    assert allowed[small.id].isdisjoint(allowed[large.id])
+
+
+async def test_an_app_cannot_choose_ports_in_the_assigned_ranges(client: ControllerClient) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    for port in (Port(number=57000), Port(number=55000), Port(ranges=((57000, 57007),))):
+        with pytest.raises(Invalid):
+            await new_release(client, app, processes={"web": ProcessType(args=("serve",), ports=(port,))})
+
+
+async def test_successive_and_concurrent_leaders_agree_on_reservations(raw: Store) -> None:
+    old, new = PortReservations(raw), PortReservations(raw)
+    first = numbers_of(await old.assign(job("first"), 1))
+    assert numbers_of(await new.assign(job("first"), 1)) == first
+    second = numbers_of(await new.assign(job("second"), 1))
+    third = numbers_of(await old.assign(job("third"), 1))
+    assert len(first | second | third) == 3 * ports.BLOCK_PORTS
+
+
+async def test_a_fixed_port_belongs_to_the_first_app_that_uses_it(raw: Store) -> None:
+    reservations = PortReservations(raw)
+    for _ in range(2):
+        await reservations.assign(job("first", 5432), 1)
+    with pytest.raises(Conflict, match="port 5432 is reserved for another app"):
+        await reservations.assign(job("second", 5432), 1)
+
+
+@pytest.mark.skipif(shutil.which("haproxy") is None, reason="needs haproxy (Debian package)")
+async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped_them(
+    raw: Store, discovery: Discovery, short_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57000 + ports.BLOCK_PORTS))
+    reservations = PortReservations(raw)
+    only_block = numbers_of(await reservations.assign(job("deleted"), 1))
+
+    async def is_reusable(*node_addresses: str) -> bool:
+        await reservations.release_unused({"new"}, node_addresses)
+        async with asyncio.timeout(20):
+            while await raw.get(ports.PREFIX + "57000") and not await raw.get(PORTS_REPLIES + "127.0.0.1"):
+                await asyncio.sleep(0.02)
+        await reservations.release_unused({"new"}, node_addresses)
+        try:
+            return numbers_of(await reservations.assign(job("new"), 1)) == only_block
+        except Conflict:
+            return False
+
+    settings = Settings(directory=short_dir, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1")
+    async with Services(discovery.address) as services, asyncio.TaskGroup() as group:
+        await services.register(Instance(id="one", service="deleted-web", host="127.0.0.1", port=57003))
+        router = Router(settings, raw, services, "127.0.0.1")
+        running = group.create_task(router.run())
+        assert not await is_reusable("127.0.0.1"), "the router still knows an instance on such a port"
+        await services.deregister("deleted-web", "one")
+        await eventually("the router has dropped the instance", lambda: not router._instances)
+        assert not await is_reusable("127.0.0.1", "192.0.2.9"), "the router of another node has not replied"
+        assert await is_reusable("127.0.0.1")
+        running.cancel()

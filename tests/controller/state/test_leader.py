@@ -1,0 +1,147 @@
+"""Leader election and fencing, with a real store and the hosts' real fencing check."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+
+import pytest
+
+from controller.state import keyspace, leader
+from controller.state.leader import FencedStore, Leadership, Term, fencing_token
+from discovery.client import Store
+from discovery.types import Compare, Operation, TransactionResult
+from discovery.wire import clock
+from discovery.wire.errors import Unavailable
+from hostd.client import HostClient
+from hostd.errors import StaleLeader
+from hostd.types import Condition, Job, JobSpec
+from tests.controller.conftest import Discovery, eventually, running_controller
+from tests.controller.fake_host import FakeHost
+
+SPEC = JobSpec(id="job", layers=(), args=("serve",))
+
+
+@asynccontextmanager
+async def leading(store: Store, holder: str = "old", reason_to_defer: str = "") -> AsyncIterator[Term]:
+    leadership = Leadership(store, holder, has_ended=lambda _: False, reason_to_defer=lambda: reason_to_defer)
+    async with leadership.held() as term:
+        yield term
+
+
+async def until_leader_is(raw: Store, holder: str) -> None:
+    async with asyncio.timeout(30):
+        while (held := await raw.get(keyspace.LEADER)) is None or held.value.decode() != holder:
+            await asyncio.sleep(0.05)
+
+
+async def test_a_host_that_never_heard_of_the_new_leader_rejects_the_old_one(
+    discovery: Discovery, host: FakeHost, raw: Store
+) -> None:
+    host.volumes.add("data")
+    async with HostClient(f"unix://{host.socket}", fencing_token=fencing_token) as client, leading(raw) as term:
+        await client.start(SPEC)
+        await raw.put(keyspace.LEADER, b"new", lease=await raw.lease_grant(60))
+        term.valid_until_s += 3600  # as in a paused virtual machine, whose clock stood still
+        with pytest.raises(StaleLeader, match="node one rejected"):
+            await client.stop("job")
+        with pytest.raises(StaleLeader):
+            await client.start(JobSpec(id="other", layers=(), args=("serve",)))
+        with pytest.raises(StaleLeader):
+            await client.remove_volume("data")
+    assert (list(host.jobs), host.stops, host.volumes) == (["job"], [], {"data"})
+
+
+async def test_a_store_that_lost_its_history_does_not_lock_out_the_next_leader(
+    discovery: Discovery, host: FakeHost, raw: Store
+) -> None:
+    async with HostClient(f"unix://{host.socket}", fencing_token=fencing_token) as client:
+        for _ in range(20):
+            await raw.put("/filler", b"")
+        async with leading(raw):
+            await client.start(SPEC)
+            discovery.kill()
+            with pytest.raises(Unavailable, match="node one cannot reach the store"):
+                await client.stop("job")
+            (discovery.folder / "state").rename(discovery.folder / "lost")
+            await discovery.start()
+        async with leading(raw, "new"):
+            await client.stop("job")
+    assert host.stops == ["job"]
+
+
+async def test_the_store_rejects_writes_of_a_deposed_leader(discovery: Discovery, raw: Store) -> None:
+    async with FencedStore(discovery.address) as store:
+        async with leading(store) as term:
+            await store.put("/key", b"during the term")
+            await raw.put(keyspace.LEADER, b"new", lease=await raw.lease_grant(60))
+            with pytest.raises(StaleLeader):
+                await store.delete("/key")
+            assert term.lost.is_set()
+        assert await store.delete("/key")  # the API of the same controller is not fenced
+
+
+async def test_a_leader_sends_nothing_once_its_lease_may_have_expired(raw: Store) -> None:
+    async with leading(raw) as term:
+        assert fencing_token() == term.lease
+        term.valid_until_s = clock.monotonic_s()
+        with pytest.raises(StaleLeader):
+            fencing_token()
+        assert term.lost.is_set()
+
+
+class _ReadOnly(Store):
+    """Fails writes on demand while reads and lease renewals work, which a store on one machine cannot do."""
+
+    is_read_only = False
+
+    async def txn(self, compares: Sequence[Compare], then: Sequence[Operation]) -> TransactionResult:
+        if self.is_read_only:
+            raise Unavailable("the disk is full")
+        return await super().txn(compares, then)
+
+
+class _FencedReadOnly(FencedStore, _ReadOnly):
+    pass
+
+
+async def test_a_leader_that_cannot_write_steps_down_until_it_can(
+    discovery: Discovery, raw: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leader, "RENEW_S", 0.1)
+    monkeypatch.setattr(leader, "VALID_S", 2.0)
+
+    async def campaign() -> None:
+        async with leading(store):
+            assert not store.is_read_only
+
+    async with _FencedReadOnly(discovery.address) as store:
+        async with leading(store) as term:
+            store.is_read_only = True
+            with pytest.raises(Unavailable):
+                await store.put("/key", b"")
+            await eventually("it steps down", term.lost.is_set, 10)
+        again = asyncio.ensure_future(campaign())
+        assert not (await asyncio.wait([again], timeout=1.0))[0]
+        assert await raw.get(keyspace.LEADER) is None
+        store.is_read_only = False
+        await asyncio.wait_for(again, 10)
+
+
+@pytest.mark.parametrize("condition", [Condition("clock", "2 days ahead"), Condition("disk", "full", "", True)])
+async def test_a_controller_on_an_unhealthy_node_leads_only_if_no_other_can(
+    discovery: Discovery, host: FakeHost, raw: Store, condition: Condition, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leader, "DEFER_S", 2.0)
+    other = FakeHost("two", discovery.folder / "two", discovery.address)
+    for each in (host, other):
+        labels = {"app": "controller", "type": "web", "origin": "bootstrap"}
+        spec = JobSpec(id=f"on-{each.id}", layers=(), args=("serve",), labels=labels)
+        each.emit("up", Job(spec=spec, host_id=each.id, status="running", is_up=True))
+    async with other.served(), other.registered(), running_controller(discovery, "on-one"):
+        await until_leader_is(raw, "on-one")
+        async with running_controller(discovery, "on-two"):
+            await host.report(condition)
+            await until_leader_is(raw, "on-two")
+        await until_leader_is(raw, "on-one")

@@ -1,0 +1,121 @@
+"""Nodes measure each other's clocks over UDP, and the one that disagrees with the majority reports it."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import subprocess
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
+
+import pytest
+
+from discovery.wire import clock
+from hostd.conditions import Conditions, clock_condition, version_condition
+from hostd.node.cluster import pathmtu, probes
+from hostd.node.cluster.probes import Peers
+from hostd.types import Node
+from tests.controller.conftest import eventually
+from tests.controller.fake_host import free_port
+from tests.netns import topology
+
+NODES = {name: Node(id=name, address=f"127.0.0.{number}") for number, name in enumerate("abc", 11)}
+_node: ContextVar[str] = ContextVar("node", default="")
+
+
+@pytest.fixture
+def skews_s(monkeypatch: pytest.MonkeyPatch) -> dict[str, float]:
+    """Give each node's task its own wall clock, shifted by the value under its name."""
+    skews: dict[str, float] = {}
+    real = clock.now_s
+    monkeypatch.setattr(clock, "now_s", lambda: real() + skews.get(_node.get(), 0))
+    monkeypatch.setattr(probes, "PROBE_INTERVAL_S", 0.3)
+    monkeypatch.setattr(probes, "_REPLY_WAIT_S", 0.2)
+    return skews
+
+
+@asynccontextmanager
+async def probing(port: int, **versions: str) -> AsyncIterator[dict[str, Conditions]]:
+    conditions = {name: Conditions(name) for name in versions}
+
+    async def run(name: str) -> None:
+        _node.set(name)
+        await Peers(name, (NODES[name].address, port), versions[name], lambda: NODES).run(conditions[name])
+
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(run(name)) for name in versions]
+        yield conditions
+        for task in tasks:
+            task.cancel()
+
+
+def having(conditions: dict[str, Conditions], kind: str) -> list[str]:
+    return [name for name, each in conditions.items() if each.has(kind)]
+
+
+@pytest.mark.parametrize(("skew_s", "text"), [(60, "60 s ahead of a, b"), (-100 * 86400, "100.0 days behind a, b")])
+async def test_only_the_node_with_the_wrong_clock_reports_it(skews_s: dict[str, float], skew_s: int, text: str) -> None:
+    skews_s["c"] = skew_s
+    async with probing(free_port(), a="1", b="1", c="1") as conditions:
+        await eventually("c reports its clock", lambda: any(text in each.message for each in conditions["c"].current()))
+        assert having(conditions, "clock") == ["c"]
+        assert conditions["c"].current()[0].blocks_placement
+        skews_s["c"] = 0
+        await eventually("the condition clears", lambda: not having(conditions, "clock"))
+
+
+@pytest.mark.usefixtures("skews_s")
+async def test_the_node_with_another_program_reports_it_and_strangers_get_no_reply() -> None:
+    port = free_port()
+    async with probing(port, a="1", b="2", c="1") as conditions:
+        await eventually("b reports its version", lambda: having(conditions, "version") == ["b"])
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+            client.settimeout(5)
+            client.connect((NODES["a"].address, port))
+            client.send(b'{"type": "_Probe", "nonce": 1}')
+            with pytest.raises(ConnectionRefusedError):
+                client.recv(512)
+
+
+@pytest.mark.needs_root
+@pytest.mark.usefixtures("skews_s")
+async def test_path_that_drops_large_packets_is_reported_by_the_sender() -> None:
+    rules = """table ip path { chain in {
+        type filter hook input priority 0; ip saddr 127.0.0.11 ip daddr 127.0.0.12 ip length > 1410 drop; }; }"""
+    with topology.node():
+        topology.ip("link", "set", "lo", "mtu", "1500")
+        subprocess.run(["nft", "-f", "-"], input=rules, text=True, check=True)  # noqa: ASYNC221
+        async with probing(1113, a="1", b="1", c="1") as conditions:
+            await eventually("a reports the path", lambda: having(conditions, "mtu") == ["a"])
+            assert "from node a to b are dropped" in conditions["a"].current()[0].message
+            assert "to 1400" in conditions["a"].current()[0].hint
+            subprocess.run(["nft", "delete table ip path"], check=True)  # noqa: ASYNC221
+            await eventually("the condition clears", lambda: not having(conditions, "mtu"))
+
+
+def test_path_mtu_survives_two_lost_probes_and_follows_the_path() -> None:
+    search = pathmtu.Search()
+
+    def mtus(*limits: int) -> list[int]:
+        found = []
+        for limit in limits:
+            search.record([size for size in search.sizes(1420) if size <= limit])
+            found.append(search.mtu(1420))
+        return found
+
+    assert mtus(1420, 0, 1390, 1420) == [1420] * 4
+    assert mtus(1390, 1390, 1390) == [1420, 1420, 1380]
+    assert search.sizes(1420) == [1380, 1400]
+    assert mtus(1420, 1420) == [1400, 1420]
+    assert search.sizes(1420) == [1420]
+
+
+def test_without_a_majority_no_clock_is_blamed() -> None:
+    for name in "ab":
+        found = clock_condition(name, {"a": 0, "b": 60})
+        assert found
+        assert not found.blocks_placement
+    assert clock_condition("a", {"a": 0}) is None
+    assert clock_condition("b", {"a": 0, "b": 2}) is None
+    assert version_condition("a", {"a": "1"}) is None

@@ -1,0 +1,65 @@
+"""The saved roster survives damage to either of its files."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from hostd.config import Config, load
+from hostd.node.cluster import roster
+from hostd.types import ClusterRecord, Node, Roster
+
+A, B = (Node(id=name, uuid=name * 32, address="192.0.2.1", joined_at=1) for name in "ab")
+BEFORE = Roster(cluster=ClusterRecord(id="cluster"), nodes={"a": A, "b": B})
+AFTER = roster.without(BEFORE, B)
+DAMAGE: dict[str, Callable[[Path], object]] = {
+    "truncated": lambda path: path.write_bytes(path.read_bytes()[:40]),
+    "empty": lambda path: path.write_bytes(b""),
+    "zeroed": lambda path: path.write_bytes(bytes(path.stat().st_size)),
+    "not UTF-8": lambda path: path.write_bytes(path.read_bytes().replace(b"192", b"\xff")),
+    "missing": Path.unlink,
+}
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> Config:
+    return load({"state_dir": str(tmp_path)}, file=tmp_path / "none")
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+@pytest.mark.parametrize("name", ["nodes.json", "nodes.json.backup"])
+def test_damaged_file_is_restored(config: Config, name: str, damage: str, caplog: pytest.LogCaptureFixture) -> None:
+    roster.write(config, BEFORE)
+    roster.write(config, AFTER)
+    path = config.state_dir / name
+    good = path.read_bytes()
+    DAMAGE[damage](path)
+    assert roster.read(config) == AFTER
+    roster.repair(config)
+    assert path.read_bytes() == good
+    assert "restored" in caplog.text
+
+
+def test_main_file_is_not_written_unless_the_backup_was(config: Config) -> None:
+    roster.write(config, BEFORE)
+    config.nodes_backup_file.unlink()
+    config.nodes_backup_file.mkdir()
+    with pytest.raises(IsADirectoryError):
+        roster.write(config, AFTER)
+    assert roster.read(config) == BEFORE
+
+
+def test_two_damaged_files_trust_no_node(config: Config, caplog: pytest.LogCaptureFixture) -> None:
+    roster.write(config, AFTER)
+    for path in (config.nodes_file, config.nodes_backup_file):
+        DAMAGE["zeroed"](path)
+    roster.repair(config)
+    assert roster.read(config) == Roster()
+    assert "copy that file from another node" in caplog.text
+
+
+def test_new_node_has_nothing_to_repair(config: Config, caplog: pytest.LogCaptureFixture) -> None:
+    roster.repair(config)
+    assert (list(config.state_dir.iterdir()), caplog.text) == ([], "")

@@ -1,0 +1,53 @@
+"""Only a node's own key can announce its address, and a removed node is told nothing but that."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from hostd.config import Config, load
+from hostd.node import identity, nodekey
+from hostd.node.cluster import roster, roster_exchange
+from hostd.types import GreetingReply, Node, Roster
+from tests.discovery.members import DEADLINE_S, free_ports
+
+
+async def make_node(folder: Path, name: str, port: int, uuid: str = "") -> tuple[Config, Node]:
+    config = load({"state_dir": str(folder), "run_dir": "/run/x", "peer_port": str(port)}, file=folder / "none")
+    uuid = uuid or identity.new_id()
+    nodekey.create(config.node_pem, uuid)
+    return config, Node(id=name, uuid=uuid, address="127.0.0.1", certificate=await identity.ensure_key(config))
+
+
+async def test_greetings_are_authenticated_by_the_nodes_own_keys(tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    (a_config, a), (b_config, b), (c_config, c) = [await make_node(tmp_path / name, name, port) for name in "abc"]
+    forger_config, _ = await make_node(tmp_path / "forger", "b", port, b.uuid)
+    known = roster.without(Roster(nodes={"a": a, "b": b, "c": c}), c)
+    announced: list[Node] = []
+
+    async def on_greeting(node: Node) -> None:
+        announced.append(node)
+
+    async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
+        serving = group.create_task(roster_exchange.serve(a_config, lambda: known, on_greeting))
+        moved = roster.moved(b, "192.0.2.7")
+        while (reply := await roster_exchange.greet(b_config, moved, a)) is None:
+            await asyncio.sleep(0.01)
+        assert reply == GreetingReply(standing="member", roster=known)
+        assert await roster_exchange.greet(c_config, roster.moved(c, "192.0.2.8"), a) == GreetingReply(
+            standing="removed"
+        )
+        assert await roster_exchange.greet(forger_config, roster.moved(b, "192.0.2.9"), a) is None
+        assert await roster_exchange.greet(b_config, moved, c) is None, "a answers at c's address"
+        assert announced == [moved]
+        serving.cancel()
+
+
+def test_older_address_or_another_nodes_address_is_ignored() -> None:
+    old = Node(id="a", uuid="1", address="192.0.2.1")
+    current = Roster(nodes={"a": roster.moved(old, "192.0.2.2")})
+    assert roster.with_addresses(current, [old, replace(old, uuid="2", address_serial=9)]) == current
+    assert roster.with_addresses(Roster(nodes={"a": old}), current.nodes.values()) == current

@@ -1,0 +1,107 @@
+"""A real node sets conditions for a full disk, scarce memory and failing starts, and clears them by itself."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from hostd import config
+from hostd.node.checks import disk_condition, memory_condition
+from hostd.runtime.cgroup.tree import Memory
+from hostd.types import MIB, Condition
+from vagrant.lab.node import Node, sh, up_node, wait_until
+
+needs_root = pytest.mark.needs_root
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[Node]:
+    with up_node(has_discovery=False) as made:
+        yield made
+
+
+def condition(node: Node, kind: str) -> Condition | None:
+    found = node.caller().request("GET", "/conditions", into=list[Condition])
+    return next((each for each in found if each.kind == kind), None)
+
+
+@needs_root
+def test_disk_condition_covers_bytes_inodes_and_a_read_only_remount(tmp_path: Path) -> None:
+    settings = config.load({"host_id": "a"}, file=tmp_path / "none.toml")
+
+    def verdict(before: Condition | None = None) -> Condition | None:
+        return disk_condition(settings, os.statvfs(tmp_path), before)
+
+    sh("mount", "-t", "tmpfs", "-o", "size=10m,nr_inodes=100", "tmpfs", str(tmp_path))
+    try:
+        filler = tmp_path / "filler"
+        filler.write_bytes(bytes(9 * MIB))
+        assert (warning := verdict())
+        assert not warning.blocks_placement
+        filler.write_bytes(bytes(84 * MIB // 10))
+        assert (verdict(), verdict(warning) is None) == (None, False), "it does not flap at the threshold"
+        filler.write_bytes(bytes(10 * MIB))
+        assert (full := verdict())
+        assert (full.blocks_placement, "hostd drain a" in full.hint) == (True, True)
+        filler.unlink()
+        assert verdict(full) is None
+        for number in range(99):
+            (tmp_path / str(number)).touch()
+        assert (full := verdict())
+        assert (full.blocks_placement, "0 inodes free" in full.message) == (True, True)
+        sh("mount", "-o", "remount,ro", str(tmp_path))
+        assert (read_only := verdict())
+        assert "read-only" in read_only.message
+    finally:
+        sh("umount", str(tmp_path))
+
+
+def test_a_job_that_thrashes_within_its_own_limit_is_not_memory_pressure() -> None:
+    assert memory_condition("a", Memory(4096 * MIB, 2000 * MIB), 80, had_oom_kill=False, before=None) is None
+    assert memory_condition("a", Memory(4096 * MIB, 400 * MIB), 0, had_oom_kill=False, before=None) is None
+    assert memory_condition("a", Memory(4096 * MIB, 400 * MIB), 80, had_oom_kill=False, before=None)
+
+
+@needs_root
+def test_a_node_that_cannot_start_jobs_says_so_and_recovers_without_new_jobs(node: Node) -> None:
+    for number in range(3):
+        node.start(node.spec(f"typo{number}", "/no/such/program"))
+        assert node.wait_ended(f"typo{number}").status == "failed"
+    assert condition(node, "starts") is None
+    sh("chattr", "+i", str(node.state_dir / "jobs"))
+    try:
+        for number in range(2):
+            node.start(node.spec(f"good{number}", "/bin/true"))
+            assert node.wait_ended(f"good{number}").status == "failed"
+        assert wait_until("the condition is set", lambda: condition(node, "starts"), 30).blocks_placement
+        findings = json.loads(node.hostd("doctor", "--json").stdout)
+        assert ("starts", "testhost") in [(each["kind"], each["node"]) for each in findings]
+    finally:
+        sh("chattr", "-i", str(node.state_dir / "jobs"))
+    wait_until("the condition clears", lambda: not condition(node, "starts"), 30)
+    assert not [job for job in node.jobs() if job.spec.id.startswith("canary")]
+
+
+@needs_root
+def test_oom_kills_at_the_limit_of_all_jobs_are_memory_pressure(node: Node) -> None:
+    def run_hog(job_id: str) -> str:
+        node.start(node.spec(job_id, "/usr/bin/tail", "/dev/zero"))
+        return node.wait_ended(job_id).end_reason
+
+    assert run_hog("own-limit") == "oom"
+    is_v1 = node.status().cgroup_version == 1
+    parent = Path("/sys/fs/cgroup", "memory" if is_v1 else "", node.name)
+    limit = parent / ("memory.limit_in_bytes" if is_v1 else "memory.max")
+    limit.write_text(str(64 * MIB))
+    try:
+        assert json.loads(node.hostd("nodes", "--json").stdout)[0]["report"]["memory_bytes"] == 64 * MIB
+        assert condition(node, "memory") is None
+        assert run_hog("shared-limit") == "oom"
+        assert wait_until("the condition is set", lambda: condition(node, "memory"), 30).blocks_placement
+    finally:
+        limit.write_text("-1" if is_v1 else "max")
+    wait_until("the condition clears", lambda: not condition(node, "memory"), 40)

@@ -1,0 +1,52 @@
+"""Sending a volume as a tar: the volume is released when the receiver goes away."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from discovery.wire.http import server as serve
+from discovery.wire.http.server import Call, Endpoint
+from hostd.host import volumes
+from hostd.runtime.storage.volumes import Volumes
+
+
+@pytest.mark.parametrize("receiver", ["disconnects", "stalls"])
+async def test_volume_is_released_when_its_receiver_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, receiver: str
+) -> None:
+    monkeypatch.setattr(volumes, "MOVE_STALL_S", 1 if receiver == "stalls" else 600, raising=False)
+    store = Volumes(tmp_path)
+    store.open()
+    (store.ensure("data") / "file").write_bytes(os.urandom(1024**2) * 48)  # more than all buffers hold
+    sender = volumes.Volumes(cast(Any, SimpleNamespace(volumes=store)), cast(Any, None))
+    calls: asyncio.Queue[Call] = asyncio.Queue()
+    ended = asyncio.Event()
+
+    async def send(call: Call) -> object:
+        calls.put_nowait(call)
+        try:
+            return await sender.send(call, "data")
+        finally:
+            ended.set()
+
+    app = serve.application("t", "1", [Endpoint("GET", "/data", send, "", kind="bytes")])
+    async with serve.listen_tcp(app, "127.0.0.1", 0) as port, asyncio.timeout(30):
+        _, writer = await asyncio.open_connection("127.0.0.1", port)
+        try:
+            writer.write(b"GET /data?unused=1 HTTP/1.1\r\nHost: t\r\n\r\n")
+            transport = (await calls.get()).transport
+            while not (transport.get_write_buffer_size() or ended.is_set()):
+                await asyncio.sleep(0.02)
+            if receiver == "disconnects":
+                await asyncio.sleep(0.5)  # tar fills its pipe; no event shows that
+                writer.transport.abort()
+            await ended.wait()
+        finally:
+            writer.transport.abort()
+    store.rename("data", "free")

@@ -1,0 +1,472 @@
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import socket
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from ipaddress import IPv4Address
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from discovery.wire.errors import Unavailable
+from hostd.config import Config
+from hostd.errors import HostFull, PortTaken
+from hostd.runtime.network.manager import NetworkState, NetworkStep, remove_leftovers
+from hostd.types import Port
+from netns import nat_legacy, sysctls
+from netns.links import index_of
+from router.haproxy.ports import Ports
+from tests.netns import namespaces, topology
+
+pytestmark = pytest.mark.needs_root
+
+
+@pytest.fixture
+def outside() -> Iterator[topology.Outside]:
+    with topology.node() as outside:
+        yield outside
+
+
+@pytest.fixture
+def source(outside: topology.Outside) -> Iterator[topology.Source]:
+    source = topology.Source()
+    yield source
+    source.close()
+
+
+@pytest.fixture(params=["nft", "legacy"])
+def config(request: pytest.FixtureRequest, tmp_path: Path) -> Config:
+    if request.param == "legacy" and not nat_legacy.is_installed():
+        pytest.skip("needs python-iptables: pip install hostd[legacy]")
+    return topology.config(tmp_path, "testnet", nat_backend=request.param, netns_pool=2)
+
+
+def picture() -> dict[str, str]:
+    """Return all that a node could leave behind in the node's namespace."""
+    legacy = ""
+    for table in ("nat", "filter"):
+        saved = subprocess.run(["iptables-legacy", "-t", table, "-S"], capture_output=True, text=True, check=True)
+        legacy += saved.stdout
+    return {
+        "links": str([link["ifname"] for link in json.loads(topology.ip("-j", "link"))]),
+        "nft": subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True, check=True).stdout,
+        "legacy": legacy,
+        "forward": sysctls.read("ipv4/ip_forward") or "",
+        "reserved": sysctls.read("ipv4/ip_local_reserved_ports") or "",
+        "close_wait": sysctls.read("netfilter/nf_conntrack_tcp_timeout_close_wait") or "",
+        "bridge": sysctls.read("bridge/bridge-nf-call-iptables") or "",
+    }
+
+
+def step_of(config: Config, spawner: Any) -> NetworkStep:
+    """Open the step on namespaces that the lab makes."""
+    return NetworkStep(config, spawner)
+
+
+@pytest.fixture
+async def step(config: Config, source: topology.Source) -> AsyncIterator[NetworkStep]:
+    before = picture()
+    step = step_of(config, source)
+    await step.prepare()
+    await step.reconcile({})
+    yield step
+    await step.teardown()
+    assert picture() == before
+    assert source.held == {}
+
+
+async def test_a_job_is_reached_by_its_number_and_gone_after_undo(
+    step: NetworkStep, source: topology.Source, outside: topology.Outside
+) -> None:
+    state = await step.apply("web-1", (Port(), Port(is_public=True)), False)
+    assert state.numbers == (55000, 55001)
+    with topology.serve(55000, source.netns_of(state.netns_name)) as listener:
+        topology.connect(topology.NODE, 55000).close()
+        topology.connect(state.ip, 55000).close()
+        assert topology.peer_seen_by(listener) == topology.NODE
+    await step.undo("web-1")
+    await step.undo("web-1")
+    await step.undo("never-applied")
+    with pytest.raises(ConnectionRefusedError):
+        topology.connect(topology.NODE, 55000)
+
+
+async def test_jobs_that_listen_on_the_same_number_are_reached_by_their_own_and_by_members_only(
+    step: NetworkStep, source: topology.Source, outside: topology.Outside
+) -> None:
+    for id in ("web-1", "web-2"):
+        state = await step.apply(id, (Port(target=80),), False)
+        with topology.serve(80, source.netns_of(state.netns_name)) as listener:
+            topology.connect(topology.NODE, state.numbers[0]).close()
+            assert topology.peer_seen_by(listener) == topology.NODE
+            with pytest.raises(TimeoutError):
+                outside.connect(topology.NODE, state.numbers[0], topology.MEMBER, timeout_s=0.3)
+    for id in ("web-1", "web-2"):
+        await step.undo(id)
+
+
+async def test_ports_of_routes_come_and_go_beside_the_routers_own(step: NetworkStep) -> None:
+    async def opened() -> set[int]:
+        return {each.number for each in await step._opened[1].publications()}
+
+    await step.set_routed([2222, 3000, 3001])
+    await step.apply("router", (Port(number=2222, is_public=True),), True)
+    await step.reconcile({})
+    assert await opened() == {2222, 3000, 3001}
+    await step.set_routed([3001])
+    assert await opened() == {2222, 3001}
+    await step.undo("router")
+    assert await opened() == {3001}
+
+
+async def test_members_get_in(step: NetworkStep, source: topology.Source, outside: topology.Outside) -> None:
+    state = await step.apply("web-1", (Port(),), False)
+    with topology.serve(55000, source.netns_of(state.netns_name)):
+        with pytest.raises(TimeoutError):
+            outside.connect(topology.NODE, 55000, topology.MEMBER, timeout_s=0.3)
+        await step.set_members([IPv4Address(topology.MEMBER)])
+        outside.connect(topology.NODE, 55000, topology.MEMBER).close()
+
+
+async def test_a_number_that_a_job_or_a_process_holds_is_refused(step: NetworkStep) -> None:
+    await step.apply("router", (Port(number=80, is_public=True),), True)
+    with pytest.raises(PortTaken) as refused:
+        await step.apply("other", (Port(number=80),), False)
+    assert refused.value.detail == {"number": 80}
+    with topology.serve(8080), pytest.raises(PortTaken):
+        await step.apply("other", (Port(), Port(number=8080)), False)
+    state = await step.apply("other", (Port(), Port(number=8080)), False)
+    assert state.numbers == (55000, 8080)
+
+
+async def test_no_tcp_route_takes_a_port_that_leads_to_a_job(step: NetworkStep) -> None:
+    user = 65534  # the router gives its ports to HAProxy's
+    await step.apply("database", (Port(number=5432),), False)
+    with pytest.raises(OSError):
+        Ports("").open(5432, user)
+    await step.undo("database")
+    ports = Ports("")
+    ports.open(5432, user)
+    ports.keep(())
+
+
+async def test_an_automatic_number_goes_round_a_process_of_the_host(step: NetworkStep) -> None:
+    with topology.serve(55000):
+        assert (await step.apply("web-1", (Port(),), False)).numbers == (55001,)
+    await step.undo("web-1")
+    assert (await step.apply("web-2", (Port(),), False)).numbers == (55002,)
+
+
+async def test_a_job_on_the_hosts_network_gets_a_number_and_no_namespace(step: NetworkStep) -> None:
+    state = await step.apply("router", (Port(is_public=True),), True)
+    assert (state.netns_name, state.ip, state.numbers) == (None, topology.NODE, (55000,))
+
+
+async def test_the_pool_is_filled_in_the_background_and_used(step: NetworkStep, source: topology.Source) -> None:
+    async with asyncio.TaskGroup() as group:
+        running = group.create_task(step.run())
+        await topology.until(lambda: source.creations == 2)
+        ready = set(source.held)
+        state = await step.apply("web-1", (), False)
+        assert state.netns_name in ready
+        await topology.until(lambda: source.creations == 3)
+        running.cancel()
+
+
+async def test_what_joins_the_pool_during_a_comparison_stays_with_its_address(
+    step: NetworkStep, source: topology.Source, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listed = source.listing
+
+    async def list_and_fill() -> object:
+        answer = await listed()
+        await step._fill()
+        return answer
+
+    monkeypatch.setattr(source, "listing", list_and_fill)
+    await step.reconcile({})
+    assert step.ready == len(source.held) == 2
+    assert {ready.address for ready in step._pool} <= step._addresses._taken
+
+
+async def test_the_namespace_of_an_ended_job_goes_behind_its_end_and_frees_its_address_then(
+    step: NetworkStep, source: topology.Source
+) -> None:
+    async with asyncio.TaskGroup() as group:
+        running = group.create_task(step.run())
+        await topology.until(lambda: source.creations == 2)
+        state = await step.apply("web-1", (), False)
+        address = IPv4Address(state.ip)
+        await step.undo("web-1")
+        assert state.netns_name in source.held
+        assert address in step._addresses._taken
+        await topology.until(lambda: address not in step._addresses._taken)
+        assert state.netns_name not in source.held
+        running.cancel()
+
+
+async def test_a_restarted_node_takes_over_living_jobs_and_forgets_the_dead(
+    config: Config, step: NetworkStep, source: topology.Source
+) -> None:
+    living = await step.apply("living", (Port(),), False)
+    await step.apply("dead", (Port(),), False)
+    with topology.serve(55000, source.netns_of(living.netns_name)) as listener:
+        await step.close()
+        successor = step_of(config, source)
+        await successor.prepare()
+        await successor.reconcile({"living": living})
+        topology.connect(topology.NODE, 55000).close()
+        assert topology.peer_seen_by(listener) == topology.NODE
+    assert set(source.held) == {living.netns_name}
+    with pytest.raises(ConnectionRefusedError):
+        topology.connect(topology.NODE, 55001)
+    fresh = await successor.apply("fresh", (Port(),), False)
+    assert fresh.numbers == (55001,)
+    assert fresh.ip != living.ip
+    await successor.undo("living")
+    await successor.close()
+
+
+def run(command: str) -> None:
+    subprocess.run(command.split(), check=True)
+
+
+async def test_rules_that_vanish_come_back(config: Config, step: NetworkStep, source: topology.Source) -> None:
+    state = await step.apply("web-1", (Port(),), False)
+    if step.backend == "nft":
+        run("nft flush ruleset")
+    else:
+        run("iptables-legacy -w -t nat -F")
+    sysctls.write("ipv4/ip_forward", "0")
+    await step.prepare()
+    with topology.serve(55000, source.netns_of(state.netns_name)):
+        topology.connect(topology.NODE, 55000).close()
+    assert step.sysctls()["ipv4.ip_forward"] == "1"
+
+
+async def test_a_reloaded_firewall_stops_neither_a_start_nor_an_end(step: NetworkStep, source: topology.Source) -> None:
+    if step.backend != "nft":
+        pytest.skip("flushed legacy chains raise no error; they are put back by comparing, once a minute")
+
+    def reload() -> None:
+        run("nft flush ruleset")
+
+    reload()
+    state = await step.apply("web-1", (Port(),), False)
+    with topology.serve(55000, source.netns_of(state.netns_name)):
+        topology.connect(topology.NODE, 55000).close()
+    reload()
+    await step.set_members([IPv4Address("192.0.2.77")])
+    reload()
+    await step.undo("web-1")
+
+
+async def test_leftovers_of_a_killed_node_are_removed_by_name(
+    config: Config, source: topology.Source, outside: topology.Outside
+) -> None:
+    before = picture()
+    killed = step_of(config, source)
+    await killed.prepare()
+    await killed.apply("web-1", (Port(is_public=True),), False)
+    await killed.close()
+    await remove_leftovers(config)
+    assert picture() == before
+    await remove_leftovers(config)
+
+
+async def test_a_full_subnet_is_said_and_freed_again(
+    config: Config, source: topology.Source, outside: topology.Outside
+) -> None:
+    small = step_of(msgspec.structs.replace(config, subnet="100.100.0.0/30"), source)
+    await small.prepare()
+    await small.apply("only", (Port(),), False)
+    with pytest.raises(HostFull):
+        await small.apply("second", (Port(),), False)
+    await small.undo("only")
+    assert (await small.apply("second", (Port(),), False)).numbers == (55002,)
+    await small.undo("second")
+    await small.teardown()
+
+
+async def test_before_prepare_everything_says_not_yet(config: Config, source: topology.Source) -> None:
+    with pytest.raises(Unavailable):
+        await step_of(config, source).apply("early", (), False)
+
+
+async def test_a_udp_client_that_keeps_sending_is_led_to_the_successor(
+    step: NetworkStep, source: topology.Source, outside: topology.Outside
+) -> None:
+    port = Port(number=5353, protocol="udp", is_public=True)
+    with namespaces.inside(outside.netns_fd):
+        client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    with client:
+        for job_id in ("first", "second"):
+            client.sendto(b"to nobody yet", (topology.NODE, 5353))
+            state = await step.apply(job_id, (port,), False)
+            with topology.serve(5353, source.netns_of(state.netns_name), is_udp=True) as listener:
+                listener.settimeout(0.2)
+
+                def heard(listener: socket.socket = listener, sent: bytes = job_id.encode()) -> bool:
+                    client.sendto(sent, (topology.NODE, 5353))  # the bridge takes a moment to see that its port is up
+                    with contextlib.suppress(TimeoutError):
+                        return listener.recv(20) == sent
+                    return False
+
+                await topology.until(heard)
+            await step.undo(job_id)
+
+
+async def test_jobs_are_led_round_the_bridge_filter_whatever_the_machine_had_set(
+    config: Config, source: topology.Source, outside: topology.Outside
+) -> None:
+    if sysctls.read("bridge/bridge-nf-call-iptables") is None:
+        pytest.skip("needs br_netfilter")
+    sysctls.write("bridge/bridge-nf-call-iptables", "1")
+    step = step_of(config, source)
+    await step.prepare()
+    one, two = await step.apply("one", (Port(),), False), await step.apply("two", (Port(),), False)
+    with topology.serve(55000, source.netns_of(one.netns_name)):
+        for caller in (one, two):
+            topology.connect(topology.NODE, 55000, source.netns_of(caller.netns_name)).close()
+    await step.teardown()
+    assert sysctls.read("bridge/bridge-nf-call-iptables") == "1"
+
+
+async def test_a_state_survives_its_way_through_json(step: NetworkStep) -> None:
+    state = await step.apply("web-1", (Port(service="web"),), False)
+    assert msgspec.json.decode(msgspec.json.encode(state), type=NetworkState) == state
+    assert index_of(state.netns_name or "") > 0
+
+
+async def test_a_shared_port_is_handed_over_without_a_moment_closed(step: NetworkStep) -> None:
+    port = (Port(number=8080, is_public=True, is_shared=True),)
+    await step.apply("old", port, True)
+    with socket.create_server(("0.0.0.0", 8080), reuse_port=True):
+        await step.apply("new", port, True)
+        with pytest.raises(PortTaken):
+            await step.apply("other", (Port(number=8080),), True)
+        assert await published(step, 8080) >= {"new"}
+        await step.undo("old")
+        assert await published(step, 8080) == {"new"}
+        await step.apply("failing", port, True)
+        await step.undo("failing")
+        assert await published(step, 8080) == {"new"}
+    await step.undo("new")
+    assert await published(step, 8080) == set()
+
+
+async def published(step: NetworkStep, number: int) -> set[str]:
+    assert step._nat is not None
+    return {p.job_id for p in await step._nat.publications() if p.number == number}
+
+
+async def test_a_job_with_port_ranges_gets_no_port_outside_them(step: NetworkStep) -> None:
+    ports = (Port(ranges=((57008, 57009), (57016, 57016))),)
+    assert (await step.apply("first", ports, False)).numbers == (57008,)
+    await step.undo("first")
+    taken = [(await step.apply(f"web-{index}", ports, False)).numbers for index in range(3)]
+    assert taken == [(57009,), (57016,), (57008,)]
+    with pytest.raises(HostFull):
+        await step.apply("one-too-many", ports, False)
+    assert (await step.apply("without-ranges", (Port(),), False)).numbers == (55000,)
+
+
+@contextlib.contextmanager
+def attached_network(device: str, prefix: str) -> Iterator[int]:
+    """Attach a namespace at PREFIX.2 to the node's new veth `device` at PREFIX.1, and yield its fd."""
+    fds = namespaces.create()
+    try:
+        topology.ip(
+            "link", "add", device, "type", "veth", "peer", "eth0", "netns", f"/proc/{os.getpid()}/fd/{fds.netns_fd}"
+        )
+        topology.ip("addr", "add", f"{prefix}.1/24", "dev", device)
+        topology.ip("link", "set", device, "up")
+        with namespaces.inside(fds.netns_fd):
+            topology.ip("addr", "add", f"{prefix}.2/24", "dev", "eth0")
+            topology.ip("link", "set", "eth0", "up")
+            topology.ip("route", "add", "default", "via", f"{prefix}.1")
+        yield fds.netns_fd
+        topology.ip("link", "del", device)
+    finally:
+        for fd in fds:
+            os.close(fd)
+
+
+@pytest.fixture
+def private(outside: topology.Outside) -> Iterator[int]:
+    """A network behind the node, with a machine at 10.7.0.2. The outside routes to it through the node."""
+    with namespaces.inside(outside.netns_fd):
+        topology.ip("route", "add", "default", "via", topology.NODE)
+    with attached_network("private0", "10.7.0") as netns_fd:
+        yield netns_fd
+
+
+@pytest.mark.parametrize("was_router", [False, True])
+async def test_a_node_routes_for_its_neighbours_only_if_it_did_before(
+    config: Config, source: topology.Source, outside: topology.Outside, private: int, was_router: bool
+) -> None:
+    sysctls.write("ipv4/ip_forward", str(int(was_router)))
+    with topology.serve(7000, private):
+        for _ in range(2):  # a restarted hostd finds forwarding turned on
+            step = step_of(config, source)
+            await step.prepare()
+            await step.close()
+            with contextlib.nullcontext() if was_router else pytest.raises(TimeoutError):
+                outside.connect("10.7.0.2", 7000, topology.STRANGER, timeout_s=0.5).close()
+
+
+async def test_containers_of_other_software_keep_their_egress_and_published_ports(
+    private: int, step: NetworkStep, outside: topology.Outside
+) -> None:
+    run("nft add table ip other")
+    run("nft add chain ip other pre { type nat hook prerouting priority dstnat ; }")
+    run("nft add rule ip other pre tcp dport 8080 dnat to 10.7.0.2:7000")
+    with topology.serve(7000, private), topology.serve(7000, outside.netns_fd):
+        topology.connect(topology.STRANGER, 7000, private).close()
+        outside.connect(topology.NODE, 8080, topology.STRANGER).close()
+    run("nft delete table ip other")
+
+
+async def test_a_network_card_that_is_added_later_is_not_routed_from(
+    private: int, step: NetworkStep, outside: topology.Outside
+) -> None:
+    with attached_network("wire0", "10.8.0") as neighbour, topology.serve(7000, private):
+        topology.ip("addr", "flush", "dev", "wire0")
+        topology.ip("link", "add", "card0", "up", "link", "wire0", "type", "macvlan")  # stands for a second card
+        topology.ip("addr", "add", "10.8.0.1/24", "dev", "card0")
+        sysctls.write("ipv4/conf/wire0/arp_ignore", "1")
+        topology.connect("10.7.0.2", 7000, neighbour).close()
+        await step.prepare()
+        with pytest.raises(TimeoutError):
+            topology.connect("10.7.0.2", 7000, neighbour, timeout_s=0.5)
+
+
+async def test_blocked_networks_are_closed_to_jobs_except_for_members(
+    config: Config, source: topology.Source, outside: topology.Outside
+) -> None:
+    step = step_of(msgspec.structs.replace(config, blocked_networks="192.0.2.0/24,192.0.0.0/16"), source)
+    await step.prepare()
+    await step.set_members([IPv4Address(topology.MEMBER)])
+    job = source.netns_of((await step.apply("web-1", (Port(is_public=True),), False)).netns_name)
+    with topology.serve(7000, outside.netns_fd), topology.serve(55000, job):
+        topology.connect(topology.MEMBER, 7000, job).close()
+        topology.connect(topology.NODE, 55000, job).close()
+        outside.connect(topology.NODE, 55000, topology.STRANGER).close()
+        topology.connect(topology.STRANGER, 7000).close()
+        with pytest.raises(ConnectionRefusedError):
+            topology.connect(topology.STRANGER, 7000, job)
+    await step.teardown()
+
+
+async def test_the_host_never_connects_from_the_source_ports_of_jobs(
+    step: NetworkStep, outside: topology.Outside
+) -> None:
+    sysctls.write("ipv4/ip_local_port_range", "16384 32799")
+    with topology.serve(7000, outside.netns_fd), topology.connect(topology.MEMBER, 7000) as connection:
+        assert connection.getsockname()[1] >= 32768

@@ -1,0 +1,37 @@
+"""The last look before a program runs: is its directory one of the job's?"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from hostd.runtime.spawner import child
+from hostd.runtime.spawner.syscall_program import Table, failure, told
+from tests.hostd.runtime.walking import walk
+
+pytestmark = pytest.mark.needs_root
+
+
+@pytest.mark.parametrize(("place", "is_inside"), [("root", True), ("root/app", True), ("", False), ("other", False)])
+def test_a_directory_that_is_not_below_the_root_is_refused(tmp_path: Path, place: str, *, is_inside: bool) -> None:
+    for name in ("root/app", "other"):
+        (tmp_path / name).mkdir(parents=True)
+    table = Table()
+    child._check_is_inside(table, "/proc/self/fd/7")
+    table.call("exit_group", 0)
+    fd = table.write()
+    if (pid := os.fork()) == 0:
+        try:
+            os.chdir(tmp_path / place)
+            os.chroot(tmp_path / "root")
+            walk(fd)
+        finally:
+            os._exit(99)
+    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == (0 if is_inside else 127)
+    failed = failure(fd, table.notes)
+    os.close(fd)
+    assert (failed is None) == is_inside
+    if failed is not None:
+        assert told(*failed)["message"] == 'working directory "/proc/self/fd/7" leads out of the job'

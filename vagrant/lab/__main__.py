@@ -1,0 +1,109 @@
+"""Machines on this one, and a hand at their switches and cables: `python -m vagrant.lab COMMAND`. Needs root."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+
+from discovery.types import StoreStatus
+from discovery.wire.errors import ServiceError
+from hostd.cli.output import print_table
+from hostd.types import HostStatus
+from vagrant.lab.cluster import Lab
+from vagrant.lab.machine import Machine, cut_power
+
+COMMANDS = """
+  up N                    have N machines, with hostd on each
+  status                  which are on, and what hostd and the store say there
+  shell A [COMMAND...]    a shell on machine a, or one command
+  kill A                  kill -9 of hostd; it comes back by itself
+  power-off A...|all      cut the power: everything dies at once, the disks stay
+  power-on A...|all       boot again
+  cut A B                 drop all packets between two machines; with `one-way` only those from a to b
+  cut-store A             drop only the store's packets to and from a machine
+  freeze A, thaw A        stop and resume every process of a machine
+  fill-disk A, free-disk A
+  clock A SECONDS         shift a machine's wall clock; 0 corrects it (the first use reboots the machine)
+  change-address A        reboot with another IP address
+  rebuild A               replace a machine with a fresh one of the same name
+  heal                    let all packets pass again
+  down                    leave nothing
+"""
+
+
+def bring_up(lab: Lab, count: int) -> None:
+    """Have a cluster of so many machines, made as a user would; those that are there stay, and are powered on."""
+    if not lab.folder.exists():
+        lab.open()
+    for machine in lab.machines():
+        if not machine.pid:
+            machine.power_on()
+    while len(lab.machines()) < count:
+        lab.add_node()
+
+
+def show_status(lab: Lab) -> None:
+    print_table(("MACHINE", "ADDRESS", "HOSTD", "STORE"), [_row(machine) for machine in lab.machines()])
+
+
+def _row(machine: Machine) -> tuple[str, str, str, str]:
+    said = ["off", "-"]
+    if machine.pid:
+        said = ["not there", "not there"]
+        try:
+            said[0] = f"{machine.ask('api/hostd.sock', '/status', HostStatus).jobs_running} jobs"
+            store = machine.ask("discovery/discovery.sock", "/status", StoreStatus)
+            said[1] = f"{store.role}, revision {store.revision}, leader {store.leader_id or 'unknown'}"
+        except ServiceError:
+            pass
+    return machine.name, machine.address, said[0], said[1]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m vagrant.lab", description=COMMANDS, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("command")
+    parser.add_argument("words", nargs=argparse.REMAINDER)
+    arguments = parser.parse_args()
+    lab, words = Lab(), arguments.words
+    named = lab.machines() if words == ["all"] else None
+    match arguments.command, words:
+        case "up", [count]:
+            bring_up(lab, int(count))
+            show_status(lab)
+        case "status", []:
+            show_status(lab)
+        case "shell", [name, *command]:
+            return lab[name].shell(*command)
+        case "kill", [name]:
+            return lab[name].shell("sh", "-c", "kill -9 $(cat /run/hostd/hostd.pid)")
+        case "power-off", [_, *_]:
+            cut_power(named or [lab[name] for name in words])
+        case "power-on", [_, *_]:
+            for machine in named or [lab[name] for name in words]:
+                if not machine.pid:
+                    machine.power_on()
+        case "cut", [sender, receiver]:
+            lab.cut(sender, receiver)
+        case "cut", [sender, receiver, "one-way"]:
+            lab.cut(sender, receiver, is_one_way=True)
+        case "cut-store", [name]:
+            lab.cut_store(name)
+        case (("freeze" | "thaw" | "fill-disk" | "free-disk" | "change-address") as fault, [name]):
+            getattr(lab[name], fault.replace("-", "_"))()
+        case "clock", [name, offset_s]:
+            lab[name].set_clock_offset(int(offset_s))
+        case "rebuild", [name]:
+            lab.rebuild(name)
+        case "heal", []:
+            lab.heal()
+        case "down", []:
+            lab.close()
+        case _:
+            parser.error("see --help")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,224 @@
+"""One machine of a lab: its own files, network, processes and host name, in a set of namespaces on this machine.
+
+On it the user's commands run unchanged: `make up`, `hostd`, `flynn`, `git push`, the line that joins a cluster. What it
+writes goes to a disk of its own, on top of our files. When its power is cut, that loses what was not synced.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import signal
+import struct
+import subprocess
+import uuid
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TypeVar
+
+from discovery.wire.http.sync_client import BlockingCaller
+from vagrant.lab.sandbox import ROOT, Done, cgroups, sh, wait_until, way_to_packages
+
+BOOT = Path(__file__).with_name("boot.sh")
+CLOCK_SOURCE = Path(__file__).with_name("clock_offset.c")
+CLOCK_LIBRARY, CLOCK_OFFSET = "etc/lab-clock-offset.so", "etc/lab-clock-offset"
+FILLER = "/var/lib/hostd/lab-filler"
+NAMES = "abcdefghi"
+EXT4_IOC_SHUTDOWN, WITHOUT_FLUSH = 0x8004587D, struct.pack("I", 2)
+T = TypeVar("T")
+NAMESPACES = ("--mount", "--uts", "--ipc", "--pid")
+
+
+@dataclass(frozen=True)
+class Machine:
+    """A machine, on or off. `folder` has its disk, which is what stays when the power is cut."""
+
+    name: str
+    folder: Path
+    lab_number: int
+    switch: str
+
+    @property
+    def link(self) -> str:
+        """Return the name of its port at the switch, of its network namespace and of its cgroups."""
+        return f"hte{self.lab_number}{self.name}"
+
+    @property
+    def address(self) -> str:
+        return f"198.18.{self.lab_number}.{11 + NAMES.index(self.name) + 10 * (self._address_changes % 24)}"
+
+    @property
+    def _address_changes(self) -> int:
+        file = self.folder / "address_changes"
+        return file.stat().st_size if file.exists() else 0
+
+    @property
+    def root(self) -> Path:
+        """Return the machine's root directory as seen from outside, while it is on."""
+        return Path(f"/proc/{self.pid}/root")
+
+    def make(self, begin: Path) -> None:
+        """Make its disk, empty; what `begin` has is below it."""
+        self.folder.mkdir()
+        link_or_copy = 'cp --link "$1" "$2" 2>/dev/null || cp "$1" "$2"'  # either way it stays as it is now
+        sh("sh", "-c", link_or_copy, "sh", str(begin), str(self.folder / "begin.img"), timeout_s=300)
+        sh("truncate", "-s", "32G", str(self.folder / "disk.img"))
+        sh("mkfs.ext4", "-q", "-J", "size=64", str(self.folder / "disk.img"))
+
+    def power_on(self) -> None:
+        """Boot it. As on any machine hostd comes up by itself, unless it was taken down."""
+        cut_power([self])  # in case that it has died by itself
+        mac = f"02:00:c6:12:{self.lab_number:02x}:{NAMES.index(self.name):02x}"  # the others may remember it
+        for command in (
+            f"netns add {self.link}",
+            f"-n {self.switch} link add {self.link} type veth peer name eth0 netns {self.link}",
+            f"-n {self.switch} link set {self.link} master bridge up",
+            f"-n {self.link} link set lo up",
+            f"-n {self.link} link set eth0 address {mac} up",
+            f"-n {self.link} addr add {self.address}/24 dev eth0",
+            f"-n {self.link} route add default via 198.18.{self.lab_number}.1",
+        ):
+            sh("ip", *command.split())
+        (self.folder / "boot_id").write_text(f"{uuid.uuid4()}\n")
+        (self.folder / "pid").write_text("")
+        outside = ("setsid", "--fork", "nsenter", f"--net=/run/netns/{self.link}", "unshare", *NAMESPACES, "--fork")
+        with (self.folder / "console.log").open("ab") as console:
+            subprocess.run(
+                [*outside, "sh", BOOT, self.folder, self.name, self.link, ROOT],
+                stdin=subprocess.DEVNULL, stdout=console, stderr=console, env=self.environment(), check=True,
+            )  # fmt: skip
+        wait_until(f"{self.name} boots; see {self.folder}/console.log", lambda: self.pid)
+
+    @property
+    def pid(self) -> int:
+        """Return the number of its first process; 0 when it is off."""
+        try:
+            pid = int((self.folder / "pid").read_text() or 0)
+            return pid if pid and Path(f"/proc/{pid}/ns/net").samefile(f"/run/netns/{self.link}") else 0
+        except OSError:
+            return 0
+
+    def change_address(self) -> None:
+        """Cut the power and boot with another IP address."""
+        cut_power([self])
+        with (self.folder / "address_changes").open("a") as file:
+            file.write(".")
+        self.power_on()
+
+    def freeze(self) -> None:
+        """Stop every process with SIGSTOP. The kernel still accepts TCP connections."""
+        self.run("sh", "-c", "kill -STOP -1")  # -1 reaches only the machine's PID namespace
+
+    def thaw(self) -> None:
+        """Resume after `freeze`."""
+        self.run("sh", "-c", "kill -CONT -1")
+        prefix = f"nsenter\0--target={self.pid}\0".encode()
+        for process in Path("/proc").glob("[0-9]*"):  # nsenter stops itself when its child is stopped
+            with suppress(OSError):
+                if (process / "cmdline").read_bytes().startswith(prefix):
+                    os.kill(int(process.name), signal.SIGCONT)
+
+    def fill_disk(self) -> None:
+        """Allocate every free block. The disk image is sparse, so this takes no space outside the machine."""
+        self.try_run("fallocate", "--length", "32G", FILLER)
+        self.try_run("dd", "if=/dev/zero", f"of={FILLER}-rest", "bs=4k", "count=16384", "conv=fsync")
+        assert shutil.disk_usage(self.root / "var/lib/hostd").free == 0
+
+    def free_disk(self) -> None:
+        """Undo `fill_disk`."""
+        self.run("sh", "-c", f"rm -f {FILLER} {FILLER}-rest; sync -f /var/lib/hostd")
+
+    def install_clock(self) -> bool:
+        """Make the wall clock of the daemons and the platform's jobs adjustable; return whether that took a reboot."""
+        if not (missing := [root for root in self._clock_roots() if not (root / CLOCK_OFFSET).exists()]):
+            return False
+        for root in missing:
+            (root / "etc").mkdir(exist_ok=True)
+            sh("gcc", "-O2", "-Wall", "-shared", "-fPIC", "-o", str(root / CLOCK_LIBRARY), str(CLOCK_SOURCE))
+            (root / CLOCK_OFFSET).write_bytes(struct.pack("q", 0))
+            (root / "etc/ld.so.preload").write_text(f"/{CLOCK_LIBRARY}\n")
+        self.run("sync", "-f", "/var/lib/hostd")
+        self.power_on()
+        return True
+
+    def set_clock_offset(self, offset_s: int) -> None:
+        """Shift the machine's wall clock; 0 corrects it. The offset survives a reboot. Calls `install_clock`."""
+        self.install_clock()
+        for root in self._clock_roots():
+            with (root / CLOCK_OFFSET).open("r+b", buffering=0) as file:  # in place: processes have it mapped
+                file.write(struct.pack("q", offset_s))
+                os.fsync(file.fileno())
+
+    def _clock_roots(self) -> list[Path]:
+        """Return the machine's root, and the unpacked image layers that hold the platform's code."""
+        layers = (ready.with_suffix("") for ready in self.root.glob("var/lib/hostd/layers/*.ready"))
+        return [self.root, *(layer for layer in layers if (layer / "opt/hostd/code").exists())]
+
+    def is_dead(self) -> bool:
+        """Tell whether nothing of it uses its disk any more."""
+        return not sh("losetup", "--associated", str(self.folder / "disk.img"))
+
+    @staticmethod
+    def environment() -> dict[str, str]:
+        return {
+            "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+            "HOME": "/root",
+            "LANG": "C.UTF-8",
+            "TERM": os.environ.get("TERM", "xterm"),
+            **way_to_packages(),
+        }
+
+    def shell(self, *words: str) -> int:
+        """Run a command, or a shell, on this terminal; it begins in this checkout, which every machine sees."""
+        command = self.command(*(words or ("bash",)), cwd=str(ROOT))
+        return subprocess.run(command, env=self.environment(), check=False).returncode
+
+    def command(self, *words: str, cwd: str = "/root") -> list[str]:
+        """Return what runs a command on the machine, with `environment`."""
+        assert self.pid, f"{self.name} is off"
+        return ["nsenter", f"--target={self.pid}", "--net", *NAMESPACES, f"--wdns={cwd}", "--", *words]
+
+    def try_run(self, *words: str, cwd: str = "/root", stdin: str = "", timeout_s: float = 600.0) -> Done:
+        run = subprocess.run(
+            self.command(*words, cwd=cwd),
+            capture_output=True, text=True, input=stdin, timeout=timeout_s, env=self.environment(),
+        )  # fmt: skip
+        return Done(run.returncode, run.stdout, run.stderr)
+
+    def run(self, *words: str, cwd: str = "/root", stdin: str = "", timeout_s: float = 600.0) -> str:
+        """Run a command that has to succeed; return what it printed."""
+        done = self.try_run(*words, cwd=cwd, stdin=stdin, timeout_s=timeout_s)
+        assert done.status == 0, f"{self.name}: {' '.join(words)}: {done.status}\n{done.text}"
+        return done.out
+
+    def ask(self, socket: str, path: str, into: type[T], body: object = None) -> T:
+        """Ask a daemon of the machine, by its socket in `/var/lib/hostd/run`; a body makes it a POST.
+
+        Raises `ServiceError`.
+        """
+        url = f"unix:///proc/{self.pid}/root/var/lib/hostd/run/{socket}"
+        return BlockingCaller(url, timeout_s=5.0).request("POST" if body else "GET", path, into=into, body=body)
+
+
+def cut_power(machines: Iterable[Machine]) -> None:
+    """Have every process of these machines die at the same instant, and their disks lose what was not synced."""
+    machines = list(machines)
+    running = {machine: machine.pid for machine in machines if machine.pid}
+    disks = [os.open(f"/proc/{pid}/root/var/lib/hostd", os.O_RDONLY) for pid in running.values()]
+    for machine in running:  # at once, or the kernel would still close its connections
+        sh("ip", "-n", machine.switch, "link", "set", machine.link, "down")
+    for pid in running.values():
+        os.kill(pid, signal.SIGKILL)
+    for disk in disks:
+        fcntl.ioctl(disk, EXT4_IOC_SHUTDOWN, WITHOUT_FLUSH)
+        os.close(disk)
+    for machine in machines:
+        wait_until(f"{machine.name} is dead", machine.is_dead)
+        sh("ip", "-n", machine.switch, "link", "del", machine.link, check=False)
+        sh("ip", "netns", "del", machine.link, check=False)
+        for path in reversed(cgroups()):  # the deepest first
+            if machine.link in path.parts:
+                path.rmdir()
