@@ -21,7 +21,8 @@ from bench.job_start_spawner import PER_ROUND, Crun
 from bench.measure import Row, interleave, row
 from hostd.client import HostClient
 from hostd.types import JobEvent, JobSpec, Layer, Resources
-from vagrant.lab.node import Node, node, wait_until
+from vagrant.lab.node import Node, node
+from vagrant.lab.timeouts import wait_until
 
 LIMITS = Resources(memory_bytes=256 * 2**20, cpu_millis=500, pids_max=100)
 

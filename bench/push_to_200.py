@@ -18,7 +18,8 @@ from pathlib import Path
 
 from bench.idle import platform
 from bench.measure import Row, interleave, row
-from vagrant.lab.sandbox import Lab, sh, wait_until
+from vagrant.lab.sandbox import Lab, sh
+from vagrant.lab.timeouts import wait_until
 
 APP = "bench"
 SSHD = "/usr/sbin/sshd"

@@ -15,7 +15,8 @@ import pytest
 
 from controller.admin.bootstrap.command import MANIFEST
 from hostd.types import Job
-from vagrant.lab.node import Node, node, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.node import Node, node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
 

@@ -21,7 +21,8 @@ import msgspec
 
 from tests.e2e.conftest import commit, new_app, ssh_setup
 from tests.e2e.test_walkthrough import Client
-from vagrant.lab.sandbox import ROOT, Lab, make_lab, sh, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.sandbox import ROOT, Lab, make_lab, sh
 
 APPS = ROOT / "tests" / "apps"
 TRIED = ROOT / "docs" / "apps-tried.md"

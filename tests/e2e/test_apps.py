@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.e2e.apps import read_apps, tried
-from vagrant.lab.sandbox import Lab, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.sandbox import Lab
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 

@@ -22,7 +22,8 @@ import pytest
 
 from tests.e2e.conftest import commit
 from tests.e2e.test_walkthrough import Client, kill_inside, pids_named
-from vagrant.lab.sandbox import ROOT, Done, Lab, cgroups, make_lab, sh, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.sandbox import ROOT, Done, Lab, cgroups, make_lab, sh
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 DOMAIN = "faulty.flynn.test"

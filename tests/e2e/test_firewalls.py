@@ -10,7 +10,8 @@ import pytest
 
 from tests.e2e.test_faults import DOMAIN, Faulty
 from tests.netns import firewalls
-from vagrant.lab.sandbox import Lab, sh, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.sandbox import Lab, sh
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 

@@ -16,7 +16,8 @@ from tests.e2e.apps import tried
 from tests.e2e.conftest import commit
 from tests.e2e.test_faults import DOMAIN, Faulty, jobs, label
 from tests.e2e.test_walkthrough import Client
-from vagrant.lab.sandbox import Lab, sh, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.sandbox import Lab, sh
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 

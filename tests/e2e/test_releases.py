@@ -9,7 +9,8 @@ import pytest
 from tests.e2e.conftest import commit
 from tests.e2e.test_faults import DOMAIN, Faulty
 from tests.e2e.test_walkthrough import Client
-from vagrant.lab.sandbox import Lab, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.sandbox import Lab
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 

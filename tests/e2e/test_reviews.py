@@ -6,7 +6,8 @@ import pytest
 
 from tests.e2e.apps import tried
 from tests.e2e.conftest import commit
-from vagrant.lab.sandbox import Lab, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.sandbox import Lab
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.usefixtures("registered_key")]
 REVIEW = "static-review-fix-title"

@@ -20,7 +20,8 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.conftest import Node, commit, new_app
-from vagrant.lab.sandbox import ROOT, Lab, machine, rules, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.sandbox import ROOT, Lab, machine, rules
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 EXAMPLES = ROOT / "examples"

@@ -29,7 +29,8 @@ from pathlib import Path
 
 from discovery.wire.errors import ServiceError
 from hostd.types import ENDED, Job, JobSpec, LogLine, Port, Resources, VolumeMount
-from vagrant.lab.node import DEADLINE_S, Node, node, sh, snapshot, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.node import DEADLINE_S, Node, node, sh, snapshot
 
 JOBS_PER_ROUND = 3
 LONGEST_KILL_S = 0.7

@@ -10,7 +10,8 @@ import pytest
 
 from discovery.types import Instance, StoreStatus
 from discovery.wire.http.sync_client import BlockingCaller
-from vagrant.lab.node import Node, sh, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.node import Node, sh
 from vagrant.lab.node import node as new_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]

@@ -19,8 +19,8 @@ import pytest
 
 from tests.rootfs.ociimages import Files, layout, manifest, write
 from tests.rootfs.tars import device, file, folder, link, tar_of
+from tests.support.waiting import SLOWNESS
 from vagrant.lab.node import Node, node, sh
-from vagrant.lab.timeouts import SLOWNESS
 
 MISSING = [tool for tool in ("podman", "runc", "buildah", "umoci", "skopeo") if shutil.which(tool) is None]
 pytestmark = [

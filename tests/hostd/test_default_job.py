@@ -13,7 +13,8 @@ import pytest
 
 from hostd.types import Port
 from tests.netns import namespaces
-from vagrant.lab.node import Node, sh, snapshot, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.node import Node, sh, snapshot
 from vagrant.lab.node import node as new_node
 
 pytestmark = [

@@ -16,7 +16,8 @@ from hostd.types import ENDED, Job, JobSpec, Port, VolumeMount
 from tests.hostd import faulty_daemon
 from tests.hostd.faulty_daemon import LAUNCH_POINTS, STOP_POINTS, UNDO_POINTS
 from tests.hostd.rounds import Rounds
-from vagrant.lab.node import node, snapshot, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.node import node, snapshot
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 VICTIMS = ("hostd", "spawner", "both")

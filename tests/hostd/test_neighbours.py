@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from hostd.types import MIB, Job, LogLine, Port, Resources
+from tests.support.waiting import SLOWNESS, wait_until
 from vagrant.lab import neighbours
-from vagrant.lab.node import Node, up_node, wait_until
-from vagrant.lab.timeouts import SLOWNESS
+from vagrant.lab.node import Node, up_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 

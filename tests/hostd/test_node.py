@@ -25,9 +25,9 @@ from hostd.jobs.drain import connections
 from hostd.jobs.store import Record
 from hostd.types import HealthCheck, Job, Layer, Port, VolumeMount
 from tests.hostd.runtime.isolation import HAS_EXIT_INFO
-from vagrant.lab.node import Node, sh, snapshot, up_node, wait_until
+from tests.support.waiting import SLOWNESS, wait_until
+from vagrant.lab.node import Node, sh, snapshot, up_node
 from vagrant.lab.node import node as new_node
-from vagrant.lab.timeouts import SLOWNESS
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
@@ -438,7 +438,7 @@ def test_jobs_outlive_a_killed_hostd_and_nothing_is_lost(node: Node) -> None:
     wait_until("they run", lambda: running(node, "counter") and running(node, "brief"))
     old_status = node.status()
     node.kill_daemon()
-    wait_until("it ended while hostd was away", lambda: not alive(node_child(node, "brief")), patience_s=10)
+    wait_until("it ended while hostd was away", lambda: not alive(node_child(node, "brief")), timeout_s=10)
     assert node.curl(f"http://{node.host_ip}:{job.ports[0]}/").strip() == "survivor"
     node.up()
     assert node.job("survivor").pid == job.pid

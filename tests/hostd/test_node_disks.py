@@ -18,7 +18,8 @@ from hostd.errors import HostFull
 from hostd.types import MIB, Resources, SignalRequest, VolumeMount
 from tests.hostd.disk import fill
 from tests.hostd.runtime.storage.test_temp_disks import loops_of
-from vagrant.lab.node import Node, sh, snapshot, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.node import Node, sh, snapshot
 from vagrant.lab.node import node as a_node
 
 pytestmark = pytest.mark.needs_root

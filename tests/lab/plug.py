@@ -42,9 +42,10 @@ from tests.discovery.crash.linearizable import check
 from tests.discovery.etcd.cluster import EtcdCluster, etcd_cluster
 from tests.lab.observers import Witness
 from tests.lab.test_etcd import set_store
+from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.sandbox import ROOT, sh, wait_until
+from vagrant.lab.sandbox import ROOT, sh
 
 WHOLE_S = 180.0
 COMMAND_S = 90.0

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from discovery.types import StoreStatus
+from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.sandbox import wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
 CERTIFICATES = ("cat", "/var/lib/hostd/tls/server.pem", "/var/lib/hostd/tls/member.pem")

@@ -8,9 +8,9 @@ import pytest
 
 from hostd.types import NodeStatus
 from tests.lab.conftest import is_serving
+from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.node import wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
 STATE = "/var/lib/hostd"

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from hostd.types import Condition, Job
+from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.sandbox import wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
 
@@ -78,7 +78,7 @@ def test_cut_off_from_the_store_only(cluster: Lab) -> None:
     cluster.cut_store("c")
     try:
         expect(cluster["a"], "c", "store")
-        print("condition after", wait_until("c has it", lambda: "store" in condition_kinds(cluster["c"]), 20))
+        wait_until("c has it", lambda: "store" in condition_kinds(cluster["c"]), 20)
         expect(cluster["c"], "c", "store")
     finally:
         cluster.heal()

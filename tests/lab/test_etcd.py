@@ -12,9 +12,10 @@ from hostd.types import NodeStatus
 from tests.discovery.etcd.cluster import EtcdCluster, etcd_cluster
 from tests.e2e.readme import PAGE, blocks
 from tests.lab.conftest import is_serving
+from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.sandbox import ROOT, wait_until
+from vagrant.lab.sandbox import ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
 USER = """

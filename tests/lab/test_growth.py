@@ -7,9 +7,9 @@ import json
 import pytest
 
 from tests.lab.observers import visitors
+from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.sandbox import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1200)]
 

@@ -10,9 +10,9 @@ from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from hostd.types import HostStatus, Job
 from tests.lab.conftest import is_serving
+from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.sandbox import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from controller.state.missing_blobs import PROBLEMS_KEY
+from tests.support.waiting import wait_until
 from vagrant.lab.machine import Machine
-from vagrant.lab.sandbox import wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
 LOSE_BLOBS = (

@@ -16,9 +16,9 @@ from discovery.wire.errors import Conflict, ServiceError
 from discovery.wire.http.sync_client import BlockingCaller
 from hostd.types import HostStatus, Newcomer, NodeStatus, Roster
 from tests.lab.conftest import is_serving
+from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.node import wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
 VOLUME = "/var/lib/hostd/volumes/marker"

@@ -13,8 +13,8 @@ import pytest
 from discovery.types import StoreStatus
 from tests.lab.conftest import is_whole
 from tests.lab.observers import Witness, visitors
+from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
-from vagrant.lab.sandbox import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
 NODES = "abc"

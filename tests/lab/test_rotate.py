@@ -11,9 +11,9 @@ from hostd.node.ca import Authority
 from hostd.types import HostStatus, Job
 from tests.lab.conftest import is_serving
 from tests.lab.observers import visitors
+from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.sandbox import wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1500)]
 TLS = "/var/lib/hostd/tls"

@@ -8,9 +8,9 @@ import pytest
 
 from tests.lab.conftest import is_whole, jobs_of
 from tests.lab.observers import Witness, visitors
+from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import cut_power
-from vagrant.lab.sandbox import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1200)]
 ELSEWHERE_S = 20.0
@@ -38,7 +38,9 @@ def test_a_lost_node_takes_only_requests_under_way_with_it(lab: Lab, witness: Wi
         wait_until("all visitors are served", lambda: min(len(visits), len(kept)) > 100)
         cut_power([gone])
         gone_at = time.monotonic()
-        took_s = wait_until("all run elsewhere", lambda: is_whole(others[0], without={gone.name}), ELSEWHERE_S)
+        started_s = time.monotonic()
+        wait_until("all run elsewhere", lambda: is_whole(others[0], without={gone.name}), ELSEWHERE_S)
+        took_s = time.monotonic() - started_s
     failed = [visit for visit in [*visits, *kept] if visit.failure]
     print(f"{lost}: replaced after {took_s:.1f} s; {len(failed)} of {len(visits) + len(kept)} requests failed")
     assert all(visit.at_s < gone_at for visit in failed), failed

@@ -9,9 +9,9 @@ import pytest
 
 from hostd.types import CONTROLLER_LEADER, Job
 from tests.lab.conftest import is_serving
+from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
-from vagrant.lab.sandbox import wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
 PUSH = """

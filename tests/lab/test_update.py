@@ -18,9 +18,10 @@ from hostd.node.updates import UpdateStatus
 from hostd.types import NodeStatus
 from tests.lab.conftest import is_serving
 from tests.lab.observers import visitors
+from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.sandbox import ROOT, Done, wait_until
+from vagrant.lab.sandbox import ROOT, Done
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from tests.lab.conftest import is_serving
+from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.sandbox import wait_until
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1500)]
 FLYNN = ("flynn", "-a", "hello")

@@ -18,7 +18,7 @@ from netns.links import configure_inside, mac_of, open_links
 from netns.nat import METADATA, Backend, Client, Nat, NatConfig, Publication
 from netns.nat_backends import open_nat
 from tests.netns import namespaces, topology
-from vagrant.lab.timeouts import SLOWNESS
+from tests.support.waiting import SLOWNESS
 
 pytestmark = pytest.mark.needs_root
 

@@ -15,7 +15,7 @@ import pytest
 
 from netns import syscalls
 from netns.errors import KernelError
-from vagrant.lab.timeouts import SLOWNESS
+from tests.support.waiting import SLOWNESS
 
 
 def in_child(code: str, *arguments: str) -> str:

@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from hostd.types import Job, VolumeMount
-from vagrant.lab.node import CACHE, Node, sh, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.node import CACHE, Node, sh
 
 BOOT = os.environ.get("VM_TESTS_BOOT", "")
 ROOT = Path(__file__).parents[2]

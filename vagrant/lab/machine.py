@@ -20,7 +20,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from discovery.wire.http.sync_client import BlockingCaller
-from vagrant.lab.sandbox import ROOT, Done, cgroups, sh, wait_until, way_to_packages
+from vagrant.lab.sandbox import ROOT, Done, cgroups, sh, way_to_packages
+from vagrant.lab.timeouts import wait_until
 
 BOOT = Path(__file__).with_name("boot.sh")
 CLOCK_SOURCE = Path(__file__).with_name("clock_offset.c")

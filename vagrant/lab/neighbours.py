@@ -9,7 +9,8 @@ import time
 from dataclasses import dataclass
 
 from hostd.types import Job, JobSpec, Port, Resources
-from vagrant.lab.node import Node, wait_until
+from vagrant.lab.node import Node
+from vagrant.lab.timeouts import wait_until
 
 SERVICE = """
 import asyncio, os

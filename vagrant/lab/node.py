@@ -11,21 +11,16 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
-from discovery.wire.errors import ServiceError
 from discovery.wire.http.sync_client import BlockingCaller
 from hostd.types import HostStatus, Image, Job, JobSpec, LogLine, Port, Resources
-from vagrant.lab.timeouts import SLOWNESS
+from vagrant.lab.timeouts import DEFAULT_TIMEOUT_S, SLOWNESS, wait_until
 
-PATIENCE_S = 90.0  # a busy machine unpacks its images for half a minute
-DEADLINE_S = PATIENCE_S * SLOWNESS
-T = TypeVar("T")
+DEADLINE_S = DEFAULT_TIMEOUT_S * SLOWNESS
 CACHE = Path("/var/cache/hostd/images")
 
 
@@ -33,23 +28,6 @@ def sh(*command: str, timeout_s: float = 60.0) -> str:
     run = subprocess.run(command, capture_output=True, text=True, timeout=timeout_s * SLOWNESS)
     assert run.returncode == 0, f"{' '.join(command)}: {run.returncode}\n{run.stdout}{run.stderr}"
     return run.stdout
-
-
-def wait_until(what: str, probe: Callable[[], T | None], patience_s: float = PATIENCE_S) -> T:
-    """Wait until `probe` returns something true and return it; on a slow machine as much longer as that is slower."""
-    deadline_s = patience_s * SLOWNESS
-    end = time.monotonic() + deadline_s
-    last: object = None
-    while (began := time.monotonic()) < end:
-        try:
-            last = found = probe()
-            if found:
-                return found
-        except (ServiceError, AssertionError, OSError) as error:
-            last = error
-        # on a slow machine of one processor, what is waited for would have to share it with the looking
-        time.sleep(max(0.02, 2 * (time.monotonic() - began)))
-    raise AssertionError(f"not within {deadline_s:g} s: {what}; last: {last!r}")
 
 
 @dataclass

@@ -12,8 +12,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -40,24 +39,6 @@ class Done:
     @property
     def text(self) -> str:
         return self.out + self.err
-
-
-def wait_until(what: str, probe: Callable[[], object], deadline_s: float = 30.0) -> float:
-    """Wait until `probe` is true and return how long it took; its own AssertionErrors count as not yet."""
-    begin = time.monotonic()
-    last: object = None
-    while time.monotonic() - begin < deadline_s:
-        asked = time.monotonic()
-        try:
-            last = probe()
-        except AssertionError as error:
-            last = error
-        else:
-            if last:
-                return time.monotonic() - begin
-        # Most probes start Python: without a pause of their own size they take the core from what they wait for.
-        time.sleep(max(0.05, min(3 * (time.monotonic() - asked), deadline_s / 20, 1.0)))
-    raise AssertionError(f"not within {deadline_s:g} s: {what}; last: {last}")
 
 
 def way_to_packages() -> dict[str, str]:

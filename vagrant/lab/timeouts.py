@@ -1,8 +1,40 @@
-"""How patient tests are: `HOSTD_TEST_SLOWNESS` times as patient as on an ordinary machine."""
+"""Deadlines and polling for the lab, the tests and the benchmarks."""
 
 from __future__ import annotations
 
 import os
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+from discovery.wire.errors import ServiceError
 
 SLOWNESS = float(os.environ.get("HOSTD_TEST_SLOWNESS", "1"))
-"""Deadlines are multiplied by it, and bounds on how long something may take; never what a test is about."""
+"""Factor applied to every deadline, for emulated or overloaded machines."""
+DEFAULT_TIMEOUT_S = 90.0  # a busy machine needs half a minute to unpack its images
+RETRIED_ERRORS = (AssertionError, OSError, ServiceError)
+
+T = TypeVar("T")
+
+
+def wait_until(description: str, probe: Callable[[], T | None], timeout_s: float = DEFAULT_TIMEOUT_S) -> T:
+    """Poll `probe` until it returns a true value, and return that value.
+
+    `RETRIED_ERRORS` from the probe count as a false result.
+
+    Raises:
+        AssertionError: `timeout_s` times `SLOWNESS` has passed. The message includes the last result.
+    """
+    timeout_s *= SLOWNESS
+    deadline_s = time.monotonic() + timeout_s
+    last: object = None
+    while (started_s := time.monotonic()) < deadline_s:
+        try:
+            last = result = probe()
+            if result:
+                return result
+        except RETRIED_ERRORS as error:
+            last = error
+        # Many probes start a process. Pause in proportion, so that they do not starve the process under test.
+        time.sleep(max(0.02, min(2 * (time.monotonic() - started_s), timeout_s / 20, SLOWNESS)))
+    raise AssertionError(f"timed out after {timeout_s:g} s waiting until {description}; last result: {last!r}")

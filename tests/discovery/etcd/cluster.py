@@ -17,7 +17,7 @@ from discovery.wire.http.sync_client import BlockingCaller
 from discovery.wire.tls.contexts import client_context
 from hostd.node import ca as authorities
 from tests.discovery.etcd.test_etcd_differential import free_ports
-from vagrant.lab.sandbox import wait_until
+from tests.support.waiting import wait_until
 
 DEADLINE_S = 60.0
 

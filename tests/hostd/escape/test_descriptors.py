@@ -23,7 +23,8 @@ from rootfs.oci.store import Store
 from rootfs.types import ImageConfig
 from tests.hostd.escape.spawner.daemon import HOST_ROOT_FD
 from tests.hostd.escape.test_escape import is_running, start_weak_daemon
-from vagrant.lab.node import Node, snapshot, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.node import Node, snapshot
 from vagrant.lab.node import node as new_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]

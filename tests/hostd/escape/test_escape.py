@@ -24,7 +24,8 @@ import pytest
 
 from hostd.types import VolumeMount
 from tests.hostd.escape.attempts import ATTEMPTS
-from vagrant.lab.node import Node, sh, snapshot, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.node import Node, sh, snapshot
 from vagrant.lab.node import node as new_node
 
 pytestmark = [

@@ -18,7 +18,8 @@ from hostd.host import metrics
 from hostd.host.usage import busy_s, link_bytes, process
 from hostd.runtime.cgroup.tree import pressure_in
 from hostd.types import MIB, JobStats, NodeStats, Pressure, Stats, Usage
-from vagrant.lab.node import Node, up_node, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.node import Node, up_node
 
 NODE = NodeStats(
     cpus=2, cpu_s=10.0, memory_bytes=8 << 30, memory_available_bytes=6 << 30, disk_bytes=1 << 40,

@@ -8,7 +8,7 @@ import socket
 import time
 
 from hostd.jobs import drain
-from vagrant.lab.timeouts import SLOWNESS
+from tests.support.waiting import SLOWNESS
 
 
 def listener() -> socket.socket:

@@ -19,10 +19,10 @@ import pytest
 from discovery.wire.errors import NotFound
 from hostd.errors import JobNotRunning
 from hostd.types import ExecSpec, ExecStarted, HealthCheck, Port
-from vagrant.lab.node import Node, wait_until
+from tests.support.waiting import SLOWNESS, wait_until
+from vagrant.lab.node import Node
 from vagrant.lab.node import node as new_node
 from vagrant.lab.sandbox import cgroups
-from vagrant.lab.timeouts import SLOWNESS
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 

@@ -15,8 +15,8 @@ from hostd.jobs import health
 from hostd.jobs.health import PortWatch, probe
 from hostd.node.registry import Registry
 from hostd.types import HealthCheck
+from tests.support.waiting import SLOWNESS
 from tests.support.web import serving
-from vagrant.lab.timeouts import SLOWNESS
 
 QUICK = HealthCheck(interval_s=0.1, timeout_s=0.5, start_timeout_s=0.2)
 

@@ -10,7 +10,8 @@ import pytest
 
 from hostd.runtime.cgroup.detect import find_mounts, open_cgroups
 from hostd.types import MIB, Resources
-from vagrant.lab.node import Node, up_node, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.node import Node, up_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 

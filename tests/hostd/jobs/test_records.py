@@ -14,7 +14,7 @@ from hostd.jobs.records import Records
 from hostd.jobs.store import Store
 from hostd.types import Job, JobEvent
 from tests.hostd.jobs.test_store import a_record
-from vagrant.lab.timeouts import SLOWNESS
+from tests.support.waiting import SLOWNESS
 
 
 @pytest.fixture

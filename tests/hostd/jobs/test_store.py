@@ -17,7 +17,7 @@ from hostd.jobs.store import Record, Store
 from hostd.runtime.network.manager import NetworkState
 from hostd.types import Job, JobSpec, Layer, Port, Resources
 from tests.hostd.disk import fill, on_small_disk
-from vagrant.lab.timeouts import SLOWNESS
+from tests.support.waiting import SLOWNESS
 
 
 def a_record(job_id: str, number: int = 1) -> Record:

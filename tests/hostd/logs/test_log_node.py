@@ -19,8 +19,8 @@ from hostd.logs.lines import Joiner
 from hostd.logs.raw import decode
 from hostd.logs.segments import OUTPUT
 from hostd.types import Job
-from vagrant.lab.node import Node, node, wait_until
-from vagrant.lab.timeouts import SLOWNESS
+from tests.support.waiting import SLOWNESS, wait_until
+from vagrant.lab.node import Node, node
 
 pytestmark = pytest.mark.needs_root
 SEGMENT_BYTES = 4 * 2**20

@@ -15,7 +15,7 @@ from hostd.logs.logs import Logs
 from hostd.logs.reader import Reader, raw_chunks
 from hostd.types import LogLine
 from tests.hostd.disk import fill, on_small_disk
-from vagrant.lab.timeouts import SLOWNESS
+from tests.support.waiting import SLOWNESS
 
 
 @pytest.fixture

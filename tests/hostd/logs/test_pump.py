@@ -14,7 +14,7 @@ from hostd.logs.pump import Input, Output
 from hostd.logs.reader import Reader
 from hostd.logs.writer import JobLog
 from hostd.runtime.spawner.messages import Spawned
-from vagrant.lab.timeouts import SLOWNESS
+from tests.support.waiting import SLOWNESS
 
 DEADLINE_S = 10.0 * SLOWNESS
 

@@ -13,7 +13,8 @@ from hostd import config
 from hostd.node.checks import disk_condition, memory_condition
 from hostd.runtime.cgroup.tree import Memory
 from hostd.types import MIB, Condition
-from vagrant.lab.node import Node, sh, up_node, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.node import Node, sh, up_node
 
 needs_root = pytest.mark.needs_root
 

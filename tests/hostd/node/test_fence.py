@@ -13,7 +13,8 @@ import pytest
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.node.registry import FENCE_S, LEASE_S
 from hostd.types import ENDED, Job
-from vagrant.lab.node import Node, is_dead, up_node, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.node import Node, is_dead, up_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 

@@ -29,7 +29,8 @@ from hostd.runtime.launch import NoStore
 from hostd.types import BindMount, JobSpec, Layer, SecretFile
 from tests.hostd import faulty_daemon
 from tests.hostd.faulty_daemon import GRANT_POINTS
-from vagrant.lab.node import Node, sh, snapshot, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.node import Node, sh, snapshot
 from vagrant.lab.node import node as new_node
 
 GATEWAY = "100.102.0.1"

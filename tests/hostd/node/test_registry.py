@@ -16,7 +16,7 @@ from discovery.types import Instance
 from discovery.wire.errors import Unavailable
 from hostd.node.registry import DiscoveryRegistry
 from tests.discovery.client import Services, Store
-from vagrant.lab.timeouts import SLOWNESS
+from tests.support.waiting import SLOWNESS
 
 DEADLINE_S = 20.0 * SLOWNESS
 

@@ -17,9 +17,9 @@ from discovery.wire.tls.contexts import client_context, reloading_server_context
 from hostd.config import load
 from hostd.node import tls_listener
 from hostd.node.ca import Authority
-from vagrant.lab.node import Node, wait_until
+from tests.support.waiting import SLOWNESS, wait_until
+from vagrant.lab.node import Node
 from vagrant.lab.node import node as new_node
-from vagrant.lab.timeouts import SLOWNESS
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 URL = "https://192.0.2.1:1113"

@@ -14,7 +14,7 @@ from hostd.runtime.spawner import init
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.messages import JOB_NAMESPACES, Exited, Spawned, SpawnRequest
 from rootfs.mounts import Bind, plan, probe
-from vagrant.lab.timeouts import SLOWNESS
+from tests.support.waiting import SLOWNESS
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 KERNEL = probe()

@@ -18,7 +18,8 @@ from hostd.admission import check_secrets
 from hostd.errors import InvalidSpec
 from hostd.runtime.storage import secret_files
 from hostd.types import Job, JobEvent, SecretFile, SignalRequest
-from vagrant.lab.node import Node, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.node import Node
 from vagrant.lab.node import node as a_node
 
 WORD = "hunter2-not-to-be-found-anywhere"

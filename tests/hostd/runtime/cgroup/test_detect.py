@@ -16,7 +16,7 @@ from hostd.runtime.cgroup.v1 import CgroupV1
 from hostd.runtime.cgroup.v2 import CgroupV2
 from hostd.types import MIB, Pressure, Resources, Usage
 from netns.errors import KernelError
-from vagrant.lab.timeouts import SLOWNESS
+from tests.support.waiting import SLOWNESS
 
 PARENT = f"hostd-test-{os.getpid()}"
 DISK = Path("/var/tmp")

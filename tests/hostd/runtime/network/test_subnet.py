@@ -11,8 +11,8 @@ from hostd.runtime.network import subnet
 from hostd.types import Port, VolumeMount
 from netns.links import open_links
 from tests.netns import topology
+from tests.support.waiting import wait_until
 from vagrant.lab.node import node as new_node
-from vagrant.lab.node import wait_until
 
 pytestmark = pytest.mark.needs_root
 BRIDGE = "tsub0"

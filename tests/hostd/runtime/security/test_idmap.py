@@ -16,7 +16,8 @@ from hostd.admission import RANGE_IDS
 from hostd.errors import InvalidSpec
 from hostd.runtime.security.idmap import HIGH, LOW, Ranges
 from hostd.types import BindMount, JobSpec, Port, Resources, VolumeMount
-from vagrant.lab.node import Node, sh, up_node, wait_until
+from tests.support.waiting import wait_until
+from vagrant.lab.node import Node, sh, up_node
 
 NS_GET_OWNER_UID = 0xB704  # ioctl_nsfs(2)
 

@@ -16,7 +16,7 @@ from discovery.wire.errors import Invalid, Unavailable
 from hostd.admission import DEFAULT_CAPABILITIES
 from hostd.runtime.security.seccomp import PROFILE_PATH, SeccompCache, compile_profile
 from hostd.runtime.security.seccomp_overrides import BINDS
-from vagrant.lab.timeouts import SLOWNESS
+from tests.support.waiting import SLOWNESS
 
 ARCHITECTURE = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}[os.uname().machine]
 NUMBERS = {

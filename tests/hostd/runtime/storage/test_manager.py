@@ -27,7 +27,7 @@ from tests.hostd.runtime.storage.test_temp_disks import loops_of
 from tests.rootfs.tars import file, folder, link, tar_of
 from tests.rootfs.test_artifacts import CONTENT, DIGEST, Server
 from tests.support import web
-from vagrant.lab.timeouts import SLOWNESS
+from tests.support.waiting import SLOWNESS
 
 pytestmark = pytest.mark.needs_root
 

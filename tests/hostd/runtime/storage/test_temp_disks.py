@@ -18,7 +18,7 @@ from hostd.runtime.storage.temp_disks import Disk, Disks
 from hostd.types import MIB
 from netns import syscalls
 from netns.errors import KernelError
-from vagrant.lab.timeouts import SLOWNESS
+from tests.support.waiting import SLOWNESS
 
 pytestmark = pytest.mark.needs_root
 

@@ -1,0 +1,31 @@
+"""Wait for a condition with a deadline. Tests use these functions instead of sleeping."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import time
+from collections.abc import Callable
+from typing import Any
+
+from vagrant.lab.timeouts import RETRIED_ERRORS, SLOWNESS, wait_until
+
+__all__ = ["SLOWNESS", "async_wait_until", "wait_until"]
+
+
+async def async_wait_until(description: str, probe: Callable[[], object], timeout_s: float = 30.0) -> Any:
+    """Like `wait_until`, without blocking the event loop. `probe` may return an awaitable."""
+    timeout_s *= SLOWNESS
+    deadline_s = time.monotonic() + timeout_s
+    last: object = None
+    while time.monotonic() < deadline_s:
+        try:
+            last = probe()
+            if inspect.isawaitable(last):
+                last = await last
+            if last:
+                return last
+        except RETRIED_ERRORS as error:
+            last = error
+        await asyncio.sleep(0.01)
+    raise AssertionError(f"timed out after {timeout_s:g} s waiting until {description}; last result: {last!r}")
