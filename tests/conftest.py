@@ -1,4 +1,4 @@
-"""What holds for every test: they behave the same however they were started."""
+"""Hooks for the whole suite: signal dispositions, test order, timeouts and the report of flaky tests."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 import pytest_timeout  # type: ignore[import-untyped]
 
-TEARDOWN_S = 90.0
+TEARDOWN_TIMEOUT_S = 90.0
+MAX_FLAKY_TESTS = 5
 
-# nohup and a shell's `&` leave these ignored, and every program that a test starts would inherit that.
+# nohup and a shell's `&` ignore these signals, and every process that a test starts would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 for _number in (signal.SIGHUP, signal.SIGQUIT):
@@ -24,10 +25,10 @@ _parse = ast.parse
 
 
 def _parse_without_collector(*arguments: Any, **options: Any) -> Any:
-    """Parse, and collect no garbage meanwhile.
+    """Call `ast.parse` with the garbage collector disabled.
 
-    A finalizer that fails has its traceback written, which parses a line itself, and Python 3.11 then says of the outer
-    one "SystemError: AST constructor recursion depth mismatch": pytest ended in the middle of an import.
+    When a finalizer raises, formatting its traceback calls `ast.parse` again. Python 3.11 then fails the outer call
+    with "SystemError: AST constructor recursion depth mismatch", which aborts pytest's collection.
     """
     was_enabled = gc.isenabled()
     gc.disable()
@@ -42,15 +43,28 @@ ast.parse = _parse_without_collector
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with whole nodes: they take longest, and the others fill the time beside them."""
+    """Run the slow end-to-end tests first, and check the `flaky` markers."""
     items.sort(key=lambda item: item.get_closest_marker("e2e") is None)
+    flaky = {item: marker for item in items if (marker := item.get_closest_marker("flaky"))}
+    if len(flaky) > MAX_FLAKY_TESTS:
+        raise pytest.UsageError(f"{len(flaky)} tests are marked flaky; the limit is {MAX_FLAKY_TESTS}")
+    for item, marker in flaky.items():
+        if marker.args or set(marker.kwargs) != {"reason"}:
+            raise pytest.UsageError(f"{item.nodeid}: use @pytest.mark.flaky(reason=...), which retries once")
+        item.user_properties.append(("flaky", marker.kwargs["reason"]))
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """List each flaky test that needed its retry."""
+    for report in terminalreporter.stats.get("rerun", []):
+        terminalreporter.line(f"retried {report.nodeid}: {dict(report.user_properties)['flaky']}", yellow=True)
 
 
 def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> bool:
-    """Interrupt a test that takes too long, again and again until it has ended, its teardown included.
+    """Interrupt a test that exceeds its timeout, repeatedly, until it and its teardown have ended.
 
-    pytest-timeout's own alarm rings once, with an exception that asyncio swallows if a callback or another task runs at
-    that moment, and is turned off when the test fails. Only `SystemExit` always leaves an event loop.
+    pytest-timeout's own alarm fires once and is cancelled when the test fails. asyncio also swallows its exception if
+    a callback or another task is running. Only `SystemExit` always propagates out of an event loop.
     """
 
     def interrupt(*_: object) -> None:
@@ -59,7 +73,7 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> bool:
             raise SystemExit(f"the test took longer than {settings.timeout:g} s")
 
     signal.signal(signal.SIGALRM, interrupt)
-    signal.setitimer(signal.ITIMER_REAL, settings.timeout, min(settings.timeout, TEARDOWN_S))
+    signal.setitimer(signal.ITIMER_REAL, settings.timeout, min(settings.timeout, TEARDOWN_TIMEOUT_S))
     return True
 
 

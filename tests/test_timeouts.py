@@ -1,4 +1,4 @@
-"""No test can keep the run from ending."""
+"""A hanging test cannot block the test run."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def test_it():
     asyncio.get_running_loop().call_soon(threading.Event().wait)
     await asyncio.Event().wait()
 """,
-    "again while it tidies up": """
+    "again during its cleanup": """
 def test_it():
     try:
         threading.Event().wait()
@@ -35,30 +35,36 @@ def test_it():
 
 
 @pytest.mark.parametrize("where", HANGING)
-def test_a_test_that_hangs_fails_and_the_next_one_runs(tmp_path: Path, where: str) -> None:
+def test_hanging_test_fails_and_the_next_one_runs(tmp_path: Path, where: str) -> None:
     shutil.copy(Path(__file__).with_name("conftest.py"), tmp_path)
-    following = "@pytest.mark.timeout(60)\ndef test_next(): pass"
-    (tmp_path / "test_one.py").write_text(f"import asyncio, threading, pytest\n{HANGING[where]}\n{following}")
+    next_test = "@pytest.mark.timeout(60)\ndef test_next(): pass"
+    (tmp_path / "test_one.py").write_text(f"import asyncio, threading, pytest\n{HANGING[where]}\n{next_test}")
     command = [sys.executable, "-m", "pytest", "--timeout=3", "--asyncio-mode=auto", "--tb=line"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
-    assert "the test took longer than 3 s" in done.stdout
-    assert "1 failed, 1 passed" in done.stdout
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert "the test took longer than 3 s" in result.stdout
+    assert "1 failed, 1 passed" in result.stdout
 
 
-def test_a_worker_that_hears_no_alarm_is_named_and_what_has_not_passed_is_written_down(tmp_path: Path) -> None:
-    files = {
-        "a_good": "def test_it(): pass",
-        "b_bad": "def test_it(): assert False",
-        "c_broken": "import nosuch",
-        "d_deaf": "import signal\ndef test_it(): signal.signal(signal.SIGALRM, signal.SIG_IGN); signal.pause()",
-        "e_waiting": "def test_it(): pass",
-    }
-    for name, text in files.items():
-        (tmp_path / f"test_{name}.py").write_text(text)
-    for name in ("conftest.py", "unfinished.py"):
-        shutil.copy(Path(__file__).with_name(name), tmp_path)
-    command = [sys.executable, "-m", "pytest", "-n1", "-p", "unfinished", "--unfinished=left", "--silence-s=8"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode != 0
-    assert "no word for 8 s from test_d_deaf.py::test_it" in done.stdout
-    assert (tmp_path / "left").read_text().split() == [f"test_{name}.py" for name in list(files)[1:]]
+def test_watchdog_aborts_the_run_and_names_a_test_that_ignores_its_timeout(tmp_path: Path) -> None:
+    (tmp_path / "test_stuck.py").write_text(
+        "import signal\ndef test_it(): signal.signal(signal.SIGALRM, signal.SIG_IGN); signal.pause()"
+    )
+    shutil.copy(Path(__file__).with_name("conftest.py"), tmp_path)
+    shutil.copy(Path(__file__).with_name("support") / "watchdog.py", tmp_path)
+    command = [sys.executable, "-m", "pytest", "-n1", "-p", "watchdog", "--stall-timeout-s=8"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert result.returncode != 0
+    assert "no progress for 8 s in test_stuck.py::test_it" in result.stdout
+
+
+def test_flaky_tests_are_retried_once_and_listed_with_their_reason(tmp_path: Path) -> None:
+    (tmp_path / "test_one.py").write_text(
+        "import pytest\nruns = []\n"
+        "@pytest.mark.flaky(reason='first run fails')\ndef test_marked(): runs.append(1); assert len(runs) == 2\n"
+        "def test_unmarked(): runs.append(1); assert len(runs) == 4\n"
+    )
+    shutil.copy(Path(__file__).with_name("conftest.py"), tmp_path)
+    command = [sys.executable, "-m", "pytest"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert "1 failed, 1 passed, 1 rerun" in result.stdout
+    assert "retried test_one.py::test_marked: first run fails" in result.stdout

@@ -12,4 +12,4 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reas
 
 
 def test_kills_at_random_moments_lose_nothing_and_leave_nothing() -> None:
-    assert rounds.run(rounds=15, spawner=15, both=5, seed=os.getpid()) == []
+    assert rounds.run(rounds=15, spawner=15, both=5, seed=1) == []

@@ -1,0 +1,44 @@
+"""A pytest plugin that interrupts a parallel run when no test has started for too long.
+
+A worker that is blocked in the kernel does not receive pytest-timeout's signal, so the controlling process has to
+detect it.
+"""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+
+COLLECTION_TIMEOUT_S = 300
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--stall-timeout-s", type=int, default=900, help="abort if no test starts for this long")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if not hasattr(config, "workerinput"):
+        config.pluginmanager.register(Watchdog(config.option.stall_timeout_s))
+
+
+class Watchdog:
+    def __init__(self, timeout_s: int) -> None:
+        self._timeout_s = timeout_s
+        self._running: set[str] = set()
+        signal.signal(signal.SIGALRM, self._abort)
+        signal.alarm(max(timeout_s, COLLECTION_TIMEOUT_S))
+
+    def _abort(self, *_: object) -> None:
+        raise KeyboardInterrupt(f"no progress for {self._timeout_s} s in {', '.join(sorted(self._running))}")
+
+    def pytest_runtest_logstart(self, nodeid: str) -> None:
+        self._running.add(nodeid)
+        signal.alarm(self._timeout_s)
+
+    def pytest_runtest_logfinish(self, nodeid: str) -> None:
+        self._running.discard(nodeid)
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_sessionfinish(self) -> None:
+        signal.alarm(0)
