@@ -30,7 +30,7 @@ from bench.measure import Row, interleave, pss_mib, row
 from bench.stopping import check_stop
 from bench.wrk import Load, free_ports, wrk
 from discovery.wire.errors import ServiceError, Unavailable
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.node.ca import Authority
 
 MEMBERS = 3
@@ -55,7 +55,7 @@ end
 
 def ask(port: int, path: str, body: dict[str, Any]) -> dict[str, Any]:
     """Ask a member. Raises `ServiceError`."""
-    caller = BlockingCaller(f"http://127.0.0.1:{port}", timeout_s=START_S)
+    caller = SyncHttpClient(f"http://127.0.0.1:{port}", timeout_s=START_S)
     return caller.request("POST", path, into=dict[str, Any], body=body)
 
 

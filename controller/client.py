@@ -33,8 +33,8 @@ from controller.types import (
 from discovery.client import resolve
 from discovery.wire import clock
 from discovery.wire.errors import Unavailable
-from discovery.wire.http.client import Caller
-from discovery.wire.tls.services import Peer
+from discovery.wire.http.client import HttpClient
+from discovery.wire.tls.services import ServicePeer
 from hostd.types import LogLine
 
 T = TypeVar("T")
@@ -59,12 +59,12 @@ def _part(text: str) -> str:
 class ControllerClient:
     """Speaks to the controller at `address` with one of its keys; safe for many tasks."""
 
-    def __init__(self, address: str, key: str, *, peer: Peer | None = None) -> None:
+    def __init__(self, address: str, key: str, *, peer: ServicePeer | None = None) -> None:
         self._peer = peer
         self.address = address
         self._key = key
         self._service = service_of(address)
-        self._callers: dict[str, Caller] = {}
+        self._callers: dict[str, HttpClient] = {}
         self._last = ""
 
     async def __aenter__(self) -> Self:
@@ -84,7 +84,7 @@ class ControllerClient:
         return self._last if self._last in places else random.choice(places)  # noqa: S311 — spreads load
 
     @asynccontextmanager
-    async def _reached(self) -> AsyncIterator[Caller]:
+    async def _reached(self) -> AsyncIterator[HttpClient]:
         """Yield a connection to an instance; the next request looks for another if this one cannot be reached."""
         caller = await self._connect()
         try:
@@ -93,12 +93,12 @@ class ControllerClient:
             self._last = ""
             raise
 
-    async def _connect(self) -> Caller:
+    async def _connect(self) -> HttpClient:
         """Return a connection to an instance that answers: one whose node was lost stays registered for some 15 s."""
         deadline_s = clock.monotonic_s() + PATIENCE_S
         while True:
             address = self._last = await self._locate()
-            caller = self._callers.setdefault(address, Caller(address, key=self._key, peer=self._peer))
+            caller = self._callers.setdefault(address, HttpClient(address, key=self._key, peer=self._peer))
             try:
                 if self._service:
                     await caller.exchange("GET", "/ping", timeout_s=PING_S)

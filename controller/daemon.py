@@ -78,7 +78,7 @@ def read_settings(environment: Mapping[str, str]) -> Settings:
         holder=environment.get("CONTROLLER_ID") or socket.gethostname(),
         volume_bytes=int(volume_mib) * MIB,
         hosts_dir=environment.get("HOSTD_NODES", ""),
-        tls=TlsFiles.of_job(environment, is_server=True),
+        tls=TlsFiles.from_environment(environment, is_server=True),
     )
 
 

@@ -20,7 +20,7 @@ from urllib.parse import quote
 
 from discovery.errors import Compacted, LeaseNotFound, TransactionFailed
 from discovery.etcd import replies
-from discovery.etcd.replies import Answer, KeepAlive, Kv, WatchAnswer
+from discovery.etcd.replies import KeepAliveReply, Kv, Reply, WatchReply
 from discovery.types import (
     COMPARED,
     Compare,
@@ -36,7 +36,7 @@ from discovery.types import (
 )
 from discovery.wire import clock
 from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 
 log = logging.getLogger(__name__)
 
@@ -78,7 +78,7 @@ class _Asker:
     def __init__(self, address: str, *, timeout_s: float = 10.0, tls: ssl.SSLContext | None = None) -> None:
         self.address = address
         self._timeout_s = timeout_s
-        self._caller = Caller(address, timeout_s=timeout_s, tls=tls)
+        self._caller = HttpClient(address, timeout_s=timeout_s, tls=tls)
 
     async def close(self) -> None:
         """Close all connections."""
@@ -102,12 +102,12 @@ class Store(_Asker):
 
     async def get(self, key: str) -> KeyValue | None:
         """Read one key."""
-        answer = await self._read("/v3/kv/range", {"key": key.encode()}, Answer)
+        answer = await self._read("/v3/kv/range", {"key": key.encode()}, Reply)
         return _key_value(answer.kvs[0]) if answer.kvs else None
 
     async def range(self, prefix: str) -> Range:
         """Read everything under a prefix, in key order, as of one revision."""
-        answer = await self._read("/v3/kv/range", _span(prefix), Answer)
+        answer = await self._read("/v3/kv/range", _span(prefix), Reply)
         return Range(items=[_key_value(kv) for kv in answer.kvs], revision=answer.header.revision)
 
     async def put(self, key: str, value: bytes, *, lease: int = 0) -> int:
@@ -192,7 +192,7 @@ class Store(_Asker):
         Raises:
             LeaseNotFound: it is gone.
         """
-        ttl_s = (await self._read("/v3/lease/keepalive", {"ID": lease}, KeepAlive)).result.TTL
+        ttl_s = (await self._read("/v3/lease/keepalive", {"ID": lease}, KeepAliveReply)).result.TTL
         if ttl_s <= 0:
             raise LeaseNotFound(f"lease {lease} is gone", hint="get a new one and write its keys again")
         return ttl_s
@@ -210,9 +210,9 @@ class Store(_Asker):
         raw = await _until_done(lambda: self._caller.request("POST", path, body=body), "", self._timeout_s)
         return replies.decode(raw, into)
 
-    async def _write(self, path: str, body: dict[str, Any]) -> Answer:
+    async def _write(self, path: str, body: dict[str, Any]) -> Reply:
         try:
-            return replies.decode(await self._caller.request("POST", path, body=body), Answer)
+            return replies.decode(await self._caller.request("POST", path, body=body), Reply)
         except NotFound as error:
             # the one thing that a write can fail to find
             raise LeaseNotFound("the lease is gone", hint="get a new one and write its keys again") from error
@@ -244,10 +244,10 @@ class Store(_Asker):
                 log.debug("watch of %s from revision %d broke: %s", prefix, revision, error)
             pause_s = await _pause(pause_s)
 
-    async def _watch_once(self, prefix: str, revision: int) -> AsyncGenerator[WatchAnswer, None]:
+    async def _watch_once(self, prefix: str, revision: int) -> AsyncGenerator[WatchReply, None]:
         body = {"create_request": _span(prefix) | {"start_revision": revision, "progress_notify": True}}
         async with self._caller.stream("POST", "/v3/watch", body=body) as parts:
-            async for answer in replies.watch_answers(parts):
+            async for answer in replies.iter_watch_replies(parts):
                 if answer.created and answer.header.revision + 1 < revision:
                     raise Compacted(f"the store is not yet at revision {revision}: it is another one")
                 if answer.canceled:
@@ -415,7 +415,7 @@ def _compare(compare: Compare) -> dict[str, Any]:
     }
 
 
-def _watch_event(event: replies.WatchEvent) -> WatchEvent:
+def _watch_event(event: replies.WatchReplyEvent) -> WatchEvent:
     is_gone = event.type == "DELETE"
     return WatchEvent(
         key=event.kv.key.decode(), value=None if is_gone else event.kv.value, revision=event.kv.mod_revision

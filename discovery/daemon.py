@@ -25,7 +25,7 @@ from typing import Any
 from discovery.etcd import api, tls_listener
 from discovery.etcd.gateway import Gateway
 from discovery.etcd.lane import fast_lane
-from discovery.etcd.maintenance import Operating, Sample
+from discovery.etcd.maintenance import MaintenanceApi, Sample
 from discovery.proxy.agent import Agent
 from discovery.raft import offline
 from discovery.raft.compactor import trim_history
@@ -100,7 +100,7 @@ class Daemon:
     def application(self) -> Any:
         """Return the HTTP application."""
         etcd = api.EtcdApi(self.gateway, self.member, self.watches)
-        operating = Operating(self.status, self._image, self._samples, self._times(), self._change)
+        operating = MaintenanceApi(self.status, self._image, self._samples, self._times(), self._change)
         return api.make_application(etcd, api.ServicesApi(self.services, self.directory), operating)
 
     def front(self, behind: Any, limit: Any) -> Any:
@@ -193,7 +193,7 @@ def _cluster(settings: dict[str, Any]) -> Cluster | None:
     return Cluster(address, initial, Path(ca), Path(certificate), Path(key or certificate), settings["node_uuid"])
 
 
-def _listening(settings: dict[str, Any]) -> tls_listener.Listening | None:
+def _listening(settings: dict[str, Any]) -> tls_listener.TlsListenerConfig | None:
     """Return where the API listens beside the unix socket, if anywhere.
 
     Raises:
@@ -205,7 +205,7 @@ def _listening(settings: dict[str, Any]) -> tls_listener.Listening | None:
         raise Invalid("api_listen needs api_ca and api_cert")
     host, port = _parse_address(settings["api_listen"])
     url = settings["api_url"] or "https://" + settings["api_listen"]
-    return tls_listener.Listening(host, port, Path(settings["api_ca"]), Path(settings["api_cert"]), url)
+    return tls_listener.TlsListenerConfig(host, port, Path(settings["api_ca"]), Path(settings["api_cert"]), url)
 
 
 async def run(settings: dict[str, Any]) -> None:
@@ -234,7 +234,7 @@ async def run(settings: dict[str, Any]) -> None:
             async with AsyncExitStack() as listening:
                 await listening.enter_async_context(serve.listen_unix(daemon.application(), socket, front=daemon.front))
                 if where := _listening(settings):
-                    keeping = tls_listener.keep_listening(where, daemon.application, daemon.front, daemon.member)
+                    keeping = tls_listener.serve_forever(where, daemon.application, daemon.front, daemon.member)
                     running.append(tasks.create_task(keeping))
                 gc.freeze()
                 log.info("ready on %s", socket)
@@ -264,7 +264,7 @@ async def _run_agent(settings: dict[str, Any], stop: asyncio.Event) -> None:
             running.append(tasks.create_task(_serve_dns(agent.directory, settings, agent.mirror.is_ready)))
         async with serve.listen_unix(agent.application(), socket, front=agent.front):
             if where := _listening(settings):
-                keeping = tls_listener.keep_listening(where, agent.application, agent.front, agent.mirror)
+                keeping = tls_listener.serve_forever(where, agent.application, agent.front, agent.mirror)
                 running.append(tasks.create_task(keeping))
             log.info("an agent of %s on %s", ", ".join(addresses), socket)
             await stop.wait()

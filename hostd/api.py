@@ -20,7 +20,7 @@ from starlette.responses import FileResponse, Response
 from discovery.wire import clock
 from discovery.wire.errors import Invalid, NotFound, ServiceError
 from discovery.wire.http import server as serve
-from discovery.wire.http.server import Call, Endpoint
+from discovery.wire.http.server import Endpoint, RequestContext
 from discovery.wire.version import VERSION
 from hostd.client import HostClient
 from hostd.errors import HostFull
@@ -74,7 +74,7 @@ _TAKE_UP_S = 0.05
 _OUTPUT_BUFFER_BYTES = 1024 * 1024
 
 
-def labels_of(call: Call) -> dict[str, str]:
+def labels_of(call: RequestContext) -> dict[str, str]:
     """Read the repeated `label=KEY=VALUE`.
 
     Raises:
@@ -89,12 +89,12 @@ def labels_of(call: Call) -> dict[str, str]:
     return found
 
 
-def _lines_of(call: Call) -> int | None:
-    return call.number("lines", 0, high=_LINES_MAX) if call.query.get("lines") else None
+def _lines_of(call: RequestContext) -> int | None:
+    return call.query_int("lines", 0, high=_LINES_MAX) if call.query.get("lines") else None
 
 
-def _stream_of(call: Call) -> int | None:
-    return call.number("stream", 0, high=2) if call.query.get("stream") else None
+def _stream_of(call: RequestContext) -> int | None:
+    return call.query_int("stream", 0, high=2) if call.query.get("stream") else None
 
 
 class Start(TypedDict):
@@ -105,8 +105,8 @@ class Start(TypedDict):
     lines: int | None
 
 
-def _start_of(call: Call) -> Start:
-    return Start(since=call.number("since", 0), at=call.number("since_ms", 0) / 1000, lines=_lines_of(call))
+def _start_of(call: RequestContext) -> Start:
+    return Start(since=call.query_int("since", 0), at=call.query_int("since_ms", 0) / 1000, lines=_lines_of(call))
 
 
 class Api:
@@ -120,45 +120,45 @@ class Api:
 
     # jobs
 
-    async def list_jobs(self, call: Call) -> list[Job]:
-        return self._jobs.list(labels_of(call), is_active=call.flag("active"))
+    async def list_jobs(self, call: RequestContext) -> list[Job]:
+        return self._jobs.list(labels_of(call), is_active=call.query_flag("active"))
 
-    async def active_jobs(self, _: Call) -> list[Job]:
+    async def active_jobs(self, _: RequestContext) -> list[Job]:
         return self._jobs.list({}, is_active=True)
 
-    async def get_job(self, call: Call) -> Job:
-        if call.flag("wait"):
+    async def get_job(self, call: RequestContext) -> Job:
+        if call.query_flag("wait"):
             return await self._jobs.wait(call.path["id"])
         return self._jobs.records.get(call.path["id"]).job
 
-    async def put_job(self, call: Call) -> Job:
+    async def put_job(self, call: RequestContext) -> Job:
         spec: JobSpec = call.body
         if spec.id != call.path["id"]:
             raise Invalid(f"the path names job {call.path['id']!r}, the body {spec.id!r}")
         return await self._jobs.start(spec)
 
-    async def stop_job(self, call: Call) -> Job:
-        return await self._jobs.stop(call.path["id"], is_waiting=call.flag("wait"))
+    async def stop_job(self, call: RequestContext) -> Job:
+        return await self._jobs.stop(call.path["id"], is_waiting=call.query_flag("wait"))
 
-    async def signal_job(self, call: Call) -> None:
+    async def signal_job(self, call: RequestContext) -> None:
         if not 1 <= call.body.number <= 64:
             raise Invalid(f"signal {call.body.number}", hint="1 to 64")
         await self._jobs.signal(call.path["id"], call.body.number)
 
-    async def exec_detached(self, call: Call) -> ExecStarted:
+    async def exec_detached(self, call: RequestContext) -> ExecStarted:
         run = await self._execs.start(call.path["id"], call.body)
         run.detach()
         return ExecStarted(id=run.id, job_id=run.job_id, pid=run.pid)
 
     # logs
 
-    async def job_log(self, call: Call) -> Response:
+    async def job_log(self, call: RequestContext) -> Response:
         job_id = call.path["id"]
         job = self._jobs.records.get(job_id).job
         with closing(self._jobs.logs.reader(job_id, job.spec.labels, **_start_of(call))) as reader:
             return await serve.send_events(call, self._parts_of(call, reader.read))
 
-    async def job_pieces(self, call: Call) -> Response:
+    async def job_pieces(self, call: RequestContext) -> Response:
         job_id, stream = call.path["id"], _stream_of(call)
         self._jobs.records.get(job_id)
         logs = self._jobs.logs
@@ -169,12 +169,12 @@ class Api:
                 call, parts, "application/octet-stream", raw.KEEP_ALIVE, buffer_bytes=_OUTPUT_BUFFER_BYTES
             )
 
-    def _parts_of(self, call: Call, read: Callable[[], T]) -> AsyncIterator[T]:
-        return _follow_job(self._jobs, call.path["id"], read) if call.flag("follow") else _all_of(read)
+    def _parts_of(self, call: RequestContext, read: Callable[[], T]) -> AsyncIterator[T]:
+        return _follow_job(self._jobs, call.path["id"], read) if call.query_flag("follow") else _all_of(read)
 
-    async def log(self, call: Call) -> Response:
+    async def log(self, call: RequestContext) -> Response:
         merged = Merged(self._jobs, labels_of(call), _lines_of(call), _stream_of(call))
-        if not call.flag("follow"):
+        if not call.query_flag("follow"):
             return await serve.send_events(call, merged.read())
         async with asyncio.TaskGroup() as group:
             watching = group.create_task(merged.watch())
@@ -185,90 +185,92 @@ class Api:
 
     # the host
 
-    async def conditions(self, _: Call) -> list[Condition]:
+    async def conditions(self, _: RequestContext) -> list[Condition]:
         return list(self._host.conditions.current())
 
-    async def time(self, _: Call) -> float:
+    async def time(self, _: RequestContext) -> float:
         return clock.now_s()
 
-    async def image_user(self, call: Call) -> ImageUser:
+    async def image_user(self, call: RequestContext) -> ImageUser:
         return await self._host.images.user(call.path["name"], call.query.get("user", ""))
 
-    async def blob(self, call: Call) -> Response:
+    async def blob(self, call: RequestContext) -> Response:
         return FileResponse(self._host.images.blob(call.path["digest"]), media_type="application/octet-stream")
 
-    async def remove_node(self, call: Call) -> None:
+    async def remove_node(self, call: RequestContext) -> None:
         cluster, id = self._host.cluster, call.path["id"]
-        if not call.flag("force") and id in cluster.nodes and id != self._host.config.host_id:
+        if not call.query_flag("force") and id in cluster.nodes and id != self._host.config.host_id:
             await cluster.records.check_no_volumes(id)
         await cluster.remove(id)
 
     # what is stored
 
-    async def volumes(self, _: Call) -> list[Volume]:
+    async def volumes(self, _: RequestContext) -> list[Volume]:
         # A per-node volume has no app name in its own, so take it from the jobs that used it.
         specs = (job.spec for job in self._jobs.list({}))
         apps = {mount.name: spec.labels.get("app_name", "") for spec in specs for mount in spec.volumes}
         return [replace(each, app=each.app or apps.get(each.name, "")) for each in self._host.volumes.list()]
 
-    async def get_volume(self, call: Call) -> Volume:
+    async def get_volume(self, call: RequestContext) -> Volume:
         return self._host.volumes.get(call.path["name"])
 
-    async def reserve_volume(self, call: Call) -> None:
+    async def reserve_volume(self, call: RequestContext) -> None:
         try:
             await asyncio.to_thread(self._host.volumes.store.reserve, call.path["name"])
         except OSError as error:
             raise HostFull(f"cannot create volume {call.path['name']}: {error.strerror}", hint="hostd df") from error
 
-    async def rename_volume(self, call: Call) -> None:
+    async def rename_volume(self, call: RequestContext) -> None:
         await asyncio.to_thread(self._host.volumes.store.rename, call.path["name"], call.query.get("to", ""))
 
-    async def pull_volume(self, call: Call) -> None:
+    async def pull_volume(self, call: RequestContext) -> None:
         source: VolumeSource = call.body
         if source.host_id not in self._host.cluster.nodes:
             raise NotFound(f"no node {source.host_id[:80]!r}", hint="hostd nodes lists them")
         async with HostClient(f"unix://{self._host.config.api_socket.parent}/nodes/{source.host_id}.sock") as other:
             await self._host.volumes.pull(call.path["name"], other, source.name)
 
-    async def remove_volume(self, call: Call) -> None:
+    async def remove_volume(self, call: RequestContext) -> None:
         await asyncio.to_thread(self._host.volumes.store.remove, call.path["name"])
 
-    async def resize_volume(self, call: Call) -> Volume:
-        size_bytes = call.number("size_bytes", 0, low=VOLUME_BYTES_MIN, high=VOLUME_BYTES_MAX)
+    async def resize_volume(self, call: RequestContext) -> Volume:
+        size_bytes = call.query_int("size_bytes", 0, low=VOLUME_BYTES_MIN, high=VOLUME_BYTES_MAX)
         if not size_bytes:
             raise Invalid("size_bytes is missing", hint="how much the volume is to hold")
         return await self._host.volumes.resize(call.path["name"], size_bytes)
 
-    async def stats(self, call: Call) -> Stats | Response:
-        if call.flag("follow"):
-            interval_s = call.number("interval_s", 2, low=1, high=60)
-            return await serve.send_events(call, _measured(self._host, interval_s, has_pressure=call.flag("pressure")))
-        return await self._host.stats(has_pressure=call.flag("pressure"))
+    async def stats(self, call: RequestContext) -> Stats | Response:
+        if call.query_flag("follow"):
+            interval_s = call.query_int("interval_s", 2, low=1, high=60)
+            return await serve.send_events(
+                call, _measured(self._host, interval_s, has_pressure=call.query_flag("pressure"))
+            )
+        return await self._host.stats(has_pressure=call.query_flag("pressure"))
 
-    async def metrics(self, _: Call) -> Response:
+    async def metrics(self, _: RequestContext) -> Response:
         return Response(await self._host.metrics(), headers={"Content-Type": metrics.CONTENT_TYPE})
 
-    async def snapshots(self, call: Call) -> list[Snapshot]:
+    async def snapshots(self, call: RequestContext) -> list[Snapshot]:
         return list(await asyncio.to_thread(self._host.volumes.store.snapshots, call.path.get("name", "")))
 
-    async def make_snapshot(self, call: Call) -> Snapshot:
+    async def make_snapshot(self, call: RequestContext) -> Snapshot:
         name, snapshot = call.path["name"], call.path["snapshot"]
-        return await self._host.volumes.snapshot(name, snapshot, may_freeze=call.flag("freeze"))
+        return await self._host.volumes.snapshot(name, snapshot, may_freeze=call.query_flag("freeze"))
 
-    async def restore_snapshot(self, call: Call) -> None:
+    async def restore_snapshot(self, call: RequestContext) -> None:
         await asyncio.to_thread(self._host.volumes.store.restore, call.path["name"], call.path["snapshot"])
 
-    async def remove_snapshot(self, call: Call) -> None:
+    async def remove_snapshot(self, call: RequestContext) -> None:
         await asyncio.to_thread(self._host.volumes.store.remove_snapshot, call.path["name"], call.path["snapshot"])
 
-    async def df(self, call: Call) -> list[DiskUse]:
-        return await (self._host.space.df_volumes() if call.flag("volumes") else self._host.space.df())
+    async def df(self, call: RequestContext) -> list[DiskUse]:
+        return await (self._host.space.df_volumes() if call.query_flag("volumes") else self._host.space.df())
 
-    async def gc(self, call: Call) -> list[Removed]:
-        return await self._host.space.gc(is_dry_run=call.flag("dry_run"), is_pressed=call.flag("pressure"))
+    async def gc(self, call: RequestContext) -> list[Removed]:
+        return await self._host.space.gc(is_dry_run=call.query_flag("dry_run"), is_pressed=call.query_flag("pressure"))
 
-    async def shutdown(self, call: Call) -> None:
-        self._host.shut_down(has_jobs=call.flag("jobs"))
+    async def shutdown(self, call: RequestContext) -> None:
+        self._host.shut_down(has_jobs=call.query_flag("jobs"))
 
     def application(self, authorize: serve.Authorize | None = None) -> serve.Application:
         """Make an application that answers the table, for one listener."""

@@ -18,7 +18,7 @@ import msgspec
 from discovery.errors import TransactionFailed
 from discovery.types import Compare, Delete, Operation, Put
 from discovery.wire.errors import Conflict, NotFound, Unavailable
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from hostd.errors import NodeHasVolumes
 from hostd.types import (
     API_VERSION,
@@ -90,7 +90,7 @@ class HostClient:
         `fencing_token` is called for each command. It returns the leader's token, or 0 to send none.
         """
         self._fencing_token = fencing_token
-        self._caller = Caller(address, timeout_s=timeout_s, tls=tls, prefix=f"/v{API_VERSION}")
+        self._caller = HttpClient(address, timeout_s=timeout_s, tls=tls, prefix=f"/v{API_VERSION}")
         self.address = address
 
     async def close(self) -> None:

@@ -23,7 +23,7 @@ from typing import Any
 
 from discovery.client import Store
 from discovery.wire.errors import Unavailable
-from discovery.wire.http.server import Call, Endpoint, Handler
+from discovery.wire.http.server import Endpoint, Handler, RequestContext
 from hostd.errors import StaleLeader
 from hostd.types import CONTROLLER_LEADER
 
@@ -55,8 +55,8 @@ class Fence:
         ]
 
     def _guard(self, handler: Handler) -> Handler:
-        async def guarded(call: Call) -> Any:
-            if token := call.number("fencing_token", 0, high=2**63):
+        async def guarded(call: RequestContext) -> Any:
+            if token := call.query_int("fencing_token", 0, high=2**63):
                 await self.check(token, f"{call.method} {call.target}")
             return await handler(call)
 

@@ -297,7 +297,7 @@ async def main() -> None:
             asyncio.get_running_loop().add_signal_handler(number, task.cancel)
         with contextlib.suppress(asyncio.CancelledError):
             async with Store(address) as store, Services(address) as services:
-                tls = TlsFiles.of_job(os.environ)
+                tls = TlsFiles.from_environment(os.environ)
                 ca_file = tls.ca_file if tls else None
                 await Router(settings, store, services, os.environ.get("HOST_IP", ""), ca_file).run()
 

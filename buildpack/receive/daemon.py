@@ -56,10 +56,10 @@ from controller.types import App, parse_app_name
 from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire import logging as wire_logging
-from discovery.wire.acceptor import Door, until_stopped
+from discovery.wire.acceptor import Acceptor, run_until_signal
 from discovery.wire.errors import Invalid, NotFound, ServiceError
 from discovery.wire.tls.contexts import client_context
-from discovery.wire.tls.services import Peer
+from discovery.wire.tls.services import ServicePeer
 from hostd.types import MIB
 
 log = logging.getLogger("buildpack.receive.daemon")  # it is started as __main__
@@ -97,8 +97,8 @@ class Settings:
     blobstore_key: str
     store_url: str
     store_tls: ssl.SSLContext | None = None
-    controller_peer: Peer | None = None
-    blobstore_peer: Peer | None = None
+    controller_peer: ServicePeer | None = None
+    blobstore_peer: ServicePeer | None = None
     data: Path
     reserve_bytes: int
     builds_max: int
@@ -121,8 +121,8 @@ class Settings:
                 blobstore_key=environment["BLOBSTORE_KEY"],
                 store_url=environment["STORE_URL"],
                 store_tls=_store_tls(environment),
-                controller_peer=Peer.of_job("controller", environment),
-                blobstore_peer=Peer.of_job("blobstore", environment),
+                controller_peer=ServicePeer.from_environment("controller", environment),
+                blobstore_peer=ServicePeer.from_environment("blobstore", environment),
                 data=Path(get("GIT_DATA", "/data/repos")),
                 reserve_bytes=int(get("GIT_RESERVE_MIB", "256")) * MIB,
                 builds_max=int(get("BUILDS_MAX", "0")) or builds_that_fit(build_memory_bytes),
@@ -471,12 +471,14 @@ async def running(
                 keepalive_count_max=4,
                 server_version="hostd",
             )
-            door = Door(listening, None, doorkeeper.connection, CONNECTIONS_MAX)
+            door = Acceptor(listening, None, doorkeeper.connection, CONNECTIONS_MAX)
 
             async def tidy() -> None:
                 if not clients:  # or any stranger could have the whole cluster looked through
                     await server.tidy()
-                await server.tidy_until_idle(settings.idle_s, lambda: door.is_in_use or bool(doorkeeper.connections))
+                await server.tidy_until_idle(
+                    settings.idle_s, lambda: door.has_pending_handshakes or bool(doorkeeper.connections)
+                )
                 door.stop_accepting()
                 signal.raise_signal(signal.SIGTERM)
 
@@ -499,7 +501,7 @@ def main() -> None:
         listening.setblocking(False)
     else:  # as in older manifests, of which operators may have copies
         settings, listening, clients = replace(settings, idle_s=math.inf), activator.listen(), []
-    asyncio.run(until_stopped(running(settings, listening, clients)))
+    asyncio.run(run_until_signal(running(settings, listening, clients)))
 
 
 if __name__ == "__main__":

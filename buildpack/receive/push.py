@@ -28,7 +28,7 @@ from buildpack.types import Recorded
 from controller.client import ControllerClient
 from controller.types import REVIEW_BRANCH, REVIEW_TEMPLATE, App
 from discovery.wire.errors import ServiceError
-from discovery.wire.sanitize import harmless
+from discovery.wire.sanitize import escape_controls
 
 log = logging.getLogger(__name__)
 
@@ -355,7 +355,7 @@ class _Conversation:
 
     async def say(self, text: str) -> None:
         """Say a line; it may be a build's own, and git prints it on the pusher's terminal as it comes."""
-        self._writer.write(harmless(text).encode("utf-8", "replace").replace(b"\0", b"") + b"\n")
+        self._writer.write(escape_controls(text).encode("utf-8", "replace").replace(b"\0", b"") + b"\n")
         await self._writer.drain()
 
     def end(self, status: int) -> None:

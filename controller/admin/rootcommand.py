@@ -13,7 +13,7 @@ from typing import NamedTuple
 from controller.scheduler.translate import DEFAULT_RUN_DIR
 from discovery.client import Services, Store
 from discovery.wire.errors import ServiceError
-from discovery.wire.tls.services import CA_FILE, Peer, TlsFiles
+from discovery.wire.tls.services import CA_FILE, ServicePeer, TlsFiles
 from hostd.client import HostClient
 
 
@@ -29,9 +29,9 @@ class Sockets(NamedTuple):
         """Return a client of any node's hostd."""
         return HostClient(f"unix://{self.run_dir}/api/nodes/{id}.sock")
 
-    def peer(self, service: str) -> Peer:
+    def peer(self, service: str) -> ServicePeer:
         """Return what verifies a platform service, such as `controller`, against this node's CA bundle."""
-        return Peer(service, TlsFiles(self.run_dir / "tls" / CA_FILE))
+        return ServicePeer(service, TlsFiles(self.run_dir / "tls" / CA_FILE))
 
 
 @asynccontextmanager

@@ -44,7 +44,7 @@ from discovery.errors import TransactionFailed
 from discovery.types import Put
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, ServiceError, Unauthorized, Unavailable
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.client import HostClient
 from hostd.types import PROBLEMS, Condition, NewAuthority, NodeStatus
 
@@ -201,7 +201,7 @@ class Rotation:
         url, pin = f"https://controller.{self._outputs['cluster']['domain']}", self._outputs["controller-cert"]["pin"]
 
         async def ask(key: str) -> None:
-            caller = BlockingCaller(url, key=key, pin=pin, connect_to=node.address, timeout_s=10.0)
+            caller = SyncHttpClient(url, key=key, pin=pin, connect_to=node.address, timeout_s=10.0)
             await asyncio.to_thread(caller.request, "GET", "/cluster")
 
         deadline_s = clock.monotonic_s() + SETTLE_TIMEOUT_S

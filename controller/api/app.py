@@ -61,8 +61,8 @@ from discovery.wire.http.server import (
     SENT,
     Application,
     Authorize,
-    Call,
     Endpoint,
+    RequestContext,
     application,
     open_websocket,
     send_events,
@@ -104,10 +104,10 @@ class Api:
         access = PushAccess(self.store, self.jobs)
         return application("controller", VERSION, [access.guard(each) for each in self.endpoints()], authorize)
 
-    async def _app(self, call: Call) -> App:
+    async def _app(self, call: RequestContext) -> App:
         return await self.store.app(call.path["app"])
 
-    async def _changeable(self, call: Call) -> App:
+    async def _changeable(self, call: RequestContext) -> App:
         """Return the app, for a request that changes it or acts with its rights. Raises `AppProtected`."""
         app = await self._app(call)
         validation.check_changeable(app)
@@ -115,7 +115,7 @@ class Api:
 
     # the cluster and its apps
 
-    async def cluster(self, _: Call) -> ClusterInfo:
+    async def cluster(self, _: RequestContext) -> ClusterInfo:
         nodes = await Nodes(self.store.raw).list()
         host_key = await self.store.get(_GIT_HOST_KEY, dict[str, str])
         return ClusterInfo(
@@ -128,10 +128,10 @@ class Api:
             git_host_keys=tuple(host_key[0]["public_key"].splitlines()) if host_key else (),
         )
 
-    async def list_apps(self, _: Call) -> list[App]:
+    async def list_apps(self, _: RequestContext) -> list[App]:
         return await self.store.apps()
 
-    async def create_app(self, call: Call) -> App:
+    async def create_app(self, call: RequestContext) -> App:
         return await self._create(call.body)
 
     async def _create(self, new: NewApp) -> App:
@@ -175,7 +175,7 @@ class Api:
         except AppNotFound:
             return None
 
-    async def change_app(self, call: Call) -> App:
+    async def change_app(self, call: RequestContext) -> App:
         change: AppChange = call.body
         app = await self._changeable(call)
         if change.meta is not None:
@@ -190,10 +190,10 @@ class Api:
 
         return await self.store.change_app(app.id, changed)
 
-    async def delete_app(self, call: Call) -> AppDeleted:
+    async def delete_app(self, call: RequestContext) -> AppDeleted:
         app = await self._changeable(call)
         volumes = [each for each in (await self.store.volumes(app.id)).values() if each.has_data]
-        if volumes and not call.flag("volumes"):
+        if volumes and not call.query_flag("volumes"):
             raise AppHasVolumes(
                 f"{app.name} has volumes with data: {', '.join(volume.name for volume in volumes)}",
                 hint="flynn delete --with-volumes removes them, too",
@@ -205,45 +205,45 @@ class Api:
         routes = await self.routes.remove_owned(app.id)
         return AppDeleted(app_id=app.id, routes=routes, releases=releases, volumes=len(volumes))
 
-    async def list_volumes(self, call: Call) -> list[AppVolume]:
+    async def list_volumes(self, call: RequestContext) -> list[AppVolume]:
         await self.jobs.ready()
         return await self.volumes.of_app(await self._app(call))
 
-    async def reset_volume(self, call: Call) -> None:
+    async def reset_volume(self, call: RequestContext) -> None:
         app = await self._changeable(call)
         await self.jobs.ready()
         await self.volumes.reset(app, call.path["volume"])
 
-    async def move_volume(self, call: Call) -> list[AppVolume]:
+    async def move_volume(self, call: RequestContext) -> list[AppVolume]:
         app = await self._changeable(call)
         await self.jobs.ready()
         return await self.volumes.move(app, call.path["volume"], call.body.host_id)
 
-    async def reset_repository(self, call: Call) -> None:
+    async def reset_repository(self, call: RequestContext) -> None:
         await self.store.reset_repository(await self._changeable(call))
 
-    async def list_reviews(self, call: Call) -> list[App]:
+    async def list_reviews(self, call: RequestContext) -> list[App]:
         return await self.reviews.of_app(await self._app(call))
 
-    async def ensure_review(self, call: Call) -> App:
+    async def ensure_review(self, call: RequestContext) -> App:
         return await self.reviews.ensure(await self._changeable(call), call.body.branch)
 
     # artifacts, releases, formations
 
-    async def create_artifact(self, call: Call) -> Artifact:
+    async def create_artifact(self, call: RequestContext) -> Artifact:
         return await self.store.create_artifact(validation.artifact(call.body, clock.now_s()))
 
-    async def list_artifacts(self, _: Call) -> list[Artifact]:
+    async def list_artifacts(self, _: RequestContext) -> list[Artifact]:
         return await self.store.all_artifacts()
 
-    async def get_artifact(self, call: Call) -> Artifact:
+    async def get_artifact(self, call: RequestContext) -> Artifact:
         return await self.store.artifact(call.path["artifact"])
 
-    async def list_releases(self, call: Call) -> list[Release]:
+    async def list_releases(self, call: RequestContext) -> list[Release]:
         app = await self._app(call)
         return [validation.public_release(release, app) for release in await self.store.history(app.id)]
 
-    async def create_release(self, call: Call) -> Release:
+    async def create_release(self, call: RequestContext) -> Release:
         app = await self._changeable(call)
         release = validation.release(call.body, app, clock.now_s())
         await self.store.artifacts(release.artifact_ids)
@@ -284,11 +284,11 @@ class Api:
         await self.volumes.check_release(app, copy)
         return await self.store.create_release(copy)
 
-    async def get_release(self, call: Call) -> Release:
+    async def get_release(self, call: RequestContext) -> Release:
         app = await self._app(call)
         return validation.public_release(await self.store.release(app.id, call.path["release"]), app)
 
-    async def current_release(self, call: Call) -> Release:
+    async def current_release(self, call: RequestContext) -> Release:
         app = await self._app(call)
         return validation.public_release(await self._current(app), app)
 
@@ -297,7 +297,7 @@ class Api:
             raise NoRelease(f"{app.name} has no release yet", hint="git push flynn main makes one")
         return await self.store.release(app.id, app.release_id)
 
-    async def set_release(self, call: Call) -> Release:
+    async def set_release(self, call: RequestContext) -> Release:
         ref: ReleaseRef = call.body
         app = await self._changeable(call)
         release = await self._with_app_settings(app, ref)
@@ -309,10 +309,10 @@ class Api:
         await self.store.change_app(app.id, changed, is_between_deployments=True)
         return release
 
-    async def list_formations(self, call: Call) -> list[Formation]:
+    async def list_formations(self, call: RequestContext) -> list[Formation]:
         return await self.store.formations((await self._app(call)).id)
 
-    async def scale(self, call: Call) -> Formation:
+    async def scale(self, call: RequestContext) -> Formation:
         scale: Scale = call.body
         app = await self._app(call)
         release = await self.store.release(app.id, scale.release_id) if scale.release_id else await self._current(app)
@@ -322,10 +322,10 @@ class Api:
 
     # deployments
 
-    async def list_deployments(self, call: Call) -> list[Deployment]:
+    async def list_deployments(self, call: RequestContext) -> list[Deployment]:
         return await self.deployments.of_app((await self._app(call)).id)
 
-    async def create_deployment(self, call: Call) -> Deployment:
+    async def create_deployment(self, call: RequestContext) -> Deployment:
         new: NewDeployment = call.body
         app = await self._changeable(call)
         if not 0 <= new.timeout_s <= DEPLOY_TIMEOUT_MAX_S:
@@ -339,59 +339,59 @@ class Api:
         await self.volumes.check_deployable(app, release, new.processes)
         return await rollout.begin(self.store, app, release, new)
 
-    async def get_deployment(self, call: Call) -> Deployment:
+    async def get_deployment(self, call: RequestContext) -> Deployment:
         return await self.deployments.get(call.path["deployment"])
 
-    async def deployment_events(self, call: Call) -> Response:
+    async def deployment_events(self, call: RequestContext) -> Response:
         deployment = await self.deployments.get(call.path["deployment"])
         return await send_events(call, self.deployments.steps(deployment.id))
 
     # jobs
 
-    async def list_jobs(self, call: Call) -> list[ActualJob]:
-        return await self.jobs.of_app(await self._app(call), is_all=call.flag("all"))
+    async def list_jobs(self, call: RequestContext) -> list[ActualJob]:
+        return await self.jobs.of_app(await self._app(call), is_all=call.query_flag("all"))
 
-    async def waiting(self, call: Call) -> dict[str, str]:
+    async def waiting(self, call: RequestContext) -> dict[str, str]:
         return await self.store.waiting((await self._app(call)).id)
 
-    async def run_job(self, call: Call) -> ActualJob:
+    async def run_job(self, call: RequestContext) -> ActualJob:
         return await self.jobs.run(await self._changeable(call), call.body)
 
-    async def get_job(self, call: Call) -> ActualJob:
+    async def get_job(self, call: RequestContext) -> ActualJob:
         return actual_job(await self.jobs.find(await self._app(call), call.path["job"]))
 
-    async def stop_job(self, call: Call) -> None:
+    async def stop_job(self, call: RequestContext) -> None:
         await self.jobs.stop(await self._changeable(call), call.path["job"])
 
-    async def wait_job(self, call: Call) -> Response:
+    async def wait_job(self, call: RequestContext) -> Response:
         app, job = await self._app(call), call.path["job"]
         await self.jobs.find(app, job)
         return await send_events(call, self.jobs.wait(app, job))
 
-    async def attach(self, call: Call) -> Response:
+    async def attach(self, call: RequestContext) -> Response:
         app = await self._changeable(call)
         job = await self.jobs.find(app, call.path["job"])
         async with open_websocket(call) as websocket:
-            await self.jobs.attach(app, job, websocket, has_logs=call.flag("logs"))
+            await self.jobs.attach(app, job, websocket, has_logs=call.query_flag("logs"))
         return SENT
 
     # schedules
 
-    async def list_schedules(self, call: Call) -> list[Schedule]:
+    async def list_schedules(self, call: RequestContext) -> list[Schedule]:
         return await self.schedules.of_app(await self._app(call))
 
-    async def add_schedule(self, call: Call) -> Schedule:
+    async def add_schedule(self, call: RequestContext) -> Schedule:
         return await self.schedules.add(await self._changeable(call), call.body)
 
-    async def remove_schedule(self, call: Call) -> None:
+    async def remove_schedule(self, call: RequestContext) -> None:
         await self.schedules.remove(await self._changeable(call), call.path["schedule"])
 
     # logs
 
-    async def log(self, call: Call) -> Response:
+    async def log(self, call: RequestContext) -> Response:
         app = await self._app(call)
-        job_id, is_following = call.query.get("job", ""), call.flag("follow")
-        lines = call.number("lines", -1, low=-1, high=1_000_000)
+        job_id, is_following = call.query.get("job", ""), call.query_flag("follow")
+        lines = call.query_int("lines", -1, low=-1, high=1_000_000)
         wanted = None if lines < 0 else lines
         if job_id:
             job = await self.jobs.find(app, job_id)
@@ -405,11 +405,11 @@ class Api:
 
     # routes
 
-    async def list_routes(self, call: Call) -> list[RouteStatus]:
+    async def list_routes(self, call: RequestContext) -> list[RouteStatus]:
         owner = (await self._app(call)).id if "app" in call.path else ""
         return [public_route(route) for route in await self.routes.statuses(owner)]
 
-    async def add_route(self, call: Call) -> Route:
+    async def add_route(self, call: RequestContext) -> Route:
         new: NewRoute = call.body
         app = await self._changeable(call)
         await self.store.check_services(app, {new.service} - {""})
@@ -427,13 +427,13 @@ class Api:
         await self.store.add_events([event_put(kind, route.owner, route.id, shown)])
         return shown
 
-    async def _own_route(self, app: App, call: Call) -> Route:
+    async def _own_route(self, app: App, call: RequestContext) -> Route:
         route = await self.routes.get(call.path["route"])
         if route.owner != app.id:
             raise RouteNotFound(f"{app.name} has no route {route.id}", hint="flynn route lists them")
         return route
 
-    async def change_route(self, call: Call) -> Route:
+    async def change_route(self, call: RequestContext) -> Route:
         change: RouteChange = call.body
         app = await self._changeable(call)
         route = await self._own_route(app, call)
@@ -444,7 +444,7 @@ class Api:
             await self.store.check_services(app, {change.service})
         return await self._announce("route", await self.routes.change(route.id, **fields))
 
-    async def remove_route(self, call: Call) -> None:
+    async def remove_route(self, call: RequestContext) -> None:
         app = await self._changeable(call)
         route = await self._own_route(app, call)
         await self.routes.remove(route.id)
@@ -452,26 +452,26 @@ class Api:
 
     # SSH keys
 
-    async def list_keys(self, _: Call) -> list[Key]:
+    async def list_keys(self, _: RequestContext) -> list[Key]:
         return await self.store.ssh_keys()
 
-    async def add_key(self, call: Call) -> Key:
+    async def add_key(self, call: RequestContext) -> Key:
         new: NewKey = call.body
         apps = {(await self.store.app(app)).id: None for app in new.apps}
         key = validation.ssh_key(new.public_key, clock.now_s())
         return await self.store.add_ssh_key(msgspec.structs.replace(key, apps=tuple(apps)))
 
-    async def get_key(self, call: Call) -> Key:
+    async def get_key(self, call: RequestContext) -> Key:
         return await self.store.ssh_key(call.path["fingerprint"])
 
-    async def remove_key(self, call: Call) -> None:
+    async def remove_key(self, call: RequestContext) -> None:
         await self.store.remove_ssh_key(call.path["fingerprint"])
 
     # events
 
-    async def events(self, call: Call) -> Response:
+    async def events(self, call: RequestContext) -> Response:
         app_id = (await self.store.app(call.query["app"])).id if call.query.get("app") else ""
-        since = call.number("since", -1, low=-1)
+        since = call.query_int("since", -1, low=-1)
         return await send_events(call, self.store.events(app_id=app_id, since=None if since < 0 else since))
 
     def endpoints(self) -> list[Endpoint]:

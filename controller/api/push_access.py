@@ -33,10 +33,10 @@ from controller.types import (
     is_web,
     service_name,
 )
-from discovery.wire.http.server import Call, Endpoint
+from discovery.wire.http.server import Endpoint, RequestContext
 from hostd.types import BUILD_CACHE, Port, VolumeMount
 
-Rule = Callable[[Call], Awaitable[bool]]
+Rule = Callable[[RequestContext], Awaitable[bool]]
 _PURPOSES = ("build", RELEASE_PROCESS)
 """The values of the label `purpose` on the jobs of a push."""
 
@@ -83,7 +83,7 @@ class PushAccess:
         """Return the endpoint with a handler that raises `Forbidden` for git-receive's key unless a rule allows it."""
         rule = self._rules.get((endpoint.method, endpoint.path))
 
-        async def handler(call: Call) -> Any:
+        async def handler(call: RequestContext) -> Any:
             if authenticator.is_push_identity(call.identity) and not (rule and await rule(call)):
                 raise Forbidden(
                     f"git-receive's key may not make this request: {endpoint.method} {endpoint.path}",
@@ -93,34 +93,34 @@ class PushAccess:
 
         return dataclasses.replace(endpoint, handler=handler)
 
-    async def _app(self, call: Call) -> App:
+    async def _app(self, call: RequestContext) -> App:
         return await self._store.app(call.path["app"])
 
-    async def _always(self, _: Call) -> bool:
+    async def _always(self, _: RequestContext) -> bool:
         return True
 
-    async def _is_ordinary_app(self, call: Call) -> bool:
+    async def _is_ordinary_app(self, call: RequestContext) -> bool:
         return not validation.is_system(await self._app(call))
 
-    async def _is_review_app(self, call: Call) -> bool:
+    async def _is_review_app(self, call: RequestContext) -> bool:
         return REVIEW_OF in (await self._app(call)).meta
 
-    async def _is_ordinary_deployment(self, call: Call) -> bool:
+    async def _is_ordinary_deployment(self, call: RequestContext) -> bool:
         deployment = await Deployments(self._store).get(call.path["deployment"])
         return not validation.is_system(await self._store.app(deployment.app_id))
 
-    async def _is_slug(self, call: Call) -> bool:
+    async def _is_slug(self, call: RequestContext) -> bool:
         # The first artifact with an ID wins, so a chosen ID could replace the image of a future platform update.
         new: NewArtifact = call.body
         return new.kind == "slug" and not new.id
 
-    async def _is_code_release(self, call: Call) -> bool:
+    async def _is_code_release(self, call: RequestContext) -> bool:
         """Accept any release as the base, because the current one may have changed since git-receive read it."""
         app = await self._app(call)
         bases = [None, *await self._store.releases(app.id)]
         return not validation.is_system(app) and any(changes_only_code(app, call.body, base) for base in bases)
 
-    async def _is_code_deployment(self, call: Call) -> bool:
+    async def _is_code_deployment(self, call: RequestContext) -> bool:
         """Compare with `base_id`; the deployment is refused later unless that is the current release."""
         app = await self._app(call)
         new: NewDeployment = call.body
@@ -131,13 +131,13 @@ class PushAccess:
             return False
         return changes_only_code(app, await self._store.release(app.id, new.release_id), base)
 
-    async def _is_push_job(self, call: Call) -> bool:
+    async def _is_push_job(self, call: RequestContext) -> bool:
         app, job_id = await self._app(call), call.path.get("job") or call.query.get("job")
         if validation.is_system(app) or not job_id:
             return False
         return (await self._jobs.find(app, job_id)).spec.labels.get("purpose") in _PURPOSES
 
-    async def _starts_push_job(self, call: Call) -> bool:
+    async def _starts_push_job(self, call: RequestContext) -> bool:
         app = await self._app(call)
         new: NewJob = call.body
         if validation.is_system(app) or not new.is_detached or new.has_tty or new.working_dir:

@@ -26,7 +26,7 @@ from controller.types import ActualJob, App, NewJob, Release
 from discovery.wire import clock
 from discovery.wire.attach import frames as attach
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
-from discovery.wire.http.server import Messages, messages
+from discovery.wire.http.server import MessageSocket, messages
 from hostd.errors import HostFull
 from hostd.types import BUILD_CACHE, ENDED, Job, JobSpec, VolumeMount
 
@@ -187,7 +187,7 @@ class Jobs:
             await self._hosts.bell.wait(seen, _LOOK_AGAIN_S)
             job = self._hosts.job(job_id) or await self._asked(job_id)
 
-    async def attach(self, app: App, job: Job, client: Messages, *, has_logs: bool) -> None:
+    async def attach(self, app: App, job: Job, client: MessageSocket, *, has_logs: bool) -> None:
         """Relay an attach connection to the job's host, both ways, until either side ends it.
 
         A one-off job whose client has gone is hung up and stopped, unless it is us who go.
@@ -209,7 +209,7 @@ def _shared_volumes(release: Release) -> tuple[VolumeMount, ...]:
     return tuple({mount.path: mount for mount in mounts}.values())
 
 
-async def _relay_both(client: Messages, host: Messages) -> int | None:
+async def _relay_both(client: MessageSocket, host: MessageSocket) -> int | None:
     """Carry messages both ways until the host has said its last, the exit status, or the client has gone.
 
     Returns the code that a client's connection ended with (RFC 6455, 7.4.1) if it ended first.

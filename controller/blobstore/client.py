@@ -23,8 +23,8 @@ from controller.blobstore.types import Blob, Disk, NewTicket
 from controller.client import service_of
 from discovery.client import resolve
 from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
-from discovery.wire.http.client import Caller
-from discovery.wire.tls.services import Peer
+from discovery.wire.http.client import HttpClient
+from discovery.wire.tls.services import ServicePeer
 
 T = TypeVar("T")
 UPLOAD_TIMEOUT_S = 600.0
@@ -42,7 +42,7 @@ def _path(digest: str) -> str:
 class Shelf:
     """Speaks to the blob store at `address`; it sends the first key of the comma list `keys`."""
 
-    def __init__(self, address: str, keys: str, *, peer: Peer | None = None) -> None:
+    def __init__(self, address: str, keys: str, *, peer: ServicePeer | None = None) -> None:
         self._peer = peer
         self.address = address.rstrip("/")
         self._key = keys.split(",")[0]
@@ -73,11 +73,11 @@ class Shelf:
         await self._ask(place, "GET", "/ping", timeout_s=LOOK_TIMEOUT_S)
 
     @asynccontextmanager
-    async def _caller(self, place: str) -> AsyncIterator[Caller]:
+    async def _caller(self, place: str) -> AsyncIterator[HttpClient]:
         """Open a connection with the key, if the instance is still registered: another job may have its port by now."""
         if place not in await self.places():
             raise Unavailable(f"the blob store is no longer at {place}", hint="push again")
-        async with Caller(place, key=self._key, peer=self._peer) as caller:
+        async with HttpClient(place, key=self._key, peer=self._peer) as caller:
             yield caller
 
     async def _ask(self, place: str, method: str, path: str, **details: Any) -> Any:

@@ -45,11 +45,20 @@ from controller.blobstore.types import Blob, Disk, NewTicket
 from controller.types import BucketAccess
 from discovery.wire import clock
 from discovery.wire import logging as wire_logging
-from discovery.wire.acceptor import until_stopped
+from discovery.wire.acceptor import run_until_signal
 from discovery.wire.errors import Invalid, ServiceError, Unauthorized
-from discovery.wire.http.server import SENT, Application, Call, Endpoint, application, listen_tcp, parts_of, password_of
+from discovery.wire.http.server import (
+    SENT,
+    Application,
+    Endpoint,
+    RequestContext,
+    application,
+    iter_body,
+    listen_tcp,
+    password_of,
+)
 from discovery.wire.tls import identity as roles
-from discovery.wire.tls.services import Peer, TlsFiles
+from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.types import MIB
 
 if TYPE_CHECKING:
@@ -155,23 +164,23 @@ class BlobStore:
             raise Unauthorized("the blob store's key is needed")
         return "key"
 
-    async def _permit_temporary(self, call: Call, name: str) -> Ticket | None:
+    async def _permit_temporary(self, call: RequestContext, name: str) -> Ticket | None:
         """Spend and return the request's ticket; `None` if it has the key instead. Raises `Unauthorized`."""
         if "ticket" in call.query:
             return self._tickets.use(call.query["ticket"], call.method, name)
         await self.authorize(call.raw)
         return None
 
-    async def _permit_read(self, call: Call, hexadecimal: str) -> Ticket | None:
+    async def _permit_read(self, call: RequestContext, hexadecimal: str) -> Ticket | None:
         """Return the request's ticket; `None` if it comes from a node or has the key. Raises `Unauthorized`."""
         if "ticket" in call.query:
             return self._tickets.permit_read(call.query["ticket"], f"sha256:{hexadecimal}")
-        if roles.unit_of(roles.certificate_of(call.transport) or {}) != roles.MEMBER:
+        if roles.unit_of(roles.peer_certificate(call.transport) or {}) != roles.MEMBER:
             await self.authorize(call.raw)
         return None
 
     @asynccontextmanager
-    async def _transfer(self, call: Call, ticket: Ticket | None) -> AsyncIterator[Callable[[], None]]:
+    async def _transfer(self, call: RequestContext, ticket: Ticket | None) -> AsyncIterator[Callable[[], None]]:
         """Hold a slot for a transfer, and yield the function to call after each chunk.
 
         Build jobs run tenants' code, so they have a pool of their own, and one ticket cannot fill it.
@@ -196,30 +205,30 @@ class BlobStore:
         finally:
             ticket.transfers -= 1
 
-    async def _add_ticket(self, call: Call) -> None:
+    async def _add_ticket(self, call: RequestContext) -> None:
         self._tickets.add(blobs.parse_name(call.path["name"]), call.body)
 
-    async def _disk(self, _: Call) -> Disk:
+    async def _disk(self, _: RequestContext) -> Disk:
         return self._blobs.disk()
 
-    async def _list(self, call: Call) -> list[Blob]:
+    async def _list(self, call: RequestContext) -> list[Blob]:
         found = {blob.digest: blob for blob in await self._list_bucket(call)}
         return list((found | {blob.digest: blob for blob in await asyncio.to_thread(self._blobs.list)}).values())
 
-    async def _list_bucket(self, _: Call) -> list[Blob]:
+    async def _list_bucket(self, _: RequestContext) -> list[Blob]:
         return await self._bucket.blobs() if self._bucket else []
 
-    async def _try_bucket(self, call: Call) -> None:
+    async def _try_bucket(self, call: RequestContext) -> None:
         from controller.blobstore.s3 import Bucket
 
         await Bucket(call.body).trial()
 
-    async def _read(self, call: Call) -> Response:
+    async def _read(self, call: RequestContext) -> Response:
         hexadecimal = blobs.parse_hex(call.path["hex"])
         async with self._transfer(call, await self._permit_read(call, hexadecimal)) as progress:
             return await _send(call, await self._content(call, hexadecimal), progress)
 
-    async def _content(self, call: Call, hexadecimal: str) -> Response:
+    async def _content(self, call: RequestContext, hexadecimal: str) -> Response:
         headers = {"Cache-Control": "private, max-age=31536000, immutable", "Accept-Ranges": "bytes"}
         if self._bucket and not self._blobs.has(hexadecimal):
             resumed = re.fullmatch(r"bytes=([0-9]{1,15})-", call.raw.headers.get("Range", ""))
@@ -237,23 +246,23 @@ class BlobStore:
         headers["Content-Length"] = str(path.stat().st_size)
         return StreamingResponse(self._blobs.read(hexadecimal), headers=headers, media_type=_OCTETS)
 
-    async def _store(self, call: Call) -> Blob:
-        hexadecimal, kept_at = blobs.parse_hex(call.path["hex"]), call.number("kept_at", 0) or None
+    async def _store(self, call: RequestContext) -> Blob:
+        hexadecimal, kept_at = blobs.parse_hex(call.path["hex"]), call.query_int("kept_at", 0) or None
         async with self._received(call, None) as incoming:
             blob = await asyncio.to_thread(self._blobs.keep, incoming, hexadecimal, kept_at=kept_at)
         if kept_at is None:
             await self._copies.make(blob.digest)
         return blob
 
-    async def _remove(self, call: Call) -> None:
-        hexadecimal, min_age_s = blobs.parse_hex(call.path["hex"]), call.number("min_age_s", 0)
+    async def _remove(self, call: RequestContext) -> None:
+        hexadecimal, min_age_s = blobs.parse_hex(call.path["hex"]), call.query_int("min_age_s", 0)
         kept_before = clock.now_s() - min_age_s if min_age_s else math.inf
         if self._bucket:
             await self._bucket.drop(hexadecimal, kept_before=kept_before)
         if not self._bucket or self._blobs.has(hexadecimal):
             self._blobs.drop_kept(hexadecimal, kept_before=kept_before)
 
-    async def _read_held(self, call: Call) -> Response:
+    async def _read_held(self, call: RequestContext) -> Response:
         name = blobs.parse_name(call.path["name"])
         ticket = await self._permit_temporary(call, name)
         async with self._transfer(call, ticket) as progress:
@@ -261,18 +270,18 @@ class BlobStore:
             response = kind(self._blobs.find_held(name), headers={"Cache-Control": "no-store"}, media_type=_OCTETS)
             return await _send(call, response, progress)
 
-    async def _hold(self, call: Call) -> Blob:
+    async def _hold(self, call: RequestContext) -> Blob:
         name = blobs.parse_name(call.path["name"])
         async with self._received(call, await self._permit_temporary(call, name)) as incoming:
             # Not in a thread: a removal of the name must not come between the ticket's last check and the rename.
             return self._blobs.hold(incoming, name, ends_at=clock.now_s() + HELD_S)
 
-    async def _drop(self, call: Call) -> None:
+    async def _drop(self, call: RequestContext) -> None:
         name = blobs.parse_name(call.path["name"])
         self._tickets.revoke(name)
         self._blobs.find_held(name).unlink(missing_ok=True)
 
-    async def _keep(self, call: Call) -> Blob:
+    async def _keep(self, call: RequestContext) -> Blob:
         name = blobs.parse_name(call.path["name"])
         if app_id := call.query.get("app"):
             path = self._blobs.find_held(name)
@@ -286,7 +295,7 @@ class BlobStore:
         return blob
 
     @asynccontextmanager
-    async def _received(self, call: Call, ticket: Ticket | None) -> AsyncIterator[blobs.Incoming]:
+    async def _received(self, call: RequestContext, ticket: Ticket | None) -> AsyncIterator[blobs.Incoming]:
         """Write the request's body to disk and yield it whole."""
         size_bytes = int(call.raw.headers.get("Content-Length", 0))
         async with self._transfer(call, ticket) as progress:
@@ -294,7 +303,7 @@ class BlobStore:
                 size_bytes=size_bytes, bytes_max=ticket.terms.bytes_max if ticket else 0
             ) as incoming:
                 buffer = bytearray()
-                async for chunk in parts_of(call):
+                async for chunk in iter_body(call):
                     progress()
                     buffer += chunk
                     if len(buffer) >= blobs.CHUNK_BYTES:
@@ -316,7 +325,7 @@ class BlobStore:
             await asyncio.sleep(SWEEP_S)
 
 
-async def _send(call: Call, response: Response, progress: Callable[[], None]) -> Response:
+async def _send(call: RequestContext, response: Response, progress: Callable[[], None]) -> Response:
     """Send a response now, so that the caller's slot is held until the last chunk has left the write buffer."""
     has_started = False
 
@@ -356,8 +365,10 @@ async def running(environment: Mapping[str, str], host: str = "0.0.0.0") -> Asyn
     reserve_mib = environment.get("BLOBSTORE_RESERVE_MIB")
     reserve_bytes = int(reserve_mib) * MIB if reserve_mib else None
     folder = blobs.Blobs(Path(environment.get("BLOBSTORE_DATA", "/data/blobs")), reserve_bytes=reserve_bytes)
-    shelf = Shelf(environment.get("BLOBSTORE_URL", ""), keys[0], peer=Peer.of_job("blobstore", environment))
-    access, tls = environment.get("BLOBSTORE_BUCKET"), TlsFiles.of_job(environment, is_server=True)
+    shelf = Shelf(
+        environment.get("BLOBSTORE_URL", ""), keys[0], peer=ServicePeer.from_environment("blobstore", environment)
+    )
+    access, tls = environment.get("BLOBSTORE_BUCKET"), TlsFiles.from_environment(environment, is_server=True)
     copies, bucket = Copies(folder, shelf), None
     if access:
         from controller.blobstore.s3 import Bucket, Returns, Uploads
@@ -382,7 +393,7 @@ async def running(environment: Mapping[str, str], host: str = "0.0.0.0") -> Asyn
 def main() -> None:
     """Start the daemon."""
     wire_logging.configure()
-    asyncio.run(until_stopped(running(os.environ)))
+    asyncio.run(run_until_signal(running(os.environ)))
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ from controller.cli.command import argument, command
 from controller.cli.session import ControllerCaller, Session, is_clear, refresh
 from controller.types import ClusterInfo
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
-from discovery.wire.keepalive import notice_loss
+from discovery.wire.keepalive import enable_keepalive
 
 GIT_PORT = 2222
 CHECK_TIMEOUT_S = 5.0
@@ -143,7 +143,7 @@ def connect(session: Session, arguments: Namespace) -> None:
     try:
         with socket.create_connection((host.strip("[]"), int(port)), CHECK_TIMEOUT_S) as connection:
             connection.settimeout(None)
-            notice_loss(connection)
+            enable_keepalive(connection)
             with socket.socket(fileno=os.dup(1)) as to_ssh:
                 socket.send_fds(to_ssh, [b"\0"], [connection.fileno()])  # ProxyUseFdpass in ssh_config(5)
     except OSError as error:

@@ -70,7 +70,7 @@ def _watch(session: Session, deployment: Deployment) -> str | None:
     with output.Waiting("the deployment") as waiting:
         while True:
             try:
-                for event in session.caller.events(path, DeploymentEvent, silence_s=STREAM_SILENCE_S):
+                for event in session.caller.events(path, DeploymentEvent, read_timeout_s=STREAM_SILENCE_S):
                     give_up_at_s = math.inf
                     if event in printed:
                         continue

@@ -14,7 +14,7 @@ from importlib import import_module
 
 from controller.cli.command import EXIT_CODES, Command, Failed
 from discovery.wire.errors import Invalid, ServiceError
-from discovery.wire.sanitize import guard
+from discovery.wire.sanitize import sanitize_stdio
 
 NOUNS: dict[str, tuple[str, str]] = {
     "cluster": ("cluster", "say which clusters there are: list, add, remove, default"),
@@ -50,7 +50,7 @@ def main(argv: list[str] | None = None) -> int:
     """Run one command line and return its exit code; never raises, never prints a traceback."""
     try:
         _print_anything()
-        guard()
+        sanitize_stdio()
         code = run(sys.argv[1:] if argv is None else argv)
         if sys.stdout is not None:
             sys.stdout.flush()

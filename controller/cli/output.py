@@ -15,7 +15,7 @@ import msgspec
 
 from discovery.wire import clock
 from discovery.wire.errors import Invalid
-from discovery.wire.sanitize import steer
+from discovery.wire.sanitize import write_unescaped
 
 QUIET_S = 2.0
 FRAMES = "|/-\\"
@@ -107,7 +107,7 @@ class Waiting:
 
     def _clear(self) -> None:
         if self._is_drawn:
-            steer(sys.stderr, "\r\x1b[K")
+            write_unescaped(sys.stderr, "\r\x1b[K")
             self._is_drawn = False
 
     def _show(self) -> None:
@@ -121,7 +121,7 @@ class Waiting:
                 if has_terminal:
                     turn += 1
                     text = f"\r{FRAMES[turn % 4]} waiting for {self.what} ({now - started:.0f} s)\x1b[K"
-                    steer(sys.stderr, text)
+                    write_unescaped(sys.stderr, text)
                     self._is_drawn = True
                 elif now - started >= next_s:
                     note(f"... waiting for {self.what} ({now - started:.0f} s)")

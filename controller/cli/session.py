@@ -24,7 +24,7 @@ from controller.cli.config import Cluster, Config, load, save
 from controller.cli.output import Waiting
 from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unauthorized, Unavailable
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.services import CA_FILE, TlsFiles, server_name
 
 T = TypeVar("T")
@@ -162,7 +162,7 @@ def is_clear(cluster: Cluster) -> bool:
     return parts.scheme == "http"
 
 
-class ControllerCaller(BlockingCaller):
+class ControllerCaller(SyncHttpClient):
     """Speaks to a cluster's controller; on the node where it runs directly, so that `flynn` needs no router there.
 
     On the direct way the controller is verified with the node's CA bundle, which is beside hostd's socket. That way is
@@ -213,7 +213,7 @@ class ControllerCaller(BlockingCaller):
     def _addresses_here(self) -> list[tuple[str, int]]:
         from hostd.types import API_VERSION, Job
 
-        hostd = BlockingCaller(f"unix://{self._host_socket}", timeout_s=HERE_TIMEOUT_S, prefix=f"/v{API_VERSION}")
+        hostd = SyncHttpClient(f"unix://{self._host_socket}", timeout_s=HERE_TIMEOUT_S, prefix=f"/v{API_VERSION}")
         query = {"label": "app_name=controller", "active": "1"}
         with contextlib.suppress(ServiceError):
             jobs = hostd.request("GET", "/jobs", into=list[Job], query=query)

@@ -15,8 +15,8 @@ from controller.state import keyspace
 from controller.types import App, Artifact, Release
 from discovery.client import Services, Store
 from discovery.wire.errors import ServiceError, Unavailable
-from discovery.wire.http.client import Caller
-from discovery.wire.tls.services import Peer, TlsFiles
+from discovery.wire.http.client import HttpClient
+from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.types import PROBLEMS, Condition
 
 log = logging.getLogger(__name__)
@@ -94,7 +94,7 @@ class MissingBlobs:
     def __init__(self, store: Store, services: Services, tls: TlsFiles) -> None:
         self._store = store
         self._services = services
-        self._peer = Peer("blobstore", TlsFiles(tls.ca_file))
+        self._peer = ServicePeer("blobstore", TlsFiles(tls.ca_file))
 
     async def run(self) -> None:
         """Check until cancelled."""
@@ -122,6 +122,6 @@ class MissingBlobs:
             raise Unavailable("the blob store is not running")
         key, digests = msgspec.json.decode(kept.value, type=dict[str, str])["value"], set[str]()
         for instance in instances:
-            async with Caller(f"https://{instance.host}:{instance.port}", key=key, peer=self._peer) as caller:
+            async with HttpClient(f"https://{instance.host}:{instance.port}", key=key, peer=self._peer) as caller:
                 digests |= {blob.digest for blob in await caller.request("GET", "/sha256", into=list[_Blob])}
         return digests

@@ -46,13 +46,13 @@ class Role:
     grant: tuple[bytes, bytes] | None = None
     """The key, and its value, without which the certificate does not count."""
 
-    def now(self, value_of: Callable[[bytes], bytes | None]) -> Role:
+    def effective(self, value_of: Callable[[bytes], bytes | None]) -> Role:
         """Return what its holder may do at this moment: this, or nothing once its grant was taken back."""
         if self.grant is None or value_of(self.grant[0]) == self.grant[1]:
             return self
-        return NOBODY
+        return NO_ACCESS
 
-    def check_step(self, step: RangeRequest | PutRequest | DeleteRequest | TxnRequest) -> None:
+    def check_operation(self, step: RangeRequest | PutRequest | DeleteRequest | TxnRequest) -> None:
         """Make sure that an operation touches only what this role may touch. Raises `Refused`."""
         match step:
             case RangeRequest():
@@ -69,7 +69,7 @@ class Role:
                 for clause in step.compare:
                     self.check_range(clause.key, clause.range_end)
                 for inner in (*step.success, *step.failure):
-                    self.check_step(inner)
+                    self.check_operation(inner)
 
     def check_range(self, key: bytes, range_end: bytes) -> None:
         """Make sure that all of a range may be read. Raises `Refused`."""
@@ -78,21 +78,21 @@ class Role:
     def check_lease(self, keys: Iterable[bytes] = ()) -> None:
         """Make sure that a lease may be made or renewed, or ended with these keys. Raises `Refused`."""
         if not self.may_lease:
-            raise denied()
+            raise permission_denied()
         for key in keys:
             _check(self.writes, key, b"")
 
-    def check_look(self, keys: Iterable[bytes]) -> None:
+    def check_lease_read(self, keys: Iterable[bytes]) -> None:
         """Make sure that a lease may be looked at, and the keys that are shown with it. Raises `Refused`."""
         if not self.reads:
-            raise denied()
+            raise permission_denied()
         for key in keys:
             _check(self.reads, key, b"")
 
     def check_operator(self) -> None:
         """Make sure that this role may look after the store itself. Raises `Refused`."""
         if not self.may_operate:
-            raise denied()
+            raise permission_denied()
 
     @property
     def may_read_services(self) -> bool:
@@ -108,11 +108,11 @@ class Role:
 CONTROLLER = Role(roles.CONTROLLER, (b"",), (b"",), may_lease=True, may_operate=True)
 HOST = Role(roles.HOST, (b"",), (_OWN,), may_lease=True)
 READ_ONLY = Role(roles.READ_ONLY, (b"",))
-NOBODY = Role("")
+NO_ACCESS = Role("")
 _ROLES = {role.name: role for role in (CONTROLLER, HOST, READ_ONLY)}
 
 
-def denied() -> Refused:
+def permission_denied() -> Refused:
     """Return etcd's refusal of what somebody may not do."""
     return Refused(PERMISSION_DENIED, "permission denied")
 
@@ -123,14 +123,14 @@ def role_of(certificate: roles.Certificate | None) -> Role:
         return CONTROLLER
     unit = roles.unit_of(certificate)
     if unit != roles.JOB:
-        return _ROLES.get(unit, NOBODY)
+        return _ROLES.get(unit, NO_ACCESS)
     prefixes = roles.prefixes_of(certificate)
     return Role(roles.JOB, prefixes, prefixes, may_lease=bool(prefixes), grant=roles.grant_of(certificate))
 
 
 def _check(prefixes: tuple[bytes, ...], key: bytes, range_end: bytes) -> None:
     if not any(_covers(prefix, key, range_end) for prefix in prefixes):
-        raise denied()
+        raise permission_denied()
 
 
 def _covers(prefix: bytes, key: bytes, range_end: bytes) -> bool:

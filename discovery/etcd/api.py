@@ -14,10 +14,10 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from discovery.etcd.access import Role, role_of
-from discovery.etcd.gateway import ETCD_CLUSTER, ETCD_VERSION, PREFIXES, Gateway, refusal
-from discovery.etcd.jsonstream import Messages
-from discovery.etcd.maintenance import Operating
-from discovery.etcd.watchstream import Lines, WatchStream
+from discovery.etcd.gateway import ETCD_CLUSTER_VERSION, ETCD_VERSION, PREFIXES, Gateway, encode_error
+from discovery.etcd.jsonstream import JsonSplitter
+from discovery.etcd.maintenance import MaintenanceApi
+from discovery.etcd.watchstream import EventLineCache, WatchStream
 from discovery.raft.replica import Replica
 from discovery.registry.services import Directory as ServiceDirectory
 from discovery.registry.services import Services, check_label
@@ -26,13 +26,13 @@ from discovery.store.watches import Watches
 from discovery.types import Instance, LeaderChoice, Service, ServiceMeta
 from discovery.wire.errors import DeadlineExceeded, Invalid, NotFound, ServiceError, Unauthorized
 from discovery.wire.http.server import (
-    BODY_S,
+    BODY_TIMEOUT_S,
     Application,
-    Call,
     Endpoint,
+    RequestContext,
     application,
+    iter_body,
     json_response,
-    parts_of,
     read_body,
     routes_of,
     send_events,
@@ -51,19 +51,19 @@ class EtcdApi:
         self._gateway = gateway
         self._member = member
         self._watches = watches
-        self._lines = Lines()
+        self._lines = EventLineCache()
         self._streams: set[WatchStream] = set()
 
     def add_to(self, app: Application) -> None:
         """Add the endpoints to an application."""
         for prefix in PREFIXES:
-            for path, handler in (("/watch", self.watch), ("/{path:path}", self.answer)):
+            for path, handler in (("/watch", self.watch), ("/{path:path}", self.handle)):
                 endpoint = Endpoint("POST", prefix + path, handler, "", request=bytes)
                 app.router.routes += routes_of(endpoint)
         app.router.routes += [Route("/version", self.version), Route("/health", self.health)]
         app.on_stop.append(self._stop)
 
-    async def answer(self, call: Call) -> Response:
+    async def handle(self, call: RequestContext) -> Response:
         """Answer any request but a watch."""
         path = call.target
         if path not in self._gateway.handlers:
@@ -74,28 +74,30 @@ class EtcdApi:
             return _refusal(Refused(INVALID_ARGUMENT, "request is too large"))
         except DeadlineExceeded as error:
             return _refusal(error)
-        status, body = await self._gateway.answer(path, raw, caller_of(call.raw))
+        status, body = await self._gateway.handle(path, raw, request_role(call.raw))
         return Response(body, status, media_type=_JSON)
 
     async def version(self, _: Request) -> Response:
-        return json_response({"etcdserver": ETCD_VERSION, "etcdcluster": ETCD_CLUSTER})
+        return json_response({"etcdserver": ETCD_VERSION, "etcdcluster": ETCD_CLUSTER_VERSION})
 
     async def health(self, _: Request) -> Response:
         return json_response({"health": "true" if self._member.status().leader_id else "false"})
 
-    async def watch(self, call: Call) -> Response:
+    async def watch(self, call: RequestContext) -> Response:
         """Stream changes as lines of JSON, until the client goes."""
-        stream = WatchStream(self._watches, self._member.state, caller_of(call.raw), self._gateway.header, self._lines)
-        chunks, messages = parts_of(call), Messages()
+        stream = WatchStream(
+            self._watches, self._member.state, request_role(call.raw), self._gateway.header, self._lines
+        )
+        chunks, messages = iter_body(call), JsonSplitter()
         try:
             self._member.check_ready()
-            async with asyncio.timeout(BODY_S):
-                await stream.first(chunks, messages)
+            async with asyncio.timeout(BODY_TIMEOUT_S):
+                await stream.read_first(chunks, messages)
         except (Refused, ServiceError) as error:
             return _refusal(error)
         except TimeoutError:
-            return _refusal(DeadlineExceeded(f"no message came within {BODY_S:g} s"))
-        await call.begin(_JSON)
+            return _refusal(DeadlineExceeded(f"no message came within {BODY_TIMEOUT_S:g} s"))
+        await call.start_response(_JSON)
         self._streams.add(stream)
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -106,7 +108,7 @@ class EtcdApi:
         finally:
             self._streams.discard(stream)
             stream.close()
-        return await call.end()
+        return await call.end_response()
 
     def _stop(self) -> None:
         self._watches.close()
@@ -145,22 +147,22 @@ class ServicesApi:
             ),
         ]
 
-    async def list(self, _: Call) -> list[Service]:
+    async def list(self, _: RequestContext) -> list[Service]:
         return self._directory.services()
 
-    async def create(self, call: Call) -> Service:
+    async def create(self, call: RequestContext) -> Service:
         name = call.path["service"]
         if call.body.name not in ("", name):
             raise Invalid(f"the path says {name[:80]}, the body {call.body.name[:80]}")
         return await self._services.create(Service(name=name, leader_type=call.body.leader_type))
 
-    async def get(self, call: Call) -> Service:
+    async def get(self, call: RequestContext) -> Service:
         return self._services.get(call.path["service"])
 
-    async def remove(self, call: Call) -> None:
+    async def remove(self, call: RequestContext) -> None:
         await self._services.remove(call.path["service"])
 
-    async def instances(self, call: Call) -> Any:
+    async def instances(self, call: RequestContext) -> Any:
         service = call.path.get("service", "")
         if service:
             check_label(service, "service")
@@ -169,16 +171,16 @@ class ServicesApi:
         names = [service] if service else [known.name for known in self._directory.services()]
         return [instance for name in names for instance in self._directory.instances(name)]
 
-    async def register(self, call: Call) -> Instance:
+    async def register(self, call: RequestContext) -> Instance:
         instance: Instance = call.body
         if (instance.service, instance.id) != (call.path["service"], call.path["id"]):
             raise Invalid("the path and the body name different instances")
-        return await self._services.register(instance, call.number("lease", 0, high=2**63 - 1))
+        return await self._services.register(instance, call.query_int("lease", 0, high=2**63 - 1))
 
-    async def deregister(self, call: Call) -> None:
+    async def deregister(self, call: RequestContext) -> None:
         await self._services.deregister(call.path["service"], call.path["id"])
 
-    async def leader(self, call: Call) -> Any:
+    async def leader(self, call: RequestContext) -> Any:
         if _is_follow(call):
             check_label(call.path["service"], "service")
             return await send_events(call, self._services.follow_leader(call.path["service"]))
@@ -187,21 +189,21 @@ class ServicesApi:
             raise NotFound(f"service {call.path['service']} has no leader", hint="it has no instance, or none is set")
         return leader
 
-    async def set_leader(self, call: Call) -> None:
+    async def set_leader(self, call: RequestContext) -> None:
         await self._services.set_leader(call.path["service"], call.body.id)
 
-    async def meta(self, call: Call) -> ServiceMeta:
+    async def meta(self, call: RequestContext) -> ServiceMeta:
         return await self._services.meta(call.path["service"])
 
-    async def set_meta(self, call: Call) -> ServiceMeta:
+    async def set_meta(self, call: RequestContext) -> ServiceMeta:
         return await self._services.set_meta(call.path["service"], call.body)
 
 
-def _is_follow(call: Call) -> bool:
+def _is_follow(call: RequestContext) -> bool:
     return "follow" in call.query or call.raw.headers.get("Accept") == "text/event-stream"
 
 
-def make_application(etcd: EtcdApi, services: ServicesApi, operating: Operating) -> Application:
+def make_application(etcd: EtcdApi, services: ServicesApi, operating: MaintenanceApi) -> Application:
     """Return the application with all faces."""
     endpoints = services.endpoints() + operating.endpoints()
     app = application("discovery", VERSION, endpoints, authorize)
@@ -215,18 +217,18 @@ async def authorize(request: HTTPConnection) -> str:
     Raises:
         Unauthorized: it does not allow that.
     """
-    role = caller_of(request)
+    role = request_role(request)
     is_looking = request.scope.get("method") in ("GET", "HEAD")
     if not (role.may_read_services if is_looking else role.may_write_services):
         raise Unauthorized(f"a certificate of role {role.name!r} may not do this", hint="hostd tls client --role")
     return role.name
 
 
-def caller_of(request: HTTPConnection) -> Role:
+def request_role(request: HTTPConnection) -> Role:
     """Return the role of who asks."""
-    return role_of(roles.certificate_of(transport_of(request)))
+    return role_of(roles.peer_certificate(transport_of(request)))
 
 
 def _refusal(error: Refused | ServiceError) -> Response:
-    status, body = refusal(error)
+    status, body = encode_error(error)
     return Response(body, status, media_type=_JSON)

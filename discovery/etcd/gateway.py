@@ -20,9 +20,9 @@ import msgspec
 
 from discovery.etcd import requests as shapes
 from discovery.etcd.access import CONTROLLER, Role
-from discovery.etcd.jsonstream import Messages
+from discovery.etcd.jsonstream import JsonSplitter
 from discovery.etcd.requests import Json
-from discovery.etcd.tls_listener import addresses_of
+from discovery.etcd.tls_listener import client_urls
 from discovery.raft.leases import Leases
 from discovery.raft.membership.config import Peer
 from discovery.raft.replica import Replica
@@ -51,7 +51,7 @@ from discovery.wire.errors import AlreadyExists, Conflict, DeadlineExceeded, Inv
 
 log = logging.getLogger(__name__)
 
-ETCD_VERSION, ETCD_CLUSTER = "3.4.23", "3.4.0"
+ETCD_VERSION, ETCD_CLUSTER_VERSION = "3.4.23", "3.4.0"
 """The release of etcd whose gateway this speaks (and is compared with); clients choose their dialect by it."""
 LEASE_TTL_S_MIN = 2
 PREFIXES = ("/v3", "/v3beta", "/v3alpha")
@@ -78,7 +78,7 @@ class Gateway:
     def __init__(self, member: Replica, leases: Leases | None) -> None:
         self._member = member
         self._leases = cast(Leases, leases)  # an agent has none, and no handler that would use them
-        self.member_id = number(member.member_id)
+        self.member_id = numeric_id(member.member_id)
         self._head = (0, b"")
         plain: dict[str, Handler] = {
             "/kv/range": self._range,
@@ -119,17 +119,17 @@ class Gateway:
             plain[path] = _refusing(UNIMPLEMENTED, "there are no users: access is by certificate")
         self.handlers = {prefix + path: handler for prefix in PREFIXES for path, handler in plain.items()}
 
-    async def answer(self, path: str, raw: bytes, role: Role = CONTROLLER) -> tuple[int, bytes]:
+    async def handle(self, path: str, raw: bytes, role: Role = CONTROLLER) -> tuple[int, bytes]:
         """Answer one request; return the HTTP status and the JSON. `path` is one of `handlers`; never raises."""
         if role.grant is not None:
-            role = role.now(self._member.state.value)
+            role = role.effective(self._member.state.value)
         try:
             return 200, await self.handlers[path](raw, role)
         except (Refused, ServiceError) as error:
-            return refusal(error)
+            return encode_error(error)
         except Exception:
             log.exception("%s failed", path)
-            return refusal(Refused(INTERNAL, "internal error"))
+            return encode_error(Refused(INTERNAL, "internal error"))
 
     def header(self, revision: int | None = None) -> Json:
         """Return what stands at the head of every message of a stream; revision 0 is left out, as etcd does."""
@@ -141,7 +141,7 @@ class Gateway:
         cluster, head = self._head
         if cluster != self._member.cluster_id or not head:  # it becomes known when the member has joined
             cluster = self._member.cluster_id
-            head = b'{"cluster_id":"%d","member_id":"%d",' % (cluster or number(_ALONE), self.member_id)
+            head = b'{"cluster_id":"%d","member_id":"%d",' % (cluster or numeric_id(_ALONE), self.member_id)
             self._head = cluster, head
         shown = b'"revision":"%d",' % revision if revision else b""
         return head + shown + b'"raft_term":"%d"}' % self._member.term
@@ -158,21 +158,21 @@ class Gateway:
         if role is not CONTROLLER:
             role.check_range(operation.key, operation.range_end)
         result = await self._member.read(operation, serializable=request.serializable)
-        return self._answer(shapes.range_answer(result))
+        return self._answer(shapes.encode_range(result))
 
     async def _put(self, raw: bytes, role: Role) -> bytes:
         done = await self._propose(shapes.decode(raw, shapes.PutJson).to_operation(), role)
         if isinstance(done.result, PutResult) and done.result.previous is None:
             return self._answer({}, done.revision)
-        return self._answer(shapes.outcome(done), done.revision)
+        return self._answer(shapes.encode_outcome(done), done.revision)
 
     async def _delete_range(self, raw: bytes, role: Role) -> bytes:
         done = await self._propose(shapes.decode(raw, shapes.DeleteJson).to_operation(), role)
-        return self._answer(shapes.outcome(done), done.revision)
+        return self._answer(shapes.encode_outcome(done), done.revision)
 
     async def _txn(self, raw: bytes, role: Role) -> bytes:
         done = await self._propose(shapes.decode(raw, shapes.TxnJson).to_operation(), role)
-        return self._answer(shapes.outcome(done), done.revision)
+        return self._answer(shapes.encode_outcome(done), done.revision)
 
     async def _compaction(self, raw: bytes, role: Role) -> bytes:
         role.check_operator()
@@ -183,7 +183,7 @@ class Gateway:
 
     async def _propose(self, operation: PutRequest | DeleteRequest | TxnRequest, role: Role) -> Outcome:
         if role is not CONTROLLER:
-            role.check_step(operation)
+            role.check_operation(operation)
         return await self._member.propose(operation)
 
     # Leases
@@ -204,12 +204,12 @@ class Gateway:
         """Renew one lease after the other; body and answer are streams of messages, and what is renewed stays so."""
         role.check_lease()
         answers: list[bytes] = []
-        messages = Messages()
+        messages = JsonSplitter()
         messages.feed(raw)
         try:
             for message in messages.take():
                 answers.append(await self._renew(shapes.decode(message, shapes.LeaseJson).ID))
-            if messages.has_rest:
+            if messages.has_partial:
                 raise Refused(INVALID_ARGUMENT, "unexpected EOF")
         except Refused:
             if not answers:
@@ -224,7 +224,7 @@ class Gateway:
     async def _lease_time_to_live(self, raw: bytes, role: Role) -> bytes:
         request = shapes.decode(raw, shapes.LeaseJson)
         keys = self._member.state.lease_keys(request.ID)
-        role.check_look(keys if request.keys else ())
+        role.check_lease_read(keys if request.keys else ())
         answer: Json = {"ID": str(request.ID)} if request.ID else {}
         if remaining := (await self._leases.remaining_s([request.ID]))[0]:
             answer["TTL"] = str(remaining)
@@ -258,21 +258,21 @@ class Gateway:
             "dbSizeInUse": size,
         }
         if status.leader_id:
-            answer["leader"] = str(number(status.leader_id))
+            answer["leader"] = str(numeric_id(status.leader_id))
         else:
             answer["errors"] = ["etcdserver: no leader"]
         return self._answer(answer | ({"isLearner": True} if status.is_learner else {}))
 
     def _shown(self, peer: Peer) -> Json:
-        shown: Json = {"ID": str(number(peer.id)), "name": peer.id}
+        shown: Json = {"ID": str(numeric_id(peer.id)), "name": peer.id}
         if peer.address:
             shown["peerURLs"] = ["https://" + peer.address]
-        if urls := addresses_of(self._member, peer.id):
+        if urls := client_urls(self._member, peer.id):
             shown["clientURLs"] = urls
         return shown if peer.is_voter else shown | {"isLearner": True}
 
     def _all_shown(self) -> Json:
-        peers = sorted(self._member.status().members, key=lambda peer: number(peer.id))
+        peers = sorted(self._member.status().members, key=lambda peer: numeric_id(peer.id))
         return {"members": [self._shown(peer) for peer in peers]}
 
     async def _members(self, raw: bytes, _: Role) -> bytes:
@@ -282,7 +282,7 @@ class Gateway:
     async def _member_add(self, raw: bytes, role: Role) -> bytes:
         """Let a new member come; it has to be started under the name `host:port`, as in its URL."""
         role.check_operator()
-        request = shapes.decode(raw, shapes.UrlsJson)
+        request = shapes.decode(raw, shapes.MemberJson)
         matches = [_PEER_URL.fullmatch(url) for url in request.peerURLs]
         if not matches or matches[0] is None or not all(matches):
             raise Refused(INVALID_ARGUMENT, "given member URLs are invalid")
@@ -311,9 +311,9 @@ class Gateway:
     def _named(self, raw: bytes, role: Role) -> Peer:
         """Return the member that a request means. Raises `Refused`."""
         role.check_operator()
-        id = shapes.decode(raw, shapes.UrlsJson).ID
+        id = shapes.decode(raw, shapes.MemberJson).ID
         for peer in self._member.status().members:
-            if number(peer.id) == id:
+            if numeric_id(peer.id) == id:
                 return peer
         raise Refused(NOT_FOUND, "member not found")
 
@@ -368,12 +368,12 @@ def _checksum(image: Image) -> int:
     return found
 
 
-def number(name: str) -> int:
+def numeric_id(name: str) -> int:
     """Make the 63-bit number that etcd's clients expect where we have names."""
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:8]) >> 1
 
 
-def refusal(error: Refused | ServiceError) -> tuple[int, bytes]:
+def encode_error(error: Refused | ServiceError) -> tuple[int, bytes]:
     """Return the HTTP status and the JSON of an error."""
     if isinstance(error, Refused):
         code, message = error.code, error.message

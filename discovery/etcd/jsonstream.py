@@ -18,7 +18,7 @@ _OUTSIDE = re.compile(rb'["{}]')
 _INSIDE = re.compile(rb'["\\]')
 
 
-class Messages:
+class JsonSplitter:
     """Bytes in, complete objects out."""
 
     def __init__(self) -> None:
@@ -28,7 +28,7 @@ class Messages:
         self._is_text = False
 
     @property
-    def has_rest(self) -> bool:
+    def has_partial(self) -> bool:
         """Tell whether an object has begun that has not ended yet."""
         return bool(self._raw.strip(_SPACE))
 

@@ -128,7 +128,7 @@ class Lane(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._role = role_of(roles.certificate_of(transport))
+        self._role = role_of(roles.peer_certificate(transport))
         self._lanes.open.add(self)
         self._task = self._lanes.group.create_task(self._serve())
 
@@ -200,7 +200,7 @@ class Lane(asyncio.Protocol):
     async def _answer(self, body: bytes) -> None:
         self._is_busy = True
         self._lanes.limit.set_busy(self._transport)
-        status, answer = await self._lanes.gateway.answer(self._last_path, body, self._role)
+        status, answer = await self._lanes.gateway.handle(self._last_path, body, self._role)
         self._transport.write(b"%b%d\r\n\r\n%b" % (_LINES[status], len(answer), answer))
         self._since_s = clock.monotonic_s()
         while self._is_blocked:

@@ -24,7 +24,7 @@ from discovery.store import codec
 from discovery.store.operations import Image
 from discovery.types import StoreStatus
 from discovery.wire.errors import Invalid, Unauthorized
-from discovery.wire.http.server import Call, Endpoint, send_stream
+from discovery.wire.http.server import Endpoint, RequestContext, send_stream
 from discovery.wire.tls import identity as roles
 
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -33,7 +33,7 @@ Sample = tuple[str, str, str, float]
 """Name (without the prefix), type, help, value."""
 
 
-class Operating:
+class MaintenanceApi:
     """The operator's endpoints over whatever `status` describes."""
 
     def __init__(
@@ -69,24 +69,24 @@ class Operating:
             Endpoint("POST", "/members/{id}/remove", self.change, "Take a member out"),
         ]
 
-    async def status(self, call: Call) -> StoreStatus:
+    async def status(self, call: RequestContext) -> StoreStatus:
         _check(call, is_whole=False)
         return self._status()
 
-    async def metrics(self, call: Call) -> Response:
+    async def metrics(self, call: RequestContext) -> Response:
         _check(call, is_whole=False)
         lines = [text_of(self._status(), self._samples())]
         for name, (about, times) in self._times.items():
             lines += [line + "\n" for line in times.lines(f"discovery_{name}", about)]
         return Response("".join(lines), headers={"Content-Type": METRICS_TYPE})
 
-    async def snapshot(self, call: Call) -> Response:
+    async def snapshot(self, call: RequestContext) -> Response:
         _check(call, is_whole=True)
         image, index, term = await self._image()
         parts = _parts(snapshot.written(index, term, codec.encode_image(image)))
         return await send_stream(call, parts, "application/octet-stream", b"")
 
-    async def change(self, call: Call) -> None:
+    async def change(self, call: RequestContext) -> None:
         _check(call, is_whole=True)
         verb, address = call.target.rpartition("/")[2], call.query.get("address", "")
         if self._change is None:
@@ -98,9 +98,9 @@ class Operating:
         await self._change(verb, call.path["id"], address, call.query.get("uuid", ""))
 
 
-def _check(call: Call, *, is_whole: bool) -> None:
+def _check(call: RequestContext, *, is_whole: bool) -> None:
     """Hold a request to its certificate: the whole store is for those who may operate it."""
-    role = role_of(roles.certificate_of(call.transport))
+    role = role_of(roles.peer_certificate(call.transport))
     if not (role.may_operate if is_whole else role.may_read_services):
         raise Unauthorized("this certificate does not allow that", hint="one with the unit controller does")
 

@@ -37,7 +37,7 @@ class Kv(msgspec.Struct, frozen=True):
     lease: int = 0
 
 
-class Answer(msgspec.Struct, frozen=True):
+class Reply(msgspec.Struct, frozen=True):
     """An answer of the key-value and lease endpoints."""
 
     header: Header = Header()
@@ -48,37 +48,37 @@ class Answer(msgspec.Struct, frozen=True):
     prev_kvs: list[Kv] = []
     deleted: int = 0
     succeeded: bool = False
-    responses: list[Response] = []
+    responses: list[TxnOpReply] = []
     ID: int = 0
     TTL: int = 0
 
 
-class Response(msgspec.Struct, frozen=True):
+class TxnOpReply(msgspec.Struct, frozen=True):
     """What one step of a transaction answered."""
 
-    response_range: Answer | None = None
-    response_put: Answer | None = None
-    response_delete_range: Answer | None = None
-    response_txn: Answer | None = None
+    response_range: Reply | None = None
+    response_put: Reply | None = None
+    response_delete_range: Reply | None = None
+    response_txn: Reply | None = None
 
-    def inner(self) -> Answer:
+    def inner(self) -> Reply:
         """Return the one that is there."""
         each = (self.response_range, self.response_put, self.response_delete_range, self.response_txn)
-        return next((one for one in each if one is not None), Answer())
+        return next((one for one in each if one is not None), Reply())
 
 
-class KeepAlive(msgspec.Struct, frozen=True):
-    result: Answer
+class KeepAliveReply(msgspec.Struct, frozen=True):
+    result: Reply
 
 
-class WatchEvent(msgspec.Struct, frozen=True):
+class WatchReplyEvent(msgspec.Struct, frozen=True):
     kv: Kv
     type: str = "PUT"
 
 
-class WatchAnswer(msgspec.Struct, frozen=True):
+class WatchReply(msgspec.Struct, frozen=True):
     header: Header = Header()
-    events: list[WatchEvent] = []
+    events: list[WatchReplyEvent] = []
     created: bool = False
     canceled: bool = False
     cancel_reason: str = ""
@@ -88,10 +88,10 @@ class WatchAnswer(msgspec.Struct, frozen=True):
 class WatchLine(msgspec.Struct, frozen=True):
     """A line of a watch; without a result it is a refusal."""
 
-    result: WatchAnswer | None = None
+    result: WatchReply | None = None
 
 
-async def watch_answers(chunks: AsyncIterator[bytes]) -> AsyncGenerator[WatchAnswer, None]:
+async def iter_watch_replies(chunks: AsyncIterator[bytes]) -> AsyncGenerator[WatchReply, None]:
     """Cut the stream that answers a watch into its lines. Raises `Unavailable` or `Internal`."""
     pending = bytearray()
     async for chunk in chunks:

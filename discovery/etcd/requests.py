@@ -202,7 +202,7 @@ class WatchJson(msgspec.Struct, forbid_unknown_fields=True):
     progress_request: EmptyJson | None = None
 
 
-class UrlsJson(msgspec.Struct, forbid_unknown_fields=True):
+class MemberJson(msgspec.Struct, forbid_unknown_fields=True):
     """What is asked about members: add (`peerURLs`, `isLearner`), remove, update and promote (`ID`)."""
 
     ID: Int64 = 0
@@ -270,7 +270,7 @@ def _name(value: Enum, names: tuple[str, ...], field: str) -> Any:
     raise Refused(INVALID_ARGUMENT, f"{field}: {value!r} is none of {', '.join(names)}")
 
 
-def kv(record: Record) -> Json:
+def encode_kv(record: Record) -> Json:
     """Write a key as etcd does."""
     shown: Json = {"key": record.key}
     for name, number in (
@@ -287,20 +287,20 @@ def kv(record: Record) -> Json:
     return shown
 
 
-def event(change: Event, *, has_previous: bool) -> Json:
+def encode_event(change: Event, *, has_previous: bool) -> Json:
     """Write a change as etcd does; a put is the default type and so goes unnamed."""
     shown: Json = {} if change.record.version else {"type": "DELETE"}
-    shown["kv"] = kv(change.record)
+    shown["kv"] = encode_kv(change.record)
     if has_previous and change.previous is not None:
-        shown["prev_kv"] = kv(change.previous)
+        shown["prev_kv"] = encode_kv(change.previous)
     return shown
 
 
-def range_answer(result: RangeResult) -> Json:
+def encode_range(result: RangeResult) -> Json:
     """Write what a range held."""
     shown: Json = {}
     if result.records:
-        shown["kvs"] = [kv(record) for record in result.records]
+        shown["kvs"] = [encode_kv(record) for record in result.records]
     if result.more:
         shown["more"] = True
     if result.count:
@@ -308,7 +308,7 @@ def range_answer(result: RangeResult) -> Json:
     return shown
 
 
-def outcome(done: Outcome) -> Json:
+def encode_outcome(done: Outcome) -> Json:
     """Write the answer to a command that changed or read keys."""
     assert isinstance(done.result, (RangeResult, PutResult, DeleteResult, TxnResult))
     if isinstance(done.result, TxnResult):
@@ -320,13 +320,13 @@ def _named(result: RangeResult | PutResult | DeleteResult) -> tuple[str, Json]:
     """Write the answer to one operation, and the name that it has inside a transaction's."""
     match result:
         case RangeResult():
-            return "response_range", range_answer(result)
+            return "response_range", encode_range(result)
         case PutResult():
-            return "response_put", {} if result.previous is None else {"prev_kv": kv(result.previous)}
+            return "response_put", {} if result.previous is None else {"prev_kv": encode_kv(result.previous)}
         case DeleteResult():
             shown: Json = {"deleted": str(len(result.deleted))} if result.deleted else {}
             if result.has_previous and result.deleted:
-                shown["prev_kvs"] = [kv(record) for record in result.deleted]
+                shown["prev_kvs"] = [encode_kv(record) for record in result.deleted]
             return "response_delete_range", shown
 
 

@@ -23,31 +23,31 @@ from discovery.wire.tls.contexts import reloading_server_context
 
 log = logging.getLogger(__name__)
 
-ADDRESSES = b"/discoverd/members/"
+CLIENT_URLS_PREFIX = b"/discoverd/members/"
 """Below it each member's client addresses, separated by commas, under its name."""
 _RETRY_S = 0.5
 
 
 @dataclass(frozen=True)
-class Listening:
+class TlsListenerConfig:
     """Where to listen, what to show, whom to trust; `url` is what other members tell clients (empty: from `host`)."""
 
     host: str
     port: int
-    authority: Path
+    ca: Path
     certificate: Path
     url: str = ""
 
 
 @asynccontextmanager
-async def listen(where: Listening, make_app: Callable[[], Application], front: Front) -> AsyncIterator[int]:
+async def listen(where: TlsListenerConfig, make_app: Callable[[], Application], front: Front) -> AsyncIterator[int]:
     """Serve and yield the port.
 
     Raises:
         Unavailable: the certificates cannot be read, or the address is taken.
     """
     try:
-        context = reloading_server_context(where.authority, where.certificate)
+        context = reloading_server_context(where.ca, where.certificate)
         async with listen_tcp(make_app(), where.host, where.port, front, context) as port:
             log.info("ready on %s:%d for holders of a certificate", where.host, port)
             yield port
@@ -55,7 +55,9 @@ async def listen(where: Listening, make_app: Callable[[], Application], front: F
         raise Unavailable(f"the API cannot listen on {where.host}:{where.port}: {error}") from error
 
 
-async def keep_listening(where: Listening, make_app: Callable[[], Application], front: Front, member: Replica) -> None:
+async def serve_forever(
+    where: TlsListenerConfig, make_app: Callable[[], Application], front: Front, member: Replica
+) -> None:
     """Serve, and say in the store where, for ever; try again as long as something is in the way.
 
     Who makes the certificates may come later than we, and a taken address is no reason for the store to be away.
@@ -64,7 +66,7 @@ async def keep_listening(where: Listening, make_app: Callable[[], Application], 
     while True:
         try:
             async with listen(where, make_app, front):
-                await announce(member, where.url)
+                await publish_client_url(member, where.url)
                 await asyncio.Event().wait()
         except Unavailable as error:
             if not has_complained:
@@ -73,11 +75,11 @@ async def keep_listening(where: Listening, make_app: Callable[[], Application], 
         await asyncio.sleep(_RETRY_S)
 
 
-async def announce(member: Replica, url: str) -> None:
+async def publish_client_url(member: Replica, url: str) -> None:
     """Write where this member answers, unless it says so already."""
-    key = ADDRESSES + member.member_id.encode()
+    key = CLIENT_URLS_PREFIX + member.member_id.encode()
     await member.wait_ready()
-    while addresses_of(member, member.member_id) != [url]:
+    while client_urls(member, member.member_id) != [url]:
         try:
             await member.propose(PutRequest(key=key, value=url.encode()))
         except (Refused, ServiceError) as error:
@@ -85,7 +87,7 @@ async def announce(member: Replica, url: str) -> None:
             await asyncio.sleep(_RETRY_S)
 
 
-def addresses_of(member: Replica, name: str) -> list[str]:
+def client_urls(member: Replica, name: str) -> list[str]:
     """Return where clients find a member, as far as it has said so."""
-    value = member.state.value(ADDRESSES + name.encode())
+    value = member.state.value(CLIENT_URLS_PREFIX + name.encode())
     return [] if value is None else value.decode("utf-8", "replace").split(",")

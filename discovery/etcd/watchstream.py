@@ -16,14 +16,14 @@ import msgspec
 
 from discovery.etcd import requests as shapes
 from discovery.etcd.access import Role
-from discovery.etcd.jsonstream import Messages
+from discovery.etcd.jsonstream import JsonSplitter
 from discovery.etcd.requests import Json
 from discovery.store.operations import INVALID_ARGUMENT, Event, Refused
 from discovery.store.state import State
 from discovery.store.watches import Watch, Watches
 from discovery.wire import clock
 
-PROGRESS_S = 60.0
+PROGRESS_INTERVAL_S = 60.0
 """How long a watch that asked for progress hears nothing before it is told the revision."""
 FRAGMENT_BYTES = 1024 * 1024
 WATCHES_MAX = 10_000
@@ -38,7 +38,7 @@ class _Followed:
     told_s: float = field(default_factory=clock.monotonic_s)
 
 
-class Lines:
+class EventLineCache:
     """Lines about one change each, written once for all streams that tell it in the same words."""
 
     def __init__(self) -> None:
@@ -53,7 +53,7 @@ class Lines:
         head = header(None)
         key = bytes(head["header"]), id, has_previous
         if (written := self._written.get(key)) is None:
-            shown = {"events": [shapes.event(event, has_previous=has_previous)]}
+            shown = {"events": [shapes.encode_event(event, has_previous=has_previous)]}
             written = self._written[key] = _encoded(head | _id(id) | shown)
         return written
 
@@ -67,7 +67,7 @@ class WatchStream:
         state: State,
         role: Role,
         header: Callable[[int | None], Json],
-        lines: Lines,
+        lines: EventLineCache,
     ) -> None:
         self._watches = watches
         self._state = state
@@ -80,7 +80,7 @@ class WatchStream:
         self._woken = asyncio.Event()
         self._is_closed = False
 
-    async def first(self, chunks: AsyncIterator[bytes], messages: Messages) -> None:
+    async def read_first(self, chunks: AsyncIterator[bytes], messages: JsonSplitter) -> None:
         """Wait for the first message, which decides whether this becomes a stream at all.
 
         Raises:
@@ -95,7 +95,7 @@ class WatchStream:
         if self._messages[0] == shapes.WatchJson():
             raise Refused(INVALID_ARGUMENT, "the first message of a watch is a create_request")
 
-    async def read(self, chunks: AsyncIterator[bytes], messages: Messages) -> None:
+    async def read(self, chunks: AsyncIterator[bytes], messages: JsonSplitter) -> None:
         """Take further messages until there are no more; one that makes no sense is the last."""
         with suppress(Refused, ConnectionError):
             async for chunk in chunks:
@@ -116,7 +116,7 @@ class WatchStream:
             self._woken.clear()
             if any(followed.watch.is_closed for followed in self._followed.values()):
                 return  # the daemon is stopping: the client sees the stream end and connects again
-            if self._followed and self._role.now(self._state.value) is not self._role:
+            if self._followed and self._role.effective(self._state.value) is not self._role:
                 return  # what allowed it was taken back: the next stream is refused
             if told := [line if isinstance(line, bytes) else _encoded(line) for line in self._news()]:
                 yield b"".join(told)
@@ -127,7 +127,7 @@ class WatchStream:
                 async with asyncio.timeout_at(due):
                     await self._woken.wait()
 
-    def _add(self, messages: Messages) -> None:
+    def _add(self, messages: JsonSplitter) -> None:
         for message in messages.take():
             self._messages.append(shapes.decode(message, shapes.WatchJson))
             self._woken.set()
@@ -148,7 +148,7 @@ class WatchStream:
     def _create(self, wanted: shapes.WatchCreateJson) -> Iterator[Json]:
         key, end = wanted.key or b"\x00", wanted.range_end
         try:
-            self._role.now(self._state.value).check_range(key, end)
+            self._role.effective(self._state.value).check_range(key, end)
         except Refused as refused:
             yield self._refused(refused.message)
             return
@@ -200,13 +200,13 @@ class WatchStream:
         head = self._header(None) | _id(id)
         groups = list(_fragments(events)) if wanted.fragment else [events]
         for number, group in enumerate(groups, 1):
-            shown = [shapes.event(event, has_previous=wanted.prev_kv) for event in group]
+            shown = [shapes.encode_event(event, has_previous=wanted.prev_kv) for event in group]
             yield head | ({"fragment": True} if number < len(groups) else {}) | {"events": shown}
 
     def _progress(self) -> Iterator[Json]:
         now = clock.monotonic_s()
         for id, followed in self._followed.items():
-            if followed.wanted.progress_notify and now >= followed.told_s + PROGRESS_S:
+            if followed.wanted.progress_notify and now >= followed.told_s + PROGRESS_INTERVAL_S:
                 followed.told_s = now
                 yield self._header(None) | _id(id)
 
@@ -214,7 +214,7 @@ class WatchStream:
         told = [followed.told_s for followed in self._followed.values() if followed.wanted.progress_notify]
         if not told:
             return None
-        wait_s = min(told) + PROGRESS_S - clock.monotonic_s()
+        wait_s = min(told) + PROGRESS_INTERVAL_S - clock.monotonic_s()
         return asyncio.get_running_loop().time() + max(wait_s, 0.001)
 
 

@@ -13,10 +13,10 @@ from typing import Any
 
 from discovery.etcd import api, replies
 from discovery.etcd import requests as shapes
-from discovery.etcd.access import Role, denied
+from discovery.etcd.access import Role, permission_denied
 from discovery.etcd.gateway import Gateway
 from discovery.etcd.lane import fast_lane
-from discovery.etcd.maintenance import Operating, Sample
+from discovery.etcd.maintenance import MaintenanceApi, Sample
 from discovery.proxy.mirror import OWN_WRITES_S, Mirror
 from discovery.proxy.upstream import Upstream
 from discovery.registry.services import Directory, Services
@@ -57,10 +57,10 @@ class AgentGateway(Gateway):
             elif is_change:
                 role.check_operator()
             elif not (role.may_operate or role.name == roles.HOST):
-                raise denied()
+                raise permission_denied()
             answer = await self._upstream.ask(asked, raw or b"{}", is_change=is_change)
             if is_change:
-                revision = replies.decode(answer, replies.Answer).header.revision
+                revision = replies.decode(answer, replies.Reply).header.revision
                 await self._mirror.wait_revision(revision, OWN_WRITES_S)
             return answer
 
@@ -94,7 +94,7 @@ class Agent:
     def application(self) -> Any:
         """Return the HTTP application."""
         etcd = api.EtcdApi(self.gateway, self.mirror, self.watches)
-        operating = Operating(self.status, self._image, self._samples)
+        operating = MaintenanceApi(self.status, self._image, self._samples)
         return api.make_application(etcd, api.ServicesApi(self.services, self.directory), operating)
 
     def front(self, behind: Any, limit: Any) -> Any:

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from discovery.etcd.replies import Answer, Kv
+from discovery.etcd.replies import Kv, Reply
 from discovery.store.operations import (
     CompareClause,
     DeleteRequest,
@@ -35,7 +35,7 @@ def request(step: Step) -> tuple[str, Json]:
     return "/v3/kv/" + verb.replace("_", ""), body
 
 
-def result(step: Step, answer: Answer) -> RangeResult | PutResult | DeleteResult | TxnResult:
+def result(step: Step, answer: Reply) -> RangeResult | PutResult | DeleteResult | TxnResult:
     """Return the result of an operation."""
     match step:
         case RangeRequest():
@@ -52,7 +52,7 @@ def result(step: Step, answer: Answer) -> RangeResult | PutResult | DeleteResult
             return TxnResult(answer.succeeded, [result(one, response.inner()) for one, response in pairs])
 
 
-def range_result(answer: Answer) -> RangeResult:
+def range_result(answer: Reply) -> RangeResult:
     """Return the result of a read."""
     return RangeResult([record_of(kv) for kv in answer.kvs], answer.count, answer.more)
 

@@ -33,7 +33,7 @@ async def move(file: Path, upstream: Upstream) -> dict[str, int]:
     """
     state = offline.read(file).state
     path, body = encode.request(RangeRequest(key=b"\0", range_end=b"\0", limit=1))
-    if replies.decode(await upstream.ask(path, body, is_change=False), replies.Answer).kvs:
+    if replies.decode(await upstream.ask(path, body, is_change=False), replies.Reply).kvs:
         raise Conflict("the etcd in the settings has keys already", hint="`etcdctl del --prefix ''` empties it")
     lasting = [one for one in state.read(RangeRequest(key=b"\0", range_end=b"\0")).records if not one.lease]
     for records in _batches(lasting):

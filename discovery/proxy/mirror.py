@@ -20,7 +20,7 @@ import logging
 import random
 
 from discovery.etcd import replies
-from discovery.etcd.replies import Answer, Header, WatchAnswer
+from discovery.etcd.replies import Header, Reply, WatchReply
 from discovery.proxy import encode
 from discovery.proxy.upstream import Upstream
 from discovery.raft.compactor import BYTES_MAX, EVENTS_MAX
@@ -134,7 +134,7 @@ class Mirror:
             self.check_ready()
             return self.state.read(request)
         path, body = encode.request(request)
-        answer = replies.decode(await self._upstream.ask(path, body, is_change=False), Answer)
+        answer = replies.decode(await self._upstream.ask(path, body, is_change=False), Reply)
         return encode.range_result(answer)
 
     async def propose(self, body: Body) -> Outcome:
@@ -147,7 +147,7 @@ class Mirror:
         """
         assert isinstance(body, PutRequest | DeleteRequest | TxnRequest), "`agent` passes on all else as it is"
         path, asked = encode.request(body)
-        answer = replies.decode(await self._upstream.ask(path, asked, is_change=True), Answer)
+        answer = replies.decode(await self._upstream.ask(path, asked, is_change=True), Reply)
         revision = answer.header.revision
         await self.wait_revision(revision, OWN_WRITES_S)
         return Outcome(encode.result(body, answer), revision or self.state.revision, [])
@@ -210,7 +210,7 @@ class Mirror:
                 probing = tasks.create_task(self._keep_probing(scope))
                 try:
                     async with self._upstream.stream("/v3/watch", body) as parts:
-                        async for answer in replies.watch_answers(parts):
+                        async for answer in replies.iter_watch_replies(parts):
                             self._take(answer)
                 except (Lost, ServiceError) as error:
                     failure = error
@@ -220,7 +220,7 @@ class Mirror:
             failure = probing.result()
         raise failure
 
-    def _take(self, answer: WatchAnswer) -> None:
+    def _take(self, answer: WatchReply) -> None:
         if answer.canceled and not answer.compact_revision:
             raise Unavailable(f"it refuses the watch: {answer.cancel_reason}")
         if answer.canceled:
@@ -272,7 +272,7 @@ class Mirror:
         """
         body = {"key": _EVERYTHING, "range_end": _EVERYTHING, "count_only": True}
         known = self.state.revision  # before asking: the watch may be ahead of the answer
-        head = replies.decode(await self._upstream.ask_here("/v3/kv/range", body), Answer).header
+        head = replies.decode(await self._upstream.ask_here("/v3/kv/range", body), Reply).header
         if head.cluster_id != self._head.cluster_id:
             raise Lost("the members are of another cluster")
         if head.revision < known:
@@ -313,7 +313,7 @@ class Mirror:
                 if refused.code != OUT_OF_RANGE:
                     raise
                 raise Unavailable(f"the snapshot took too long: {refused.message}") from refused
-            answer = replies.decode(raw, Answer)
+            answer = replies.decode(raw, Reply)
             head = head or answer.header
             records += [encode.record_of(kv) for kv in answer.kvs]
             if not answer.more:

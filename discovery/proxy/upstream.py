@@ -22,7 +22,7 @@ import msgspec
 from discovery.store.operations import DEADLINE, INTERNAL, UNAVAILABLE, Refused
 from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, Internal, ServiceError, Unavailable
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 
 ASK_S = 2.0
 """How long one member may take to connect, or to answer a read, before the next is asked."""
@@ -38,10 +38,10 @@ class _Error(msgspec.Struct):
 
 
 class Upstream:
-    """The members at these addresses, in `Caller`'s form."""
+    """The members at these addresses, in `HttpClient`'s form."""
 
     def __init__(self, addresses: Sequence[str], tls: ssl.SSLContext | None = None) -> None:
-        self._callers = [Caller(address, tls=tls, timeout_s=ASK_S) for address in addresses]
+        self._callers = [HttpClient(address, tls=tls, timeout_s=ASK_S) for address in addresses]
         self._is_guarded = tls is not None
         self._at = random.SystemRandom().randrange(len(addresses))
 
@@ -98,7 +98,7 @@ class Upstream:
             return
         nobody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         nobody.check_hostname, nobody.verify_mode = False, ssl.CERT_NONE  # it learns nothing from us
-        async with Caller(self.address, tls=nobody, timeout_s=ASK_S) as stranger:
+        async with HttpClient(self.address, tls=nobody, timeout_s=ASK_S) as stranger:
             try:
                 status, _ = await stranger.exchange("POST", "/v3/kv/range", data=_A_READ, timeout_s=ASK_S)
             except ServiceError:

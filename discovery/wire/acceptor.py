@@ -1,6 +1,6 @@
 """The door of every TCP port: accepts, sees each through its TLS handshake, and strangers cannot block it.
 
-A stranger costs one socket and a TLS state for `HANDSHAKE_S` at most; when as many as may stand at the door do, the one
+A client costs one socket for `HANDSHAKE_TIMEOUT_S` at most; when as many as may stand at the door do, the one
 that has stood there longest goes, so that somebody with a certificate, who needs milliseconds, always gets through.
 Whether there are files and memory for one more is the kernel's word: until then the others go on, and some end.
 
@@ -22,7 +22,7 @@ from typing import cast
 
 log = logging.getLogger(__name__)
 
-HANDSHAKE_S = 5.0
+HANDSHAKE_TIMEOUT_S = 5.0
 _RETRY_S = 0.1
 SSLProtocol.max_size = 32 * 1024
 """asyncio's read buffer of a TLS connection, which it zeroes before the handshake: with its own 256 KiB, 2,000 idle
@@ -30,7 +30,7 @@ strangers took 170 MiB."""
 _FULL = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
-class Door:
+class Acceptor:
     """Those who are on their way in to one listening socket; `make` makes the protocol of who gets through.
 
     `context` is asked for each, so that it may change; None is no TLS. `tune` sets what a connection needs before its
@@ -39,24 +39,24 @@ class Door:
 
     def __init__(
         self,
-        listening: socket.socket,
+        listener: socket.socket,
         context: Callable[[], ssl.SSLContext] | None,
-        make: Callable[[], asyncio.BaseProtocol],
+        protocol_factory: Callable[[], asyncio.BaseProtocol],
         handshakes_max: int,
         *,
-        tune: Callable[[socket.socket], None] = lambda _: None,
-        entered: Callable[[asyncio.Transport], None] = lambda _: None,
+        configure_socket: Callable[[socket.socket], None] = lambda _: None,
+        on_connected: Callable[[asyncio.Transport], None] = lambda _: None,
     ) -> None:
-        self._listening = listening
+        self._listening = listener
         self._context = context
-        self._make = cast(Callable[[], asyncio.Protocol], make)
+        self._make = cast(Callable[[], asyncio.Protocol], protocol_factory)
         self._handshakes_max = handshakes_max
-        self._tune = tune
-        self._entered = entered
+        self._tune = configure_socket
+        self._entered = on_connected
         self._waiting: dict[asyncio.Task[None], None] = {}
 
     @property
-    def is_in_use(self) -> bool:
+    def has_pending_handshakes(self) -> bool:
         """Whether somebody is on the way in."""
         return bool(self._waiting)
 
@@ -70,7 +70,7 @@ class Door:
         has_complained = False
         async with asyncio.TaskGroup() as group:
             for connection in accepted:
-                group.create_task(self._let_in(connection))
+                group.create_task(self._handshake(connection))
             while True:
                 try:
                     connection, _ = await loop.sock_accept(self._listening)
@@ -86,19 +86,19 @@ class Door:
                     oldest = next(iter(self._waiting))
                     del self._waiting[oldest]  # it ends a turn later; the next of a crowd takes the next oldest
                     oldest.cancel()
-                task = group.create_task(self._let_in(connection))
+                task = group.create_task(self._handshake(connection))
                 self._waiting[task] = None
                 task.add_done_callback(lambda task: self._waiting.pop(task, None))
                 await asyncio.sleep(0)  # with many in the queue `sock_accept` would never let the others run
 
-    async def _let_in(self, connection: socket.socket) -> None:
+    async def _handshake(self, connection: socket.socket) -> None:
         try:
             connection.setblocking(False)
             self._tune(connection)
             context = self._context() if self._context else None
-            async with asyncio.timeout(HANDSHAKE_S):
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
-                    self._make, connection, ssl=context, ssl_handshake_timeout=HANDSHAKE_S if context else None
+                    self._make, connection, ssl=context, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S if context else None
                 )
         except (OSError, TimeoutError) as error:  # an SSLError is an OSError
             log.debug("nobody was let in: %s", error)
@@ -111,7 +111,7 @@ class Door:
                 self._entered(transport)
 
 
-async def until_stopped(running: AbstractAsyncContextManager[object]) -> None:
+async def run_until_signal(running: AbstractAsyncContextManager[object]) -> None:
     """Keep a server running until SIGTERM or SIGINT."""
     stopped = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):

@@ -15,7 +15,7 @@ from typing import Any
 import click
 
 from discovery.wire.errors import Invalid, ServiceError
-from discovery.wire.sanitize import guard
+from discovery.wire.sanitize import sanitize_stdio
 
 EXIT_STATUS_HELP = """\
 Exit status:
@@ -196,7 +196,7 @@ def _prepare_streams() -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="replace")
-    guard()
+    sanitize_stdio()
 
 
 def _describe_usage_error(error: click.ClickException) -> tuple[str, str]:

@@ -135,7 +135,7 @@ class _EtcdError(msgspec.Struct):
     message: str
 
 
-def error_of(status: int, raw: bytes, where: str) -> ServiceError:
+def error_from_response(status: int, raw: bytes, where: str) -> ServiceError:
     """Turn a refusal into its error class; one that is not ours is `Unavailable` (5xx), `NotFound` or `Internal`."""
     try:
         return ServiceError.from_body(msgspec.json.decode(raw, type=ErrorBody))

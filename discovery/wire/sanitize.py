@@ -16,7 +16,7 @@ _STEERING = re.compile(r"(\x1b\[[0-9;:]*m|\r(?=\n))|[\x00-\x08\x0b-\x1f\x7f-\x9f
 """Control characters (ECMA-48: C0, C1) but tab and newline; first what may pass: SGR (colours), CR before a newline."""
 
 
-def harmless(text: str) -> str:
+def escape_controls(text: str) -> str:
     """Return the text as a terminal may have it; colours end with their line."""
     shown = _STEERING.sub(lambda found: found[1] or _visible(found[0]), text)
     if "\x1b" not in shown:
@@ -28,25 +28,25 @@ def _visible(control: str) -> str:
     return f"^{chr(ord(control) ^ 64)}" if control <= "\x7f" else f"\\x{ord(control):02x}"
 
 
-class _Screen(io.TextIOWrapper):
+class _SanitizedStream(io.TextIOWrapper):
     def write(self, text: str, /) -> int:
-        return super().write(harmless(text))
+        return super().write(escape_controls(text))
 
 
-def guard() -> None:
+def sanitize_stdio() -> None:
     """Make everything harmless that this program prints on a terminal from now on."""
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
-        if isinstance(stream, io.TextIOWrapper) and not isinstance(stream, _Screen) and stream.isatty():
+        if isinstance(stream, io.TextIOWrapper) and not isinstance(stream, _SanitizedStream) and stream.isatty():
             stream.flush()
             raw = io.FileIO(stream.fileno(), "w", closefd=False)
-            screen = _Screen(io.BufferedWriter(raw), stream.encoding, "replace", line_buffering=True)
+            screen = _SanitizedStream(io.BufferedWriter(raw), stream.encoding, "replace", line_buffering=True)
             setattr(sys, name, screen)
 
 
-def steer(stream: TextIO, text: str) -> None:
+def write_unescaped(stream: TextIO, text: str) -> None:
     """Write what is to steer the terminal: our own, with nothing of a job in it."""
-    if isinstance(stream, _Screen):
+    if isinstance(stream, _SanitizedStream):
         io.TextIOWrapper.write(stream, text)
     else:
         stream.write(text)

@@ -25,21 +25,21 @@ from typing import Any
 
 from discovery.wire import clock
 from discovery.wire.attach import frames
-from discovery.wire.attach.wsclient import Client
+from discovery.wire.attach.wsclient import WebSocketProtocol
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unavailable
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 
 READ_BYTES = 32 * 1024
 """At least one TLS record (16 KiB), so that nothing stays behind in the TLS layer where `poll` cannot see it."""
-READS_IN_A_ROW = 8
+CONSECUTIVE_READS_MAX = 8
 """Then keys and signals get their turn: Ctrl-C must reach a job that floods us."""
 OUTGOING_BYTES_MAX = 256 * 1024
 """Above this, stdin is not read: the job's slowness reaches whoever writes into us."""
 PING_AFTER_S = 30.0
-SILENCE_S = 90.0
+READ_TIMEOUT_S = 90.0
 HANGUP_GRACE_S = 5.0
-SIGNAL_S = 5.0
-INTERRUPTS_UNTIL_LEAVING = 3
+SIGNAL_TIMEOUT_S = 5.0
+INTERRUPTS_TO_EXIT = 3
 DETACHED = 256
 """What `attach` returns, no exit status, when the person has left the job running."""
 BROKEN_PIPE_STATUS = 128 + signal.SIGPIPE
@@ -59,24 +59,24 @@ def size(descriptor: int = 1) -> tuple[int, int]:
 
 
 def attach(
-    caller: BlockingCaller,
+    client: SyncHttpClient,
     path: str,
     *,
     has_tty: bool,
     stdin: int | None = 0,
     on_open: Callable[[], None] | None = None,
-    first: str = "",
+    first_message: str = "",
     detach_keys: bytes = b"",
     signal_path: str = "",
 ) -> int:
     """Be the terminal of the job behind the attach endpoint `path`; return its exit status, 0 to 255.
 
     Args:
-        caller: reaches the server (its socket, key and pin are used).
+        client: reaches the server (its socket, key and pin are used).
         path: path and query of the endpoint, already quoted.
         has_tty: the job has a pseudo-terminal; `stdin` is put into raw mode if it is a terminal.
         stdin: descriptor to send; `None` only watches and leaves the job's stdin open.
-        first: text that the endpoint wants as its first message.
+        first_message: text that the endpoint wants as its first message.
         detach_keys: what to type, on a terminal in raw mode, to leave the job running: `DETACHED` is returned.
         signal_path: where a signal can be posted to when stdin is stuck on its way: it would wait behind it.
         on_open: called once the server has let us in, before the first byte (to take a spinner away).
@@ -85,14 +85,14 @@ def attach(
         ServiceError: the server's refusal, before or in the middle; `Unavailable` when the connection breaks.
     """
     with ExitStack() as stack:
-        link = stack.enter_context(_Link.open(caller, path))
+        link = stack.enter_context(_Link.open(client, path))
         if on_open is not None:
             on_open()
-        if first:
-            link.say(first)
+        if first_message:
+            link.send_message(first_message)
         session = _Session(link, has_tty, stdin, _Typed(detach_keys))
         if signal_path:
-            session.signal_aside = lambda number: _post_signal(caller, signal_path, number)
+            session.signal_aside = lambda number: _post_signal(client, signal_path, number)
         session.wake = stack.enter_context(_signals())
         if has_tty and stdin is not None and os.isatty(stdin):
             stack.enter_context(_raw(stdin))
@@ -100,24 +100,24 @@ def attach(
         return session.run()
 
 
-class _Link(Client):
+class _Link(WebSocketProtocol):
     """A WebSocket over one socket, which never blocks after the handshake."""
 
-    def __init__(self, sock: socket.socket, caller: BlockingCaller, path: str) -> None:
+    def __init__(self, sock: socket.socket, caller: SyncHttpClient, path: str) -> None:
         super().__init__(caller.address, caller.prefix + path, caller.headers())
         self.sock = sock
         self.heard_at = clock.monotonic_s()
 
     @classmethod
     @contextmanager
-    def open(cls, caller: BlockingCaller, path: str) -> Iterator[_Link]:
+    def open(cls, caller: SyncHttpClient, path: str) -> Iterator[_Link]:
         """Connect and upgrade. Raises `ServiceError`: what the server answered instead of the upgrade."""
         with caller.connect() as sock:
             link = cls(sock, caller, path)
             try:
                 link.flush()
                 while not link.is_open:
-                    link.take(sock.recv(READ_BYTES))
+                    link.receive_data(sock.recv(READ_BYTES))
             except TimeoutError as error:
                 raise DeadlineExceeded(f"{link.address}: no answer to attach in {caller.timeout_s:g} s") from error
             except OSError as error:
@@ -128,7 +128,7 @@ class _Link(Client):
     def send(self, frame: frames.Frame) -> None:
         """Queue one frame, unless the other side has closed."""
         if not self.is_closed:
-            self.say(frames.encode(frame))
+            self.send_message(frames.encode(frame))
 
     def flush(self) -> None:
         """Send what the socket takes now. Raises `OSError`: the connection broke."""
@@ -142,12 +142,12 @@ class _Link(Client):
         """Yield the frames that have arrived. Raises `OSError` or `Invalid`."""
         yield from self._frames()  # what came together with the handshake
         with suppress(*_NOT_NOW):
-            for _ in range(READS_IN_A_ROW):
+            for _ in range(CONSECUTIVE_READS_MAX):
                 if self.is_closed:
                     return
                 data = self.sock.recv(READ_BYTES)
                 self.heard_at = clock.monotonic_s()
-                self.take(data)
+                self.receive_data(data)
                 yield from self._frames()
 
     def _frames(self) -> Iterator[frames.Frame]:
@@ -155,7 +155,7 @@ class _Link(Client):
             yield frames.decode(self.messages.popleft())
 
 
-def detach_keys_of(text: str) -> bytes:
+def parse_detach_keys(text: str) -> bytes:
     r"""Read what to type to detach, such as `ctrl-p,ctrl-q`; nothing means never.
 
     Raises:
@@ -238,7 +238,7 @@ class _Session:
         if self.wake in ready:
             for number in os.read(self.wake, 512):
                 self._on_signal(number)
-            if self.interrupts >= INTERRUPTS_UNTIL_LEAVING:
+            if self.interrupts >= INTERRUPTS_TO_EXIT:
                 return 128 + signal.SIGINT
         if self.stdin is not None and self.stdin in ready:
             self._read_stdin(self.stdin)
@@ -261,7 +261,7 @@ class _Session:
         if self.hung_up_at is not None and now - self.hung_up_at > HANGUP_GRACE_S:
             return BROKEN_PIPE_STATUS
         silence_s = now - self.link.heard_at
-        if silence_s > SILENCE_S:
+        if silence_s > READ_TIMEOUT_S:
             raise OSError(f"not a word from the other side for {silence_s:.0f} s")
         if silence_s > PING_AFTER_S and not self.is_pinged:
             self.link.ping()
@@ -329,9 +329,9 @@ class _Session:
             self.link.send(frames.Signal(signal.SIGHUP))
 
 
-def _post_signal(caller: BlockingCaller, path: str, number: int) -> None:
+def _post_signal(caller: SyncHttpClient, path: str, number: int) -> None:
     with suppress(ServiceError):  # it may have ended just now
-        caller.request("POST", path, body={"number": number}, timeout_s=SIGNAL_S)
+        caller.request("POST", path, body={"number": number}, timeout_s=SIGNAL_TIMEOUT_S)
 
 
 def _write_all(descriptor: int, payload: bytes) -> None:

@@ -6,7 +6,7 @@ import argparse
 import sys
 from typing import Any
 
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.cli.command import add
 from hostd.cli.connect import caller_of, job_path
 from hostd.types import Job, JobSpec
@@ -18,13 +18,13 @@ def attach_job(arguments: argparse.Namespace) -> int:
     return be_terminal(caller, job.spec, arguments.detach_keys, has_logs=arguments.logs)
 
 
-def be_terminal(caller: BlockingCaller, spec: JobSpec, detach_keys: str, *, has_logs: bool) -> int:
+def be_terminal(caller: SyncHttpClient, spec: JobSpec, detach_keys: str, *, has_logs: bool) -> int:
     """Be a job's terminal until it ends or the person detaches; return the exit status."""
     from discovery.wire import terminal
 
     path = job_path(spec.id) + "/attach" + ("?logs=true" if has_logs else "")
     stdin = 0 if spec.has_stdin or spec.has_tty else None
-    keys = terminal.detach_keys_of(detach_keys)
+    keys = terminal.parse_detach_keys(detach_keys)
     aside = job_path(spec.id) + "/signal"
     status = terminal.attach(caller, path, has_tty=spec.has_tty, stdin=stdin, detach_keys=keys, signal_path=aside)
     if status != terminal.DETACHED:

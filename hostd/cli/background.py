@@ -21,7 +21,7 @@ from pathlib import Path
 
 from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, Internal, ServiceError, Unauthorized, Unavailable
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.config import Config
 from hostd.types import HostStatus
 from rootfs.oci.store import try_lock
@@ -42,9 +42,9 @@ done
 _KEEPER_NAME = "hostd-keeper"
 
 
-def caller_of(config: Config, *, timeout_s: float = 30.0) -> BlockingCaller:
+def caller_of(config: Config, *, timeout_s: float = 30.0) -> SyncHttpClient:
     """Return a caller for this node's API."""
-    return BlockingCaller(f"unix://{config.api_socket}", timeout_s=timeout_s)
+    return SyncHttpClient(f"unix://{config.api_socket}", timeout_s=timeout_s)
 
 
 def need_root() -> None:

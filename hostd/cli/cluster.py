@@ -24,7 +24,7 @@ import msgspec
 from discovery.types import StoreStatus
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from hostd import config as settings_of
 from hostd.cli.command import add, find_program
 from hostd.cli.connect import caller_of, is_remote, local_config
@@ -77,7 +77,7 @@ def _seconds(text: str) -> int:
 def print_token(arguments: argparse.Namespace) -> None:
     config = local_config(arguments)
     if arguments.mesh:
-        _put_on_mesh(caller_of(arguments), BlockingCaller(f"unix://{config.discovery_socket}"))
+        _put_on_mesh(caller_of(arguments), SyncHttpClient(f"unix://{config.discovery_socket}"))
     token = caller_of(arguments).request(
         "POST", "/tokens", into=Token, body=NewToken(valid_s=_seconds(arguments.valid_for))
     )
@@ -94,7 +94,7 @@ def print_token(arguments: argparse.Namespace) -> None:
         print(f"Paste this as root on a Debian 12 or 13 machine; it is good for one machine, until {until}:\n\n{line}")
 
 
-def _put_on_mesh(host: BlockingCaller, store: BlockingCaller) -> None:
+def _put_on_mesh(host: SyncHttpClient, store: SyncHttpClient) -> None:
     """Have the cluster on a mesh, and wait until its store is there, too. Raises `Conflict`, `Unavailable`."""
     host.request("POST", "/mesh")
     deadline_s = clock.monotonic_s() + _MESH_S
@@ -143,7 +143,7 @@ def join(arguments: argparse.Namespace) -> None:
     config.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     # The new identity is prepared on the side: a machine that is refused stays as it was.
     draft = msgspec.structs.replace(config, state_dir=config.state_dir / "joining" / token_hash)
-    caller = BlockingCaller(
+    caller = SyncHttpClient(
         f"https://{urlsplit(arguments.url).netloc}",
         key=token,
         tls=ssl.create_default_context(cadata=Path(arguments.ca).read_text()),

@@ -11,7 +11,7 @@ from pathlib import Path
 from urllib.parse import quote, urlencode
 
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.contexts import client_context
 from hostd import config as settings_of
 from hostd.config import Config
@@ -41,7 +41,7 @@ def local_config(arguments: argparse.Namespace) -> Config:
     return config_of(arguments)
 
 
-def caller_of(arguments: argparse.Namespace, timeout_s: float = 30.0) -> BlockingCaller:
+def caller_of(arguments: argparse.Namespace, timeout_s: float = 30.0) -> SyncHttpClient:
     """Return a caller of the daemon that is meant: this machine's, or that of `--host`.
 
     Raises `Unavailable` (it does not run here), `Unauthorized` (we may not speak to it) or `Invalid` (the address or
@@ -51,18 +51,18 @@ def caller_of(arguments: argparse.Namespace, timeout_s: float = 30.0) -> Blockin
     if host := _remote(arguments, "host"):
         if not re.fullmatch(r"https://[^/?#]+/?", host):
             raise Invalid(f"host {host!r}", hint="https://HOST:PORT")
-        return BlockingCaller(host, timeout_s=timeout_s, tls=_certificate(arguments), prefix=prefix)
+        return SyncHttpClient(host, timeout_s=timeout_s, tls=_certificate(arguments), prefix=prefix)
     return local_caller("hostd", config_of(arguments).api_socket, timeout_s, prefix)
 
 
-def local_caller(daemon: str, socket: Path, timeout_s: float, prefix: str = "") -> BlockingCaller:
+def local_caller(daemon: str, socket: Path, timeout_s: float, prefix: str = "") -> SyncHttpClient:
     """Return a caller of a daemon of this machine. Raises `Unavailable`, `Unauthorized`."""
     try:
         if not socket.exists():
             raise Unavailable(f"{daemon} is not running here: there is no {socket}", hint="sudo hostd up")
     except PermissionError:
         raise Unauthorized(f"only root may speak to {socket}", hint="try again with sudo") from None
-    return BlockingCaller(f"unix://{socket}", timeout_s=timeout_s, prefix=prefix)
+    return SyncHttpClient(f"unix://{socket}", timeout_s=timeout_s, prefix=prefix)
 
 
 def _certificate(arguments: argparse.Namespace) -> ssl.SSLContext:

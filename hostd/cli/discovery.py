@@ -20,7 +20,7 @@ import msgspec
 from discovery.types import StoreStatus
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, ErrorBody, Internal, Invalid, ServiceError, Unavailable
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.cli.command import add, add_group
 from hostd.cli.connect import local_caller, local_config
 from hostd.cli.output import mebibytes, print_json, print_list
@@ -38,7 +38,7 @@ class _Contents(msgspec.Struct):
     leases: int = 0
 
 
-def _caller(config: Config, timeout_s: float = 30.0) -> BlockingCaller:
+def _caller(config: Config, timeout_s: float = 30.0) -> SyncHttpClient:
     return local_caller("discovery", config.discovery_socket, timeout_s)
 
 

@@ -40,7 +40,9 @@ def execute(arguments: argparse.Namespace) -> int:
         print(caller.request("POST", path, into=ExecStarted, body=spec).id)
         return 0
     stdin = 0 if spec.has_stdin else None
-    return terminal.attach(caller, path, has_tty=spec.has_tty, stdin=stdin, first=msgspec.json.encode(spec).decode())
+    return terminal.attach(
+        caller, path, has_tty=spec.has_tty, stdin=stdin, first_message=msgspec.json.encode(spec).decode()
+    )
 
 
 def declare(commands: Any) -> None:

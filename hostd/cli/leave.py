@@ -10,7 +10,7 @@ from typing import Any
 
 from discovery.types import StoreStatus
 from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.cli.command import add
 from hostd.cli.connect import local_config
 from hostd.config import Config
@@ -35,7 +35,7 @@ def leave(arguments: argparse.Namespace) -> None:
     config = local_config(arguments)
     status = StoreStatus(member_id=config.host_id, role="")
     with contextlib.suppress(ServiceError):
-        status = BlockingCaller(f"unix://{config.discovery_socket}").request("GET", "/status", into=StoreStatus)
+        status = SyncHttpClient(f"unix://{config.discovery_socket}").request("GET", "/status", into=StoreStatus)
     if status.leader_id and status.role != "learner" and len(status.members) > 1:
         raise Conflict(
             f"{config.host_id} has a vote in a working cluster",

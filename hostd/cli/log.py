@@ -14,7 +14,7 @@ import msgspec
 
 from discovery.wire import clock
 from discovery.wire.errors import Invalid, Unavailable
-from discovery.wire.sanitize import harmless
+from discovery.wire.sanitize import escape_controls
 from hostd.cli.command import add
 from hostd.cli.connect import caller_of, job_path
 from hostd.types import LogLine
@@ -119,7 +119,7 @@ class _Printer:
         self.position = end
         fd = 2 if stream == 2 else 1
         if decoder := self._decoders.get(fd):
-            parts = [harmless(decoder.decode(b"".join(parts))).encode()]
+            parts = [escape_controls(decoder.decode(b"".join(parts))).encode()]
         written, size = os.writev(fd, parts), sum(map(len, parts))
         if written < size:
             rest = memoryview(b"".join(parts))

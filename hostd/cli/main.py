@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 from importlib import import_module
 
 from discovery.wire.errors import ServiceError
-from discovery.wire.sanitize import guard
+from discovery.wire.sanitize import sanitize_stdio
 from hostd.cli.command import EXIT_CODES, Parser, find_program
 
 NOUNS: dict[str, str] = {
@@ -105,7 +105,7 @@ def _run_other(word: str, arguments: Sequence[str]) -> None:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command; return its exit status."""
     words = list(sys.argv[1:] if arguments is None else arguments)
-    guard()
+    sanitize_stdio()
     try:
         noun = _noun(words)
         if noun and noun not in NOUNS:

@@ -15,7 +15,7 @@ import msgspec
 
 from discovery.wire.config import add_flags
 from discovery.wire.errors import ServiceError
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.version import VERSION
 from hostd.cli.command import add
 from hostd.cli.connect import caller_of, labels_of, local_config
@@ -111,7 +111,7 @@ def why_it_stays(spec: JobSpec) -> str:
 
 
 def _list_staying(arguments: argparse.Namespace) -> None:
-    node = BlockingCaller(f"unix://{local_config(arguments).api_socket.parent}/nodes/{arguments.node_id}.sock")
+    node = SyncHttpClient(f"unix://{local_config(arguments).api_socket.parent}/nodes/{arguments.node_id}.sock")
     try:
         jobs = node.request("GET", "/jobs?active", into=list[Job])
     except ServiceError:

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from discovery.wire.errors import Invalid, NotFound
-from discovery.wire.sanitize import steer
+from discovery.wire.sanitize import write_unescaped
 from hostd.cli.command import add
 from hostd.cli.connect import caller_of
 from hostd.cli.output import age, print_json, print_table
@@ -120,14 +120,14 @@ def screen(before: Stats, now: Stats, columns: int, lines: int) -> list[str]:
 def show_top(arguments: argparse.Namespace) -> None:
     is_terminal = sys.stdout.isatty()
     if is_terminal:
-        steer(sys.stdout, _CLEAR)
+        write_unescaped(sys.stdout, _CLEAR)
     for before, now in pairwise(_measured(arguments)):
         if not is_terminal:
             print("\n".join(screen(before, now, 1000, len(now.jobs) + 10)))
             return
         shape = shutil.get_terminal_size()
         lines = screen(before, now, shape.columns, shape.lines - 1)
-        steer(sys.stdout, _HOME + "".join(f"{line}{_CLEAR_LINE}\n" for line in lines) + _CLEAR_REST)
+        write_unescaped(sys.stdout, _HOME + "".join(f"{line}{_CLEAR_LINE}\n" for line in lines) + _CLEAR_REST)
 
 
 def declare(commands: Any) -> None:

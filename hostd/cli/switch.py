@@ -24,7 +24,7 @@ from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire.config import add_flags
 from discovery.wire.errors import Conflict, Internal, NotFound, ServiceError, Unavailable
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.contexts import client_context
 from hostd import config as settings_of
 from hostd.cli import background
@@ -167,7 +167,7 @@ class Switch:
         reasons = []
         for node_id in sorted(read_nodes(self._config).keys() - {self._config.host_id}):
             try:
-                async with Caller(updates.node_address(self._config, node_id), timeout_s=60) as node:
+                async with HttpClient(updates.node_address(self._config, node_id), timeout_s=60) as node:
                     path.write_bytes(await node.request("GET", f"/programs/{self._target}"))
                 return
             except ServiceError as error:
@@ -271,7 +271,7 @@ class Switch:
     # hostd
 
     async def _status(self) -> HostStatus:
-        async with Caller(f"unix://{self._config.api_socket}", timeout_s=CHECK_S) as hostd:
+        async with HttpClient(f"unix://{self._config.api_socket}", timeout_s=CHECK_S) as hostd:
             return await hostd.request("GET", "/status", into=HostStatus)
 
     async def _running_program(self) -> str:
@@ -335,7 +335,7 @@ class Switch:
         config = self._config
         own, port = str(config.member_pem), config.api_listen.rpartition(":")[2] or "0"
         tls = client_context(own, own, (config.tls_dir / "ca.pem").read_text())
-        async with Caller(f"https://{(await self._status()).host_ip}:{port}", tls=tls, timeout_s=CHECK_S) as hostd:
+        async with HttpClient(f"https://{(await self._status()).host_ip}:{port}", tls=tls, timeout_s=CHECK_S) as hostd:
             await hostd.request("GET", "/update")
 
     async def _check_job(self) -> None:
@@ -344,7 +344,7 @@ class Switch:
         try:
             await run("a test job failed", hostd, "run", "--name", name, "--", "/bin/true", timeout_s=CHECK_S)
         finally:
-            async with Caller(f"unix://{self._config.api_socket}", timeout_s=CHECK_S) as api:
+            async with HttpClient(f"unix://{self._config.api_socket}", timeout_s=CHECK_S) as api:
                 await passes(lambda: api.request("DELETE", f"/jobs/{name}"))
 
     # the store
@@ -373,7 +373,7 @@ class Switch:
         raise Internal(f"the store is not healthy after {timeout_s:g} s: {reason}{_log_since(path, offset)}")
 
     async def _check_store(self) -> None:
-        async with Caller(f"unix://{self._config.discovery_socket}", timeout_s=updates.PROBE_S) as store:
+        async with HttpClient(f"unix://{self._config.discovery_socket}", timeout_s=updates.PROBE_S) as store:
             await store.request("GET", "/status")
         if self._had_store:  # otherwise the quorum may need other nodes to be repaired first
             await self._store.lease_revoke(await self._store.lease_grant(_LOCK_TTL_S))

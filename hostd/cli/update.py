@@ -15,7 +15,7 @@ from typing import Any
 from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire.errors import Internal, Invalid, NotFound, ServiceError, Unavailable
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from hostd.cli import background, switch
 from hostd.cli.command import add
 from hostd.cli.connect import local_config
@@ -90,7 +90,7 @@ class Rollout:
         return stored.value.decode() if stored else self_update.boot_program()
 
     async def _ask(self, node_id: str) -> UpdateStatus:
-        async with Caller(self._address(node_id), timeout_s=10) as node:
+        async with HttpClient(self._address(node_id), timeout_s=10) as node:
             return await node.request("GET", "/update", into=UpdateStatus)
 
     def _address(self, node_id: str) -> str:
@@ -126,7 +126,7 @@ class Rollout:
         request = UpdateRequest(id=secrets.token_hex(8), program=target)
 
         async def start() -> None:
-            async with Caller(self._address(node_id), timeout_s=10) as node:
+            async with HttpClient(self._address(node_id), timeout_s=10) as node:
                 await node.request("POST", "/update", body=request)
 
         async def poll() -> Attempt:

@@ -14,7 +14,7 @@ import msgspec
 from discovery.client import Services, Store
 from discovery.types import StoreStatus
 from discovery.wire.errors import ServiceError
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from hostd.client import HostClient
 from hostd.jobs.context import Parts
 from hostd.node import self_update
@@ -64,7 +64,7 @@ async def node_report(parts: Parts) -> NodeReport:
 
 async def _store_view(address: str) -> StoreView:
     """Read the store. Raises `Unavailable` if this node is not in contact with a quorum."""
-    async with Store(address) as store, Services(address) as services, Caller(address) as caller:
+    async with Store(address) as store, Services(address) as services, HttpClient(address) as caller:
         leader = await store.get(CONTROLLER_LEADER)  # linearizable, so what follows is current
         status = await caller.request("GET", "/status", into=StoreStatus)
         if not status.is_connected:  # an agent answers reads from its copy

@@ -13,7 +13,7 @@ import msgspec
 from starlette.responses import Response
 
 from discovery.wire.errors import Internal, Invalid, NotFound, Unavailable
-from discovery.wire.http.server import Call, parts_of
+from discovery.wire.http.server import RequestContext, iter_body
 from discovery.wire.keepalive import limit_retransmission
 from hostd.admission import check_volume_name
 from hostd.client import HostClient
@@ -78,9 +78,9 @@ class Volumes:
                 self._cgroups.thaw(job_id)
         return msgspec.structs.replace(made, frozen=users)
 
-    async def send(self, call: Call, name: str) -> Response:
+    async def send(self, call: RequestContext, name: str) -> Response:
         """Answer with a volume as it is now, as a tar of `data`; see `snapshot` for its jobs."""
-        if call.flag("unused"):  # needs no snapshot, so a volume can leave a full disk
+        if call.query_flag("unused"):  # needs no snapshot, so a volume can leave a full disk
             # The app is stopped until this ends. Without a limit, a receiver that lost power holds it for 15 minutes.
             limit_retransmission(call.transport.get_extra_info("socket"), MOVE_STALL_S)
             with self.store.unused(name) as path:
@@ -93,11 +93,11 @@ class Volumes:
             with contextlib.suppress(NotFound):  # it was never made
                 await _to_its_end(self.store.remove_snapshot, name, copy)
 
-    async def receive(self, call: Call, name: str) -> None:
+    async def receive(self, call: RequestContext, name: str) -> None:
         """Make a volume what `send` has sent. Raises `Invalid` (it is not that, or not whole) or `VolumeInUse`."""
         staging = self.store.stage()
         try:
-            await _extract(name, parts_of(call), staging)
+            await _extract(name, iter_body(call), staging)
             await _to_its_end(self.store.put, name, staging)
         finally:
             await _to_its_end(remove_tree, staging)

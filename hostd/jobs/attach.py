@@ -125,9 +125,9 @@ async def _serve(jobs: Jobs, run: JobRun, websocket: WebSocket, *, has_logs: boo
     await _both_ways(receive(), send_all())
 
 
-async def attach_client(jobs: Jobs, call: serve.Call) -> Response:
+async def attach_client(jobs: Jobs, call: serve.RequestContext) -> Response:
     """Answer `GET /jobs/{id}/attach`."""
-    job_id, has_logs = call.path["id"], call.flag("logs")
+    job_id, has_logs = call.path["id"], call.query_flag("logs")
     run = jobs.run_of(job_id)  # before the upgrade, so that an unknown job is an ordinary 404
     async with serve.open_websocket(call) as websocket:
         if run is not None:
@@ -140,7 +140,7 @@ async def attach_client(jobs: Jobs, call: serve.Call) -> Response:
     return serve.SENT
 
 
-async def exec_client(execs: Execs, call: serve.Call) -> Response:
+async def exec_client(execs: Execs, call: serve.RequestContext) -> Response:
     """Answer `GET /jobs/{id}/exec`: run what the first message asks for, for as long as the client stays."""
     job_id = call.path["id"]
     execs.check(job_id)  # before the upgrade, so that an unknown job is an ordinary 404

@@ -118,7 +118,7 @@ class Grants:
             self._late.discard(job_id)
 
     def _key(self, job_id: str) -> str:
-        return f"{roles.GRANTS}{self._host_id}/{job_id}"
+        return f"{roles.GRANTS_PREFIX}{self._host_id}/{job_id}"
 
     async def _reach(self) -> None:
         try:

@@ -20,7 +20,7 @@ from pathlib import Path
 from starlette.responses import Response
 
 from discovery.wire.errors import Invalid, NotFound, Unavailable
-from discovery.wire.http.server import Call
+from discovery.wire.http.server import RequestContext
 from discovery.wire.version import VERSION
 from hostd.config import Config
 from hostd.node import tarstream
@@ -129,7 +129,7 @@ def check() -> None:
         raise Unavailable(f"there is no {SOURCE} to give to others", hint="`make up` installs the program there")
 
 
-async def send(call: Call) -> Response:
+async def send(call: RequestContext) -> Response:
     """Send the source of the program in the path parameter `id` (default: the running one) as a tar.zst.
 
     Raises `Unavailable` (hostd runs from a checkout), `Invalid` or `NotFound`.
@@ -141,7 +141,7 @@ async def send(call: Call) -> Response:
     return await tarstream.send(call, directory(id), "source", "--exclude=__pycache__", "--zstd")
 
 
-async def send_libraries(call: Call) -> Response:
+async def send_libraries(call: RequestContext) -> Response:
     """Send the running program's libraries as a tar.zst. Raises `Unavailable`."""
     check()
     libraries = (_OWN / "libraries").resolve()

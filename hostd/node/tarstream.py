@@ -8,12 +8,12 @@ from pathlib import Path
 
 from starlette.responses import Response
 
-from discovery.wire.http.server import Call, send_stream
+from discovery.wire.http.server import RequestContext, send_stream
 
 _PART_BYTES = 1024 * 1024
 
 
-async def send(call: Call, folder: Path, name: str, *options: str) -> Response:
+async def send(call: RequestContext, folder: Path, name: str, *options: str) -> Response:
     """Answer with what is called `name` in a folder; the answer breaks off if tar fails."""
     tar = await asyncio.create_subprocess_exec(
         "tar", "-C", str(folder), *options, "-cf", "-", name, stdout=asyncio.subprocess.PIPE

@@ -57,8 +57,8 @@ def authorize_with(is_node: Callable[[asyncio.Transport], bool]) -> Authorize:
             Unauthorized: it is a read-only one, and this is more than looking; one for discovery only; or that of a
                 node that was removed.
         """
-        certificate = roles.certificate_of(transport_of(request)) or {}
-        name, units = roles.name_of(certificate), roles.units_of(certificate)
+        certificate = roles.peer_certificate(transport_of(request)) or {}
+        name, units = roles.common_name(certificate), roles.units_of(certificate)
         is_looking = request.scope.get("method") in ("GET", "HEAD")  # a WebSocket has none
         if units == (roles.MEMBER,) and not is_node(transport_of(request)):
             raise Unauthorized(f"{name or '?'} is no node of this cluster", hint="hostd nodes lists them")

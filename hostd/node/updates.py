@@ -19,7 +19,7 @@ from discovery.client import Store
 from discovery.errors import TransactionFailed
 from discovery.types import StoreStatus
 from discovery.wire.errors import Conflict, ServiceError
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from hostd.config import Config
 from hostd.node import self_update as program
 from hostd.node.identity import node_uuid
@@ -171,7 +171,7 @@ async def quorum_blockers(config: Config) -> list[str]:
     """Return the voters that must come back before this node's store may restart; empty if it may restart now."""
     try:
         await check_store(config)
-        async with Caller(f"unix://{config.discovery_socket}", timeout_s=PROBE_S) as caller:
+        async with HttpClient(f"unix://{config.discovery_socket}", timeout_s=PROBE_S) as caller:
             seen = await caller.request("GET", "/status", into=StoreStatus)
     except ServiceError:
         return []  # this member is not part of a quorum, and the update may be the repair
@@ -180,7 +180,7 @@ async def quorum_blockers(config: Config) -> list[str]:
 
     async def probe(node_id: str) -> None:
         with contextlib.suppress(ServiceError):
-            async with Caller(node_address(config, node_id), timeout_s=2 * PROBE_S) as node:
+            async with HttpClient(node_address(config, node_id), timeout_s=2 * PROBE_S) as node:
                 await node.request("GET", "/update/store")
             healthy.add(node_id)
 

@@ -32,7 +32,7 @@ from controller.types import (
     Release,
 )
 from discovery.wire.errors import Unavailable
-from discovery.wire.http.server import Application, Call, Endpoint, application, send_events
+from discovery.wire.http.server import Application, Endpoint, RequestContext, application, send_events
 from hostd.types import LogLine
 
 REPOSITORY = Path(__file__).parent.parent.parent
@@ -93,7 +93,7 @@ class FakeController:
         return application("fake", "1", endpoints)
 
     def _guarded(self, handler: Any) -> Any:
-        async def answer(call: Call) -> Any:
+        async def answer(call: RequestContext) -> Any:
             if self.is_away:
                 raise Unavailable("the controller is away")
             return await handler(call)
@@ -105,28 +105,28 @@ class FakeController:
         self.apps[app.id] = self.apps[name] = app
         return app
 
-    async def _cluster(self, _: Call) -> ClusterInfo:
+    async def _cluster(self, _: RequestContext) -> ClusterInfo:
         return ClusterInfo(version="1", domain="test", git_address="", member_count=self.member_count)
 
-    async def _key(self, call: Call) -> Key:
+    async def _key(self, call: RequestContext) -> Key:
         key = self.keys.get(call.path["fingerprint"])
         if key is None:
             raise KeyNotFound("no such key")
         return key
 
-    async def _app(self, call: Call) -> App:
+    async def _app(self, call: RequestContext) -> App:
         app = self.apps.get(call.path["app"])
         if app is None:
             raise AppNotFound(f"no app {call.path['app']}")
         return app
 
-    async def _current(self, call: Call) -> Release:
+    async def _current(self, call: RequestContext) -> Release:
         release = self.current.get(call.path["app"])
         if release is None:
             raise NoRelease("nothing was pushed")
         return release
 
-    async def _new_release(self, call: Call) -> Release:
+    async def _new_release(self, call: RequestContext) -> Release:
         new: NewRelease = call.body
         validation.release(new, self.apps[call.path["app"]], 0.0)
         number = len(self.releases) + 1
@@ -142,10 +142,10 @@ class FakeController:
         self.releases.append(release)
         return release
 
-    async def _artifacts(self, _: Call) -> list[Artifact]:
+    async def _artifacts(self, _: RequestContext) -> list[Artifact]:
         return list(self.artifacts.values())
 
-    async def _new_artifact(self, call: Call) -> Artifact:
+    async def _new_artifact(self, call: RequestContext) -> Artifact:
         new: NewArtifact = call.body
         artifact = Artifact(
             id=f"artifact-{len(self.artifacts)}", kind=new.kind, layers=new.layers, config=new.config, meta=new.meta
@@ -153,7 +153,7 @@ class FakeController:
         self.artifacts[artifact.id] = artifact
         return artifact
 
-    async def _new_deployment(self, call: Call) -> Deployment:
+    async def _new_deployment(self, call: RequestContext) -> Deployment:
         new: NewDeployment = call.body
         app = call.path["app"]
         if not self.deployment_error:
@@ -162,7 +162,7 @@ class FakeController:
             id="deployment", app_id=app, old_release_id="", new_release_id=new.release_id, status="pending", timeout_s=9
         )
 
-    async def _deployment_events(self, call: Call) -> Response:
+    async def _deployment_events(self, call: RequestContext) -> Response:
         async def events() -> AsyncIterator[DeploymentEvent]:
             yield DeploymentEvent(
                 deployment_id="deployment", status="running", at=1, job_type="web", job_id="web-1", job_state="up"
@@ -174,10 +174,10 @@ class FakeController:
 
     # jobs
 
-    async def _living_jobs(self, call: Call) -> list[ActualJob]:
+    async def _living_jobs(self, call: RequestContext) -> list[ActualJob]:
         return [fake.job for fake in self.jobs.values() if not fake.is_ended and fake.job.app_id == call.path["app"]]
 
-    async def _run_job(self, call: Call) -> ActualJob:
+    async def _run_job(self, call: RequestContext) -> ActualJob:
         new: NewJob = call.body
         id = f"job-{len(self.jobs)}"
         job = ActualJob(id=id, app_id=call.path["app"], release_id="", type="", host_id="h", state="up", args=new.args)
@@ -229,7 +229,7 @@ class FakeController:
             )
             fake.changed.notify_all()
 
-    async def _stop_job(self, call: Call) -> None:
+    async def _stop_job(self, call: RequestContext) -> None:
         self.stopped.append(call.path["job"])
         self.kill(call.path["job"])
 
@@ -239,7 +239,7 @@ class FakeController:
             with suppress(ProcessLookupError):  # it has ended, and nobody has waited for it yet
                 os.killpg(process.pid, signal.SIGKILL)
 
-    async def _wait_job(self, call: Call) -> Response:
+    async def _wait_job(self, call: RequestContext) -> Response:
         fake = self.jobs[call.path["job"]]
 
         async def changes() -> AsyncIterator[ActualJob]:
@@ -250,7 +250,7 @@ class FakeController:
 
         return await send_events(call, changes())
 
-    async def _log(self, call: Call) -> Response:
+    async def _log(self, call: RequestContext) -> Response:
         fake = self.jobs[call.query["job"]]
 
         async def lines() -> AsyncIterator[LogLine]:
@@ -259,7 +259,7 @@ class FakeController:
                 while sent < len(fake.lines):
                     yield fake.lines[sent]
                     sent += 1
-                if not call.flag("follow"):
+                if not call.query_flag("follow"):
                     return
                 async with fake.changed:
                     if sent == len(fake.lines):

@@ -17,7 +17,7 @@ from controller.blobstore.disk import CHUNK_BYTES
 from controller.blobstore.errors import BlobNotFound, BlobTooLarge, DigestMismatch, DiskFull, TicketRefused
 from controller.blobstore.types import Blob
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from tests.support.web import Session
 
 TEXT = b"x" * 3_000_000
@@ -37,7 +37,7 @@ async def _body(raw: bytes) -> AsyncIterator[bytes]:
 
 
 async def test_the_key_is_needed_to_store_read_list_and_remove(place: str) -> None:
-    async with Caller(place, key="old") as keyed, Caller(place) as stranger:
+    async with HttpClient(place, key="old") as keyed, HttpClient(place) as stranger:
         with pytest.raises(Unauthorized):
             await stranger.request("PUT", f"/sha256/{HEX}", data=_body(TEXT))
         with pytest.raises(BlobNotFound):
@@ -70,7 +70,7 @@ async def test_head_ranges_and_bearer_keys_work(place: str) -> None:
 
 
 async def test_content_that_is_not_its_hash_is_refused(place: str) -> None:
-    async with Caller(place, key="new") as keyed:
+    async with HttpClient(place, key="new") as keyed:
         with pytest.raises(DigestMismatch):
             await keyed.request("PUT", f"/sha256/{HEX}", data=_body(TEXT[:-1]))
         with pytest.raises(Invalid):
@@ -119,7 +119,7 @@ async def test_a_ticket_stores_once_within_its_limit_and_the_slug_is_kept(place:
     assert (await _by_ticket("DELETE", url))[0] == TicketRefused.http_status
     assert (await shelf.keep(place, "some-slug")).digest == f"sha256:{HEX}"
     assert shelf.layer_url(f"sha256:{HEX}") == f"{place}/sha256/{HEX}"
-    async with Caller(place, key="new") as keyed:
+    async with HttpClient(place, key="new") as keyed:
         assert await keyed.request("GET", f"/sha256/{HEX}") == TEXT
     await shelf.drop(place, "some-slug")
     with pytest.raises(BlobNotFound):

@@ -22,8 +22,8 @@ from controller.blobstore.client import Shelf
 from controller.blobstore.errors import BlobNotFound, QuotaExceeded, TicketRefused
 from discovery.wire import clock
 from discovery.wire.errors import Unauthorized, Unavailable
-from discovery.wire.http.client import Caller
-from discovery.wire.tls.services import Peer, TlsFiles
+from discovery.wire.http.client import HttpClient
+from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.types import MIB
 from rootfs.artifacts import Artifacts
 from rootfs.oci.store import Store
@@ -53,8 +53,8 @@ class Daemon:
         return f"https://127.0.0.1:{self.port}"
 
     @property
-    def peer(self) -> Peer:
-        return Peer("blobstore", TlsFiles(self.tls / "ca.pem"))
+    def peer(self) -> ServicePeer:
+        return ServicePeer("blobstore", TlsFiles(self.tls / "ca.pem"))
 
     @property
     def shelf(self) -> Shelf:
@@ -91,7 +91,7 @@ async def test_reading_needs_the_key_a_node_certificate_or_a_ticket_for_that_blo
 ) -> None:
     right = await daemon.shelf.read_ticket([daemon.place], "some-lfs", [DIGEST], for_s=60)
     wrong = await daemon.shelf.read_ticket([daemon.place], "other-lfs", [f"sha256:{'0' * 64}"], for_s=60)
-    async with Caller(daemon.place, peer=daemon.peer) as job:
+    async with HttpClient(daemon.place, peer=daemon.peer) as job:
         for query in ({}, {"ticket": ""}, {"ticket": wrong}):
             with pytest.raises(Unauthorized):
                 await job.request("GET", PATH, query=query)
@@ -106,7 +106,7 @@ async def test_reading_needs_the_key_a_node_certificate_or_a_ticket_for_that_blo
     node = TlsFiles(daemon.tls / "ca.pem", daemon.tls / "member.pem")
     artifacts = Artifacts(Store(tmp_path / "host"), resolve=resolve, service_tls=node.client_context)
     assert (await artifacts.fetch(f"https://blobstore.discoverd{PATH}", DIGEST)).read_bytes() == CONTENT
-    async with Caller(daemon.place, peer=Peer("blobstore", node)) as host:
+    async with HttpClient(daemon.place, peer=ServicePeer("blobstore", node)) as host:
         with pytest.raises(Unauthorized):
             await host.request("DELETE", PATH)
 
@@ -135,7 +135,7 @@ async def test_1024_stalled_readers_stay_within_the_memory_limit(daemon: Daemon,
         await asyncio.to_thread(stall, stack)
         await daemon.shelf.put(daemon.place, "some-source", body(b"x"))
         if attack != "key":  # only the platform has the key, and its downloads share one pool
-            async with Caller(daemon.place, key="key", peer=daemon.peer) as caller:
+            async with HttpClient(daemon.place, key="key", peer=daemon.peer) as caller:
                 assert await caller.request("GET", PATH, timeout_s=20) == CONTENT
         print(f"peak memory: {daemon.peak_bytes() // MIB} MiB")
         assert daemon.peak_bytes() < 400 * MIB  # the job's limit is 1 GiB
@@ -161,7 +161,7 @@ async def test_stalled_readers_and_writers_are_disconnected(stores: Stores, monk
 
 async def upload(url: str, content: bytes | AsyncIterator[bytes]) -> None:
     place, _, path = url.partition("/temp/")
-    async with Caller(place) as job:
+    async with HttpClient(place) as job:
         await job.request("PUT", f"/temp/{path}", data=content)
 
 

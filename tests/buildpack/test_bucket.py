@@ -17,7 +17,7 @@ from controller.blobstore.client import Shelf
 from controller.blobstore.errors import BlobNotFound
 from controller.types import BucketAccess
 from discovery.wire.errors import Unavailable
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from rootfs.artifacts import Artifacts
 from rootfs.oci.store import Store
 from tests.buildpack.stores import ADDRESS, Stores, eventually, keep
@@ -130,7 +130,7 @@ async def test_what_is_wrong_with_a_bucket_is_said_before_it_is_used(
 ) -> None:
     await stores.start("one")
     changed = {name: value.replace("SERVER", s3.url) for name, value in wrong.items()}
-    async with Caller(stores.place("one"), key="key") as caller:
+    async with HttpClient(stores.place("one"), key="key") as caller:
         await caller.request("POST", "/bucket", body=s3.access())
         assert s3.objects() == {}
         with pytest.raises(Unavailable, match=f"cannot be used: .*{why}"):

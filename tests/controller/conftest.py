@@ -20,7 +20,7 @@ from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewArtifact, NewDeployment, NewRelease, ProcessType, Release, Scale
 from discovery.client import Services, Store
 from discovery.wire.errors import Unavailable
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from hostd.types import Layer
 from tests.controller.client import ControllerClient
 from tests.controller.fake_host import DIGEST, FakeHost
@@ -71,7 +71,7 @@ class Discovery:
         self.process = subprocess.Popen(  # noqa: ASYNC220 — returns at once
             [sys.executable, "-m", "discovery.daemon", *options], stderr=subprocess.DEVNULL
         )
-        async with Caller(self.address) as caller, asyncio.timeout(20):
+        async with HttpClient(self.address) as caller, asyncio.timeout(20):
             while True:
                 try:
                     await caller.request("GET", "/ping")

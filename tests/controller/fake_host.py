@@ -27,13 +27,13 @@ from discovery.wire.attach import frames as attach
 from discovery.wire.errors import ErrorBody, NotFound, Unavailable
 from discovery.wire.http.server import (
     SENT,
-    Call,
     Endpoint,
+    RequestContext,
     application,
     frames,
+    iter_body,
     listen_unix,
     open_websocket,
-    parts_of,
     send_events,
 )
 from hostd.errors import HostFull, InvalidSpec, JobNotFound, PortTaken, VolumeInUse
@@ -236,29 +236,29 @@ class FakeHost:
             for method, path, handler, request in table
         ]
 
-    def _labels(self, call: Call) -> dict[str, str]:
+    def _labels(self, call: RequestContext) -> dict[str, str]:
         pairs = [text.partition("=") for text in call.raw.query_params.getlist("label")]
         return {key: value for key, _, value in pairs}
 
-    def _matching(self, call: Call) -> list[Job]:
+    def _matching(self, call: RequestContext) -> list[Job]:
         labels = self._labels(call).items()
         return [job for job in self.jobs.values() if labels <= job.spec.labels.items()]
 
-    def _job(self, call: Call) -> Job:
+    def _job(self, call: RequestContext) -> Job:
         if call.path["id"] not in self.jobs:
             raise JobNotFound(f"no job {call.path['id']}")
         return self.jobs[call.path["id"]]
 
-    async def list_jobs(self, call: Call) -> list[Job]:
-        return [job for job in self._matching(call) if not call.flag("active") or job.status not in ENDED]
+    async def list_jobs(self, call: RequestContext) -> list[Job]:
+        return [job for job in self._matching(call) if not call.query_flag("active") or job.status not in ENDED]
 
-    async def active_jobs(self, _: Call) -> list[Job]:
+    async def active_jobs(self, _: RequestContext) -> list[Job]:
         return [job for job in self.jobs.values() if job.status not in ENDED]
 
-    async def get_job(self, call: Call) -> Job:
+    async def get_job(self, call: RequestContext) -> Job:
         return self._job(call)
 
-    async def start(self, call: Call) -> Job:
+    async def start(self, call: RequestContext) -> Job:
         spec: JobSpec = call.body
         await asyncio.sleep(self.start_s)
         if self.is_full:
@@ -298,7 +298,7 @@ class FakeHost:
         taken.add(number)
         return number
 
-    async def stop(self, call: Call) -> Job:
+    async def stop(self, call: RequestContext) -> Job:
         job = self._job(call)
         self.stops.append(job.spec.id)
         if job.status in ENDED:
@@ -317,7 +317,7 @@ class FakeHost:
         self._tasks.append(self._group.create_task(finish()))
         return stopping
 
-    async def attach(self, call: Call) -> Response:
+    async def attach(self, call: RequestContext) -> Response:
         job = self._job(call)
         async with open_websocket(call) as websocket:
             async for frame in frames(websocket):
@@ -329,17 +329,17 @@ class FakeHost:
             await websocket.send_bytes(attach.encode(attach.Exit(42)))
         return SENT
 
-    async def job_log(self, call: Call) -> Response:
+    async def job_log(self, call: RequestContext) -> Response:
         found = self.lines.get(self._job(call).spec.id, [])
-        return await send_events(call, _each(found[-call.number("lines", 1000) :]))
+        return await send_events(call, _each(found[-call.query_int("lines", 1000) :]))
 
-    async def log(self, call: Call) -> Response:
-        kept = call.number("lines", 1000)
+    async def log(self, call: RequestContext) -> Response:
+        kept = call.query_int("lines", 1000)
         found = [line for job in self._matching(call) for line in self.lines.get(job.spec.id, [])]
         found = sorted(found, key=lambda line: line.at)[len(found) - min(kept, len(found)) :]
-        return await send_events(call, self._follow(call, found) if call.flag("follow") else _each(found))
+        return await send_events(call, self._follow(call, found) if call.query_flag("follow") else _each(found))
 
-    async def _follow(self, call: Call, shown: list[LogLine]) -> AsyncIterator[LogLine]:
+    async def _follow(self, call: RequestContext, shown: list[LogLine]) -> AsyncIterator[LogLine]:
         for line in shown:
             yield line
         seen = {(line.job_id, line.sequence) for lines in self.lines.values() for line in lines}
@@ -351,7 +351,7 @@ class FakeHost:
                         yield line
             await asyncio.sleep(0.02)
 
-    async def events(self, call: Call) -> Response:
+    async def events(self, call: RequestContext) -> Response:
         return await send_events(call, self._events())
 
     async def _events(self) -> AsyncIterator[JobEvent]:
@@ -366,14 +366,14 @@ class FakeHost:
         finally:
             self._queues.discard(queue)
 
-    async def time(self, _: Call) -> float:
+    async def time(self, _: RequestContext) -> float:
         return clock.now_s()
 
-    async def forget(self, call: Call) -> None:
+    async def forget(self, call: RequestContext) -> None:
         self.emit("removed", self._job(call))
         del self.jobs[call.path["id"]]
 
-    async def status(self, _: Call) -> HostStatus:
+    async def status(self, _: RequestContext) -> HostStatus:
         return HostStatus(
             host_id=self.id,
             version="0",
@@ -386,33 +386,33 @@ class FakeHost:
             discovery="",
         )
 
-    async def list_volumes(self, _: Call) -> list[Volume]:
+    async def list_volumes(self, _: RequestContext) -> list[Volume]:
         return [Volume(name=name, path="") for name in self.volumes]
 
-    async def get_volume(self, call: Call) -> Volume:
+    async def get_volume(self, call: RequestContext) -> Volume:
         if call.path["name"] not in self.volumes:
             raise NotFound(f"no volume {call.path['name']}")
         return Volume(name=call.path["name"], path="")
 
-    async def reserve_volume(self, call: Call) -> None:
+    async def reserve_volume(self, call: RequestContext) -> None:
         self.volumes.add(call.path["name"])
 
-    async def put_volume(self, call: Call) -> None:
-        async for _ in parts_of(call):
+    async def put_volume(self, call: RequestContext) -> None:
+        async for _ in iter_body(call):
             pass
         self.volumes.add(call.path["name"])
 
-    async def rename_volume(self, call: Call) -> None:
+    async def rename_volume(self, call: RequestContext) -> None:
         if call.query["to"] not in self.volumes:
             await self.remove_volume(call)
             self.volumes.add(call.query["to"])
 
-    async def pull_volume(self, call: Call) -> None:
+    async def pull_volume(self, call: RequestContext) -> None:
         self.pulls.append(call.body)
         await self.pull_may_end.wait()
         self.volumes.add(call.path["name"])
 
-    async def remove_volume(self, call: Call) -> None:
+    async def remove_volume(self, call: RequestContext) -> None:
         name = call.path["name"]
         if self.has_stuck_volumes or any(
             volume.name == name for job in self.jobs.values() if job.status not in ENDED for volume in job.spec.volumes
@@ -422,10 +422,10 @@ class FakeHost:
             raise NotFound(f"no volume {name}")
         self.volumes.remove(name)
 
-    async def list_images(self, _: Call) -> list[Image]:
+    async def list_images(self, _: RequestContext) -> list[Image]:
         return list(self.images.values())
 
-    async def get_image(self, call: Call) -> Image:
+    async def get_image(self, call: RequestContext) -> Image:
         return self.images[call.path["name"]]
 
     # being a host

@@ -18,7 +18,7 @@ import pytest
 from discovery.daemon import Daemon
 from discovery.wire.errors import ServiceError
 from discovery.wire.http import server as serve
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 
 DEADLINE_S = 20.0
 
@@ -94,7 +94,7 @@ class Process:
         deadline = time.monotonic() + DEADLINE_S
         while True:
             try:
-                BlockingCaller(self.address, timeout_s=2.0).request("GET", "/ping")
+                SyncHttpClient(self.address, timeout_s=2.0).request("GET", "/ping")
                 return
             except ServiceError:
                 assert self.child is not None

@@ -20,7 +20,7 @@ from pathlib import Path
 from discovery.client import Services, Store
 from discovery.proxy.agent import Agent
 from discovery.types import Instance, Put, StoreStatus
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from tests.discovery.conftest import Process
 
 RENEW_S = 3.0
@@ -73,7 +73,7 @@ def daemon(folder: Path) -> Iterator[Process]:
 
 
 def status(process: Process) -> StoreStatus:
-    return BlockingCaller(process.address).request("GET", "/status", into=StoreStatus)
+    return SyncHttpClient(process.address).request("GET", "/status", into=StoreStatus)
 
 
 def cpu_s(process: Process) -> float:

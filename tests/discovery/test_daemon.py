@@ -14,7 +14,7 @@ import pytest
 
 from discovery.client import Store
 from discovery.wire.errors import Internal, ServiceError
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from tests.discovery.conftest import DEADLINE_S, Process
 
 
@@ -151,7 +151,7 @@ def test_a_signal_stops_it_at_once_even_with_watchers(process: Process) -> None:
 
     def follow() -> None:
         try:
-            for _ in BlockingCaller(process.address).events("/instances", dict, {"follow": "1"}):
+            for _ in SyncHttpClient(process.address).events("/instances", dict, {"follow": "1"}):
                 seen.set()
         except ServiceError:
             pass

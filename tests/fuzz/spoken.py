@@ -6,7 +6,7 @@ import json
 import random
 from collections.abc import Iterable
 
-from discovery.etcd.jsonstream import Messages
+from discovery.etcd.jsonstream import JsonSplitter
 from discovery.raft.transport import messages as peerwire
 from discovery.raft.transport.messages import (
     Ask,
@@ -98,7 +98,7 @@ class Streams:
 
     @staticmethod
     def _cut(parts: Iterable[bytes]) -> tuple[list[bytes], bytes, bool]:
-        messages, found = Messages(), []
+        messages, found = JsonSplitter(), []
         for part in parts:
             messages.feed(part)
             try:

@@ -166,7 +166,7 @@ class EtcdRequests:
                 return f"{kind} decoded"
             operation = request.to_operation()
             if isinstance(operation, RangeRequest):
-                msgspec.json.encode(shapes.range_answer(state.read(operation)))
+                msgspec.json.encode(shapes.encode_range(state.read(operation)))
                 return f"{kind} read"
             before = state.image()
             payload = codec.encode_command(Command(id=1, time_ms=0, body=operation))
@@ -178,9 +178,9 @@ class EtcdRequests:
                 if state.image() != before:
                     raise Violation("a refused command left a trace") from None
                 raise
-            msgspec.json.encode(shapes.outcome(outcome))
+            msgspec.json.encode(shapes.encode_outcome(outcome))
             for event in outcome.events:
-                msgspec.json.encode(shapes.event(event, has_previous=True))
+                msgspec.json.encode(shapes.encode_event(event, has_previous=True))
             if codec.decode_image(codec.encode_image(state.image())) != state.image():
                 raise Violation("another state comes out of a snapshot than went in")
         except Refused as refused:

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from discovery.types import Instance, StoreStatus
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from tests.support.waiting import wait_until
 from vagrant.lab.node import Node, sh
 from vagrant.lab.node import node as new_node
@@ -72,8 +72,8 @@ def hosts() -> Iterator[tuple[Node, Node]]:
         one.down()
 
 
-def store(node: Node) -> BlockingCaller:
-    return BlockingCaller(f"unix://{node.run_dir}/discovery/discovery.sock", timeout_s=30)
+def store(node: Node) -> SyncHttpClient:
+    return SyncHttpClient(f"unix://{node.run_dir}/discovery/discovery.sock", timeout_s=30)
 
 
 def instances(node: Node, service: str) -> list[str]:

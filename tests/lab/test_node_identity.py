@@ -13,7 +13,7 @@ import pytest
 
 from discovery.types import Instance
 from discovery.wire.errors import Conflict, ServiceError
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.types import HostStatus, Newcomer, NodeStatus, Roster
 from tests.lab.conftest import is_serving
 from tests.support.waiting import wait_until
@@ -84,7 +84,7 @@ def test_node_rejoins_after_an_address_change(lab: Lab) -> None:
     assert (status(a).cluster_id, status(a).generation) == (before.cluster_id, before.generation) != ("", "")
     assert a.address in lab["c"].run("curl", "-sf", "--unix-socket", "/run/hostd/api/nodes/a.sock", "http://a/status")
     with pytest.raises(ServiceError):  # a client without a node's key fails in the handshake
-        BlockingCaller(f"https://{a.address}:1115", tls=unverified()).request("GET", "/ping")
+        SyncHttpClient(f"https://{a.address}:1115", tls=unverified()).request("GET", "/ping")
 
 
 def test_removed_node_stands_down_and_joins_again_with_its_volumes(lab: Lab) -> None:
@@ -119,7 +119,7 @@ def test_token_serves_one_machine_and_ends_with_its_removal(lab: Lab) -> None:
         host_id="c", uuid=first.uuid, certificate=first.certificate, secret="0" * 32, address=first.address,
         mesh_key="A" * 43 + "=", mesh_port=51820,
     )  # fmt: skip
-    caller = BlockingCaller(made["url"].removesuffix("/join"), key=made["secret"], tls=unverified())
+    caller = SyncHttpClient(made["url"].removesuffix("/join"), key=made["secret"], tls=unverified())
     with pytest.raises(Conflict, match="was used by c"):
         caller.request("POST", "/join", body=copy)
     cut_power([c])

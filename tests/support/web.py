@@ -15,7 +15,7 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from discovery.wire.http import server as serve
-from discovery.wire.http.client import Answer
+from discovery.wire.http.client import HttpResponse
 
 DEADLINE_S = 60.0
 UNCHECKED = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -26,7 +26,7 @@ UNCHECKED.check_hostname, UNCHECKED.verify_mode = False, ssl.CERT_NONE
 class Reply:
     """What came back."""
 
-    def __init__(self, answer: Answer, writer: asyncio.StreamWriter) -> None:
+    def __init__(self, answer: HttpResponse, writer: asyncio.StreamWriter) -> None:
         self.status = answer.status
         self.headers = {name.decode(): value.decode("latin-1") for name, value in answer.headers.items()}
         self._parts = aiter(answer)
@@ -95,13 +95,13 @@ class Session:
             tls = (self._tls or True) if parts.scheme == "https" else None
             port = parts.port or (443 if tls else 80)
             reader, writer = await asyncio.open_connection(parts.hostname, port, ssl=tls)
-        answer = Answer(reader)
+        answer = HttpResponse(reader)
         try:
             lines = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
             writer.write(f"{method} {target} HTTP/1.1\r\n{lines}\r\n".encode())
             sending = asyncio.ensure_future(_send(writer, data))
             async with asyncio.timeout(DEADLINE_S):
-                await answer.begin()
+                await answer.read_head()
             yield Reply(answer, writer)
             sending.cancel()
         finally:

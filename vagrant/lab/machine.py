@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from vagrant.lab.sandbox import ROOT, Done, cgroups, sh, way_to_packages
 from vagrant.lab.timeouts import wait_until
 
@@ -201,7 +201,7 @@ class Machine:
         Raises `ServiceError`.
         """
         url = f"unix:///proc/{self.pid}/root/var/lib/hostd/run/{socket}"
-        return BlockingCaller(url, timeout_s=5.0).request("POST" if body else "GET", path, into=into, body=body)
+        return SyncHttpClient(url, timeout_s=5.0).request("POST" if body else "GET", path, into=into, body=body)
 
 
 def cut_power(machines: Iterable[Machine]) -> None:

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.types import HostStatus, Image, Job, JobSpec, LogLine, Port, Resources
 from vagrant.lab.timeouts import DEFAULT_TIMEOUT_S, SLOWNESS, wait_until
 
@@ -104,8 +104,8 @@ class Node:
         os.kill(pid, signal.SIGKILL)
         wait_until("hostd is dead", lambda: is_dead(pid))
 
-    def caller(self) -> BlockingCaller:
-        return BlockingCaller(f"unix://{self.run_dir}/api/hostd.sock", timeout_s=DEADLINE_S)
+    def caller(self) -> SyncHttpClient:
+        return SyncHttpClient(f"unix://{self.run_dir}/api/hostd.sock", timeout_s=DEADLINE_S)
 
     def status(self) -> HostStatus:
         return self.caller().request("GET", "/status", into=HostStatus)

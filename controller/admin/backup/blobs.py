@@ -15,8 +15,8 @@ from controller.admin.rootcommand import Sockets
 from controller.types import BucketAccess
 from discovery.wire import clock
 from discovery.wire.errors import NotFound, Unavailable
-from discovery.wire.http.client import Caller
-from discovery.wire.tls.services import Peer
+from discovery.wire.http.client import HttpClient
+from discovery.wire.tls.services import ServicePeer
 
 SERVICE = "blobstore"
 _UPLOAD_S = 3600.0
@@ -34,13 +34,13 @@ def _path(digest: str) -> str:
 class Blobs:
     """What the blob stores at `places` keep."""
 
-    def __init__(self, places: Sequence[str], key: str, peer: Peer | None = None) -> None:
+    def __init__(self, places: Sequence[str], key: str, peer: ServicePeer | None = None) -> None:
         self._places = places
         self._key = key
         self._peer = peer
 
-    def _caller(self, place: str) -> Caller:
-        return Caller(place, key=self._key, peer=self._peer)
+    def _caller(self, place: str) -> HttpClient:
+        return HttpClient(place, key=self._key, peer=self._peer)
 
     @classmethod
     async def open(cls, sockets: Sockets) -> Self:

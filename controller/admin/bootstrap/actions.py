@@ -49,7 +49,7 @@ from controller.types import App, Artifact, NewApp, NewArtifact, NewDeployment, 
 from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.services import HTTPS_SERVICES
 from hostd.client import HostClient
 from hostd.types import ENDED, HostStatus, Job
@@ -426,7 +426,7 @@ class Inception:
             scheme = "https" if step.service in HTTPS_SERVICES else "http"
             address, target = f"{scheme}://{instances[0].host}:{instances[0].port}", step.path
         headers = {"Host": step.host} if step.host else {}
-        async with Caller(address, timeout_s=5, peer=self._peer(step.service) if step.service else None) as caller:
+        async with HttpClient(address, timeout_s=5, peer=self._peer(step.service) if step.service else None) as caller:
             status, _ = await caller.exchange("GET", target or "/", headers=headers, timeout_s=5)
         return str(status)
 

@@ -28,10 +28,10 @@ from typing import Protocol
 from discovery.raft.transport import messages as peerwire
 from discovery.raft.transport.messages import LENGTH, Hello, Message, Ping, Unreadable
 from discovery.wire import acceptor, clock
-from discovery.wire.acceptor import Door
+from discovery.wire.acceptor import Acceptor
 from discovery.wire.errors import Unavailable
 from discovery.wire.tls import identity as roles
-from discovery.wire.tls.contexts import ReloadingContext, explain_refusal
+from discovery.wire.tls.contexts import ReloadingContext, explain_verify_error
 
 log = logging.getLogger(__name__)
 
@@ -92,8 +92,8 @@ class Credentials:
 
 def _member_of(transport: asyncio.BaseTransport) -> str:
     """Return the member's id in the certificate of the other end; empty: it is no member's."""
-    certificate = roles.certificate_of(transport) or {}
-    return roles.name_of(certificate) if roles.unit_of(certificate) == roles.MEMBER else ""
+    certificate = roles.peer_certificate(transport) or {}
+    return roles.common_name(certificate) if roles.unit_of(certificate) == roles.MEMBER else ""
 
 
 class _Frames:
@@ -170,7 +170,7 @@ class _Connection(asyncio.Protocol):
             self.peers.complain(f"{_name(transport)} has a certificate of {self.id or 'no member'}: refused")
             transport.abort()
             return
-        self.uuid = roles.node_uuid_of(roles.certificate_of(transport) or {})
+        self.uuid = roles.node_uuid_of(roles.peer_certificate(transport) or {})
         if self.uuid in self.peers.refused:
             self.peers.complain(f"{_name(transport)} is a node that was removed as {self.id}: refused")
             transport.abort()
@@ -377,9 +377,11 @@ class Peers:
 
     # Tasks
 
-    def _door(self, listening: socket.socket) -> Door:
+    def _door(self, listening: socket.socket) -> Acceptor:
         make = partial(_Connection, self, None)
-        return Door(listening, self._server, make, HANDSHAKES_MAX, tune=_tune, entered=self._server.track)
+        return Acceptor(
+            listening, self._server, make, HANDSHAKES_MAX, configure_socket=_tune, on_connected=self._server.track
+        )
 
     async def _dial(self, id: str, address: str) -> None:
         pause_s = _RETRY_S
@@ -388,7 +390,7 @@ class Peers:
             try:
                 await self._connect(id, address)
             except ssl.SSLCertVerificationError as error:
-                self.complain(f"the certificate of {id} at {address} is refused: {explain_refusal(error)}")
+                self.complain(f"the certificate of {id} at {address} is refused: {explain_verify_error(error)}")
             except (OSError, TimeoutError, ValueError) as error:
                 log.debug("%s at %s cannot be reached: %s", id, address, error)
             if clock.monotonic_s() - began_s > 5.0:
@@ -402,7 +404,7 @@ class Peers:
         connection = _Connection(self, id)
         made = await self._reach(address)
         try:
-            async with asyncio.timeout(acceptor.HANDSHAKE_S):
+            async with asyncio.timeout(acceptor.HANDSHAKE_TIMEOUT_S):
                 await loop.create_connection(lambda: connection, sock=made, ssl=self._client(), server_hostname="")
             if not connection.closed.done():
                 self._client.track(connection.transport)
@@ -436,12 +438,12 @@ class Peers:
             await asyncio.sleep(1.0)
             now = clock.monotonic_s()
             for connection in list(self._incoming.values()):
-                limit_s = IDLE_S if connection.hello is not None else acceptor.HANDSHAKE_S
+                limit_s = IDLE_S if connection.hello is not None else acceptor.HANDSHAKE_TIMEOUT_S
                 if now - connection.heard_s > limit_s:
                     log.info("%s was silent for %.0f s: disconnected", connection.id, now - connection.heard_s)
                     connection.close()
             for connection in list(self._outgoing.values()):
-                if connection.hello is None and now - connection.began_s > acceptor.HANDSHAKE_S:
+                if connection.hello is None and now - connection.began_s > acceptor.HANDSHAKE_TIMEOUT_S:
                     connection.close()
                 elif now - connection.said_s > PING_S:
                     connection.say(Ping())

@@ -9,16 +9,16 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from discovery.wire.attach.wsclient import Client
+from discovery.wire.attach.wsclient import WebSocketProtocol
 
-SILENCE_S = 90.0
+READ_TIMEOUT_S = 90.0
 _READ_BYTES = 64 * 1024
 
 
 class WebSocket:
     """One connection; any `OSError` means that it broke."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, client: Client) -> None:
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, client: WebSocketProtocol) -> None:
         self._reader = reader
         self._writer = writer
         self._client = client
@@ -31,7 +31,7 @@ class WebSocket:
 
     async def send_bytes(self, data: bytes) -> None:
         """Send a binary message."""
-        self._client.say(data)
+        self._client.send_message(data)
         self._write()
         await self._writer.drain()
 
@@ -46,7 +46,7 @@ class WebSocket:
     async def close(self) -> None:
         """Say goodbye."""
         if not self._client.is_closed:
-            self._client.say_goodbye()
+            self._client.send_close()
             self._write()
             await self._writer.drain()
 
@@ -55,7 +55,7 @@ class WebSocket:
         self._client.outgoing.clear()
 
     async def _read(self) -> None:
-        async with asyncio.timeout(SILENCE_S):
+        async with asyncio.timeout(READ_TIMEOUT_S):
             data = await self._reader.read(_READ_BYTES)
-        self._client.take(data)
+        self._client.receive_data(data)
         self._write()

@@ -22,10 +22,10 @@ from wsproto.events import (
 from wsproto.utilities import ProtocolError
 
 from discovery.wire.attach import frames as attach
-from discovery.wire.errors import error_of
+from discovery.wire.errors import error_from_response
 
 
-class Client:
+class WebSocketProtocol:
     """One WebSocket: `outgoing` has to be sent, `messages` have come and wait to be taken."""
 
     def __init__(self, address: str, target: str, headers: Mapping[str, str]) -> None:
@@ -41,7 +41,7 @@ class Client:
         self._partial = bytearray()
         self._refusal = 0, b""
 
-    def say(self, data: bytes | str) -> None:
+    def send_message(self, data: bytes | str) -> None:
         """Queue a message. Raises `ConnectionResetError`: the other side has closed."""
         if self.is_closed:
             raise ConnectionResetError("the other side has closed")
@@ -51,12 +51,12 @@ class Client:
         """Queue a ping: its answer proves that the other side is alive."""
         self.outgoing += self._protocol.send(Ping())
 
-    def say_goodbye(self) -> None:
+    def send_close(self) -> None:
         """Queue the end."""
         self.is_closed = True
         self.outgoing += self._protocol.send(CloseConnection(code=1000))
 
-    def take(self, data: bytes) -> None:
+    def receive_data(self, data: bytes) -> None:
         """Take what has come; nothing is the end of the connection.
 
         Raises:
@@ -65,13 +65,13 @@ class Client:
         """
         try:
             self._protocol.receive_data(data or None)
-            self._take_events()
+            self._handle_events()
         except ProtocolError as error:
             raise ConnectionResetError(f"that is no WebSocket: {error}") from error
         if not data and not self.is_closed:
             raise ConnectionResetError("the connection was closed")
 
-    def _take_events(self) -> None:
+    def _handle_events(self) -> None:
         for event in self._protocol.events():
             match event:
                 case AcceptConnection():
@@ -79,11 +79,11 @@ class Client:
                 case RejectConnection():
                     self._refusal = event.status_code, b""
                     if not event.has_body:
-                        raise error_of(*self._refusal, self.address)
+                        raise error_from_response(*self._refusal, self.address)
                 case RejectData():
                     self._refusal = self._refusal[0], self._refusal[1] + event.data
                     if event.body_finished:
-                        raise error_of(*self._refusal, self.address)
+                        raise error_from_response(*self._refusal, self.address)
                 case BytesMessage():
                     self._partial += event.data
                     if len(self._partial) > attach.FRAME_BYTES_MAX:

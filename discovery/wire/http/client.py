@@ -19,20 +19,20 @@ import httptools
 import msgspec
 
 from discovery.wire import clock
-from discovery.wire.errors import DeadlineExceeded, Internal, Unavailable, error_of
-from discovery.wire.keepalive import notice_loss
-from discovery.wire.tls.services import Peer
+from discovery.wire.errors import DeadlineExceeded, Internal, Unavailable, error_from_response
+from discovery.wire.keepalive import enable_keepalive
+from discovery.wire.tls.services import ServicePeer
 
 if TYPE_CHECKING:
     from discovery.wire.attach.websocket import WebSocket
 
 T = TypeVar("T")
 LINE_BYTES_MAX = 8 * 1024 * 1024
-IDLE_S = 15.0
+IDLE_TIMEOUT_S = 15.0
 """How long a connection is kept for the next request; ours are kept open for longer by every server of ours."""
 _READ_BYTES = 256 * 1024
-_REPEATABLE = frozenset({"GET", "HEAD", "PUT", "DELETE"})
-_BROKEN = (OSError, httptools.HttpParserError)
+_IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "PUT", "DELETE"})
+_CONNECTION_ERRORS = (OSError, httptools.HttpParserError)
 
 
 class _Protocol(asyncio.StreamReaderProtocol):
@@ -52,7 +52,7 @@ class _Connection:
         self.used_at_s = 0.0
 
     def is_usable(self) -> bool:
-        return not self.reader.at_eof() and clock.monotonic_s() < self.used_at_s + IDLE_S
+        return not self.reader.at_eof() and clock.monotonic_s() < self.used_at_s + IDLE_TIMEOUT_S
 
     async def send(self, head: bytes, data: bytes | AsyncIterator[bytes]) -> None:
         if isinstance(data, bytes):
@@ -67,13 +67,13 @@ class _Connection:
         await self.writer.drain()
 
 
-class Answer:
+class HttpResponse:
     """One answer: its status, and its body as it comes (`async for`)."""
 
     def __init__(self, reader: asyncio.StreamReader) -> None:
         self.status = 0
         self.headers: dict[bytes, bytes] = {}
-        self.is_last = False
+        self.closes_connection = False
         self._reader = reader
         self._parser = httptools.HttpResponseParser(self)
         self._parts: list[bytes] = []
@@ -93,11 +93,11 @@ class Answer:
 
     def on_message_complete(self) -> None:
         self._is_whole = bool(self.status)
-        self.is_last = not self._parser.should_keep_alive()
+        self.closes_connection = not self._parser.should_keep_alive()
 
     # What the client asks for
 
-    async def begin(self) -> None:
+    async def read_head(self) -> None:
         """Wait for the status."""
         while not self.status:
             await self._read()
@@ -116,20 +116,20 @@ class Answer:
             await self._read()
         return b"".join(self._parts)
 
-    def has_left_free(self) -> bool:
+    def is_connection_reusable(self) -> bool:
         """Tell whether the connection can take the next request."""
-        return self._is_whole and not self.is_last
+        return self._is_whole and not self.closes_connection
 
     async def _read(self) -> None:
         if data := await self._reader.read(_READ_BYTES):
             self._parser.feed_data(data)
         elif self.status and not self.headers.keys() & {b"content-length", b"transfer-encoding"}:
-            self._is_whole = self.is_last = True  # such a body ends with the connection
+            self._is_whole = self.closes_connection = True  # such a body ends with the connection
         else:
             raise ConnectionResetError("the connection was closed in the middle")
 
 
-class Caller:
+class HttpClient:
     """Speaks to one server: a base URL, or a unix socket with any host name in the URL.
 
     `address` may be `http://host:port`, `https://…` or `unix:///path/to.sock`. `prefix` comes before every path.
@@ -144,7 +144,7 @@ class Caller:
         tls: ssl.SSLContext | None = None,
         timeout_s: float = 30.0,
         prefix: str = "",
-        peer: Peer | None = None,
+        peer: ServicePeer | None = None,
     ) -> None:
         self.address = address
         self.timeout_s = timeout_s
@@ -163,7 +163,7 @@ class Caller:
         for connection in list(self._open):
             self._drop(connection)
 
-    async def __aenter__(self) -> Caller:
+    async def __aenter__(self) -> HttpClient:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -197,7 +197,7 @@ class Caller:
             method, path, data=payload, query=query, headers=headers, timeout_s=timeout_s or self.timeout_s
         )
         if status >= 400:
-            raise error_of(status, raw, self.address)
+            raise error_from_response(status, raw, self.address)
         return raw if into is None else self._decode(raw, into, path)
 
     async def exchange(
@@ -217,11 +217,11 @@ class Caller:
             DeadlineExceeded: no answer came, in time or before the connection broke; it may have been carried out.
         """
         try:
-            async with asyncio.timeout(timeout_s), self._answer(method, path, data, query, headers) as answer:
+            async with asyncio.timeout(timeout_s), self._send(method, path, data, query, headers) as answer:
                 return answer.status, await answer.read()
         except TimeoutError as error:
             raise DeadlineExceeded(f"{method} {self.address}{path}: no answer in {timeout_s:g} s") from error
-        except _BROKEN as error:
+        except _CONNECTION_ERRORS as error:
             raise DeadlineExceeded(f"{self.address} cannot be reached any more: {error}") from error
 
     def _decode(self, raw: bytes, into: type[T], path: str) -> T:
@@ -245,13 +245,13 @@ class Caller:
         """Open a streaming answer and yield its parts; it has no deadline but the connection's."""
         payload = b"" if body is None else msgspec.json.encode(body)
         try:
-            async with self._answer(method, path, payload, query, headers or {}) as answer:
+            async with self._send(method, path, payload, query, headers or {}) as answer:
                 if answer.status >= 400:
-                    raise error_of(answer.status, await answer.read(), self.address)
+                    raise error_from_response(answer.status, await answer.read(), self.address)
                 if headers and "Range" in headers and answer.status != 206:
                     raise Unavailable(f"{self.address} does not go on where it broke off: it answers {answer.status}")
                 yield aiter(answer)
-        except _BROKEN as error:
+        except _CONNECTION_ERRORS as error:
             raise Unavailable(f"{self.address}: the stream broke: {error}") from error
 
     async def events(self, path: str, into: type[T], query: dict[str, str] | None = None) -> AsyncIterator[T]:
@@ -272,18 +272,18 @@ class Caller:
                         is_error = True
                     elif line.startswith(b"data: "):
                         if is_error:
-                            raise error_of(500, line[6:], self.address)
+                            raise error_from_response(500, line[6:], self.address)
                         yield self._decode(line[6:], into, path)
 
     @asynccontextmanager
     async def websocket(self, path: str, query: dict[str, str] | None = None) -> AsyncIterator[WebSocket]:
         """Open an attach connection; see `wire.attach` for its frames."""
         from discovery.wire.attach.websocket import WebSocket  # only who attaches needs their library
-        from discovery.wire.attach.wsclient import Client
+        from discovery.wire.attach.wsclient import WebSocketProtocol
 
         connection = await self._connect()
         try:
-            client = Client(self.address, self._target(path, query), self._headers)
+            client = WebSocketProtocol(self.address, self._target(path, query), self._headers)
             websocket = WebSocket(connection.reader, connection.writer, client)
             async with asyncio.timeout(self.timeout_s):
                 await websocket.open()
@@ -297,34 +297,34 @@ class Caller:
             self._drop(connection)
 
     @asynccontextmanager
-    async def _answer(
+    async def _send(
         self,
         method: str,
         path: str,
         data: bytes | AsyncIterator[bytes],
         query: dict[str, str] | None,
         headers: Mapping[str, str],
-    ) -> AsyncIterator[Answer]:
+    ) -> AsyncIterator[HttpResponse]:
         """Ask on a connection that is free or new, and yield what comes."""
         length = {"Content-Length": str(len(data))} if isinstance(data, bytes) else {"Transfer-Encoding": "chunked"}
         fields = "".join(f"{name}: {value}\r\n" for name, value in (self._headers | length | dict(headers)).items())
         head = f"{method} {self._target(path, query)} HTTP/1.1\r\n{fields}\r\n".encode()
         while True:
-            is_used = (kept := self._kept()) is not None
+            is_used = (kept := self._take_idle()) is not None
             connection = kept or await self._connect()
-            answer = Answer(connection.reader)
+            answer = HttpResponse(connection.reader)
             try:
                 try:
                     await connection.send(head, data)
-                    await answer.begin()
-                except _BROKEN:
-                    if is_used and method in _REPEATABLE and isinstance(data, bytes):
+                    await answer.read_head()
+                except _CONNECTION_ERRORS:
+                    if is_used and method in _IDEMPOTENT_METHODS and isinstance(data, bytes):
                         continue  # the server closed it in the moment in which we asked
                     raise
                 yield answer
                 return
             finally:
-                if answer.has_left_free():
+                if answer.is_connection_reusable():
                     connection.used_at_s = clock.monotonic_s()
                     self._idle.append(connection)
                 else:
@@ -334,7 +334,7 @@ class Caller:
         more = ("&" if "?" in path else "?") + urlencode(query) if query else ""
         return quote(self._prefix + path, safe=string.punctuation) + more
 
-    def _kept(self) -> _Connection | None:
+    def _take_idle(self) -> _Connection | None:
         while self._idle:
             connection = self._idle.pop()
             if connection.is_usable():
@@ -363,7 +363,7 @@ class Caller:
                     )
         except (OSError, TimeoutError) as error:
             raise Unavailable(f"{self.address} cannot be reached: {str(error) or 'no answer'}") from error
-        notice_loss(transport.get_extra_info("socket"))
+        enable_keepalive(transport.get_extra_info("socket"))
         connection = _Connection(reader, asyncio.StreamWriter(transport, protocol, reader, loop))
         self._open.add(connection)
         return connection

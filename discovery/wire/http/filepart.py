@@ -21,5 +21,5 @@ class FilePart:
     file: FileIO
     offset: int
     size: int
-    end_bytes: int
-    end: Callable[[int], bytes]
+    trailer_bytes: int
+    trailer: Callable[[int], bytes]

@@ -38,14 +38,14 @@ PIPELINE_MAX = 64
 """How many requests may wait behind the one being answered. One read can hold thousands, each costing kilobytes."""
 WRITE_BUFFER_BYTES = 64 * 1024
 """asyncio's limit for plain TCP. With TLS it would buffer 512 KiB for each client that does not read."""
-PING_S = 30.0
-STOP_S = 2.0
+PING_INTERVAL_S = 30.0
+SHUTDOWN_TIMEOUT_S = 2.0
 """How long requests may take to end when we stop."""
 
 logging.getLogger("uvicorn").setLevel(logging.ERROR)  # anybody may send what it warns of
 
 
-class App(Protocol):
+class AsgiApp(Protocol):
     """An ASGI application: its headers are in every answer, `on_stop` is called before the connections are closed."""
 
     headers: list[tuple[str, str]]
@@ -132,7 +132,7 @@ class _Connection(HttpToolsProtocol):
 class _Connections:
     """Makes connections, and knows those that are open."""
 
-    def __init__(self, app: App, limit: ConnectionLimit) -> None:
+    def __init__(self, app: AsgiApp, limit: ConnectionLimit) -> None:
         self._limit = limit
         self._state = ServerState()
         self._config = Config(
@@ -141,7 +141,7 @@ class _Connections:
             lifespan="off",
             ws=_websocket,  # type: ignore[arg-type]
             ws_max_size=attach.FRAME_BYTES_MAX,
-            ws_ping_interval=PING_S,
+            ws_ping_interval=PING_INTERVAL_S,
             ws_per_message_deflate=False,
             timeout_keep_alive=KEEP_ALIVE_S,
             log_config=None,
@@ -165,12 +165,12 @@ class _Connections:
         for connection in list(self.connections):
             connection.shutdown()
         if self._state.tasks:
-            await asyncio.wait(self._state.tasks, timeout=STOP_S)
+            await asyncio.wait(self._state.tasks, timeout=SHUTDOWN_TIMEOUT_S)
         for connection in list(self.connections):
             if not connection.transport.is_closing():
                 connection.transport.abort()
         if self._state.tasks:
-            await asyncio.wait(self._state.tasks, timeout=STOP_S)
+            await asyncio.wait(self._state.tasks, timeout=SHUTDOWN_TIMEOUT_S)
 
 
 def _websocket(**options: Any) -> asyncio.Protocol:
@@ -180,7 +180,7 @@ def _websocket(**options: Any) -> asyncio.Protocol:
 
 
 @asynccontextmanager
-async def running(app: App, limit: ConnectionLimit, front: Front | None = None) -> AsyncIterator[Handlers]:
+async def running(app: AsgiApp, limit: ConnectionLimit, front: Front | None = None) -> AsyncIterator[Handlers]:
     """Run an application, without listening anywhere."""
     connections = _Connections(app, limit)
     try:

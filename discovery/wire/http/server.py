@@ -31,30 +31,30 @@ from starlette.routing import BaseRoute, Route, Router, WebSocketRoute
 from starlette.types import Receive, Scope, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from discovery.wire.acceptor import Door
+from discovery.wire.acceptor import Acceptor
 from discovery.wire.attach import frames as attach
 from discovery.wire.connlimit import ConnectionLimit
 from discovery.wire.errors import DeadlineExceeded, ErrorBody, Internal, Invalid, NotFound, ServiceError
 from discovery.wire.http.filepart import FilePart
 from discovery.wire.http.protocol import Front, running
-from discovery.wire.keepalive import notice_loss
-from discovery.wire.tls.contexts import TRUST_CHECK_S, ReloadingContext
+from discovery.wire.keepalive import enable_keepalive
+from discovery.wire.tls.contexts import TRUST_CHECK_INTERVAL_S, ReloadingContext
 
 log = logging.getLogger(__name__)
 
 BODY_BYTES_MAX = 4 * 1024 * 1024
-BODY_S = 60.0
+BODY_TIMEOUT_S = 60.0
 SSE_KEEP_ALIVE_S = 15.0
 HANDSHAKES_MAX = 128
 CONNECTIONS_MAX = 1024
-FIRST_REQUEST_S = 15.0
+FIRST_REQUEST_TIMEOUT_S = 15.0
 _JSON, _OCTETS = "application/json", "application/octet-stream"
 _BACKLOG = 1024
 _SO_SNDBUFFORCE = 32  # not in `socket`
 
 
 @dataclass(frozen=True)
-class Call:
+class RequestContext:
     """One request, decoded; `raw` is Starlette's, a `WebSocket` where the endpoint is one."""
 
     path: dict[str, str]
@@ -79,7 +79,7 @@ class Call:
         """Return the connection that it came by."""
         return transport_of(self.raw)
 
-    async def begin(self, content_type: str, **more: str) -> None:
+    async def start_response(self, content_type: str, **more: str) -> None:
         """Begin an answer that is sent part by part; `more` are headers, with `_` for `-`."""
         fields = {"content-type": content_type} | {name.replace("_", "-"): value for name, value in more.items()}
         headers = [(name.encode(), value.encode()) for name, value in fields.items()]
@@ -89,16 +89,16 @@ class Call:
         """Send a part; never faster than the client takes them."""
         await self.send({"type": "http.response.body", "body": part, "more_body": True})
 
-    async def end(self) -> Response:
+    async def end_response(self) -> Response:
         """End the answer, and return what stands for it."""
         await self.send({"type": "http.response.body"})
         return SENT
 
-    def flag(self, name: str) -> bool:
+    def query_flag(self, name: str) -> bool:
         """Return whether a query switch is on (`?follow`, `?follow=true`, `?follow=1`)."""
         return self.query.get(name, "false").lower() in ("", "1", "true", "yes")
 
-    def number(self, name: str, default: int, *, low: int = 0, high: int = 2**53) -> int:
+    def query_int(self, name: str, default: int, *, low: int = 0, high: int = 2**53) -> int:
         """Return an integer query parameter.
 
         Raises:
@@ -116,7 +116,7 @@ class Call:
         return value
 
 
-Handler = Callable[[Call], Awaitable[Any]]
+Handler = Callable[[RequestContext], Awaitable[Any]]
 Authorize = Callable[[HTTPConnection], Awaitable[str]]
 """Returns who is calling, or raises `Unauthorized`."""
 
@@ -168,7 +168,7 @@ def json_response(value: Any, status: int = 200) -> Response:
     return Response(msgspec.json.encode(value), status, media_type=_JSON)
 
 
-async def parts_of(call: Call) -> AsyncIterator[bytes]:
+async def iter_body(call: RequestContext) -> AsyncIterator[bytes]:
     """Yield the body of a request as it comes, also while it is being answered.
 
     Raises:
@@ -193,13 +193,13 @@ async def read_body(request: HTTPConnection) -> bytes:
     assert isinstance(request, Request)
     raw = bytearray()
     try:
-        async with asyncio.timeout(BODY_S):
+        async with asyncio.timeout(BODY_TIMEOUT_S):
             async for part in request.stream():
                 raw += part
                 if len(raw) > BODY_BYTES_MAX:
                     raise Invalid(f"request body above {BODY_BYTES_MAX} bytes")
     except TimeoutError as error:
-        raise DeadlineExceeded(f"the request body did not come within {BODY_S:g} s") from error
+        raise DeadlineExceeded(f"the request body did not come within {BODY_TIMEOUT_S:g} s") from error
     return bytes(raw)
 
 
@@ -244,7 +244,7 @@ class _Answering:
             except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
                 raise Invalid(f"request body: {error}", hint="see /openapi.json for the fields") from error
         path = {name: unquote(value) for name, value in raw.path_params.items()}
-        result = await self._endpoint.handler(Call(path, dict(raw.query_params), body, raw, send, identity))
+        result = await self._endpoint.handler(RequestContext(path, dict(raw.query_params), body, raw, send, identity))
         if isinstance(result, Response):
             return result
         return Response(status_code=204) if result is None else json_response(result)
@@ -366,7 +366,7 @@ def openapi(title: str, version: str, endpoints: Sequence[Endpoint], api_version
     }
 
 
-async def send_events(call: Call, events: AsyncIterator[Any]) -> Response:
+async def send_events(call: RequestContext, events: AsyncIterator[Any]) -> Response:
     """Stream Structs, one by one or in lists, as Server-Sent Events until the iterator or the client ends.
 
     Each message is `data: JSON`; a `ServiceError` from the iterator becomes `event: error` with its
@@ -394,7 +394,7 @@ async def _as_sse(events: AsyncIterator[Any]) -> AsyncIterator[bytes]:
 
 
 async def send_stream(
-    call: Call,
+    call: RequestContext,
     parts: AsyncIterator[bytes] | AsyncIterator[bytes | FilePart],
     content_type: str,
     keep_alive: bytes,
@@ -406,7 +406,7 @@ async def send_stream(
     A stream that has a `keep_alive` breaks off when we stop.
     `buffer_bytes` is how much the kernel may hold for the client: with much, a busy machine switches less between us.
     """
-    await call.begin(content_type, cache_control="no-cache", x_accel_buffering="no")
+    await call.start_response(content_type, cache_control="no-cache", x_accel_buffering="no")
     if buffer_bytes:
         with suppress(OSError):  # beyond the system's limit, which root may
             link = call.transport.get_extra_info("socket")
@@ -432,7 +432,7 @@ async def send_stream(
                 await call.write(part)
             else:
                 await _send_file(call, part)
-        await call.end()
+        await call.end_response()
     except ConnectionError:
         pass
     finally:
@@ -446,7 +446,7 @@ async def send_stream(
     return SENT
 
 
-async def _send_file(call: Call, part: FilePart) -> None:
+async def _send_file(call: RequestContext, part: FilePart) -> None:
     """Have the kernel send a part of a file, as one chunk; over TLS it is read and written.
 
     Raises:
@@ -455,13 +455,13 @@ async def _send_file(call: Call, part: FilePart) -> None:
     transport = call.transport
     if transport.is_closing():
         raise ConnectionResetError(call.target)
-    transport.write(b"%x\r\n%b" % (len(part.head) + part.size + part.end_bytes, part.head))
+    transport.write(b"%x\r\n%b" % (len(part.head) + part.size + part.trailer_bytes, part.head))
     sent = await asyncio.get_running_loop().sendfile(transport, part.file, part.offset, part.size)
-    transport.write(part.end(sent) + b"\r\n")
+    transport.write(part.trailer(sent) + b"\r\n")
 
 
 @asynccontextmanager
-async def open_websocket(call: Call) -> AsyncIterator[WebSocket]:
+async def open_websocket(call: RequestContext) -> AsyncIterator[WebSocket]:
     """Answer the upgrade; an error inside the block goes to the client as the last frame."""
     websocket = call.raw
     if not isinstance(websocket, WebSocket):
@@ -476,7 +476,7 @@ async def open_websocket(call: Call) -> AsyncIterator[WebSocket]:
             await websocket.close()
 
 
-class Messages(Protocol):
+class MessageSocket(Protocol):
     """Either end of an attach connection: Starlette's `WebSocket`, or `wire.websocket`'s."""
 
     async def receive(self) -> Any:
@@ -486,7 +486,7 @@ class Messages(Protocol):
         """Send a binary message."""
 
 
-async def messages(websocket: Messages) -> AsyncIterator[bytes]:
+async def messages(websocket: MessageSocket) -> AsyncIterator[bytes]:
     """Yield what the other side sends, until it closes."""
     while (message := await websocket.receive())["type"] == "websocket.receive":
         if (data := message.get("bytes")) is None:
@@ -494,7 +494,7 @@ async def messages(websocket: Messages) -> AsyncIterator[bytes]:
         yield data
 
 
-async def frames(websocket: Messages) -> AsyncIterator[attach.Frame]:
+async def frames(websocket: MessageSocket) -> AsyncIterator[attach.Frame]:
     """Decode the frames that the other side sends, until it closes."""
     async for message in messages(websocket):
         yield attach.decode(message)
@@ -506,7 +506,7 @@ async def listen_unix(
 ) -> AsyncIterator[None]:
     """Serve on a unix socket; a stale file is replaced, the file is removed at the end."""
     loop = asyncio.get_running_loop()
-    async with running(app, ConnectionLimit(CONNECTIONS_MAX, FIRST_REQUEST_S), front) as made:
+    async with running(app, ConnectionLimit(CONNECTIONS_MAX, FIRST_REQUEST_TIMEOUT_S), front) as made:
         path.unlink(missing_ok=True)
         server = await loop.create_unix_server(made, path, backlog=_BACKLOG)
         try:
@@ -538,9 +538,9 @@ async def listen_tcp(
         # Accepted sockets inherit it. Without it an answer's body waits 40 ms behind its head: findings/asyncio-*.
         listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         listening.setblocking(False)
-        notice_loss(listening)
+        enable_keepalive(listening)
         files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-        limit = ConnectionLimit(min(CONNECTIONS_MAX, files_max // 2), FIRST_REQUEST_S)
+        limit = ConnectionLimit(min(CONNECTIONS_MAX, files_max // 2), FIRST_REQUEST_TIMEOUT_S)
         async with asyncio.TaskGroup() as group, running(app, limit, front) as made:
             limit.count = lambda: len(made.connections)
 
@@ -549,7 +549,9 @@ async def listen_tcp(
                 if isinstance(context, ReloadingContext):
                     context.track(transport)
 
-            tasks = [group.create_task(Door(listening, context, made, HANDSHAKES_MAX, entered=entered).serve())]
+            tasks = [
+                group.create_task(Acceptor(listening, context, made, HANDSHAKES_MAX, on_connected=entered).serve())
+            ]
             if isinstance(context, ReloadingContext):
                 tasks.append(group.create_task(keep_closing_distrusted(context)))
             try:
@@ -562,5 +564,5 @@ async def listen_tcp(
 async def keep_closing_distrusted(context: ReloadingContext) -> None:
     """Close connections whose CA is no longer trusted, until cancelled."""
     while True:
-        await asyncio.sleep(TRUST_CHECK_S)
+        await asyncio.sleep(TRUST_CHECK_INTERVAL_S)
         context.close_distrusted()

@@ -21,12 +21,12 @@ from urllib.parse import urlencode, urlsplit
 
 import msgspec
 
-from discovery.wire.errors import DeadlineExceeded, Unauthorized, Unavailable, error_of
-from discovery.wire.keepalive import limit_retransmission, notice_loss
+from discovery.wire.errors import DeadlineExceeded, Unauthorized, Unavailable, error_from_response
+from discovery.wire.keepalive import enable_keepalive, limit_retransmission
 
 T = TypeVar("T")
 _STREAM_BYTES = 256 * 1024
-_SILENCE_S = 60.0
+_READ_TIMEOUT_S = 60.0
 _TLS_HINT = "is the certificate one of that host's own authority, and still valid?"
 
 
@@ -35,7 +35,7 @@ def certificate_pin(der: bytes) -> str:
     return base64.b64encode(hashlib.sha256(der).digest()).decode()
 
 
-class BlockingCaller:
+class SyncHttpClient:
     """Speaks to one server, one request at a time."""
 
     def __init__(
@@ -72,7 +72,7 @@ class BlockingCaller:
             plain = socket.create_connection((self.connect_to or parts.hostname or "", port), self.connect_timeout_s)
         except OSError as error:
             raise Unavailable(f"{self.address} cannot be reached: {error}", hint="is the cluster up?") from error
-        notice_loss(plain)
+        enable_keepalive(plain)
         limit_retransmission(plain)
         if context is None:
             return plain
@@ -126,7 +126,7 @@ class BlockingCaller:
             connection.request(method, target, payload, headers)
             response = connection.getresponse()
             if response.status >= 400:
-                raise error_of(response.status, response.read(), self.address)
+                raise error_from_response(response.status, response.read(), self.address)
             yield response
         except TimeoutError as error:
             if error.errno:  # ETIMEDOUT from the kernel, not our own deadline
@@ -163,21 +163,21 @@ class BlockingCaller:
         return raw if into is None else msgspec.json.decode(raw, type=into)
 
     def events(
-        self, path: str, into: type[T], query: dict[str, str] | None = None, *, silence_s: float = _SILENCE_S
+        self, path: str, into: type[T], query: dict[str, str] | None = None, *, read_timeout_s: float = _READ_TIMEOUT_S
     ) -> Iterator[T]:
         """Follow a Server-Sent Events endpoint; `silence_s` without even a keep-alive is a broken connection."""
-        with self._response("GET", path, None, query, silence_s) as response:
+        with self._response("GET", path, None, query, read_timeout_s) as response:
             is_error = False
             for line in response:
                 if line.startswith(b"event: error"):
                     is_error = True
                 elif line.startswith(b"data: "):
                     if is_error:
-                        raise error_of(500, line[6:], self.address)
+                        raise error_from_response(500, line[6:], self.address)
                     yield msgspec.json.decode(line[6:], type=into)
 
     def stream(self, path: str, query: dict[str, str] | None = None) -> Iterator[bytes]:
         """Read a streaming answer as it comes; `_SILENCE_S` without a byte is a broken connection."""
-        with self._response("GET", path, None, query, _SILENCE_S) as response:
+        with self._response("GET", path, None, query, _READ_TIMEOUT_S) as response:
             while part := response.read1(_STREAM_BYTES):
                 yield part

@@ -20,12 +20,12 @@ from discovery.wire import clock
 
 log = logging.getLogger(__name__)
 
-TRUST_CHECK_S = 1.0
+TRUST_CHECK_INTERVAL_S = 1.0
 """How often a listener checks for connections whose CA is no longer trusted."""
 _NOT_YET_VALID, _EXPIRED = 9, 10  # X509_V_ERR_CERT_*, see X509_STORE_CTX_get_error(3)
 
 
-def server_context(authority: Path, certificate: Path) -> ssl.SSLContext:
+def server_context(ca: Path, certificate: Path) -> ssl.SSLContext:
     """Return the context of a server that lets in whom `authority` has certified.
 
     `certificate` holds the server's own, with its key. Raises `OSError`: a file is missing or does not parse
@@ -37,19 +37,19 @@ def server_context(authority: Path, certificate: Path) -> ssl.SSLContext:
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     context.options |= ssl.OP_NO_RENEGOTIATION
     context.num_tickets = 0  # nothing is resumed: a ticket would outlive the certificate's check
-    context.load_verify_locations(authority)
+    context.load_verify_locations(ca)
     context.load_cert_chain(certificate)
     return context
 
 
-def client_context(certificate: str, key: str, authority: str) -> ssl.SSLContext:
+def client_context(certificate: str, key: str, ca: str) -> ssl.SSLContext:
     """Return the context of a client; `authority` is PEM text, the other two are files (may be the same).
 
     Raises `OSError`: a file is missing or does not parse.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.load_verify_locations(cadata=authority)
+    context.load_verify_locations(cadata=ca)
     context.load_cert_chain(certificate, key)
     return context
 
@@ -113,12 +113,12 @@ def _subjects(context: ssl.SSLContext) -> set[object]:
     return {certificate["subject"] for certificate in context.get_ca_certs()}
 
 
-def reloading_server_context(authority: Path, certificate: Path) -> ReloadingContext:
+def reloading_server_context(ca: Path, certificate: Path) -> ReloadingContext:
     """Return a `server_context` that follows its files. Raises `OSError`."""
-    return ReloadingContext(lambda: server_context(authority, certificate), (authority, certificate))
+    return ReloadingContext(lambda: server_context(ca, certificate), (ca, certificate))
 
 
-def explain_refusal(error: ssl.SSLCertVerificationError) -> str:
+def explain_verify_error(error: ssl.SSLCertVerificationError) -> str:
     """Return why a peer's certificate was refused, with the likely cause."""
     if error.verify_code in (_NOT_YET_VALID, _EXPIRED):
         return f"{error.verify_message}; check this node's clock, which reads {time.ctime(clock.now_s())}"

@@ -20,7 +20,7 @@ MEMBER = "discovery-member"
 """The unit of the members of discovery, towards each other; at hostd it is a node's, in discovery's API no role."""
 SERVICE = "service"
 """The unit of a platform service's server certificate. It grants nothing: such a certificate is no client's."""
-GRANTS = "/discoverd/grants/"
+GRANTS_PREFIX = "/discoverd/grants/"
 """Below it the store has a key for each grant that is in force, HOST/JOB; its value is the certificate's number."""
 _PREFIX_URI, _GRANT_URI = "hostd:prefix:", "hostd:grant:"
 NODE_DOMAIN = ".node.hostd"
@@ -29,13 +29,13 @@ NODE_DOMAIN = ".node.hostd"
 Certificate = Mapping[str, Any]
 
 
-def certificate_of(transport: Any) -> Certificate | None:
+def peer_certificate(transport: Any) -> Certificate | None:
     """Return what the other end of a connection has shown; `None` without TLS (or without a connection)."""
     found: Certificate | None = None if transport is None else transport.get_extra_info("peercert")
     return found
 
 
-def name_of(certificate: Certificate) -> str:
+def common_name(certificate: Certificate) -> str:
     """Return the common name; empty: there is not exactly one."""
     return _only(certificate, "commonName")
 
@@ -81,7 +81,7 @@ def grant_of(certificate: Certificate) -> tuple[bytes, bytes] | None:
     if not found:
         return None
     number = str(certificate.get("serialNumber", ""))
-    return (GRANTS + " ".join(found)).encode(), number.encode()
+    return (GRANTS_PREFIX + " ".join(found)).encode(), number.encode()
 
 
 def _uris(certificate: Certificate, scheme: str) -> list[str]:

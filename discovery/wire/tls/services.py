@@ -36,7 +36,7 @@ class TlsFiles:
         self._contexts: dict[bool, tuple[object, ssl.SSLContext]] = {}
 
     @classmethod
-    def of_job(cls, environment: Mapping[str, str], *, is_server: bool = False) -> TlsFiles | None:
+    def from_environment(cls, environment: Mapping[str, str], *, is_server: bool = False) -> TlsFiles | None:
         """Return the files in `TLS_DIR`, or `None` if it is not set. Only a server gets the certificate."""
         if not (folder := environment.get("TLS_DIR")):
             return None
@@ -72,16 +72,16 @@ class TlsFiles:
 
 
 @dataclass(frozen=True)
-class Peer:
+class ServicePeer:
     """The service that a client expects at the other end, and the files with which it verifies that."""
 
     service: str
     files: TlsFiles
 
     @classmethod
-    def of_job(cls, service: str, environment: Mapping[str, str]) -> Peer | None:
+    def from_environment(cls, service: str, environment: Mapping[str, str]) -> ServicePeer | None:
         """Return the peer as verified with the CA bundle in `TLS_DIR`, or `None` if that is not set."""
-        files = TlsFiles.of_job(environment)
+        files = TlsFiles.from_environment(environment)
         return cls(service, files) if files else None
 
     @property

@@ -26,8 +26,8 @@ from discovery.errors import TransactionFailed
 from discovery.types import KeyValue
 from discovery.wire import clock
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, Unauthorized, Unavailable
-from discovery.wire.http.client import Caller
-from discovery.wire.http.server import Application, Call, Endpoint, application, listen_tcp, password_of
+from discovery.wire.http.client import HttpClient
+from discovery.wire.http.server import Application, Endpoint, RequestContext, application, listen_tcp, password_of
 from discovery.wire.version import VERSION
 from hostd.config import Config, kept_mesh
 from hostd.node import self_update
@@ -173,14 +173,14 @@ class Joining:
             raise Unauthorized(f"the token was used by {kept.node.id}, which has been removed", hint=hint)
         return kept, item
 
-    async def _installer(self, call: Call) -> Response:
+    async def _installer(self, call: RequestContext) -> Response:
         url = f"https://{self._config.outside_ip}:{self._config.join_port}/join"
         text = _INSTALLER.read_text().replace("@URL@", url).replace("@HOST@", self._config.host_id)
         text = text.replace("@TOKEN@", _token_of(call.raw))
         authority = (self._config.tls_dir / "ca.pem").read_text().strip()
         return PlainTextResponse(text.replace("@AUTHORITY@", authority))
 
-    async def _installed(self, call: Call) -> Response:
+    async def _installed(self, call: RequestContext) -> Response:
         """Send the virtual environment. Raises `Conflict`: it is for another Python, machine or place."""
         if call.query.get("for", "") != self_update.fitting():
             raise Conflict(
@@ -188,7 +188,7 @@ class Joining:
             )
         return await self_update.send_libraries(call)
 
-    async def _admit(self, call: Call) -> Admitted:
+    async def _admit(self, call: RequestContext) -> Admitted:
         """Make a node of a machine: one for a token, but that one may ask again.
 
         Raises:
@@ -219,7 +219,7 @@ class Joining:
             mesh=str(own.network) if (own := kept_mesh(self._config.state_dir)) else "",
         )
 
-    async def _use_token(self, call: Call) -> Node:
+    async def _use_token(self, call: RequestContext) -> Node:
         """Bind the token to its first caller, and return that machine's record. Raises `Unauthorized`, `Conflict`."""
         newcomer: Newcomer = call.body
         kept, item = await self._read_token(call.raw)
@@ -285,6 +285,6 @@ class Joining:
         """Have the store expect it. Raises `ServiceError`."""
         port = self._config.raft_address.rpartition(":")[2]
         query = {"address": f"{node.address}:{port}", "uuid": node.uuid}
-        async with Caller(f"unix://{self._config.discovery_socket}") as caller:
+        async with HttpClient(f"unix://{self._config.discovery_socket}") as caller:
             with contextlib.suppress(AlreadyExists):  # it asks again
                 await caller.request("POST", f"/members/{node.id}/promote", query=query)

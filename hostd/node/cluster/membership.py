@@ -19,7 +19,7 @@ from discovery.errors import LeaseNotFound
 from discovery.types import Delete, StoreStatus
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from discovery.wire.tls import identity as roles
 from hostd.client import Nodes, next_generation
 from hostd.config import Config
@@ -47,7 +47,7 @@ class Membership:
         self._on_change = on_change
         self._store = Store(address, timeout_s=_STORE_TIMEOUT_S)
         self._services = Services(address, timeout_s=_STORE_TIMEOUT_S)
-        self._discovery = Caller(address, timeout_s=_STORE_TIMEOUT_S)
+        self._discovery = HttpClient(address, timeout_s=_STORE_TIMEOUT_S)
         self._records = Nodes(self._store)
         self._adopting = asyncio.Lock()
         self._is_stale = asyncio.Event()
@@ -187,7 +187,7 @@ class Membership:
         if instance is not None and instance.lease:
             with contextlib.suppress(LeaseNotFound):
                 await self._store.lease_revoke(instance.lease)
-        await self._store.txn([], [Delete(f"{roles.GRANTS}{node.id}/", is_prefix=True)])
+        await self._store.txn([], [Delete(f"{roles.GRANTS_PREFIX}{node.id}/", is_prefix=True)])
 
     # The peers
 

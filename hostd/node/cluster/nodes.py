@@ -23,9 +23,9 @@ import msgspec
 from discovery.client import Services, Store
 from discovery.types import StoreStatus
 from discovery.wire.errors import Conflict, NotFound, ServiceError
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import keep_closing_distrusted
-from discovery.wire.keepalive import SILENCE_S, notice_loss
+from discovery.wire.keepalive import DEAD_PEER_TIMEOUT_S, enable_keepalive
 from discovery.wire.tls import identity as roles
 from discovery.wire.tls.contexts import ReloadingContext, client_context
 from hostd.client import Nodes
@@ -93,8 +93,8 @@ class Cluster:
 
     def is_node(self, transport: asyncio.Transport) -> bool:
         """Return whether a connection's client is a member; if so, the connection is closed when that changes."""
-        certificate = roles.certificate_of(transport) or {}
-        node = self.nodes.get(roles.name_of(certificate))
+        certificate = roles.peer_certificate(transport) or {}
+        node = self.nodes.get(roles.common_name(certificate))
         if node is None or node.uuid != roles.node_uuid_of(certificate):
             return False
         self._connections[transport] = node.uuid
@@ -103,7 +103,7 @@ class Cluster:
     async def statuses(self) -> list[NodeStatus]:
         """Return all nodes by id, with what the store says of them. Raises `Unavailable`: it does not answer."""
         up = {instance.id for instance in await self._services.instances("hostd")}
-        async with Caller(f"unix://{self._config.discovery_socket}") as caller:
+        async with HttpClient(f"unix://{self._config.discovery_socket}") as caller:
             store = await caller.request("GET", "/status", into=StoreStatus)
         votes = {
             each.id: "leader" if each.is_leader else "voter" if each.is_voter else "learner" for each in store.members
@@ -122,7 +122,7 @@ class Cluster:
         if id == self._config.host_id:
             raise Conflict("a node cannot remove itself", hint=f"run `hostd remove {id}` on another node")
         if not self._config.store:
-            async with Caller(f"unix://{self._config.discovery_socket}") as caller:
+            async with HttpClient(f"unix://{self._config.discovery_socket}") as caller:
                 with contextlib.suppress(NotFound):
                     await caller.request("POST", f"/members/{id}/remove")
         await self.membership.remove(node)
@@ -216,8 +216,8 @@ class Cluster:
         self._connections[writer.transport] = node.uuid
         self._context.track(writer.transport)
         link = writer.get_extra_info("socket")
-        notice_loss(link)
-        link.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENCE_S * 1000)
+        enable_keepalive(link)
+        link.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, DEAD_PEER_TIMEOUT_S * 1000)
         return reader, writer
 
     @cached_property

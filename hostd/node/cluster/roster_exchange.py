@@ -21,8 +21,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from discovery.wire.errors import ServiceError, Unauthorized
-from discovery.wire.http.client import Caller
-from discovery.wire.http.server import Call, Endpoint, application, listen_tcp
+from discovery.wire.http.client import HttpClient
+from discovery.wire.http.server import Endpoint, RequestContext, application, listen_tcp
 from discovery.wire.version import VERSION
 from hostd.config import ANY_ADDRESS, Config
 from hostd.node.cluster import roster as rosters
@@ -56,7 +56,7 @@ async def greet(config: Config, own: Node, peer: Node) -> GreetingReply | None:
     # A mesh drops a removed node, which then reaches its peers only at their outside addresses.
     for address in filter(None, (peer.address, peer.endpoint.partition(":")[0])):
         try:
-            async with Caller(f"https://{address}:{config.peer_port}", tls=tls, timeout_s=_TIMEOUT_S) as caller:
+            async with HttpClient(f"https://{address}:{config.peer_port}", tls=tls, timeout_s=_TIMEOUT_S) as caller:
                 return await caller.request("POST", "/greet", into=GreetingReply, body=greeting)
         except ServiceError as error:
             log.debug("node %s at %s: %s", peer.id, address, error.message)
@@ -73,7 +73,7 @@ async def serve(config: Config, current: Callable[[], Roster], on_greeting: Call
     def context() -> ssl.SSLContext:
         return _context(config.node_pem, tuple(node.certificate for node in _known(current())), is_server=True)
 
-    async def answer(call: Call) -> GreetingReply:
+    async def answer(call: RequestContext) -> GreetingReply:
         shown = call.transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
         node = next((node for node in _known(current()) if ssl.PEM_cert_to_DER_cert(node.certificate) == shown), None)
         if node is None:

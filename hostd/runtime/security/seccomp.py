@@ -23,7 +23,7 @@ from typing import Any
 
 import msgspec
 
-from discovery.wire.errors import Invalid, ServiceError, Unavailable, error_of
+from discovery.wire.errors import Invalid, ServiceError, Unavailable, error_from_response
 from hostd.runtime.security.seccomp_overrides import DELTA, PREFIX
 from hostd.runtime.security.seccomp_ranges import shrink
 from rootfs.oci.store import write_durably
@@ -115,7 +115,7 @@ def _compiled_apart(raw: bytes, capabilities: Iterable[str]) -> bytes:
     command = [sys.executable, "-P", "-m", "hostd.runtime.security.seccomp", *sorted(capabilities)]
     done = subprocess.run(command, input=raw, capture_output=True, check=False)
     if done.returncode:
-        raise error_of(500, done.stdout or done.stderr[-200:], "compiling the seccomp profile")
+        raise error_from_response(500, done.stdout or done.stderr[-200:], "compiling the seccomp profile")
     return done.stdout
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from buildpack.receive import activator
-from discovery.wire.acceptor import Door
+from discovery.wire.acceptor import Acceptor
 from hostd.jobs.health import probe
 from hostd.types import HealthCheck
 from tests.buildpack.conftest import BLOBSTORE_KEY, DEADLINE_S, Cluster, Server
@@ -146,7 +146,7 @@ async def test_a_stop_in_the_middle_of_a_build_stops_the_build(job: Standby, sen
 
 async def test_who_comes_in_the_very_turn_in_which_it_goes_idle_stays_in_the_backlog() -> None:
     with activator.listen("127.0.0.1", 0) as listening:
-        door = Door(listening, None, asyncio.Protocol, 1)
+        door = Acceptor(listening, None, asyncio.Protocol, 1)
         accepting = asyncio.ensure_future(door.serve())
         await asyncio.sleep(0)
         with socket.create_connection(listening.getsockname()):

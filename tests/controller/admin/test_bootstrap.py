@@ -20,7 +20,7 @@ from controller.admin.bootstrap.steps import DeployApp, Manifest, RunApp, Wait, 
 from controller.errors import DomainFixed, Forbidden, HostPortTaken, StepFailed
 from discovery.client import Services, Store
 from discovery.wire.errors import Invalid
-from discovery.wire.tls.services import Peer, TlsFiles
+from discovery.wire.tls.services import ServicePeer, TlsFiles
 from router.client import Routes
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import Discovery, eventually
@@ -58,7 +58,7 @@ async def run(discovery: Discovery, manifest: Manifest, domain: str = "lab.test"
 async def controller_of(discovery: Discovery, key: str) -> ControllerClient:
     async with Services(discovery.address) as services:
         (instance,) = await services.instances("controller")
-        peer = Peer("controller", TlsFiles(discovery.folder / "tls" / "ca.pem"))
+        peer = ServicePeer("controller", TlsFiles(discovery.folder / "tls" / "ca.pem"))
         return ControllerClient(f"https://{instance.host}:{instance.port}", key, peer=peer)
 
 

@@ -41,7 +41,7 @@ from controller.types import (
 )
 from discovery.wire.attach import frames as attach
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import frames
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNotFound
 from tests.controller.client import ControllerClient
@@ -54,7 +54,7 @@ PUBLIC_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKfJmJdkQrWKZ4q0ZsHwyoPPPVx6m7
 
 async def test_only_ping_and_the_api_document_are_public(controller: Controller) -> None:
     address = f"http://127.0.0.1:{controller.port}"
-    async with Caller(address) as nobody, Caller(address, key="x" * 32) as stranger:
+    async with HttpClient(address) as nobody, HttpClient(address, key="x" * 32) as stranger:
         assert await nobody.request("GET", "/ping") == b"ok\n"
         document = msgspec.json.decode(await nobody.request("GET", "/openapi.json"))
         for path, operations in document["paths"].items():

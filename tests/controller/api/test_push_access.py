@@ -27,7 +27,7 @@ from controller.types import (
     NewRelease,
     ProcessType,
 )
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from hostd.types import Layer, Port, VolumeMount
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import PUSH_KEY, new_release, running_app
@@ -62,7 +62,7 @@ async def test_key_is_forbidden_on_every_endpoint_outside_the_allow_list(
     anywhere = {"GET /cluster", "GET /apps/{app}", "GET /artifacts", "GET /keys/{fingerprint}"}
     anywhere |= {"GET /deployments/{deployment}/events"}
     ordinary = {"GET /apps/{app}/release", "GET /apps/{app}/jobs", "GET /apps/{app}/reviews", "PUT /apps/{app}/reviews"}
-    async with Caller(f"http://127.0.0.1:{controller.port}", key=PUSH_KEY) as caller:
+    async with HttpClient(f"http://127.0.0.1:{controller.port}", key=PUSH_KEY) as caller:
         for target, expected in ((app, anywhere | ordinary), (system, anywhere)):
             allowed = set()
             for endpoint in controller.api.endpoints():

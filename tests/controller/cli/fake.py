@@ -109,15 +109,15 @@ class Controller:
 
     # the API
 
-    async def cluster(self, call: serve.Call) -> t.ClusterInfo:
+    async def cluster(self, call: serve.RequestContext) -> t.ClusterInfo:
         return t.ClusterInfo(
             version="1", domain=DOMAIN, git_address="git.example.test:2222", host_count=self.host_count
         )
 
-    async def list_apps(self, call: serve.Call) -> list[t.App]:
+    async def list_apps(self, call: serve.RequestContext) -> list[t.App]:
         return list(self.apps.values())
 
-    async def create_app(self, call: serve.Call) -> t.App:
+    async def create_app(self, call: serve.RequestContext) -> t.App:
         name = call.body.name or self.id("made-up-")
         if any(app.name == name for app in self.apps.values()):
             raise AppExists(f"an app named {name!r} exists already")
@@ -127,29 +127,29 @@ class Controller:
         )
         return app
 
-    async def get_app(self, call: serve.Call) -> t.App:
+    async def get_app(self, call: serve.RequestContext) -> t.App:
         return self.find(call.path["app"])
 
-    async def change_app(self, call: serve.Call) -> t.App:
+    async def change_app(self, call: serve.RequestContext) -> t.App:
         app = msgspec.structs.replace(self.find(call.path["app"]), deploy_timeout_s=call.body.deploy_timeout_s)
         self.apps[app.id] = app
         return app
 
-    async def list_volumes(self, call: serve.Call) -> list[t.AppVolume]:
+    async def list_volumes(self, call: serve.RequestContext) -> list[t.AppVolume]:
         return self.volumes.get(self.find(call.path["app"]).id, [])
 
-    async def delete_app(self, call: serve.Call) -> t.AppDeleted:
+    async def delete_app(self, call: serve.RequestContext) -> t.AppDeleted:
         app = self.find(call.path["app"])
         del self.apps[app.id]
         gone = [route for route in self.routes if route.owner == app.id]
         self.routes = [route for route in self.routes if route.owner != app.id]
-        volumes = len(self.volumes.pop(app.id, [])) if call.flag("volumes") else 0
+        volumes = len(self.volumes.pop(app.id, [])) if call.query_flag("volumes") else 0
         return t.AppDeleted(app_id=app.id, routes=len(gone), releases=len(self.releases[app.id]), volumes=volumes)
 
-    async def list_releases(self, call: serve.Call) -> list[t.Release]:
+    async def list_releases(self, call: serve.RequestContext) -> list[t.Release]:
         return self.releases[self.find(call.path["app"]).id][::-1]
 
-    async def create_release(self, call: serve.Call) -> t.Release:
+    async def create_release(self, call: serve.RequestContext) -> t.Release:
         app = self.find(call.path["app"])
         release = t.Release(
             id=self.id("release"), app_id=app.id, number=len(self.releases[app.id]) + 1, created_at=clock.now_s(),
@@ -158,29 +158,29 @@ class Controller:
         self.releases[app.id].append(release)
         return release
 
-    async def get_release(self, call: serve.Call) -> t.Release:
+    async def get_release(self, call: serve.RequestContext) -> t.Release:
         wanted = call.path["release"]
         for release in self.releases[self.find(call.path["app"]).id]:
             if wanted in (release.id, f"v{release.number}"):
                 return release
         raise ReleaseNotFound(f"no release {wanted!r}")
 
-    async def current(self, call: serve.Call) -> t.Release:
+    async def current(self, call: serve.RequestContext) -> t.Release:
         app = self.find(call.path["app"])
         if not app.release_id:
             raise NoRelease(f"{app.name} has no release yet", hint="git push flynn main")
         return next(one for one in self.releases[app.id] if one.id == app.release_id)
 
-    async def set_current(self, call: serve.Call) -> t.Release:
+    async def set_current(self, call: serve.RequestContext) -> t.Release:
         app = self.find(call.path["app"])
         self.apps[app.id] = msgspec.structs.replace(app, release_id=call.body.release_id)
         return await self.current(call)
 
-    async def formations(self, call: serve.Call) -> list[t.Formation]:
+    async def formations(self, call: serve.RequestContext) -> list[t.Formation]:
         app = self.find(call.path["app"])
         return [t.Formation(app_id=app.id, release_id=app.release_id, processes=self.scales[app.id])]
 
-    async def scale(self, call: serve.Call) -> t.Formation:
+    async def scale(self, call: serve.RequestContext) -> t.Formation:
         release = await self.current(call)
         for kind in call.body.processes:
             if kind not in release.processes:
@@ -191,16 +191,18 @@ class Controller:
         self.scales[release.app_id] = counts
         return t.Formation(app_id=release.app_id, release_id=release.id, processes=counts)
 
-    async def list_jobs(self, call: serve.Call) -> list[t.ActualJob]:
+    async def list_jobs(self, call: serve.RequestContext) -> list[t.ActualJob]:
         if "away" in self.trouble:
             self.trouble.discard("away")
             raise Unavailable("the controller is starting")
         app = self.find(call.path["app"])
         self._schedule(app)
         jobs = [job for job in self.jobs.values() if job.app_id == app.id]
-        return jobs if call.flag("all") else [job for job in jobs if job.state not in ("down", "crashed", "failed")]
+        return (
+            jobs if call.query_flag("all") else [job for job in jobs if job.state not in ("down", "crashed", "failed")]
+        )
 
-    async def list_waiting(self, _: serve.Call) -> dict[str, str]:
+    async def list_waiting(self, _: serve.RequestContext) -> dict[str, str]:
         return self.waiting
 
     def _schedule(self, app: t.App) -> None:
@@ -222,17 +224,17 @@ class Controller:
             for job in alive[wanted:]:
                 self.jobs[job.id] = msgspec.structs.replace(job, state="stopping")
 
-    async def create_job(self, call: serve.Call) -> t.ActualJob:
+    async def create_job(self, call: serve.RequestContext) -> t.ActualJob:
         self.new_jobs.append(call.body)
         return self.add_job(call.path["app"], "", "starting", args=call.body.args)
 
-    async def stop_job(self, call: serve.Call) -> None:
+    async def stop_job(self, call: serve.RequestContext) -> None:
         if call.path["job"] not in self.jobs:
             raise JobNotFound(f"no job {call.path['job']!r}", hint="flynn ps")
         job = self.jobs[call.path["job"]]
         self.jobs[job.id] = msgspec.structs.replace(job, state="down")
 
-    async def attach_job(self, call: serve.Call) -> Any:
+    async def attach_job(self, call: serve.RequestContext) -> Any:
         """Run the job's command here, with pipes."""
         job = self.jobs[call.path["job"]]
         async with serve.open_websocket(call) as websocket:
@@ -259,7 +261,7 @@ class Controller:
             await websocket.send_bytes(attach.encode(attach.Exit(process.returncode or 0)))
         return serve.SENT
 
-    async def create_deployment(self, call: serve.Call) -> t.Deployment:
+    async def create_deployment(self, call: serve.RequestContext) -> t.Deployment:
         app = self.find(call.path["app"])
         status: t.DeploymentStatus = "failed" if "deploy" in self.trouble else "complete"
         error = "web job0099 crashed with exit status 1" if status == "failed" else ""
@@ -273,13 +275,13 @@ class Controller:
             self.apps[app.id] = msgspec.structs.replace(app, release_id=call.body.release_id)
         return deployment
 
-    async def list_deployments(self, call: serve.Call) -> list[t.Deployment]:
+    async def list_deployments(self, call: serve.RequestContext) -> list[t.Deployment]:
         return self.deployments[::-1]
 
-    async def get_deployment(self, call: serve.Call) -> t.Deployment:
+    async def get_deployment(self, call: serve.RequestContext) -> t.Deployment:
         return next(one for one in self.deployments if one.id == call.path["id"])
 
-    async def deployment_events(self, call: serve.Call) -> Any:
+    async def deployment_events(self, call: serve.RequestContext) -> Any:
         deployment = await self.get_deployment(call)
 
         async def events() -> AsyncIterator[t.DeploymentEvent]:
@@ -304,7 +306,7 @@ class Controller:
 
         return await serve.send_events(call, events())
 
-    async def log(self, call: serve.Call) -> Any:
+    async def log(self, call: serve.RequestContext) -> Any:
         async def lines() -> AsyncIterator[LogLine]:
             wanted = [
                 line
@@ -312,7 +314,7 @@ class Controller:
                 if call.query.get("type", line.labels["type"]) == line.labels["type"]
                 and call.query.get("job", line.job_id) == line.job_id
             ]
-            for index, line in enumerate(wanted[-call.number("lines", 0) :]):
+            for index, line in enumerate(wanted[-call.query_int("lines", 0) :]):
                 if index == 1 and "cut" in self.trouble:
                     self.trouble.discard("cut")
                     raise Unavailable("the controller stops")
@@ -320,7 +322,7 @@ class Controller:
 
         return await serve.send_events(call, lines())
 
-    async def list_routes(self, call: serve.Call) -> list[RouteStatus]:
+    async def list_routes(self, call: serve.RequestContext) -> list[RouteStatus]:
         app = self.find(call.path["app"])
         return [
             RouteStatus(**msgspec.structs.asdict(route), problem=self.problems.get(route.id, ""))
@@ -328,7 +330,7 @@ class Controller:
             if route.owner == app.id
         ]
 
-    async def add_route(self, call: serve.Call) -> Route:
+    async def add_route(self, call: serve.RequestContext) -> Route:
         app = self.find(call.path["app"])
         new: t.NewRoute = call.body
         if any(new.kind == "http" and (one.domain, one.path) == (new.domain, new.path) for one in self.routes):
@@ -339,22 +341,22 @@ class Controller:
         self.routes.append(Route(id=self.id("route"), owner=app.id, **fields))
         return self.routes[-1]
 
-    async def change_route(self, call: serve.Call) -> Route:
+    async def change_route(self, call: serve.RequestContext) -> Route:
         (index,) = (n for n, route in enumerate(self.routes) if route.id == call.path["route"])
         fields = {name: value for name, value in msgspec.structs.asdict(call.body).items() if value is not None}
         self.routes[index] = msgspec.structs.replace(self.routes[index], **fields)
         return self.routes[index]
 
-    async def remove_route(self, call: serve.Call) -> None:
+    async def remove_route(self, call: serve.RequestContext) -> None:
         found = [route for route in self.routes if route.id == call.path["route"]]
         if not found:
             raise RouteNotFound("no such route")
         self.routes.remove(found[0])
 
-    async def list_keys(self, call: serve.Call) -> list[t.Key]:
+    async def list_keys(self, call: serve.RequestContext) -> list[t.Key]:
         return self.keys
 
-    async def add_key(self, call: serve.Call) -> t.Key:
+    async def add_key(self, call: serve.RequestContext) -> t.Key:
         kind, blob, *comment = call.body.public_key.split(" ", 2)
         raw = base64.b64decode(blob)
         digest = hashlib.md5(raw).hexdigest()
@@ -370,7 +372,7 @@ class Controller:
         self.keys.append(key)
         return key
 
-    async def remove_key(self, call: serve.Call) -> None:
+    async def remove_key(self, call: serve.RequestContext) -> None:
         found = [key for key in self.keys if key.fingerprint == call.path["fingerprint"]]
         if not found:
             raise KeyNotFound("no such key")

@@ -32,7 +32,7 @@ from controller.types import (
 )
 from discovery.client import Store
 from discovery.wire.errors import Invalid
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from hostd.types import Port, VolumeMount
 from router.client import Routes
 from router.errors import InvalidRoute, RouteExists
@@ -103,7 +103,7 @@ async def test_the_cluster_key_changes_nothing_of_the_platforms_own(
     }
     table = [endpoint for endpoint in controller.api.endpoints() if "{app}" in endpoint.path]
     assert {(e.method, e.path) for e in table if e.method != "GET" or e.kind == "websocket"} == bodies.keys()
-    async with Caller(client.address, key=KEY) as caller:
+    async with HttpClient(client.address, key=KEY) as caller:
         for (method, path), body in bodies.items():
             with pytest.raises(AppProtected):
                 await caller.request(

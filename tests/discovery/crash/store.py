@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from discovery.wire.errors import DeadlineExceeded, Unavailable
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from tests.discovery.crash import values
 from tests.discovery.crash.history import Outcome, Seen
 from tests.support.web import Session
@@ -49,7 +49,7 @@ class Store:
 
     def __init__(self, socket: Path, timeout_s: float = 2.0) -> None:
         self._timeout_s = timeout_s
-        self._caller = Caller(f"unix://{socket}", timeout_s=timeout_s)
+        self._caller = HttpClient(f"unix://{socket}", timeout_s=timeout_s)
         self._session = Session(unix=str(socket))
 
     async def close(self) -> None:

@@ -13,7 +13,7 @@ import pytest
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from discovery.wire.errors import ServiceError
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.contexts import client_context
 from hostd.node import ca as authorities
 from tests.discovery.etcd.test_etcd_differential import free_ports
@@ -41,9 +41,9 @@ class EtcdCluster:
     def urls(self) -> Sequence[str]:
         return [f"https://{self._address}:{port}" for port in self._ports]
 
-    def caller(self, number: int) -> BlockingCaller:
+    def caller(self, number: int) -> SyncHttpClient:
         tls = client_context(str(self.client), str(self.client), self.ca.read_text())
-        return BlockingCaller(self.urls[number], tls=tls, timeout_s=5)
+        return SyncHttpClient(self.urls[number], tls=tls, timeout_s=5)
 
     def start(self, number: int, *, is_guarded: bool = True) -> None:
         """Start a member; one that is not guarded lets in whoever has no certificate."""

@@ -16,7 +16,7 @@ import pytest
 
 from discovery.daemon import Daemon
 from discovery.etcd import tls_listener
-from discovery.etcd.access import CONTROLLER, NOBODY, READ_ONLY, role_of
+from discovery.etcd.access import CONTROLLER, NO_ACCESS, READ_ONLY, role_of
 from discovery.store.operations import CompareClause, DeleteRequest, PutRequest, RangeRequest, Refused, Step, TxnRequest
 from discovery.wire.errors import Unavailable
 from discovery.wire.tls.contexts import client_context
@@ -70,7 +70,7 @@ class Client:
 async def api(tmp_path: Path) -> AsyncIterator[Remote]:
     authority = Authority.ensure(tmp_path)
     (tmp_path / "server.pem").write_bytes(authority.server(["127.0.0.1"]))
-    where = tls_listener.Listening("127.0.0.1", 0, tmp_path / "ca.pem", tmp_path / "server.pem")
+    where = tls_listener.TlsListenerConfig("127.0.0.1", 0, tmp_path / "ca.pem", tmp_path / "server.pem")
     async with running(tmp_path / "state") as daemon:
         async with tls_listener.listen(where, daemon.application, daemon.front) as port:
             yield Remote(tmp_path, authority, port, daemon)
@@ -177,17 +177,15 @@ async def test_a_certificate_of_a_grant_counts_as_long_as_the_store_has_it(api: 
 async def test_a_port_that_is_taken_does_not_keep_the_store_away(api: Remote) -> None:
     member, where = (
         api.daemon.member,
-        tls_listener.Listening("127.0.0.1", api.port, api.folder / "no", api.folder / "no"),
+        tls_listener.TlsListenerConfig("127.0.0.1", api.port, api.folder / "no", api.folder / "no"),
     )
     async with asyncio.TaskGroup() as tasks:
-        keeping = tasks.create_task(
-            tls_listener.keep_listening(where, api.daemon.application, api.daemon.front, member)
-        )
+        keeping = tasks.create_task(tls_listener.serve_forever(where, api.daemon.application, api.daemon.front, member))
         assert await api.client(role="controller").status(PUT, {"key": b64("a")}) == 200
         with pytest.raises(Unavailable):
             async with tls_listener.listen(replace(where, port=0), api.daemon.application, api.daemon.front):
                 pass
-        taken = tls_listener.Listening("127.0.0.1", api.port, api.folder / "ca.pem", api.folder / "server.pem")
+        taken = tls_listener.TlsListenerConfig("127.0.0.1", api.port, api.folder / "ca.pem", api.folder / "server.pem")
         with pytest.raises(Unavailable, match="cannot listen"):
             async with tls_listener.listen(taken, api.daemon.application, api.daemon.front):
                 pass
@@ -196,7 +194,7 @@ async def test_a_port_that_is_taken_does_not_keep_the_store_away(api: Remote) ->
 
 
 async def test_another_authority_counts_once_its_file_is_there(api: Remote) -> None:
-    where = tls_listener.Listening("127.0.0.1", 0, api.folder / "ca.pem", api.folder / "server.pem")
+    where = tls_listener.TlsListenerConfig("127.0.0.1", 0, api.folder / "ca.pem", api.folder / "server.pem")
     async with tls_listener.listen(where, api.daemon.application, api.daemon.front) as api.port:
         old = api.context(role="host")
         api.authority = Authority.ensure(api.folder, is_fresh=True)
@@ -214,7 +212,7 @@ async def test_another_authority_counts_once_its_file_is_there(api: Remote) -> N
 async def test_dropping_a_ca_closes_only_its_connections(api: Remote) -> None:
     ca, old, new = api.folder / "ca.pem", api.authority, Authority.make()
     ca.write_bytes(old.trusted + new.trusted)
-    where = tls_listener.Listening("127.0.0.1", 0, ca, api.folder / "server.pem")
+    where = tls_listener.TlsListenerConfig("127.0.0.1", 0, ca, api.folder / "server.pem")
     async with (
         tls_listener.listen(where, api.daemon.application, api.daemon.front) as port,
         asyncio.timeout(DEADLINE_S),
@@ -247,7 +245,7 @@ async def test_a_stranger_is_not_let_in(api: Remote) -> None:
 
 
 async def test_a_renewed_certificate_counts_from_the_next_handshake_on(api: Remote) -> None:
-    where = tls_listener.Listening("127.0.0.1", 0, api.folder / "ca.pem", api.folder / "server.pem")
+    where = tls_listener.TlsListenerConfig("127.0.0.1", 0, api.folder / "ca.pem", api.folder / "server.pem")
     async with tls_listener.listen(where, api.daemon.application, api.daemon.front) as port:
         first = await _serial(port, api.context(role="host"))
         (api.folder / "server.pem").write_bytes(api.authority.server(["127.0.0.1"]))
@@ -265,11 +263,11 @@ async def _serial(port: int, context: ssl.SSLContext) -> str:
 
 
 async def test_a_member_tells_clients_where_it_answers(api: Remote) -> None:
-    await tls_listener.announce(api.daemon.member, "https://127.0.0.1:1")
+    await tls_listener.publish_client_url(api.daemon.member, "https://127.0.0.1:1")
     _, answer = await api.client(role="read-only")("/v3/cluster/member/list", {})
     assert answer["members"][0]["clientURLs"] == ["https://127.0.0.1:1"]
     revision = api.daemon.member.state.revision
-    await tls_listener.announce(api.daemon.member, "https://127.0.0.1:1")
+    await tls_listener.publish_client_url(api.daemon.member, "https://127.0.0.1:1")
     assert api.daemon.member.state.revision == revision
 
 
@@ -299,18 +297,18 @@ def test_a_range_has_to_lie_below_a_prefix(key: bytes, end: bytes, is_allowed: b
     ]  # fmt: skip
     for step in steps:
         if is_allowed:
-            JOB.check_step(step)
+            JOB.check_operation(step)
         else:
             with pytest.raises(Refused):
-                JOB.check_step(step)
+                JOB.check_operation(step)
 
 
 def test_roles_of_certificates() -> None:
     assert role_of(None) is CONTROLLER
-    assert role_of({}) is NOBODY
-    assert role_of(certificate("root")) is NOBODY
-    assert role_of(certificate("discovery-member")) is NOBODY
+    assert role_of({}) is NO_ACCESS
+    assert role_of(certificate("root")) is NO_ACCESS
+    assert role_of(certificate("discovery-member")) is NO_ACCESS
     assert role_of(certificate("read-only", "hostd:prefix:/a/")) is READ_ONLY
     two = {"subject": ((("organizationalUnitName", "job"),), (("organizationalUnitName", "controller"),))}
-    assert role_of(two) is NOBODY
+    assert role_of(two) is NO_ACCESS
     assert role_of(certificate("job", "hostd:prefix:")).reads == ()

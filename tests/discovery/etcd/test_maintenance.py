@@ -20,7 +20,7 @@ from discovery.store.operations import RangeRequest
 from discovery.types import Instance, StoreStatus
 from discovery.wire.errors import Conflict, NotFound, ServiceError, Unavailable
 from discovery.wire.http import server as serve
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from tests.discovery.members import TIMING, Members, started
 from tests.discovery.proxy.test_agent import following, until
 
@@ -53,11 +53,11 @@ class Nodes(Members):
             self.ends[id] = group
 
     async def status(self, id: str) -> StoreStatus:
-        async with Caller(self.address(id)) as caller:
+        async with HttpClient(self.address(id)) as caller:
             return await caller.request("GET", "/status", into=StoreStatus)
 
     async def ask(self, id: str, member: str, verb: str, **query: str) -> None:
-        async with Caller(self.address(id)) as caller:
+        async with HttpClient(self.address(id)) as caller:
             await caller.request("POST", f"/members/{member}/{verb}", query=query)
 
 

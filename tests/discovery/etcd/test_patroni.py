@@ -26,7 +26,7 @@ from typing import Any
 import pytest
 
 from discovery.wire.errors import ServiceError
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.node.ca import Authority
 from tests.discovery.conftest import Process
 from tests.discovery.etcd.test_etcd_differential import free_ports
@@ -224,7 +224,7 @@ class Members:
         """Return who leads, as the log of the one that leads now says last."""
         for daemon in self.daemons:
             with contextlib.suppress(ServiceError):
-                raw = BlockingCaller(daemon.address, timeout_s=5.0).request("POST", "/v3/maintenance/status", body={})
+                raw = SyncHttpClient(daemon.address, timeout_s=5.0).request("POST", "/v3/maintenance/status", body={})
                 status = json.loads(raw)
                 if status.get("leader") == status["header"]["member_id"]:
                     return daemon

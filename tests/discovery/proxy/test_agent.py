@@ -324,9 +324,9 @@ def test_a_result_survives_the_way_through_json(bodies: list[Body]) -> None:
             outcome = state.apply(request.to_operation())
         except Refused:
             continue
-        raw = msgspec.json.encode(shapes.outcome(outcome))
+        raw = msgspec.json.encode(shapes.encode_outcome(outcome))
         wanted = _without_previous(msgspec.to_builtins(outcome.result))
-        got = encode.result(asked, replies.decode(raw, replies.Answer))
+        got = encode.result(asked, replies.decode(raw, replies.Reply))
         assert _without_previous(msgspec.to_builtins(got)) == wanted
         if outcome.events:
             assert copy.follow([event.record for event in outcome.events]) == outcome.events
@@ -405,7 +405,7 @@ async def test_over_tls_it_shows_its_certificate_and_may_what_a_host_may(tmp_pat
     ca, server, host = (tmp_path / name for name in ("ca.pem", "server.pem", "host.pem"))
     server.write_bytes(authority.server(["127.0.0.1"]))
     host.write_bytes(authority.client("host-9", role="host"))
-    where = tls_listener.Listening("127.0.0.1", 0, ca, server)
+    where = tls_listener.TlsListenerConfig("127.0.0.1", 0, ca, server)
     async with (
         running(tmp_path / "state") as daemon,
         tls_listener.listen(where, daemon.application, daemon.front) as port,

@@ -20,7 +20,7 @@ from discovery.store.operations import RangeRequest
 from discovery.types import Instance
 from discovery.wire.errors import Conflict, Unavailable
 from discovery.wire.http import server as serve
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.contexts import client_context
 from tests.discovery.client import Services, Store
 from tests.discovery.conftest import DEADLINE_S, running
@@ -109,7 +109,7 @@ async def test_a_snapshot_takes_the_store_there_and_back(
 
 
 async def save(address: str, file: Path) -> None:
-    async with Caller(address) as caller:
+    async with HttpClient(address) as caller:
         file.write_bytes(await caller.request("GET", "/snapshot"))
 
 

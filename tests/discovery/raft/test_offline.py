@@ -16,7 +16,7 @@ from discovery.raft.storage.disk import Disk
 from discovery.store.operations import RangeRequest
 from discovery.types import StoreStatus
 from discovery.wire.errors import Conflict, Invalid, NotFound
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.cli import main as cli
 from tests.discovery.conftest import Process
 from tests.discovery.proxy.test_agent import following, until
@@ -116,7 +116,7 @@ async def test_status_and_members(node: Process, capsys: pytest.CaptureFixture[s
     assert "revision:" in capsys.readouterr().out
     assert run("members") == 0
     assert "host-1" in capsys.readouterr().out
-    text = BlockingCaller(node.address).request("GET", "/metrics").decode()
+    text = SyncHttpClient(node.address).request("GET", "/metrics").decode()
     assert "discovery_revision 2\n" in text
     assert "discovery_is_leader 1\n" in text
     assert "discovery_proposals_total 1\n" in text
@@ -125,7 +125,7 @@ async def test_status_and_members(node: Process, capsys: pytest.CaptureFixture[s
     assert int(samples["discovery_log_sync_seconds_count"]) >= 2
     assert samples['discovery_log_sync_seconds_bucket{le="+Inf"}'] == samples["discovery_log_sync_seconds_count"]
     assert float(samples["discovery_log_sync_seconds_sum"]) > 0
-    assert BlockingCaller(node.address).request("GET", "/status", into=StoreStatus).leases == 0
+    assert SyncHttpClient(node.address).request("GET", "/status", into=StoreStatus).leases == 0
 
 
 def test_without_a_daemon_it_says_what_to_do(

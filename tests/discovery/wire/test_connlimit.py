@@ -64,7 +64,7 @@ async def test_a_silent_crowd_costs_itself_only(monkeypatch: pytest.MonkeyPatch)
 async def test_a_file_is_sent_once_and_its_connection_stays(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "file").write_text("k")
 
-    async def send(_: serve.Call) -> Response:
+    async def send(_: serve.RequestContext) -> Response:
         return FileResponse(tmp_path / "file")
 
     endpoint = serve.Endpoint(method="GET", path="/file", handler=send, summary="", response=bytes, kind="bytes")
@@ -81,10 +81,10 @@ async def test_a_file_is_sent_once_and_its_connection_stays(tmp_path: Path, capl
 async def test_who_is_being_answered_stays(monkeypatch: pytest.MonkeyPatch) -> None:
     """However long it takes, and also while the answer's last bytes are on their way."""
     monkeypatch.setattr(serve, "CONNECTIONS_MAX", 4)
-    monkeypatch.setattr(serve, "FIRST_REQUEST_S", 0.05)
+    monkeypatch.setattr(serve, "FIRST_REQUEST_TIMEOUT_S", 0.05)
     go_on = asyncio.Event()
 
-    async def slow(_: serve.Call) -> Response:
+    async def slow(_: serve.RequestContext) -> Response:
         await go_on.wait()
         return Response(b"x" * 20_000_000)
 
@@ -112,7 +112,7 @@ async def test_who_never_reads_his_answers_keeps_nobody_out(
     with (tmp_path / "large").open("wb") as file:
         file.truncate(50_000_000)
 
-    async def send(_: serve.Call) -> Response:
+    async def send(_: serve.RequestContext) -> Response:
         return FileResponse(tmp_path / "large")
 
     endpoint = serve.Endpoint(method="GET", path="/large", handler=send, summary="", response=bytes, kind="bytes")

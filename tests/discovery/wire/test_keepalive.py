@@ -9,11 +9,11 @@ import pytest
 
 FOLLOWER = """
 import asyncio, subprocess
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from discovery.wire.errors import Unavailable
 
 async def follow(address):
-    async with Caller(address) as caller:
+    async with HttpClient(address) as caller:
         try:
             async for _ in caller.events("/", int):
                 off = "add chain ip power off { type filter hook input priority 0; policy drop; }"

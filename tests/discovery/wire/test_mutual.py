@@ -18,10 +18,10 @@ from typing import Any
 import pytest
 
 from discovery.wire import acceptor
-from discovery.wire.acceptor import Door
+from discovery.wire.acceptor import Acceptor
 from discovery.wire.errors import ServiceError, Unauthorized, Unavailable
 from discovery.wire.http import server as serve
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls import identity as roles
 from discovery.wire.tls.contexts import client_context, server_context
 from hostd.node.ca import Authority
@@ -43,8 +43,8 @@ class Server:
         self.context = server_context(folder / "ca.pem", folder / "server.pem")
         self.connections = lambda: 0
 
-    async def _answer(self, call: serve.Call) -> None:
-        self.names.append(roles.name_of(roles.certificate_of(call.transport) or {}))
+    async def _answer(self, call: serve.RequestContext) -> None:
+        self.names.append(roles.common_name(roles.peer_certificate(call.transport) or {}))
 
     async def run(self, ready: threading.Event, stop: asyncio.Event) -> None:
         endpoints = [
@@ -62,10 +62,10 @@ class Server:
         path.write_bytes(self.authority.client(name, **more))
         return path
 
-    def caller(self, bundle: Path, authority: Authority | None = None, host: str = "127.0.0.1") -> BlockingCaller:
+    def caller(self, bundle: Path, authority: Authority | None = None, host: str = "127.0.0.1") -> SyncHttpClient:
         trusted = (authority or self.authority).certificate.public_bytes(_PEM).decode()
         context = client_context(str(bundle), str(bundle), trusted)
-        return BlockingCaller(f"https://{host}:{self.port}", timeout_s=10, tls=context, prefix="/v1")
+        return SyncHttpClient(f"https://{host}:{self.port}", timeout_s=10, tls=context, prefix="/v1")
 
     def ask(self, bundle: Path, **more: Any) -> None:
         self.caller(bundle, **more).request("GET", "/thing")
@@ -155,7 +155,7 @@ def test_a_wrong_certificate_is_refused(server: Server, kind: str) -> None:
 def test_no_certificate_is_refused(server: Server) -> None:
     context = ssl.create_default_context(cadata=server.authority.certificate.public_bytes(_PEM).decode())
     with pytest.raises((Unauthorized, Unavailable)):
-        BlockingCaller(f"https://127.0.0.1:{server.port}", timeout_s=10, tls=context).request("GET", "/thing")
+        SyncHttpClient(f"https://127.0.0.1:{server.port}", timeout_s=10, tls=context).request("GET", "/thing")
     assert server.names == []
 
 
@@ -208,12 +208,12 @@ def test_hundreds_who_stand_at_the_door_are_in_nobodys_way(server: Server) -> No
             server.ask(bundle)
         closed = 0
         for one in crowd:
-            one.settimeout(acceptor.HANDSHAKE_S + 5)
+            one.settimeout(acceptor.HANDSHAKE_TIMEOUT_S + 5)
             try:
                 closed += one.recv(1) == b""
             except ConnectionError:
                 closed += 1
-        assert closed == len(crowd)  # the oldest at once, the others after HANDSHAKE_S
+        assert closed == len(crowd)  # the oldest at once, the others after HANDSHAKE_TIMEOUT_S
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 64 * 1024  # KiB, both ends
     assert len(server.names) == 20
 
@@ -221,7 +221,7 @@ def test_hundreds_who_stand_at_the_door_are_in_nobodys_way(server: Server) -> No
 async def test_no_more_stand_at_a_door_than_may_however_many_come_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(acceptor, "HANDSHAKE_S", 600.0)
+    monkeypatch.setattr(acceptor, "HANDSHAKE_TIMEOUT_S", 600.0)
     authority = Authority.make()
     (tmp_path / "ca.pem").write_bytes(authority.certificate.public_bytes(_PEM))
     (tmp_path / "server.pem").write_bytes(authority.server(["127.0.0.1"]))
@@ -232,7 +232,7 @@ async def test_no_more_stand_at_a_door_than_may_however_many_come_at_once(
         for one in crowd:
             one.setblocking(False)
         async with asyncio.timeout(10 * DEADLINE_S), asyncio.TaskGroup() as group:
-            serving = group.create_task(Door(listening, lambda: context, asyncio.Protocol, 8).serve())
+            serving = group.create_task(Acceptor(listening, lambda: context, asyncio.Protocol, 8).serve())
             loop = asyncio.get_running_loop()
             for one in crowd[:32]:
                 with suppress(ConnectionError):
@@ -249,7 +249,7 @@ async def test_no_more_stand_at_a_door_than_may_however_many_come_at_once(
 
 
 def test_a_connection_that_asks_nothing_is_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serve, "FIRST_REQUEST_S", 0.3)
+    monkeypatch.setattr(serve, "FIRST_REQUEST_TIMEOUT_S", 0.3)
     with (
         serving(tmp_path) as server,
         server.caller(server.bundle()).connect() as idle,
@@ -265,7 +265,7 @@ def test_a_connection_that_asks_nothing_is_closed(tmp_path: Path, monkeypatch: p
 
 
 def test_one_that_has_asked_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serve, "FIRST_REQUEST_S", 0.1)
+    monkeypatch.setattr(serve, "FIRST_REQUEST_TIMEOUT_S", 0.1)
     request = b"GET /v1/thing HTTP/1.1\r\nHost: x\r\n\r\n"
     with serving(tmp_path) as server, server.caller(server.bundle()).connect() as connection:
         connection.sendall(request)
@@ -330,4 +330,4 @@ def test_a_handshake_that_breaks_off_is_not_blamed_on_the_pin() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         threading.Thread(target=lambda: listener.accept()[0].close(), daemon=True).start()
         with pytest.raises(Unavailable, match="handshake broke off"):
-            BlockingCaller(f"https://127.0.0.1:{listener.getsockname()[1]}", pin="any").connect()
+            SyncHttpClient(f"https://127.0.0.1:{listener.getsockname()[1]}", pin="any").connect()

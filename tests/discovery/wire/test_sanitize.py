@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from discovery.wire.sanitize import harmless
+from discovery.wire.sanitize import escape_controls
 
 
 @pytest.mark.parametrize(
@@ -27,16 +27,16 @@ from discovery.wire.sanitize import harmless
     ],
 )
 def test_colours_pass_and_nothing_else_does(text: str, shown: str) -> None:
-    assert harmless(text) == shown
+    assert escape_controls(text) == shown
 
 
 PRINTS = """
 import sys
-from discovery.wire.sanitize import guard, steer
-guard()
+from discovery.wire.sanitize import sanitize_stdio, write_unescaped
+sanitize_stdio()
 print("a\x1b]0;title\x07b")
 print("c\x1b[2Jd", file=sys.stderr)
-steer(sys.stdout, "\x1b[K")
+write_unescaped(sys.stdout, "\x1b[K")
 """
 
 

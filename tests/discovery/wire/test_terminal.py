@@ -34,12 +34,12 @@ from discovery.wire.http.sync_client import certificate_pin
 
 CLIENT = """
 import sys
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.errors import ServiceError
 from discovery.wire.terminal import attach
 try:
     reach = {"pin": sys.argv[4], "connect_to": "127.0.0.1"} if len(sys.argv) > 4 else {}
-    caller = BlockingCaller(sys.argv[1], key="sesame", timeout_s=5, **reach)
+    caller = SyncHttpClient(sys.argv[1], key="sesame", timeout_s=5, **reach)
     sys.exit(attach(caller, sys.argv[2], has_tty=sys.argv[3] == "tty", stdin=None if sys.argv[3] == "watch" else 0))
 except ServiceError as error:
     print(f"{type(error).__name__}: {error.message}", file=sys.stderr)
@@ -56,10 +56,10 @@ class Server:
         self.headers: Mapping[str, str] = {}
         self.pids: list[int] = []
 
-    async def run(self, call: serve.Call) -> Any:
+    async def run(self, call: serve.RequestContext) -> Any:
         """Run `sh -c` of `?sh=` with pipes, or on a pty with `?tty=1`, speaking attach frames."""
         self.headers = call.raw.headers
-        has_tty = call.flag("tty")
+        has_tty = call.query_flag("tty")
         async with serve.open_websocket(call) as websocket:
             if has_tty:
                 main, sub = pty.openpty()
@@ -121,19 +121,19 @@ class Server:
                 case attach.Signal(number):
                     os.killpg(_child_of(process.pid), number)
 
-    async def refuse(self, call: serve.Call) -> Any:
+    async def refuse(self, call: serve.RequestContext) -> Any:
         raise NotFound("no such job", hint="flynn ps")
 
-    async def fail(self, call: serve.Call) -> Any:
+    async def fail(self, call: serve.RequestContext) -> Any:
         async with serve.open_websocket(call):
             raise Conflict("the job went away")
 
-    async def hang_up(self, call: serve.Call) -> Any:
+    async def hang_up(self, call: serve.RequestContext) -> Any:
         async with serve.open_websocket(call) as websocket:
             await websocket.send_bytes(attach.encode(attach.Data(attach.STDOUT, b"half")))
         return serve.SENT
 
-    async def instant(self, call: serve.Call) -> Any:
+    async def instant(self, call: serve.RequestContext) -> Any:
         async with serve.open_websocket(call) as websocket:
             await websocket.send_bytes(attach.encode(attach.Data(attach.STDOUT, b"x" * 65536)))
             await websocket.send_bytes(attach.encode(attach.Exit(7)))

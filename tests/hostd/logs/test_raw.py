@@ -35,8 +35,8 @@ def carried(part: bytes | FilePart) -> bytes:
     if isinstance(part, bytes):
         return part
     data = os.pread(part.file.fileno(), part.size, part.offset)
-    end = part.end(len(data))
-    assert len(data) + len(end) == part.size + part.end_bytes
+    end = part.trailer(len(data))
+    assert len(data) + len(end) == part.size + part.trailer_bytes
     return part.head + data + end
 
 
@@ -121,7 +121,7 @@ def test_what_the_rotation_takes_while_it_is_sent_is_said_to_be_gone(tmp_path: P
     while len(segments(log.folder)) < 2 or segments(log.folder)[0] == 0:
         log.append(1, b"after 1\n", at=2.0)
     drop(log.folder, 0)
-    found = [head, part.head + first + part.end(20)]
+    found = [head, part.head + first + part.trailer(20)]
     while part := pieces.read():
         found.append(carried(part))
     got = list(decode(found))

@@ -19,7 +19,7 @@ import pytest
 
 from discovery.types import KeyValue, Range
 from discovery.wire.errors import ServiceError, Unavailable
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.contexts import client_context
 from hostd.config import Config, load
 from hostd.errors import InvalidSpec
@@ -112,7 +112,7 @@ def used(node: Node, job_id: str, *keys: str, **more: Any) -> dict[str, Any]:
 
 def granted(node: Node) -> list[str]:
     """Return the jobs whose grants are in force."""
-    store = BlockingCaller(f"unix://{node.run_dir}/discovery/discovery.sock", timeout_s=30)
+    store = SyncHttpClient(f"unix://{node.run_dir}/discovery/discovery.sock", timeout_s=30)
     asked = {"key": "L2Rpc2NvdmVyZC9ncmFudHMv", "range_end": "L2Rpc2NvdmVyZC9ncmFudHMw"}  # /discoverd/grants/ and below
     answer = store.request("POST", "/v3/kv/range", into=dict[str, Any], body=asked)
     return [base64.b64decode(kv["key"]).decode().rpartition("/")[2] for kv in answer.get("kvs", [])]
@@ -131,10 +131,10 @@ def thief(node: Node, bundle: Path) -> Callable[[str], str]:
     """Return what somebody on the host gets with that certificate who asks for a key."""
     script = (
         "import base64, sys\n"
-        "from discovery.wire.http.sync_client import BlockingCaller\n"
+        "from discovery.wire.http.sync_client import SyncHttpClient\n"
         "from discovery.wire.tls.contexts import client_context\n"
         f"tls = client_context(sys.argv[1], sys.argv[1], open({str(node.state_dir / 'tls' / 'ca.pem')!r}).read())\n"
-        f"caller = BlockingCaller('https://{GATEWAY}:1111', timeout_s=20, tls=tls)\n"
+        f"caller = SyncHttpClient('https://{GATEWAY}:1111', timeout_s=20, tls=tls)\n"
         "body = {'key': base64.b64encode(sys.argv[2].encode()).decode()}\n"
         "try:\n"
         "    caller.request('POST', '/v3/kv/range', body=body)\n"

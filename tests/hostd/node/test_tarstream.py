@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 
 from discovery.wire.http import server as serve
-from discovery.wire.http.server import Call, Endpoint
+from discovery.wire.http.server import Endpoint, RequestContext
 from hostd.host import volumes
 from hostd.runtime.storage.volumes import Volumes
 
@@ -25,10 +25,10 @@ async def test_volume_is_released_when_its_receiver_fails(
     store.open()
     (store.ensure("data") / "file").write_bytes(os.urandom(1024**2) * 48)  # more than all buffers hold
     sender = volumes.Volumes(cast(Any, SimpleNamespace(volumes=store)), cast(Any, None))
-    calls: asyncio.Queue[Call] = asyncio.Queue()
+    calls: asyncio.Queue[RequestContext] = asyncio.Queue()
     ended = asyncio.Event()
 
-    async def send(call: Call) -> object:
+    async def send(call: RequestContext) -> object:
         calls.put_nowait(call)
         try:
             return await sender.send(call, "data")

@@ -21,7 +21,7 @@ from buildpack.receive import proxyheader
 from discovery.types import Instance
 from discovery.wire.errors import Unavailable
 from discovery.wire.http import protocol
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 from router.haproxy.config import SPARES, Settings
 from router.haproxy.process import Haproxy
 from router.table import build
@@ -145,7 +145,7 @@ async def test_an_app_keeps_its_connection_also_where_it_came_at_run_time(haprox
         new = Instance(id="new", service="web", host="127.0.0.1", port=port)
         await haproxy.apply(build([route("web", "a.test")], {"web": [new]}))
         assert haproxy.pid == pid
-        async with Caller(f"http://127.0.0.1:{settings.http_port}") as caller:
+        async with HttpClient(f"http://127.0.0.1:{settings.http_port}") as caller:
             for _ in range(50):
                 assert await caller.exchange("GET", "/", headers={"Host": "a.test"}, timeout_s=20) == (200, b"")
         assert connections <= 2  # one, but for a client so slow that HAProxy gave it up

@@ -184,7 +184,7 @@ async def test_a_member_that_talks_nonsense_is_sent_away(tmp_path: Path, bomb: s
 
 
 async def test_a_crowd_of_idle_strangers_keeps_no_member_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(acceptor, "HANDSHAKE_S", 2.0)
+    monkeypatch.setattr(acceptor, "HANDSHAKE_TIMEOUT_S", 2.0)
     authority, addresses = Authority.make(), two()
     async with serving(tmp_path, authority, "b", addresses):
         crowd = []

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from discovery.wire.errors import Unavailable
-from discovery.wire.http.client import Caller
+from discovery.wire.http.client import HttpClient
 
 
 async def test_the_client_hangs_up_when_the_server_does(tmp_path: Path) -> None:
@@ -24,7 +24,7 @@ async def test_the_client_hangs_up_when_the_server_does(tmp_path: Path) -> None:
         writer.close()
 
     async with await asyncio.start_unix_server(answer, tmp_path / "socket") as server:
-        async with Caller(f"unix://{tmp_path}/socket") as caller:
+        async with HttpClient(f"unix://{tmp_path}/socket") as caller:
             assert await caller.request("GET", "/", into=dict) == {}
             async with asyncio.timeout(5):
                 assert await said == b""
@@ -33,6 +33,6 @@ async def test_the_client_hangs_up_when_the_server_does(tmp_path: Path) -> None:
 
 async def test_a_connection_that_never_comes_about_is_said_to_have_no_answer() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:  # the kernel accepts, and nobody shakes hands
-        async with Caller(f"https://127.0.0.1:{silent.getsockname()[1]}", timeout_s=0.05) as caller:
+        async with HttpClient(f"https://127.0.0.1:{silent.getsockname()[1]}", timeout_s=0.05) as caller:
             with pytest.raises(Unavailable, match="cannot be reached: no answer"):
                 await caller.request("GET", "/", timeout_s=30)

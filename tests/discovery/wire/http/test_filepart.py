@@ -16,7 +16,7 @@ from starlette.responses import Response
 from discovery.wire.http import server as serve
 from discovery.wire.http.filepart import FilePart
 from discovery.wire.http.server import listen_tcp
-from discovery.wire.http.sync_client import BlockingCaller
+from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.contexts import client_context, server_context
 from hostd.node.ca import Authority
 from hostd.node.tls_listener import authorize_with
@@ -43,9 +43,9 @@ class Server:
                     break
         yield b" end"
 
-    async def answer(self, call: serve.Call) -> Response:
+    async def answer(self, call: serve.RequestContext) -> Response:
         try:
-            return await serve.send_stream(call, self._parts(is_endless=call.flag("endless")), "text/plain", b"")
+            return await serve.send_stream(call, self._parts(is_endless=call.query_flag("endless")), "text/plain", b"")
         finally:
             self.ended.set()
 
@@ -57,14 +57,14 @@ class Server:
 
 
 @contextmanager
-def callers(server: Server, folder: Path, kind: str) -> Iterator[BlockingCaller]:
+def callers(server: Server, folder: Path, kind: str) -> Iterator[SyncHttpClient]:
     ready, stop, loop = threading.Event(), asyncio.Event(), asyncio.new_event_loop()
-    made: list[BlockingCaller] = []
+    made: list[SyncHttpClient] = []
 
     async def run() -> None:
         if kind == "unix":
             async with serve.listen_unix(server.app(), folder / "s"):
-                made.append(BlockingCaller(f"unix://{folder}/s", prefix="/v1"))
+                made.append(SyncHttpClient(f"unix://{folder}/s", prefix="/v1"))
                 ready.set()
                 await stop.wait()
             return
@@ -78,7 +78,7 @@ def callers(server: Server, folder: Path, kind: str) -> Iterator[BlockingCaller]
         async with listen_tcp(
             server.app(authorize_with(lambda _: False)), "127.0.0.1", 0, context=lambda: context
         ) as port:
-            made.append(BlockingCaller(f"https://127.0.0.1:{port}", tls=tls, prefix="/v1"))
+            made.append(SyncHttpClient(f"https://127.0.0.1:{port}", tls=tls, prefix="/v1"))
             ready.set()
             await stop.wait()
 

@@ -15,8 +15,8 @@ from starlette.responses import Response
 from discovery.wire.errors import Conflict
 from discovery.wire.http import protocol
 from discovery.wire.http import server as serve
-from discovery.wire.http.client import Caller
-from discovery.wire.http.server import Call, Endpoint
+from discovery.wire.http.client import HttpClient
+from discovery.wire.http.server import Endpoint, RequestContext
 from tests.support.web import Reply, Session, serving
 
 DEADLINE_S = 30.0
@@ -40,7 +40,7 @@ class Source:
 
 
 async def streamed(source: Source, folder: Path, use: object) -> None:
-    async def handler(call: Call) -> object:
+    async def handler(call: RequestContext) -> object:
         return await serve.send_events(call, source.parts())
 
     endpoint = Endpoint(method="GET", path="/events", handler=handler, summary="", kind="sse")
@@ -97,7 +97,7 @@ async def test_a_client_that_goes_before_it_is_answered_is_no_error(
 ) -> None:
     has_ended = asyncio.Event()
 
-    async def handler(call: Call) -> object:
+    async def handler(call: RequestContext) -> object:
         call.transport.close()  # as when a write fails: closing, and nobody has been told so far
         try:
             return await serve.send_events(call, Source().parts())
@@ -115,10 +115,10 @@ async def test_a_client_that_goes_before_it_is_answered_is_no_error(
 
 
 async def test_an_endless_stream_keeps_nobody_from_stopping(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(protocol, "STOP_S", DEADLINE_S)
+    monkeypatch.setattr(protocol, "SHUTDOWN_TIMEOUT_S", DEADLINE_S)
     source = Source()
 
-    async def handler(call: Call) -> object:
+    async def handler(call: RequestContext) -> object:
         return await serve.send_events(call, source.parts())
 
     endpoint = Endpoint(method="GET", path="/events", handler=handler, summary="", kind="sse")
@@ -137,10 +137,10 @@ async def test_a_client_that_has_its_answer_may_leave(tmp_path: Path) -> None:
     """What the handler still has to tidy up is done all the same."""
     has_left, is_done = asyncio.Event(), asyncio.Event()
 
-    async def handler(call: Call) -> object:
-        await call.begin("text/plain")
+    async def handler(call: RequestContext) -> object:
+        await call.start_response("text/plain")
         try:
-            return await call.end()
+            return await call.end_response()
         finally:
             await has_left.wait()
             await asyncio.sleep(0.1)
@@ -160,5 +160,5 @@ async def test_no_answer_waits_for_an_acknowledgement_of_its_head() -> None:
         link = request.state.transport.get_extra_info("socket")
         return Response(str(link.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)))
 
-    async with serving(tell) as port, Caller(f"http://127.0.0.1:{port}") as caller:
+    async with serving(tell) as port, HttpClient(f"http://127.0.0.1:{port}") as caller:
         assert await caller.request("GET", "/", into=int) == 1

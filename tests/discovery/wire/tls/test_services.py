@@ -14,9 +14,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from discovery.wire import clock
 from discovery.wire.errors import Unavailable
-from discovery.wire.http.client import Caller
-from discovery.wire.http.server import Call, Endpoint, application, listen_tcp
-from discovery.wire.tls.services import Peer, TlsFiles
+from discovery.wire.http.client import HttpClient
+from discovery.wire.http.server import Endpoint, RequestContext, application, listen_tcp
+from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.jobs.health import probe
 from hostd.node.ca import Authority, ensure_node
 from hostd.types import HealthCheck
@@ -36,26 +36,26 @@ def job_environment(folder: Path, service: str) -> dict[str, str]:
 async def serving(folder: Path, service: str, seen: list[str] | None = None) -> AsyncIterator[int]:
     """Serve with a service's certificate and yield the port; `seen` collects the Authorization headers."""
 
-    async def answer(call: Call) -> str:
+    async def answer(call: RequestContext) -> str:
         if seen is not None:
             seen.append(call.raw.headers.get("Authorization", ""))
         return service
 
-    files = TlsFiles.of_job(job_environment(folder, service), is_server=True)
+    files = TlsFiles.from_environment(job_environment(folder, service), is_server=True)
     assert files is not None
     app = application("test", "1", [Endpoint("GET", "/", answer, "Name the service")])
     async with listen_tcp(app, "127.0.0.1", 0, context=files.server_context) as port:
         yield port
 
 
-async def ask(port: int, peer: Peer | None) -> str:
-    async with Caller(f"https://127.0.0.1:{port}", key="marker", peer=peer) as caller:
+async def ask(port: int, peer: ServicePeer | None) -> str:
+    async with HttpClient(f"https://127.0.0.1:{port}", key="marker", peer=peer) as caller:
         return await caller.request("GET", "/", into=str)
 
 
 async def test_key_is_not_sent_to_another_service_or_another_cluster(tmp_path: Path) -> None:
     ours, theirs = node_tls(tmp_path / "ours"), node_tls(tmp_path / "theirs")
-    peer, seen = Peer.of_job("controller", job_environment(ours, "gitreceive")), list[str]()
+    peer, seen = ServicePeer.from_environment("controller", job_environment(ours, "gitreceive")), list[str]()
     for folder, service in ((ours, "blobstore"), (theirs, "controller")):
         async with serving(folder, service, seen) as port:
             with pytest.raises(Unavailable, match="certificate verify failed"):
@@ -68,14 +68,14 @@ async def test_key_is_not_sent_to_another_service_or_another_cluster(tmp_path: P
 async def test_running_client_and_server_follow_a_replaced_ca(tmp_path: Path) -> None:
     folder = node_tls(tmp_path / "tls")
     (tmp_path / "old.pem").write_bytes((folder / "ca.pem").read_bytes())
-    peer = Peer.of_job("controller", job_environment(folder, "gitreceive"))
+    peer = ServicePeer.from_environment("controller", job_environment(folder, "gitreceive"))
     async with serving(folder, "controller") as port:
         assert await ask(port, peer) == "controller"
         Authority.ensure(folder, is_fresh=True)
         node_tls(folder)
         assert await ask(port, peer) == "controller"
         with pytest.raises(Unavailable, match="certificate verify failed"):
-            await ask(port, Peer("controller", TlsFiles(tmp_path / "old.pem")))
+            await ask(port, ServicePeer("controller", TlsFiles(tmp_path / "old.pem")))
 
 
 @pytest.mark.parametrize("offset_days", [-400, 400])
@@ -88,7 +88,7 @@ async def test_certificate_issued_under_a_wrong_clock_is_valid_once_it_is_correc
         patch.setattr(clock, "now_s", lambda: wrong_s)
         node_tls(tmp_path)
     async with serving(tmp_path, "controller") as port:
-        assert await ask(port, Peer("controller", TlsFiles(tmp_path / "ca.pem"))) == "controller"
+        assert await ask(port, ServicePeer("controller", TlsFiles(tmp_path / "ca.pem"))) == "controller"
 
 
 def test_service_directory_has_no_ca_key_and_no_client_certificate(tmp_path: Path) -> None:
@@ -107,7 +107,7 @@ async def test_https_health_check_sees_the_status(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("data", [b"\0" * 100, b"GET /ping HTTP/1.1\r\n\r\n" * 5000], ids=["garbage", "pipeline"])
 async def test_server_survives_a_refused_request_that_arrives_with_the_handshake(tmp_path: Path, data: bytes) -> None:
-    peer = Peer("controller", TlsFiles(node_tls(tmp_path) / "ca.pem"))
+    peer = ServicePeer("controller", TlsFiles(node_tls(tmp_path) / "ca.pem"))
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = peer.files.client_context().wrap_bio(incoming, outgoing, server_hostname=peer.name)
     async with serving(tmp_path, "controller") as port, asyncio.timeout(30):
