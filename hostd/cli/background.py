@@ -1,9 +1,9 @@
-"""Bring a node up in the background and take it down again, for machines without systemd and for tests.
+"""Start and stop the daemon in the background, on machines without systemd and in tests.
 
-`up` is safe to repeat at any time. It starts the daemon below a small shell, its keeper, which starts it again
-when it is killed: ten seconds without it, and the host's lease ends. `down` ends jobs, discovery and spawner
-through the daemon, or, if the daemon is dead, removes by name whatever is left; both leave no trace in the kernel.
-Called by `cli`. Refuses to touch a node whose daemon lives but does not answer.
+`up` is idempotent. It runs the daemon under a small shell supervisor, which restarts the daemon if it is killed,
+because the host's lease expires after ten seconds without a daemon. `down` asks the daemon to stop the jobs, discovery
+and the spawner, and then removes whatever is left in the kernel by name. It refuses to touch a node whose daemon is
+running but does not respond.
 """
 
 from __future__ import annotations
@@ -26,35 +26,36 @@ from hostd.config import Config
 from hostd.types import HostStatus
 from rootfs.oci.store import try_lock
 
-UP_S, DOWN_S = 90.0, 300.0
-_POLL_S = 0.05
+START_TIMEOUT_S = 90.0
+STOP_TIMEOUT_S = 300.0
+_POLL_INTERVAL_S = 0.05
+_PROGRESS_INTERVAL_S = 2.0
 _LOG_TAIL_BYTES = 2000
-_KEEPER = """
+_SUPERVISOR_NAME = "hostd-supervisor"
+_SUPERVISOR_SCRIPT = """
 while :; do
-    began=$(date +%s)
+    started_at=$(date +%s)
     "$@"
     status=$?
     [ $status -ge 128 ] || exit $status
-    echo "hostd was killed (status $status), starting it again" >&2
-    [ $(($(date +%s) - began)) -ge 10 ] || sleep 1
+    echo "hostd was killed (status $status), restarting it" >&2
+    [ $(($(date +%s) - started_at)) -ge 10 ] || sleep 1
 done
 """
-_KEEPER_NAME = "hostd-keeper"
 
 
-def caller_of(config: Config, *, timeout_s: float = 30.0) -> SyncHttpClient:
-    """Return a caller for this node's API."""
+def _api_client(config: Config, *, timeout_s: float = 30.0) -> SyncHttpClient:
     return SyncHttpClient(f"unix://{config.api_socket}", timeout_s=timeout_s)
 
 
-def need_root() -> None:
-    """Refuse everybody else. Raises `Unauthorized`: we are not root."""
+def require_root() -> None:
+    """Raise `Unauthorized` unless this process runs as root."""
     if os.geteuid() != 0:
-        raise Unauthorized("this needs root", hint="try again with sudo")
+        raise Unauthorized("this command must be run as root", hint="try again with sudo")
 
 
 def is_running(config: Config) -> bool:
-    """Tell whether a daemon holds this node's lock."""
+    """Return whether a daemon holds this node's lock."""
     try:
         with (config.state_dir / "hostd.lock").open("r+") as file:
             return not try_lock(file)
@@ -63,38 +64,39 @@ def is_running(config: Config) -> bool:
 
 
 def up(config: Config) -> HostStatus:
-    """Start the daemon unless it runs, and return its status once it is ready.
+    """Start the daemon unless it is running, and return its status once it is ready.
 
-    Raises `Internal` (it ended while starting; the message has its last words) or `DeadlineExceeded` (it is not ready
-    after `UP_S`).
+    Raises:
+        Internal: the daemon exited during startup. The message includes the end of its log.
+        DeadlineExceeded: the daemon is not ready after `START_TIMEOUT_S`.
     """
-    need_root()
+    require_root()
     process: subprocess.Popen[bytes] | None = None
-    caller = caller_of(config)
-    deadline = clock.monotonic_s() + UP_S
-    while clock.monotonic_s() < deadline:
-        # Asked each time: one that was killed keeps its lock until the kernel has written its volumes.
-        if process is None and _keeper(config) is None and not is_running(config):
-            process, began = _start(config)
+    client, hint = _api_client(config), f"see {config.daemon_log}"
+    deadline_s = clock.monotonic_s() + START_TIMEOUT_S
+    while clock.monotonic_s() < deadline_s:
+        # Check on every iteration: a killed daemon holds its lock until the kernel has flushed its volumes.
+        if process is None and _supervisor_pid(config) is None and not is_running(config):
+            process, log_offset = _start(config)
         try:
-            return caller.request("GET", "/status", into=HostStatus)
+            return client.request("GET", "/status", into=HostStatus)
         except Unavailable:
             pass
         if process is not None and process.poll() is not None:
-            raise Internal(f"hostd did not start: {_last_words(config.daemon_log, began)}", hint=str(config.daemon_log))
-        time.sleep(_POLL_S)
-    raise DeadlineExceeded(f"hostd is not ready after {UP_S:g} s", hint=f"see {config.daemon_log}")
+            raise Internal(f"hostd did not start: {_log_tail(config.daemon_log, log_offset)}", hint=hint)
+        time.sleep(_POLL_INTERVAL_S)
+    raise DeadlineExceeded(f"hostd is not ready after {START_TIMEOUT_S:g} s", hint=hint)
 
 
 def _start(config: Config) -> tuple[subprocess.Popen[bytes], int]:
-    """Start the daemon; return it, and the offset at which it begins to write its log."""
+    """Start the daemon, and return its process and the offset of its first line in the log."""
     config.state_dir.mkdir(parents=True, exist_ok=True)
     config.state_dir.chmod(0o700)
     with config.daemon_log.open("ab") as output:
-        began = output.tell()
-        words = [sys.executable, "-P", "-m", "hostd.cli", "daemon", *config.flags()]
+        log_offset = output.tell()
+        argv = [sys.executable, "-P", "-m", "hostd.cli", "daemon", *config.flags()]
         process = subprocess.Popen(
-            ["/bin/sh", "-c", _KEEPER, _KEEPER_NAME, *words] if config.is_kept else words,
+            ["/bin/sh", "-c", _SUPERVISOR_SCRIPT, _SUPERVISOR_NAME, *argv] if config.is_kept else argv,
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
@@ -103,55 +105,64 @@ def _start(config: Config) -> tuple[subprocess.Popen[bytes], int]:
         )
     if config.is_kept:
         config.keeper_file.write_text(f"{process.pid}\n")
-    return process, began
+    return process, log_offset
 
 
-def _last_words(path: Path, began: int) -> str:
-    text = path.read_bytes()[began:][-_LOG_TAIL_BYTES:].decode("utf-8", "replace").strip()
-    return text or "it said nothing"
+def _log_tail(path: Path, offset: int) -> str:
+    text = path.read_bytes()[offset:][-_LOG_TAIL_BYTES:].decode("utf-8", "replace").strip()
+    return text or "it logged nothing"
 
 
 def down(config: Config, progress: Callable[[str], None]) -> None:
-    """End the node with everything on it; nothing running is fine. Raises `DeadlineExceeded`."""
-    need_root()
-    _dismiss_keeper(config)
+    """Stop the daemon and all of its jobs. It is not an error if nothing is running.
+
+    Raises:
+        Unavailable: the daemon is running but does not respond.
+        DeadlineExceeded: the daemon is still running after `STOP_TIMEOUT_S`.
+    """
+    require_root()
+    _stop_supervisor(config)
     if is_running(config):
-        _ask(config, progress)
-        deadline, next_word = clock.monotonic_s() + DOWN_S, clock.monotonic_s() + 2.0
+        _request_shutdown(config, progress)
+        deadline_s = clock.monotonic_s() + STOP_TIMEOUT_S
+        next_report_s = clock.monotonic_s() + _PROGRESS_INTERVAL_S
         while is_running(config):
-            if clock.monotonic_s() > deadline:
-                raise DeadlineExceeded(f"hostd is not down after {DOWN_S:g} s", hint=f"see {config.daemon_log}")
-            if clock.monotonic_s() > next_word:
-                next_word += 2.0
-                progress(_what_is_left(config))
-            time.sleep(_POLL_S)
+            if clock.monotonic_s() > deadline_s:
+                message = f"hostd is still running after {STOP_TIMEOUT_S:g} s"
+                raise DeadlineExceeded(message, hint=f"see {config.daemon_log}")
+            if clock.monotonic_s() > next_report_s:
+                next_report_s += _PROGRESS_INTERVAL_S
+                progress(_shutdown_progress(config))
+            time.sleep(_POLL_INTERVAL_S)
     from hostd.node.cleanup import remove_leftovers
 
     asyncio.run(remove_leftovers(config))
 
 
-def _keeper(config: Config) -> int | None:
-    """Return the pid of the keeper, which starts a daemon again that was killed."""
+def _supervisor_pid(config: Config) -> int | None:
     with contextlib.suppress(OSError, ValueError):
         pid = int(config.keeper_file.read_text())
-        if f"\0{_KEEPER_NAME}\0".encode() in Path(f"/proc/{pid}/cmdline").read_bytes():
+        if f"\0{_SUPERVISOR_NAME}\0".encode() in Path(f"/proc/{pid}/cmdline").read_bytes():
             return pid
     return None
 
 
-def _dismiss_keeper(config: Config) -> None:
-    """End the keeper alone, so that the daemon's end is one; a daemon that it has just started has its lock then."""
+def _stop_supervisor(config: Config) -> None:
+    """Stop only the supervisor, so that it cannot restart the daemon.
+
+    If it has just started a daemon, wait until that daemon holds its lock, so that `is_running` detects it.
+    """
     with contextlib.suppress(ProcessLookupError):
-        if pid := _keeper(config):
+        if pid := _supervisor_pid(config):
             os.kill(pid, signal.SIGTERM)
-            deadline = clock.monotonic_s() + UP_S
-            while _daemon_in(pid) and not is_running(config) and clock.monotonic_s() < deadline:
-                time.sleep(_POLL_S)
+            deadline_s = clock.monotonic_s() + START_TIMEOUT_S
+            while _daemon_in_session(pid) and not is_running(config) and clock.monotonic_s() < deadline_s:
+                time.sleep(_POLL_INTERVAL_S)
     config.keeper_file.unlink(missing_ok=True)
 
 
 def daemon_pid(config: Config) -> int:
-    """Return the pid of the running daemon; 0 if there is none."""
+    """Return the pid of the running daemon, or 0 if there is none."""
     with contextlib.suppress(OSError, ValueError):
         if is_running(config):
             return int(config.pid_file.read_text())
@@ -159,14 +170,14 @@ def daemon_pid(config: Config) -> int:
 
 
 def stop_daemon(config: Config, grace_s: float) -> None:
-    """End the daemon and its keeper, and leave the jobs running.
+    """Stop the daemon and its supervisor, and leave the jobs running.
 
-    The keeper's pid file stays, because it also says that the node is meant to be up.
+    The supervisor's pid file stays, because it also records that the node is meant to be up.
     """
-    if keeper := _keeper(config):
-        terminate(keeper, grace_s)
-    # A daemon that hangs early in its start has no pid file yet.
-    if pid := daemon_pid(config) or (keeper and _daemon_in(keeper)):
+    if supervisor := _supervisor_pid(config):
+        terminate(supervisor, grace_s)
+    # A daemon that hangs early in its startup has no pid file yet.
+    if pid := daemon_pid(config) or (supervisor and _daemon_in_session(supervisor)):
         terminate(pid, grace_s)
 
 
@@ -175,44 +186,44 @@ def terminate(pid: int, grace_s: float) -> None:
     with contextlib.suppress(ProcessLookupError):
         pidfd = os.pidfd_open(pid)
         try:
-            for number in (signal.SIGTERM, signal.SIGKILL):
-                signal.pidfd_send_signal(pidfd, number)
+            for signum in (signal.SIGTERM, signal.SIGKILL):
+                signal.pidfd_send_signal(pidfd, signum)
                 if select.select([pidfd], [], [], grace_s)[0]:
                     return
         finally:
             os.close(pidfd)
 
 
-def _daemon_in(session: int) -> int:
-    """Return the pid of the daemon that a keeper started, whose session has the keeper's number; 0 if none."""
+def _daemon_in_session(session_id: int) -> int:
+    """Return the pid of the daemon in a session, or 0. A supervisor's pid is the ID of its daemon's session."""
     for entry in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            if os.getsid(int(entry.name)) == session:
-                words = (entry / "cmdline").read_bytes()
-                # A process has no command line in the middle of execve(2), and a daemon begins with two of these.
-                if b"\0hostd.cli\0daemon\0" in words or (not words and (entry / "exe").exists()):
+            if os.getsid(int(entry.name)) == session_id:
+                cmdline = (entry / "cmdline").read_bytes()
+                # The command line is empty during execve(2), which a starting daemon calls twice.
+                if b"\0hostd.cli\0daemon\0" in cmdline or (not cmdline and (entry / "exe").exists()):
                     return int(entry.name)
     return 0
 
 
-def _ask(config: Config, progress: Callable[[str], None]) -> None:
-    deadline = clock.monotonic_s() + UP_S
+def _request_shutdown(config: Config, progress: Callable[[str], None]) -> None:
+    deadline_s = clock.monotonic_s() + START_TIMEOUT_S
     while is_running(config):
         try:
-            caller_of(config).request("POST", "/shutdown", query={"jobs": ""})
+            _api_client(config).request("POST", "/shutdown", query={"jobs": ""})
             return
-        except Unavailable as error:  # it may be starting
-            if clock.monotonic_s() > deadline:
+        except Unavailable as error:  # it may still be starting
+            if clock.monotonic_s() > deadline_s:
                 raise Unavailable(
-                    f"hostd lives but does not answer: {error.message}",
+                    f"hostd is running but does not respond: {error.message}",
                     hint=f"see {config.daemon_log}; its pid is in {config.pid_file}",
                 ) from error
-            progress("waiting for hostd to answer")
+            progress("waiting for hostd to respond")
             time.sleep(1.0)
 
 
-def _what_is_left(config: Config) -> str:
+def _shutdown_progress(config: Config) -> str:
     with contextlib.suppress(ServiceError):
-        status = caller_of(config, timeout_s=2.0).request("GET", "/status", into=HostStatus)
+        status = _api_client(config, timeout_s=2.0).request("GET", "/status", into=HostStatus)
         return f"stopping: {status.jobs_running} jobs left"
     return "stopping"

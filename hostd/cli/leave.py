@@ -31,7 +31,7 @@ def leave(arguments: argparse.Namespace) -> None:
     from hostd.cli import background
     from hostd.node import identity
 
-    background.need_root()
+    background.require_root()
     config = local_config(arguments)
     status = StoreStatus(member_id=config.host_id, role="")
     with contextlib.suppress(ServiceError):
@@ -55,7 +55,7 @@ def purge(arguments: argparse.Namespace) -> None:
     from hostd.node import identity, self_update
     from hostd.node.cluster import roster
 
-    background.need_root()
+    background.require_root()
     config = local_config(arguments)
     script = self_update.SOURCE / "vagrant" / "provision.sh"
     if not script.exists():

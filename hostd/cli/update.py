@@ -220,7 +220,7 @@ class Rollout:
 
 def update(arguments: argparse.Namespace) -> None:
     config = local_config(arguments)
-    background.need_root()
+    background.require_root()
     self_update.check()
     if arguments.local and arguments.node_ids:
         raise Invalid("--local updates only this node", hint="leave out the node names")
