@@ -9,16 +9,16 @@ Example: hostd blobstore s3 https://s3.eu-central-1.amazonaws.com/my-bucket --re
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import getpass
 import os
 import secrets
 import sys
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import click
 import msgspec
 
 from controller.admin import rootcommand
@@ -28,6 +28,7 @@ from controller.admin.bootstrap.command import BUCKET
 from controller.admin.evacuation import evacuate
 from controller.admin.rootcommand import Sockets, say
 from controller.types import BucketAccess
+from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from hostd.types import MIB
 
@@ -83,7 +84,7 @@ class Whereabouts:
                 try:
                     await blobs.bring_back(digest)
                 except Unavailable as error:
-                    hint = "run it again; --lose-what-is-there gives up what cannot be read"
+                    hint = "run the command again, or pass --abandon-bucket to give up the remaining blobs"
                     raise Unavailable(f"{digest} is not back: {error.message}", hint=hint) from error
         await self._set(None)
 
@@ -96,17 +97,17 @@ class Whereabouts:
         await inception.change_environment("blobstore", {"BLOBSTORE_BUCKET": text})
 
 
-def access_of(given: argparse.Namespace) -> BucketAccess:
-    """Return what the command line says; the keys come from the environment or the keyboard. Raises `Invalid`."""
-    url = urlsplit(given.url.rstrip("/"))
+def read_bucket_access(bucket_url: str, region: str, ca_file: Path | None) -> BucketAccess:
+    """Validate the bucket's URL, and read its keys from the environment or the terminal. Raises `Invalid`."""
+    url = urlsplit(bucket_url.rstrip("/"))
     if url.scheme not in ("http", "https") or not url.hostname or "/" in url.path[1:] or url.query or "@" in url.netloc:
-        raise Invalid(f"{given.url[:200]!r} is no bucket", hint="https://HOST/BUCKET or https://BUCKET.HOST")
+        raise Invalid(f"invalid bucket URL {bucket_url[:200]!r}", hint="use https://HOST/BUCKET or https://BUCKET.HOST")
     if url.hostname in ("localhost", "127.0.0.1", "::1"):
-        raise Invalid("every node has another localhost", hint="an address that all nodes reach")
+        raise Invalid("the bucket cannot be on localhost", hint="use an address that all nodes can reach")
     try:
-        authority = given.ca.read_text() if given.ca else ""
+        authority = ca_file.read_text() if ca_file else ""
     except OSError as error:
-        raise Invalid(f"{given.ca}: {error.strerror}") from error
+        raise Invalid(f"cannot read {ca_file}: {error.strerror}") from error
     try:
         key_id = os.environ.get("AWS_ACCESS_KEY_ID") or input("Access key ID: ").strip()
         secret = os.environ.get("AWS_SECRET_ACCESS_KEY") or getpass.getpass("Secret access key: ").strip()
@@ -115,58 +116,91 @@ def access_of(given: argparse.Namespace) -> BucketAccess:
     return BucketAccess(
         url=url.geturl(),
         folder=f"hostd-{secrets.token_hex(8)}",
-        region=given.region,
+        region=region,
         access_key_id=key_id,
         secret_access_key=secret,
         authority=authority,
     )
 
 
-async def carry_out(given: argparse.Namespace) -> None:
-    access = access_of(given) if given.where == "s3" else None
-    async with rootcommand.opened(given.run_dir) as sockets:
-        if given.where == "evacuate":
-            await evacuate(sockets, given.node_id)
-            return
-        whereabouts = Whereabouts(sockets)
-        if access:
-            await whereabouts.use(access)
-        elif given.where == "disks":
-            await whereabouts.leave(may_lose=given.lose_what_is_there)
-        say(await whereabouts.describe())
+async def _report_location(run_dir: Path, change: Callable[[Whereabouts], Awaitable[None]] | None = None) -> None:
+    """Apply `change`, if there is one, and print where the blobs are stored."""
+    async with rootcommand.opened(run_dir) as sockets:
+        location = Whereabouts(sockets)
+        if change:
+            await change(location)
+        say(await location.describe())
 
 
-def parser() -> argparse.ArgumentParser:
-    made = rootcommand.parser(
-        "blobstore",
-        "Say where built apps and pushed code are kept, or move them.",
-        example="s3 https://s3.eu-central-1.amazonaws.com/my-bucket --region eu-central-1",
-        statuses="64 bad input, 69 the S3 store or a node does not answer, 70 a step failed,\n"
-        "75 blobs are in another bucket, or only on an unreachable node",
-    )
-    places = made.add_subparsers(dest="where", metavar="PLACE")
-    s3 = places.add_parser(
-        "s3",
-        help="in a bucket of any S3-compatible store",
-        description="Keep them in a bucket. Its keys are asked for, or taken from AWS_ACCESS_KEY_ID and\n"
-        "AWS_SECRET_ACCESS_KEY. The same command with the same bucket sets other keys.",
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    s3.add_argument("url", metavar="URL", help="https://HOST/BUCKET or https://BUCKET.HOST")
-    s3.add_argument("--region", default="us-east-1", help="default: us-east-1, which most stores but Amazon's take")
-    s3.add_argument("--ca", type=Path, metavar="FILE", help="who signed its certificate, if no public authority did")
-    disks = places.add_parser("disks", help="on the nodes' disks, each blob on two; as it is at first")
-    disks.add_argument("--lose-what-is-there", action="store_true", help="leave a bucket that is gone for good")
-    node = places.add_parser(
-        "evacuate", help="copy the blobs that only NODE has to other nodes; `hostd remove` runs it"
-    )
-    node.add_argument("node_id", metavar="NODE")
-    return made
+@click.group(
+    "hostd blobstore",
+    cls=CliGroup,
+    invoke_without_command=True,
+    example="hostd blobstore",
+    epilog="Exits with 69 if the S3 service or a node is unreachable, and with 75 if the blobs are in another bucket "
+    "or only on an unreachable node.",
+)
+@rootcommand.run_dir_option
+@click.pass_context
+def blobstore_command(ctx: click.Context, run_dir: Path) -> None:
+    """Show or change where slugs and git repositories are stored."""
+    ctx.obj = run_dir
+    if ctx.invoked_subcommand is None:
+        asyncio.run(_report_location(run_dir))
+
+
+@blobstore_command.command(
+    "s3", example="hostd blobstore s3 https://s3.eu-central-1.amazonaws.com/my-bucket --region eu-central-1"
+)
+@click.argument("url", help="https://HOST/BUCKET or https://BUCKET.HOST")
+@click.option(
+    "--region", default="us-east-1", show_default=True, help="Most services other than AWS accept the default."
+)
+@click.option(
+    "--ca",
+    "ca_file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="CA certificate of the service, if its CA is private.",
+)
+@click.pass_obj
+def use_bucket(run_dir: Path, url: str, region: str, ca_file: Path | None) -> None:
+    """Store blobs in an S3-compatible bucket.
+
+    The keys are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or else from a prompt. To replace the keys, run
+    the command again with the same bucket.
+    """
+    access = read_bucket_access(url, region, ca_file)
+    asyncio.run(_report_location(run_dir, lambda location: location.use(access)))
+
+
+@blobstore_command.command("disks", example="hostd blobstore disks")
+@click.option("--abandon-bucket", is_flag=True, help="Copy nothing back. Blobs that are only in the bucket are lost.")
+@click.pass_obj
+def use_disks(run_dir: Path, abandon_bucket: bool) -> None:
+    """Store blobs on the nodes' disks, with two copies of each (the default)."""
+    asyncio.run(_report_location(run_dir, lambda location: location.leave(may_lose=abandon_bucket)))
+
+
+@blobstore_command.command("evacuate", example="hostd blobstore evacuate node3")
+@click.argument("node_id", metavar="NODE")
+@click.pass_obj
+def evacuate_node(run_dir: Path, node_id: str) -> None:
+    """Copy the blobs that only NODE has to other nodes.
+
+    `hostd remove` does this automatically.
+    """
+
+    async def run() -> None:
+        async with rootcommand.opened(run_dir) as sockets:
+            await evacuate(sockets, node_id)
+
+    asyncio.run(run())
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status."""
-    return rootcommand.status_of("blobstore", lambda: asyncio.run(carry_out(parser().parse_args(argv))))
+    return rootcommand.run(blobstore_command, argv)
 
 
 if __name__ == "__main__":

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import argparse
-import os
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+import click
+
 from controller.scheduler.translate import DEFAULT_RUN_DIR
 from discovery.client import Services, Store
-from discovery.wire.errors import ServiceError
+from discovery.wire.cli import EXIT_INTERRUPTED, run_cli
 from discovery.wire.tls.services import CA_FILE, ServicePeer, TlsFiles
 from hostd.client import HostClient
 
@@ -45,31 +45,24 @@ async def opened(run_dir: Path, *, store_timeout_s: float = 10.0) -> AsyncIterat
         yield Sockets(run_dir, host, store, services)
 
 
-def parser(name: str, description: str, *, example: str, statuses: str) -> argparse.ArgumentParser:
-    """Make the parser of `hostd NAME`, with `--run-dir`."""
-    made = argparse.ArgumentParser(
-        prog=f"hostd {name}",
-        description=description,
-        epilog=f"example: hostd {name} {example}\n\nexit status: 0 done, {statuses}",
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    run_dir = os.environ.get("HOSTD_RUN_DIR", DEFAULT_RUN_DIR)
-    where = f"where hostd's sockets are (default: {run_dir})"
-    made.add_argument("--run-dir", default=run_dir, type=Path, metavar="DIR", help=where)
-    return made
+run_dir_option = click.option(
+    "--run-dir",
+    type=click.Path(path_type=Path, readable=False),
+    default=DEFAULT_RUN_DIR,
+    envvar="HOSTD_RUN_DIR",
+    show_default=True,
+    show_envvar=True,
+    metavar="DIR",
+    help="Directory that contains hostd's sockets.",
+)
 
 
-def status_of(name: str, act: Callable[[], object], *, again: str = "run it again") -> int:
-    """Carry a command out, print why if it fails, and return its exit status."""
-    try:
-        act()
-    except ServiceError as error:
-        print(f"hostd {name}: {error.message}" + (f" ({error.hint})" if error.hint else ""), file=sys.stderr)
-        return error.exit_code
-    except KeyboardInterrupt:
-        print(f"hostd {name}: interrupted; {again}", file=sys.stderr)
-        return 130
-    return 0
+def run(command: click.Command, argv: Sequence[str] | None, *, interrupt_hint: str = "run the command again") -> int:
+    """Run an administrative command and return its exit status. After Ctrl-C, print how to resume."""
+    status = run_cli(command, argv)
+    if status == EXIT_INTERRUPTED:
+        print(f"{command.name}: interrupted; {interrupt_hint}", file=sys.stderr)
+    return status
 
 
 def say(text: str) -> None:

@@ -19,6 +19,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from pathlib import Path
 from typing import TypeVar
 
+import click
 import msgspec
 
 from controller.admin import rootcommand
@@ -43,6 +44,7 @@ from discovery.client import Store, compare_value
 from discovery.errors import TransactionFailed
 from discovery.types import Put
 from discovery.wire import clock
+from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Conflict, ServiceError, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.client import HostClient
@@ -314,18 +316,27 @@ async def rotate(run_dir: Path) -> None:
             raise
 
 
+@click.command(
+    "hostd rotate",
+    cls=CliCommand,
+    example="hostd rotate",
+    epilog="Exits with 69 if a node is unreachable, with 70 if a deployment fails, and with 75 if another rotation "
+    "is running or a check fails.",
+)
+@rootcommand.run_dir_option
+def rotate_command(run_dir: Path) -> None:
+    """Replace the cluster's keys and certificates.
+
+    Replaces the cluster key, the platform's internal keys, the SSH host key, the controller's certificate and the
+    certificate authority. Apps keep serving. Every node must be up. After an interruption, run the command again on
+    any node.
+    """
+    asyncio.run(rotate(run_dir))
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status."""
-    parser = rootcommand.parser(
-        "rotate",
-        "Replace the cluster key, the platform's internal keys, the SSH host key, the controller's certificate\n"
-        "and the certificate authority. Apps keep serving. Every node must be up.\n"
-        "After an interruption, run the command again on any node.",
-        example="",
-        statuses="69 a node does not answer, 70 a deployment failed, 75 another rotation runs or a check failed",
-    )
-    given = parser.parse_args(argv)
-    return rootcommand.status_of("rotate", lambda: asyncio.run(rotate(given.run_dir)), again=_AGAIN)
+    return rootcommand.run(rotate_command, argv, interrupt_hint=_AGAIN)
 
 
 if __name__ == "__main__":

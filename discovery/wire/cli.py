@@ -184,7 +184,8 @@ def _invoke(command: click.Command, args: list[str], obj: Any) -> int:
 
 
 def _environment_variable(program: str, suffix: str) -> str:
-    return f"{program}_{suffix}".upper().replace("-", "_")
+    """Name a variable after the program's first word, so that `hostd backup` shares `HOSTD_DEBUG` with `hostd`."""
+    return f"{program.split()[0]}_{suffix}".upper().replace("-", "_")
 
 
 def _completion_variable(program: str) -> str:

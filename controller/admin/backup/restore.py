@@ -15,6 +15,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+import click
 import msgspec
 
 from controller.admin import rootcommand
@@ -39,6 +40,7 @@ from controller.scheduler.volumes import new_volume_id
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
 from controller.state.validation import is_system
+from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Conflict
 from hostd.client import Nodes
 from hostd.types import VolumeRecord
@@ -170,42 +172,52 @@ async def restore(
     say(f"Restored {apps} apps, which start now; see: flynn apps")
 
 
+@click.command(
+    "hostd restore",
+    cls=CliCommand,
+    example="hostd restore /root/cluster.tar.zst",
+    epilog="Exits with 64 if FILE is corrupt, with 66 if it has no such app, with 69 if a node is unreachable or the "
+    "backup lacks part of the app, and with 75 if the cluster has apps or the app's name, domain or port is in use.",
+)
+@rootcommand.run_dir_option
+@click.argument("file", type=click.Path(path_type=Path), help="A file written by `hostd backup`.")
+@click.option("--app", metavar="NAME", help="Restore only this app.")
+@click.option("--overwrite", is_flag=True, help="With --app: replace the app and its data if it exists.")
+@click.option("--remove-apps", is_flag=True, help="First delete the existing apps and their data.")
+@click.option(
+    "--identity",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Private key for a backup that is encrypted with age.",
+)
+@click.option("--new-keys", is_flag=True, help="Generate new platform keys instead of using the backup's.")
+def restore_command(
+    run_dir: Path,
+    file: Path,
+    app: str | None,
+    overwrite: bool,
+    remove_apps: bool,
+    identity: Path | None,
+    new_keys: bool,
+) -> None:
+    """Restore a cluster, or one app, from a backup.
+
+    Restores the apps, volumes, git repositories and keys to a new cluster. With --app, restores only that app, on any
+    cluster, and changes nothing else. After an interruption, run the same command again.
+    """
+    if app is None:
+        if overwrite:
+            raise click.UsageError("--overwrite needs --app")
+        asyncio.run(restore(run_dir, file, may_remove=remove_apps, identity=identity, has_new_keys=new_keys))
+    elif remove_apps or new_keys:
+        raise click.UsageError("--app cannot be combined with --remove-apps or --new-keys")
+    else:
+        asyncio.run(restore_app(run_dir, file, app, may_overwrite=overwrite, identity=identity))
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status."""
-    made = rootcommand.parser(
-        "restore",
-        "Make this fresh cluster what a backup holds: apps, volumes, repositories, keys.\n"
-        "With --app, restore only that app, on any cluster, and leave everything else as it is.\n"
-        "After an interruption the same command begins again.",
-        example="/root/cluster.tar.zst",
-        statuses="64 the file is damaged, 66 it has no such app,\n"
-        "69 a node does not answer or the backup lacks part of the app, 70 a step failed,\n"
-        "75 there are apps, or the app's name, domain or port is taken",
-    )
-    made.add_argument("file", metavar="FILE", type=Path, help="what `hostd backup` wrote")
-    made.add_argument("--app", metavar="NAME", help="restore only this app")
-    made.add_argument("--overwrite", action="store_true", help="with --app: replace the app and its data if it exists")
-    made.add_argument("--remove-apps", action="store_true", help="first remove the apps that are here, with their data")
-    made.add_argument("--identity", type=Path, metavar="FILE", help="the private key for a backup encrypted with age")
-    made.add_argument(
-        "--new-keys", action="store_true", help="generate new platform keys instead of using the backup's"
-    )
-    given = made.parse_args(argv)
-    if given.app is None and given.overwrite:
-        made.error("--overwrite needs --app")
-    if given.app is not None and (given.remove_apps or given.new_keys):
-        made.error("--app changes neither other apps nor keys: leave out --remove-apps and --new-keys")
-    if given.app is not None:
-        work = restore_app(given.run_dir, given.file, given.app, may_overwrite=given.overwrite, identity=given.identity)
-    else:
-        work = restore(
-            given.run_dir,
-            given.file,
-            may_remove=given.remove_apps,
-            identity=given.identity,
-            has_new_keys=given.new_keys,
-        )
-    return rootcommand.status_of("restore", lambda: asyncio.run(work))
+    return rootcommand.run(restore_command, argv)
 
 
 if __name__ == "__main__":

@@ -18,6 +18,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import IO
 
+import click
 import msgspec
 
 from controller.admin import rootcommand
@@ -32,6 +33,7 @@ from controller.scheduler.volumes import problem_of
 from controller.state import keyspace
 from controller.state.missing_blobs import find_missing
 from discovery.types import KeyValue
+from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Conflict, Internal, Invalid, NotFound, Unavailable
 from hostd.client import Nodes
 from hostd.types import MIB, NODES, UPDATES, Strict, VolumeRecord
@@ -161,21 +163,33 @@ def back_up(run_dir: Path, name: str, recipients: Sequence[str] = ()) -> None:
         raise Unavailable("the backup lacks something: " + "; ".join(index.missing))
 
 
+@click.command(
+    "hostd backup",
+    cls=CliCommand,
+    example="hostd backup /root/cluster.tar.zst",
+    epilog="Exits with 69 if volumes or blobs are missing from the backup, with 70 if FILE cannot be written, and "
+    "with 75 if it exists.",
+)
+@rootcommand.run_dir_option
+@click.argument("file", type=click.Path(allow_dash=True), help="A new file, or - for standard output.")
+@click.option(
+    "--encrypt-to",
+    "recipients",
+    multiple=True,
+    metavar="RECIPIENT",
+    help="Encrypt with age to this age or SSH public key. Repeatable.",
+)
+def backup_command(run_dir: Path, file: str, recipients: Sequence[str]) -> None:
+    """Back up the cluster to one file.
+
+    The backup contains the cluster's keys and all apps, with their volumes, slugs and git repositories.
+    """
+    back_up(run_dir, file, recipients)
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status."""
-    made = rootcommand.parser(
-        "backup",
-        "Write all apps with their volumes, slugs and repositories, and the cluster's keys, into one file.",
-        example="/root/cluster.tar.zst",
-        statuses="64 bad input, 69 volumes or blobs are missing,\n70 the disk fails, 75 the file exists",
-    )
-    made.add_argument("file", metavar="FILE", help="a new file, or - for the standard output")
-    made.add_argument(
-        "--encrypt-to", action="append", default=[], metavar="RECIPIENT",
-        help="encrypt with age to this age or SSH public key; may be repeated",
-    )  # fmt: skip
-    given = made.parse_args(argv)
-    return rootcommand.status_of("backup", lambda: back_up(given.run_dir, given.file, given.encrypt_to))
+    return rootcommand.run(backup_command, argv)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,6 @@ Example: hostd bootstrap --domain example.test
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import datetime
 import itertools
@@ -18,6 +17,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+import click
 import msgspec
 
 from controller.admin import rootcommand
@@ -29,6 +29,7 @@ from controller.cli.cluster import CHECK_TIMEOUT_S, GIT_PORT, make_cluster
 from controller.cli.session import ControllerCaller, refresh
 from controller.errors import DomainFixed
 from discovery.wire import clock
+from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Invalid, ServiceError
 
 DEFAULT_DOMAIN = "cluster.test"
@@ -162,59 +163,76 @@ def check_domain(text: str) -> str:
     return ".".join(labels)
 
 
-def parser() -> argparse.ArgumentParser:
-    parser = rootcommand.parser(
-        "bootstrap",
-        "Start the platform on this host: controller, router, git-receive and blob store.\n"
-        "Safe to run again at any time.",
-        example="--domain example.test",
-        statuses="75 a port is taken or the domain is another, 69 hostd does not answer, 70 a step failed",
-    )
-    parser.add_argument(
-        "--domain",
-        default=os.environ.get("CLUSTER_DOMAIN", ""),
-        metavar="DOMAIN",
-        help=f"apps are at APP.DOMAIN (default: what it was the first time, else {DEFAULT_DOMAIN})",
-    )
-    parser.add_argument(
-        "--default-domain",
-        default=DEFAULT_DOMAIN,
-        metavar="DOMAIN",
-        help="for a new cluster without --domain",
-    )
-    parser.add_argument(
-        "--manifest",
-        default=MANIFEST,
-        type=Path,
-        metavar="FILE",
-        help="the steps, as JSON (default: the platform's own)",
-    )
-    parser.add_argument("--check", action="store_true", help="only see whether the ports are free; needs no hostd")
-    parser.add_argument("--configure-cli", action="store_true", help="add the cluster to your flynn command, too")
-    parser.add_argument("--no-steps", action="store_true", help="only that: another node has started the platform")
-    parser.add_argument("--json", action="store_true", dest="is_json", help="print one JSON object a line")
-    return parser
+@click.command(
+    "hostd bootstrap",
+    cls=CliCommand,
+    example="hostd bootstrap --domain example.test",
+    epilog="Exits with 69 if hostd is unreachable, with 70 if a step fails, and with 75 if a port is in use or the "
+    "cluster has a different domain.",
+)
+@rootcommand.run_dir_option
+@click.option(
+    "--domain",
+    default="",
+    envvar="CLUSTER_DOMAIN",
+    show_envvar=True,
+    metavar="DOMAIN",
+    help="Serve apps at APP.DOMAIN. It cannot be changed after the first run.",
+)
+@click.option(
+    "--default-domain",
+    default=DEFAULT_DOMAIN,
+    show_default=True,
+    metavar="DOMAIN",
+    help="Domain of a new cluster if --domain is not given.",
+)
+@click.option(
+    "--manifest",
+    "manifest_file",
+    type=click.Path(path_type=Path),
+    default=MANIFEST,
+    metavar="FILE",
+    help="Read the steps from this JSON file instead of the built-in one.",
+)
+@click.option("--check", is_flag=True, help="Only check that the ports are free. hostd need not be running.")
+@click.option("--configure-cli", "has_cli", is_flag=True, help="Also add the cluster to your flynn configuration.")
+@click.option("--no-steps", is_flag=True, help="Skip the steps, because the platform is already running.")
+@click.option("--json", "is_json", is_flag=True, help="Print one JSON object per line.")
+def bootstrap_command(
+    run_dir: Path,
+    domain: str,
+    default_domain: str,
+    manifest_file: Path,
+    check: bool,
+    has_cli: bool,
+    no_steps: bool,
+    is_json: bool,
+) -> None:
+    """Start the platform: controller, router, git-receive and blob store.
 
-
-def carry_out(given: argparse.Namespace) -> None:
-    manifest = read_file(given.manifest)
-    domain = check_domain(given.domain) if given.domain else ""
+    The command is idempotent, so it is safe to run it again at any time.
+    """
+    logging.basicConfig(level=logging.ERROR)
+    manifest = read_file(manifest_file)
+    domain = check_domain(domain) if domain else ""
     ports.check(router_ports(manifest), os.environ)
-    if not given.check:
-        printer, has_cli, has_steps = Printer(is_json=given.is_json), given.configure_cli, not given.no_steps
+    if not check:
         asyncio.run(
             bootstrap(
-                given.run_dir, domain, printer, manifest=manifest, has_cli=has_cli, has_steps=has_steps,
-                default_domain=check_domain(given.default_domain),
+                run_dir,
+                domain,
+                Printer(is_json=is_json),
+                manifest=manifest,
+                has_cli=has_cli,
+                has_steps=not no_steps,
+                default_domain=check_domain(default_domain),
             )
-        )  # fmt: skip
+        )
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status."""
-    given = parser().parse_args(argv)
-    logging.basicConfig(level=logging.ERROR)
-    return rootcommand.status_of("bootstrap", lambda: carry_out(given), again="run it again to go on")
+    return rootcommand.run(bootstrap_command, argv, interrupt_hint="run the command again to resume")
 
 
 if __name__ == "__main__":
