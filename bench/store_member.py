@@ -23,7 +23,7 @@ async def run(folder: Path, port: int, name: str, members: str) -> None:
         tasks.create_task(daemon.member.run())
         tasks.create_task(daemon.leases.run())
         await daemon.member.wait_ready()
-        async with serve.listen_tcp(daemon.application(), "127.0.0.1", port, daemon.front):
+        async with serve.listen_tcp(daemon.application(), "127.0.0.1", port):
             gc.freeze()
             await asyncio.Event().wait()
 

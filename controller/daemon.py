@@ -123,7 +123,7 @@ class Controller:
         async with asyncio.TaskGroup() as group:
             group.create_task(self.hosts.run(), name="hosts")
             context = self._settings.tls.server_context if self._settings.tls else None
-            async with listen_tcp(application, self._settings.bind_address, self._settings.port, None, context) as port:
+            async with listen_tcp(application, self._settings.bind_address, self._settings.port, context) as port:
                 log.info("controller answers on port %d", port)
                 self.port = port
                 gc.collect()

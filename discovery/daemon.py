@@ -24,7 +24,6 @@ from typing import Any
 
 from discovery.etcd import api, tls_listener
 from discovery.etcd.gateway import Gateway
-from discovery.etcd.lane import fast_lane
 from discovery.etcd.maintenance import MaintenanceApi, Sample
 from discovery.proxy.agent import Agent
 from discovery.raft import offline
@@ -102,10 +101,6 @@ class Daemon:
         etcd = api.EtcdApi(self.gateway, self.member, self.watches)
         operating = MaintenanceApi(self.status, self._image, self._samples, self._times(), self._change)
         return api.make_application(etcd, api.ServicesApi(self.services, self.directory), operating)
-
-    def front(self, behind: Any, limit: Any) -> Any:
-        """Return what answers the most frequent requests before they come to the application."""
-        return fast_lane(self.gateway, behind, limit)
 
     def status(self) -> StoreStatus:
         """Say how it is."""
@@ -232,9 +227,9 @@ async def run(settings: dict[str, Any]) -> None:
             if settings["dns_address"]:
                 running.append(tasks.create_task(_serve_dns(daemon.directory, settings, daemon.is_ready)))
             async with AsyncExitStack() as listening:
-                await listening.enter_async_context(serve.listen_unix(daemon.application(), socket, front=daemon.front))
+                await listening.enter_async_context(serve.listen_unix(daemon.application(), socket))
                 if where := _listening(settings):
-                    keeping = tls_listener.serve_forever(where, daemon.application, daemon.front, daemon.member)
+                    keeping = tls_listener.serve_forever(where, daemon.application, daemon.member)
                     running.append(tasks.create_task(keeping))
                 gc.freeze()
                 log.info("ready on %s", socket)
@@ -262,9 +257,9 @@ async def _run_agent(settings: dict[str, Any], stop: asyncio.Event) -> None:
             running.append(tasks.create_task(_keep_certificate(tls, settings)))
         if settings["dns_address"]:
             running.append(tasks.create_task(_serve_dns(agent.directory, settings, agent.mirror.is_ready)))
-        async with serve.listen_unix(agent.application(), socket, front=agent.front):
+        async with serve.listen_unix(agent.application(), socket):
             if where := _listening(settings):
-                keeping = tls_listener.serve_forever(where, agent.application, agent.front, agent.mirror)
+                keeping = tls_listener.serve_forever(where, agent.application, agent.mirror)
                 running.append(tasks.create_task(keeping))
             log.info("an agent of %s on %s", ", ".join(addresses), socket)
             await stop.wait()

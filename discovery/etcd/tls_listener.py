@@ -17,7 +17,6 @@ from pathlib import Path
 from discovery.raft.replica import Replica
 from discovery.store.operations import PutRequest, Refused
 from discovery.wire.errors import ServiceError, Unavailable
-from discovery.wire.http.protocol import Front
 from discovery.wire.http.server import Application, listen_tcp
 from discovery.wire.tls.contexts import reloading_server_context
 
@@ -40,7 +39,7 @@ class TlsListenerConfig:
 
 
 @asynccontextmanager
-async def listen(where: TlsListenerConfig, make_app: Callable[[], Application], front: Front) -> AsyncIterator[int]:
+async def listen(where: TlsListenerConfig, make_app: Callable[[], Application]) -> AsyncIterator[int]:
     """Serve and yield the port.
 
     Raises:
@@ -48,16 +47,14 @@ async def listen(where: TlsListenerConfig, make_app: Callable[[], Application], 
     """
     try:
         context = reloading_server_context(where.ca, where.certificate)
-        async with listen_tcp(make_app(), where.host, where.port, front, context) as port:
+        async with listen_tcp(make_app(), where.host, where.port, context) as port:
             log.info("ready on %s:%d for holders of a certificate", where.host, port)
             yield port
     except OSError as error:
         raise Unavailable(f"the API cannot listen on {where.host}:{where.port}: {error}") from error
 
 
-async def serve_forever(
-    where: TlsListenerConfig, make_app: Callable[[], Application], front: Front, member: Replica
-) -> None:
+async def serve_forever(where: TlsListenerConfig, make_app: Callable[[], Application], member: Replica) -> None:
     """Serve, and say in the store where, for ever; try again as long as something is in the way.
 
     Who makes the certificates may come later than we, and a taken address is no reason for the store to be away.
@@ -65,7 +62,7 @@ async def serve_forever(
     has_complained = False
     while True:
         try:
-            async with listen(where, make_app, front):
+            async with listen(where, make_app):
                 await publish_client_url(member, where.url)
                 await asyncio.Event().wait()
         except Unavailable as error:

@@ -15,7 +15,6 @@ from discovery.etcd import api, replies
 from discovery.etcd import requests as shapes
 from discovery.etcd.access import Role, permission_denied
 from discovery.etcd.gateway import Gateway
-from discovery.etcd.lane import fast_lane
 from discovery.etcd.maintenance import MaintenanceApi, Sample
 from discovery.proxy.mirror import OWN_WRITES_S, Mirror
 from discovery.proxy.upstream import Upstream
@@ -96,10 +95,6 @@ class Agent:
         etcd = api.EtcdApi(self.gateway, self.mirror, self.watches)
         operating = MaintenanceApi(self.status, self._image, self._samples)
         return api.make_application(etcd, api.ServicesApi(self.services, self.directory), operating)
-
-    def front(self, behind: Any, limit: Any) -> Any:
-        """Return what answers the most frequent requests before they come to the application."""
-        return fast_lane(self.gateway, behind, limit)
 
     def status(self) -> StoreStatus:
         """Return the agent's status."""

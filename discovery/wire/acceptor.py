@@ -1,10 +1,8 @@
-"""The door of every TCP port: accepts, sees each through its TLS handshake, and strangers cannot block it.
+"""Accept TCP connections and limit concurrent TLS handshakes.
 
-A client costs one socket for `HANDSHAKE_TIMEOUT_S` at most; when as many as may stand at the door do, the one
-that has stood there longest goes, so that somebody with a certificate, who needs milliseconds, always gets through.
-Whether there are files and memory for one more is the kernel's word: until then the others go on, and some end.
-
-Called by `wire.serve` (APIs) and `discovery.raft.transport.connections` (members).
+An unauthenticated client holds one socket and one TLS state for at most `HANDSHAKE_TIMEOUT_S`. At the limit of
+concurrent handshakes, the oldest one is aborted. A legitimate client needs only milliseconds, so stalled handshakes
+cannot lock it out. If accept(2) runs out of descriptors or memory, it is retried while existing connections continue.
 """
 
 from __future__ import annotations
@@ -15,7 +13,6 @@ import logging
 import signal
 import socket
 import ssl
-from asyncio.sslproto import SSLProtocol
 from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from typing import cast
@@ -23,18 +20,21 @@ from typing import cast
 log = logging.getLogger(__name__)
 
 HANDSHAKE_TIMEOUT_S = 5.0
-_RETRY_S = 0.1
-SSLProtocol.max_size = 32 * 1024
-"""asyncio's read buffer of a TLS connection, which it zeroes before the handshake: with its own 256 KiB, 2,000 idle
-strangers took 170 MiB."""
-_FULL = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+_RETRY_DELAY_S = 0.1
+_RESOURCE_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 class Acceptor:
-    """Those who are on their way in to one listening socket; `make` makes the protocol of who gets through.
+    """The accept loop of one non-blocking listening socket.
 
-    `context` is asked for each, so that it may change; None is no TLS. `tune` sets what a connection needs before its
-    handshake, `entered` takes note of who got through.
+    Args:
+        listener: The listening socket.
+        context: Returns the TLS context. It is called for each connection, so the context may change. `None` means
+            plain TCP.
+        protocol_factory: Creates the asyncio protocol of a connection.
+        handshakes_max: The limit of concurrent handshakes.
+        configure_socket: Sets socket options before the handshake.
+        on_connected: Called with the transport after a successful handshake.
     """
 
     def __init__(
@@ -47,74 +47,78 @@ class Acceptor:
         configure_socket: Callable[[socket.socket], None] = lambda _: None,
         on_connected: Callable[[asyncio.Transport], None] = lambda _: None,
     ) -> None:
-        self._listening = listener
+        self._listener = listener
         self._context = context
-        self._make = cast(Callable[[], asyncio.Protocol], protocol_factory)
+        self._protocol_factory = cast(Callable[[], asyncio.Protocol], protocol_factory)
         self._handshakes_max = handshakes_max
-        self._tune = configure_socket
-        self._entered = on_connected
-        self._waiting: dict[asyncio.Task[None], None] = {}
+        self._configure_socket = configure_socket
+        self._on_connected = on_connected
+        self._handshakes: dict[asyncio.Task[None], None] = {}  # Used as an ordered set, oldest first.
 
     @property
     def has_pending_handshakes(self) -> bool:
-        """Whether somebody is on the way in."""
-        return bool(self._waiting)
+        """Whether a handshake is in progress."""
+        return bool(self._handshakes)
 
     def stop_accepting(self) -> None:
-        """Leave whoever comes from now on in the socket's backlog; cancelling `serve` alone may drop one."""
-        asyncio.get_running_loop().remove_reader(self._listening)
+        """Leave new connections in the socket's backlog. Cancelling `serve` without this call may drop one."""
+        asyncio.get_running_loop().remove_reader(self._listener)
 
     async def serve(self, accepted: Iterable[socket.socket] = ()) -> None:
-        """Let in those that are `accepted`, and accept until cancelled, which sends away who stands at the door."""
+        """Serve the already `accepted` sockets and accept more until cancelled, which aborts pending handshakes."""
         loop = asyncio.get_running_loop()
-        has_complained = False
+        has_warned = False
         async with asyncio.TaskGroup() as group:
             for connection in accepted:
                 group.create_task(self._handshake(connection))
             while True:
                 try:
-                    connection, _ = await loop.sock_accept(self._listening)
+                    connection, _ = await loop.sock_accept(self._listener)
                 except OSError as error:
-                    if error.errno in _FULL:
-                        if not has_complained:
-                            log.warning("no connection can be accepted: %s", error)
-                        has_complained = True
-                        await asyncio.sleep(_RETRY_S)
+                    if error.errno in _RESOURCE_ERRNOS:
+                        if not has_warned:
+                            log.warning("cannot accept connections: %s", error)
+                        has_warned = True
+                        await asyncio.sleep(_RETRY_DELAY_S)
                     continue
-                has_complained = False
-                if len(self._waiting) >= self._handshakes_max:
-                    oldest = next(iter(self._waiting))
-                    del self._waiting[oldest]  # it ends a turn later; the next of a crowd takes the next oldest
+                has_warned = False
+                if len(self._handshakes) >= self._handshakes_max:
+                    oldest = next(iter(self._handshakes))
+                    # The task ends in a later loop iteration. Remove it now so that it is not picked twice.
+                    del self._handshakes[oldest]
                     oldest.cancel()
                 task = group.create_task(self._handshake(connection))
-                self._waiting[task] = None
-                task.add_done_callback(lambda task: self._waiting.pop(task, None))
-                await asyncio.sleep(0)  # with many in the queue `sock_accept` would never let the others run
+                self._handshakes[task] = None
+                task.add_done_callback(lambda task: self._handshakes.pop(task, None))
+                await asyncio.sleep(0)  # `sock_accept` does not yield to other tasks while the backlog is non-empty.
 
     async def _handshake(self, connection: socket.socket) -> None:
         try:
             connection.setblocking(False)
-            self._tune(connection)
+            self._configure_socket(connection)
             context = self._context() if self._context else None
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
-                    self._make, connection, ssl=context, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S if context else None
+                    self._protocol_factory,
+                    connection,
+                    ssl=context,
+                    ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S if context else None,
                 )
-        except (OSError, TimeoutError) as error:  # an SSLError is an OSError
-            log.debug("nobody was let in: %s", error)
+        except (OSError, TimeoutError) as error:  # SSLError is a subclass of OSError.
+            log.debug("handshake failed: %s", error)
             connection.close()
         except asyncio.CancelledError:
             connection.close()
             raise
         else:
-            if not transport.is_closing():  # a request that came with the TLS handshake may have been refused already
-                self._entered(transport)
+            if not transport.is_closing():  # A request that arrived with the handshake may already have been rejected.
+                self._on_connected(transport)
 
 
-async def run_until_signal(running: AbstractAsyncContextManager[object]) -> None:
+async def run_until_signal(server: AbstractAsyncContextManager[object]) -> None:
     """Keep a server running until SIGTERM or SIGINT."""
     stopped = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stopped.set)
-    async with running:
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(signum, stopped.set)
+    async with server:
         await stopped.wait()

@@ -1,52 +1,48 @@
-"""uvicorn's HTTP protocol as our listeners use it: they accept, and know who may stay (`wire.door`, `wire.limit`).
+"""Adapt uvicorn's HTTP/1.1 protocol to listeners that accept and limit their own connections.
 
-What uvicorn leaves out is here: handlers reach the transport, and with it the client's certificate; a handler ends when
-its client leaves; the head of a request has a bound. Called by `wire.serve`.
+`uvicorn.Server` is not used, because it cannot limit concurrent TLS handshakes, choose a TLS context for each
+connection, or evict idle connections. `_HttpProtocol` subclasses uvicorn's protocol, because neither ASGI nor uvicorn's
+settings offer any of the following:
+
+- Access to the transport, which handlers need for the client certificate and for `sendfile`.
+- Cancellation of a handler when its client disconnects, even if the handler never calls `receive`.
+- A limit on the size of the request head and on the number of pipelined requests.
+
+The subclass uses no underscore-prefixed name, but uvicorn does not document its protocol classes as a stable API.
+The version is therefore pinned, and `tests/discovery/wire` covers each override.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import sys
-from collections.abc import AsyncIterator, Callable, Sized
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
-from types import SimpleNamespace
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Any, Protocol
 
 from starlette.types import Receive, Scope, Send
+from uvicorn.config import Config
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+from uvicorn.server import ServerState
 
-from discovery.wire.attach import frames as attach
+from discovery.wire.attach.frames import FRAME_BYTES_MAX
 from discovery.wire.connlimit import ConnectionLimit
-
-# uvicorn imports what no daemon uses: its command line (1.5 MiB, a fifth of the time of our imports), and what reads
-# configurations of logging (0.6 MiB). The stand-ins are there only while uvicorn is imported.
-_UNUSED = {"uvicorn.main": SimpleNamespace(Server=None, main=None, run=None), "logging.config": SimpleNamespace()}
-_stand_ins = {name: module for name, module in _UNUSED.items() if name not in sys.modules}
-sys.modules.update(_stand_ins)  # type: ignore[arg-type]
-
-from uvicorn.config import Config  # noqa: E402
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol  # noqa: E402
-from uvicorn.server import ServerState  # noqa: E402
-
-for _name in _stand_ins:
-    del sys.modules[_name]
 
 KEEP_ALIVE_S = 75
 HEAD_BYTES_MAX = 16 * 1024
 PIPELINE_MAX = 64
-"""How many requests may wait behind the one being answered. One read can hold thousands, each costing kilobytes."""
+"""The most requests that may queue on a connection. One read can hold thousands, each costing kilobytes."""
 WRITE_BUFFER_BYTES = 64 * 1024
 """asyncio's limit for plain TCP. With TLS it would buffer 512 KiB for each client that does not read."""
 PING_INTERVAL_S = 30.0
 SHUTDOWN_TIMEOUT_S = 2.0
-"""How long requests may take to end when we stop."""
+"""How long requests in flight may take to finish at shutdown."""
 
-logging.getLogger("uvicorn").setLevel(logging.ERROR)  # anybody may send what it warns of
+logging.getLogger("uvicorn").setLevel(logging.ERROR)  # Any client can trigger its warnings and flood the log.
 
 
 class AsgiApp(Protocol):
-    """An ASGI application: its headers are in every answer, `on_stop` is called before the connections are closed."""
+    """An ASGI application with default response headers and callbacks that run before connections are closed."""
 
     headers: list[tuple[str, str]]
     on_stop: list[Callable[[], None]]
@@ -54,53 +50,43 @@ class AsgiApp(Protocol):
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None: ...
 
 
-class Handlers(Protocol):
-    """What makes the protocol of each new connection: uvicorn's, or what stands before it."""
-
-    def __call__(self) -> asyncio.Protocol: ...
-
-    @property
-    def connections(self) -> Sized: ...
-
-
-Front = Callable[[Handlers, ConnectionLimit], AbstractAsyncContextManager[Handlers]]
-"""Puts something before uvicorn; it tells the limit of the requests that it answers itself."""
-
-
-class _Connection(HttpToolsProtocol):
-    """One connection, until it closes or becomes a WebSocket's."""
+class _HttpProtocol(HttpToolsProtocol):
+    """Serves one connection until it closes or is upgraded to a WebSocket."""
 
     def __init__(self, config: Config, state: ServerState, limit: ConnectionLimit) -> None:
         super().__init__(config, state, {})
-        self.app = self._answer
+        self.app = self._run_app
         self._limit = limit
-        self._answering: asyncio.Task[Any] | None = None
-        self._unread_bytes = 0
+        self._request_task: asyncio.Task[Any] | None = None
+        self._head_bytes = 0
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)
-        self.app_state = {"transport": transport}  # it comes to handlers as `scope["state"]`
+        self.app_state = {"transport": transport}  # Handlers receive this as `scope["state"]`.
 
     def data_received(self, data: bytes) -> None:
-        self._unread_bytes += len(data)
+        # The parser callbacks reset the count at body data and at the end of a request. What remains is an
+        # incomplete head, which httptools would buffer without limit.
+        self._head_bytes += len(data)
         super().data_received(data)
-        if self._unread_bytes > HEAD_BYTES_MAX and not self.transport.is_closing():
-            self.send_400_response("The head of the request is too large.")  # as far as it has come
+        if self._head_bytes > HEAD_BYTES_MAX and not self.transport.is_closing():
+            self.send_400_response("The request head is too large.")
 
     def on_headers_complete(self) -> None:
+        # uvicorn turns an exception in a parser callback into a 400 response.
         if len(self.url) + sum(len(name) + len(value) for name, value in self.headers) > HEAD_BYTES_MAX:
-            raise ValueError("the head is too large")  # the parser makes a refusal of it
+            raise ValueError("the request head is too large")
         if len(self.pipeline) >= PIPELINE_MAX:
             raise ValueError("too many pipelined requests")
         super().on_headers_complete()
 
     def on_body(self, body: bytes) -> None:
-        self._unread_bytes = 0
+        self._head_bytes = 0
         super().on_body(body)
 
     def on_message_complete(self) -> None:
-        self._unread_bytes = 0
+        self._head_bytes = 0
         super().on_message_complete()
 
     def handle_websocket_upgrade(self) -> None:
@@ -109,12 +95,13 @@ class _Connection(HttpToolsProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        if self._answering is not None and not self.cycle.response_complete:  # else it only tidies up
-            self._answering.cancel()
+        # A handler that has sent its whole response is only cleaning up, and must be allowed to finish.
+        if self._request_task is not None and not self.cycle.response_complete:
+            self._request_task.cancel()
 
-    async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Run the application; the connection is busy until the last byte of the answer is on its way."""
-        task = self._answering = asyncio.current_task()
+    async def _run_app(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Run the application, and count the connection as busy until the write buffer has drained."""
+        task = self._request_task = asyncio.current_task()
         self._limit.set_busy(self.transport)
         try:
             await self.config.loaded_app(scope, receive, send)
@@ -123,14 +110,14 @@ class _Connection(HttpToolsProtocol):
             if not self.transport.is_closing():
                 raise
         finally:
-            if self._answering is task:  # else the next request has begun
-                self._answering = None
-                if not self.transport.is_closing():  # it may have a client that does not take the last bytes
+            if self._request_task is task:  # Otherwise the next request has already started.
+                self._request_task = None
+                if not self.transport.is_closing():  # A closing connection may still be flushing to a slow client.
                     self._limit.set_idle(self.transport)
 
 
-class _Connections:
-    """Makes connections, and knows those that are open."""
+class ProtocolFactory:
+    """Creates the asyncio protocol for each new connection and tracks the open connections."""
 
     def __init__(self, app: AsgiApp, limit: ConnectionLimit) -> None:
         self._limit = limit
@@ -139,8 +126,8 @@ class _Connections:
             app,
             interface="asgi3",
             lifespan="off",
-            ws=_websocket,  # type: ignore[arg-type]
-            ws_max_size=attach.FRAME_BYTES_MAX,
+            ws="wsproto",
+            ws_max_size=FRAME_BYTES_MAX,
             ws_ping_interval=PING_INTERVAL_S,
             ws_per_message_deflate=False,
             timeout_keep_alive=KEEP_ALIVE_S,
@@ -154,14 +141,15 @@ class _Connections:
         self._state.default_headers = self._config.encoded_headers
 
     def __call__(self) -> asyncio.Protocol:
-        return _Connection(self._config, self._state, self._limit)
+        return _HttpProtocol(self._config, self._state, self._limit)
 
     @property
     def connections(self) -> set[Any]:
+        """The protocols of the open HTTP and WebSocket connections."""
         return self._state.connections
 
     async def close(self) -> None:
-        """Close what is idle, give the rest a moment, then end it."""
+        """Close idle connections, wait up to `SHUTDOWN_TIMEOUT_S` for the busy ones, then abort them."""
         for connection in list(self.connections):
             connection.shutdown()
         if self._state.tasks:
@@ -173,20 +161,13 @@ class _Connections:
             await asyncio.wait(self._state.tasks, timeout=SHUTDOWN_TIMEOUT_S)
 
 
-def _websocket(**options: Any) -> asyncio.Protocol:
-    from uvicorn.protocols.websockets.wsproto_impl import WSProtocol  # only where somebody attaches
-
-    return WSProtocol(**options)
-
-
 @asynccontextmanager
-async def running(app: AsgiApp, limit: ConnectionLimit, front: Front | None = None) -> AsyncIterator[Handlers]:
-    """Run an application, without listening anywhere."""
-    connections = _Connections(app, limit)
+async def protocol_factory(app: AsgiApp, limit: ConnectionLimit) -> AsyncIterator[ProtocolFactory]:
+    """Yield a protocol factory for `app`. On exit, run its `on_stop` callbacks and close all connections."""
+    factory = ProtocolFactory(app, limit)
     try:
-        async with front(connections, limit) if front else nullcontext(connections) as found:
-            yield found
+        yield factory
     finally:
-        for stop in app.on_stop:
-            stop()
-        await connections.close()
+        for callback in app.on_stop:
+            callback()
+        await factory.close()

@@ -36,7 +36,7 @@ from discovery.wire.attach import frames as attach
 from discovery.wire.connlimit import ConnectionLimit
 from discovery.wire.errors import DeadlineExceeded, ErrorBody, Internal, Invalid, NotFound, ServiceError
 from discovery.wire.http.filepart import FilePart
-from discovery.wire.http.protocol import Front, running
+from discovery.wire.http.protocol import protocol_factory
 from discovery.wire.keepalive import enable_keepalive
 from discovery.wire.tls.contexts import TRUST_CHECK_INTERVAL_S, ReloadingContext
 
@@ -501,14 +501,12 @@ async def frames(websocket: MessageSocket) -> AsyncIterator[attach.Frame]:
 
 
 @asynccontextmanager
-async def listen_unix(
-    app: Application, path: Path, mode: int = 0o600, front: Front | None = None
-) -> AsyncIterator[None]:
+async def listen_unix(app: Application, path: Path, mode: int = 0o600) -> AsyncIterator[None]:
     """Serve on a unix socket; a stale file is replaced, the file is removed at the end."""
     loop = asyncio.get_running_loop()
-    async with running(app, ConnectionLimit(CONNECTIONS_MAX, FIRST_REQUEST_TIMEOUT_S), front) as made:
+    async with protocol_factory(app, ConnectionLimit(CONNECTIONS_MAX, FIRST_REQUEST_TIMEOUT_S)) as factory:
         path.unlink(missing_ok=True)
-        server = await loop.create_unix_server(made, path, backlog=_BACKLOG)
+        server = await loop.create_unix_server(factory, path, backlog=_BACKLOG)
         try:
             path.chmod(mode)
             yield
@@ -522,7 +520,6 @@ async def listen_tcp(
     app: Application,
     host: str,
     port: int,
-    front: Front | None = None,
     context: Callable[[], ssl.SSLContext] | None = None,
 ) -> AsyncIterator[int]:
     """Serve on TCP and yield the port (useful with port 0), with TLS if there is a `context`.
@@ -541,8 +538,8 @@ async def listen_tcp(
         enable_keepalive(listening)
         files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         limit = ConnectionLimit(min(CONNECTIONS_MAX, files_max // 2), FIRST_REQUEST_TIMEOUT_S)
-        async with asyncio.TaskGroup() as group, running(app, limit, front) as made:
-            limit.count = lambda: len(made.connections)
+        async with asyncio.TaskGroup() as group, protocol_factory(app, limit) as factory:
+            limit.count = lambda: len(factory.connections)
 
             def entered(transport: asyncio.Transport) -> None:
                 limit.opened(transport)
@@ -550,7 +547,7 @@ async def listen_tcp(
                     context.track(transport)
 
             tasks = [
-                group.create_task(Acceptor(listening, context, made, HANDSHAKES_MAX, on_connected=entered).serve())
+                group.create_task(Acceptor(listening, context, factory, HANDSHAKES_MAX, on_connected=entered).serve())
             ]
             if isinstance(context, ReloadingContext):
                 tasks.append(group.create_task(keep_closing_distrusted(context)))

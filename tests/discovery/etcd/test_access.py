@@ -54,16 +54,12 @@ class Client:
     def __init__(self, session: Session) -> None:
         self.session = session
 
-    async def __call__(self, path: str, body: object, *, is_slow: bool = False) -> tuple[int, Any]:
-        """Ask; `is_slow`: in a way that the fast lane leaves to uvicorn."""
-        headers = {"Expect": "100-continue"} if is_slow else {}
-        async with self.session.post(path, data=json.dumps(body).encode(), headers=headers) as response:
+    async def __call__(self, path: str, body: object) -> tuple[int, Any]:
+        async with self.session.post(path, data=json.dumps(body).encode()) as response:
             return response.status, await response.json()
 
     async def status(self, path: str, body: object) -> int:
-        found = [(await self(path, body, is_slow=is_slow))[0] for is_slow in (False, True)]
-        assert found[0] == found[1], "there are two ways in, and they disagree"
-        return found[0]
+        return (await self(path, body))[0]
 
 
 @pytest.fixture
@@ -72,7 +68,7 @@ async def api(tmp_path: Path) -> AsyncIterator[Remote]:
     (tmp_path / "server.pem").write_bytes(authority.server(["127.0.0.1"]))
     where = tls_listener.TlsListenerConfig("127.0.0.1", 0, tmp_path / "ca.pem", tmp_path / "server.pem")
     async with running(tmp_path / "state") as daemon:
-        async with tls_listener.listen(where, daemon.application, daemon.front) as port:
+        async with tls_listener.listen(where, daemon.application) as port:
             yield Remote(tmp_path, authority, port, daemon)
 
 
@@ -180,14 +176,14 @@ async def test_a_port_that_is_taken_does_not_keep_the_store_away(api: Remote) ->
         tls_listener.TlsListenerConfig("127.0.0.1", api.port, api.folder / "no", api.folder / "no"),
     )
     async with asyncio.TaskGroup() as tasks:
-        keeping = tasks.create_task(tls_listener.serve_forever(where, api.daemon.application, api.daemon.front, member))
+        keeping = tasks.create_task(tls_listener.serve_forever(where, api.daemon.application, member))
         assert await api.client(role="controller").status(PUT, {"key": b64("a")}) == 200
         with pytest.raises(Unavailable):
-            async with tls_listener.listen(replace(where, port=0), api.daemon.application, api.daemon.front):
+            async with tls_listener.listen(replace(where, port=0), api.daemon.application):
                 pass
         taken = tls_listener.TlsListenerConfig("127.0.0.1", api.port, api.folder / "ca.pem", api.folder / "server.pem")
         with pytest.raises(Unavailable, match="cannot listen"):
-            async with tls_listener.listen(taken, api.daemon.application, api.daemon.front):
+            async with tls_listener.listen(taken, api.daemon.application):
                 pass
         assert not keeping.done()
         keeping.cancel()
@@ -195,7 +191,7 @@ async def test_a_port_that_is_taken_does_not_keep_the_store_away(api: Remote) ->
 
 async def test_another_authority_counts_once_its_file_is_there(api: Remote) -> None:
     where = tls_listener.TlsListenerConfig("127.0.0.1", 0, api.folder / "ca.pem", api.folder / "server.pem")
-    async with tls_listener.listen(where, api.daemon.application, api.daemon.front) as api.port:
+    async with tls_listener.listen(where, api.daemon.application) as api.port:
         old = api.context(role="host")
         api.authority = Authority.ensure(api.folder, is_fresh=True)
         (api.folder / "server.pem").write_bytes(api.authority.server(["127.0.0.1"]))
@@ -214,7 +210,7 @@ async def test_dropping_a_ca_closes_only_its_connections(api: Remote) -> None:
     ca.write_bytes(old.trusted + new.trusted)
     where = tls_listener.TlsListenerConfig("127.0.0.1", 0, ca, api.folder / "server.pem")
     async with (
-        tls_listener.listen(where, api.daemon.application, api.daemon.front) as port,
+        tls_listener.listen(where, api.daemon.application) as port,
         asyncio.timeout(DEADLINE_S),
     ):
         links = []
@@ -246,7 +242,7 @@ async def test_a_stranger_is_not_let_in(api: Remote) -> None:
 
 async def test_a_renewed_certificate_counts_from_the_next_handshake_on(api: Remote) -> None:
     where = tls_listener.TlsListenerConfig("127.0.0.1", 0, api.folder / "ca.pem", api.folder / "server.pem")
-    async with tls_listener.listen(where, api.daemon.application, api.daemon.front) as port:
+    async with tls_listener.listen(where, api.daemon.application) as port:
         first = await _serial(port, api.context(role="host"))
         (api.folder / "server.pem").write_bytes(api.authority.server(["127.0.0.1"]))
         async with asyncio.timeout(DEADLINE_S):

@@ -50,7 +50,7 @@ class Asked:
 @asynccontextmanager
 async def answering(daemon: Daemon, session: Session, tasks: asyncio.TaskGroup) -> AsyncIterator[Asked]:
     member, leases = tasks.create_task(daemon.member.run()), tasks.create_task(daemon.leases.run())
-    async with serve.listen_tcp(daemon.application(), "127.0.0.1", 0, daemon.front) as port:
+    async with serve.listen_tcp(daemon.application(), "127.0.0.1", 0) as port:
         yield Asked(daemon, session, f"http://127.0.0.1:{port}", member)
     for task in (member, leases):
         task.cancel()

@@ -408,7 +408,7 @@ async def test_over_tls_it_shows_its_certificate_and_may_what_a_host_may(tmp_pat
     where = tls_listener.TlsListenerConfig("127.0.0.1", 0, ca, server)
     async with (
         running(tmp_path / "state") as daemon,
-        tls_listener.listen(where, daemon.application, daemon.front) as port,
+        tls_listener.listen(where, daemon.application) as port,
     ):
         tls = client_context(str(host), str(host), ca.read_text())
         agent = Agent.make([f"https://127.0.0.1:{port}"], "host-9", tls)
