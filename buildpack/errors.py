@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from discovery.wire.errors import Conflict, Invalid, Unauthorized, Unavailable
+from discovery.wire.errors import Conflict, Forbidden, Invalid, Unauthorized, Unavailable
 
 
 class PushRefused(Invalid):
@@ -35,7 +35,7 @@ class DeploymentFailed(Conflict):
     code = "deployment_failed"
 
 
-class KeyNotAllowed(Unauthorized):
+class KeyNotAllowed(Forbidden):
     """An SSH key is limited to other apps."""
 
     code = "key_not_allowed"

@@ -17,11 +17,12 @@ import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from controller.api.app import Api
+from controller.api.app import create_application
+from controller.api.routing import ApiBackend
 from controller.apps.cron import Cron
 from controller.apps.jobs import Jobs
 from controller.apps.rollout import Deployer
-from controller.auth.authenticator import Doorkeeper, parse_keys
+from controller.auth.authenticator import Authenticator, parse_keys
 from controller.scheduler.desired import Wanted
 from controller.scheduler.hosts import Hosts
 from controller.scheduler.loop import Scheduler
@@ -93,7 +94,7 @@ class Controller:
         self.hosts = Hosts(services, Nodes(store), folder=settings.hosts_dir)
         self.wanted = Wanted(store)
         self.jobs = Jobs(self.store, self.hosts)
-        self.api = Api(
+        self.backend = ApiBackend(
             self.store,
             self.hosts,
             self.jobs,
@@ -101,6 +102,7 @@ class Controller:
             domain=settings.domain,
             git_address=settings.git_address,
         )
+        self.application = create_application(self.backend, Authenticator(settings.keys, settings.push_keys))
         self.leadership = Leadership(
             store, settings.holder, has_ended=self._has_ended, reason_to_defer=self._reason_to_defer
         )
@@ -119,11 +121,10 @@ class Controller:
 
     async def run(self, *, started: asyncio.Event | None = None) -> None:
         """Serve and, when elected, act; until cancelled."""
-        application = self.api.application(Doorkeeper(self._settings.keys, self._settings.push_keys))
         async with asyncio.TaskGroup() as group:
             group.create_task(self.hosts.run(), name="hosts")
             context = self._settings.tls.server_context if self._settings.tls else None
-            async with listen_tcp(application, self._settings.bind_address, self._settings.port, context) as port:
+            async with listen_tcp(self.application, self._settings.bind_address, self._settings.port, context) as port:
                 log.info("controller answers on port %d", port)
                 self.port = port
                 gc.collect()

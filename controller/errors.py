@@ -2,7 +2,16 @@
 
 from __future__ import annotations
 
-from discovery.wire.errors import AlreadyExists, Conflict, Internal, Invalid, NotFound, Unauthorized, Unavailable
+from discovery.wire.errors import (
+    AlreadyExists,
+    Conflict,
+    Forbidden,
+    Internal,
+    Invalid,
+    NotFound,
+    Unauthorized,
+    Unavailable,
+)
 
 
 class AppNotFound(NotFound):
@@ -67,14 +76,7 @@ class NoRelease(Conflict):
     code = "no_release"
 
 
-class Forbidden(Unauthorized):
-    """The key is valid but may not make this request."""
-
-    code = "forbidden"
-    http_status = 403
-
-
-class AppProtected(Conflict):
+class AppProtected(Forbidden):
     """A system app cannot be deleted or scaled to nothing."""
 
     code = "app_protected"

@@ -1,67 +1,66 @@
-"""Authenticates callers of the controller's API: HTTP Basic, with one of the cluster's keys as password.
+"""Authenticate callers of the controller's API with HTTP Basic authentication. The password is the key.
 
-Several keys may be valid, so that one can be replaced without a gap. A key that reached the router without TLS is
-refused. Jobs of the platform reach the controller without the router, over TLS (`discovery.wire.tls.services`).
+Several keys can be valid at once, so that a key can be rotated without downtime. A key that reached the router over
+plain HTTP is rejected. System jobs bypass the router and connect over TLS (`discovery.wire.tls.services`).
 """
 
 from __future__ import annotations
 
 import hashlib
 import hmac
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
-from starlette.requests import HTTPConnection
-
+from controller.auth.permissions import Principal, PrincipalKind
 from controller.errors import NeedsTls
 from discovery.wire.errors import Invalid, Unauthorized
 from discovery.wire.http.server import password_of
 
 KEY_LENGTH_MIN = 16
-_PUSH_PREFIX = "push-"
 
 
-def parse_keys(text: str, name: str = "CONTROLLER_KEY") -> tuple[str, ...]:
-    """Read the keys, separated by commas. Raises `Invalid` if there is none, or one is too short."""
-    found = tuple(key for key in (part.strip() for part in text.split(",")) if key)
-    if not found or any(len(key) < KEY_LENGTH_MIN for key in found):
-        raise Invalid(f"{name} is missing or too short", hint=f"one or more keys of {KEY_LENGTH_MIN}+ letters")
-    return found
+def parse_keys(text: str, variable: str = "CONTROLLER_KEY") -> tuple[str, ...]:
+    """Parse a comma-separated list of keys. Raises `Invalid` if the list is empty or a key is too short."""
+    keys = tuple(key for key in (part.strip() for part in text.split(",")) if key)
+    if not keys or any(len(key) < KEY_LENGTH_MIN for key in keys):
+        raise Invalid(
+            f"{variable} is missing or too short",
+            hint=f"set it to one or more comma-separated keys of at least {KEY_LENGTH_MIN} characters",
+        )
+    return keys
 
 
-def identity(key: str) -> str:
-    """Name a key for the log without telling it."""
-    return "key-" + hashlib.sha256(key.encode()).hexdigest()[:8]
+def _key_principal(kind: PrincipalKind, key: str) -> Principal:
+    """Return a principal that is named after a hash of the key, so that the name does not reveal the key."""
+    return Principal(kind, f"{kind}:{hashlib.sha256(key.encode()).hexdigest()[:8]}")
 
 
-def is_push_identity(identity: str) -> bool:
-    """Return whether the caller used git-receive's key, which `controller.api.push_access` restricts."""
-    return identity.startswith(_PUSH_PREFIX)
+class Authenticator:
+    """Maps the credentials of a request to a principal."""
 
+    def __init__(self, cluster_keys: Sequence[str], push_keys: Sequence[str] = ()) -> None:
+        # A key that is in both lists gets the lesser privilege.
+        kinds = dict.fromkeys(cluster_keys, PrincipalKind.CLUSTER_KEY)
+        kinds |= dict.fromkeys(push_keys, PrincipalKind.PUSH_KEY)
+        self._principals = {key.encode(): _key_principal(kind, key) for key, kind in kinds.items()}
 
-class Doorkeeper:
-    """Lets holders of a key in; given to `wire.serve.application`."""
+    def authenticate(self, headers: Mapping[str, str]) -> Principal:
+        """Return the principal that sent these request headers.
 
-    def __init__(self, keys: Sequence[str], push_keys: Sequence[str] = ()) -> None:
-        self._keys = tuple(key.encode() for key in (*keys, *push_keys))
-        self._push_identities = frozenset(identity(key) for key in push_keys)
-
-    def identify(self, header: str) -> str:
-        """Return who sends this `Authorization` header. Raises `Unauthorized`."""
-        given = (password_of(header) or "").encode()
-        # every key is compared, so that timing does not tell which one came close
-        matches = [hmac.compare_digest(given, key) for key in self._keys]
-        if not given or not any(matches):
-            raise Unauthorized(
-                "the controller does not know this key",
-                hint="send the key as the password of HTTP Basic auth; flynn cluster add … takes it from bootstrap",
-            )
-        name = identity(given.decode())
-        return _PUSH_PREFIX + name if name in self._push_identities else name
-
-    async def __call__(self, request: HTTPConnection) -> str:
-        if request.headers.get("X-Forwarded-Proto") == "http":  # from the router, which removes the client's
+        Raises:
+            NeedsTls: The request reached the router over plain HTTP.
+            Unauthorized: The key is missing or unknown.
+        """
+        if headers.get("X-Forwarded-Proto") == "http":  # The router sets this header and discards the client's.
             raise NeedsTls(
-                "the controller takes no key over plain HTTP",
-                hint="use https://, and replace a key that was sent in clear",
+                "the controller does not accept keys over plain HTTP",
+                hint="use https://, and rotate any key that was sent unencrypted",
             )
-        return self.identify(request.headers.get("Authorization", ""))
+        password = (password_of(headers.get("Authorization", "")) or "").encode()
+        # Compare with every key, so that the response time does not reveal which one matched.
+        matches = [principal for key, principal in self._principals.items() if hmac.compare_digest(password, key)]
+        if not password or not matches:
+            raise Unauthorized(
+                "the controller key is missing or invalid",
+                hint="send the key as the HTTP Basic password; hostd bootstrap prints a flynn cluster add command",
+            )
+        return matches[0]

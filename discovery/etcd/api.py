@@ -24,7 +24,7 @@ from discovery.registry.services import Services, check_label
 from discovery.store.operations import INVALID_ARGUMENT, Refused
 from discovery.store.watches import Watches
 from discovery.types import Instance, LeaderChoice, Service, ServiceMeta
-from discovery.wire.errors import DeadlineExceeded, Invalid, NotFound, ServiceError, Unauthorized
+from discovery.wire.errors import DeadlineExceeded, Forbidden, Invalid, NotFound, ServiceError
 from discovery.wire.http.server import (
     BODY_TIMEOUT_S,
     Application,
@@ -215,12 +215,12 @@ async def authorize(request: HTTPConnection) -> str:
     """Return the role of who asks for services.
 
     Raises:
-        Unauthorized: it does not allow that.
+        Forbidden: it does not allow that.
     """
     role = request_role(request)
     is_looking = request.scope.get("method") in ("GET", "HEAD")
     if not (role.may_read_services if is_looking else role.may_write_services):
-        raise Unauthorized(f"a certificate of role {role.name!r} may not do this", hint="hostd tls client --role")
+        raise Forbidden(f"a certificate of role {role.name!r} may not do this", hint="hostd tls client --role")
     return role.name
 
 

@@ -23,7 +23,7 @@ from discovery.raft.storage import snapshot
 from discovery.store import codec
 from discovery.store.operations import Image
 from discovery.types import StoreStatus
-from discovery.wire.errors import Invalid, Unauthorized
+from discovery.wire.errors import Forbidden, Invalid
 from discovery.wire.http.server import Endpoint, RequestContext, send_stream
 from discovery.wire.tls import identity as roles
 
@@ -102,7 +102,7 @@ def _check(call: RequestContext, *, is_whole: bool) -> None:
     """Hold a request to its certificate: the whole store is for those who may operate it."""
     role = role_of(roles.peer_certificate(call.transport))
     if not (role.may_operate if is_whole else role.may_read_services):
-        raise Unauthorized("this certificate does not allow that", hint="one with the unit controller does")
+        raise Forbidden("this certificate does not allow that", hint="one with the unit controller does")
 
 
 async def _parts(parts: Iterator[bytes]) -> AsyncIterator[bytes]:

@@ -78,8 +78,18 @@ class Invalid(ServiceError):
 
 
 class Unauthorized(ServiceError):
+    """The caller could not be authenticated."""
+
     code = family = "unauthorized"
     http_status = 401
+    exit_code = 77
+
+
+class Forbidden(ServiceError):
+    """The caller is authenticated, but lacks the permission for this request."""
+
+    code = family = "forbidden"
+    http_status = 403
     exit_code = 77
 
 

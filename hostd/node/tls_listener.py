@@ -17,7 +17,7 @@ from pathlib import Path
 
 from starlette.requests import HTTPConnection
 
-from discovery.wire.errors import Conflict, ServiceError, Unauthorized, Unavailable
+from discovery.wire.errors import Conflict, Forbidden, ServiceError, Unavailable
 from discovery.wire.http.server import Application, Authorize, listen_tcp, transport_of
 from discovery.wire.tls import identity as roles
 from discovery.wire.tls.contexts import ReloadingContext, reloading_server_context
@@ -54,21 +54,21 @@ def authorize_with(is_node: Callable[[asyncio.Transport], bool]) -> Authorize:
         """Return the name in the caller's certificate.
 
         Raises:
-            Unauthorized: it is a read-only one, and this is more than looking; one for discovery only; or that of a
+            Forbidden: it is a read-only one, and this is more than looking; one for discovery only; or that of a
                 node that was removed.
         """
         certificate = roles.peer_certificate(transport_of(request)) or {}
         name, units = roles.common_name(certificate), roles.units_of(certificate)
         is_looking = request.scope.get("method") in ("GET", "HEAD")  # a WebSocket has none
         if units == (roles.MEMBER,) and not is_node(transport_of(request)):
-            raise Unauthorized(f"{name or '?'} is no node of this cluster", hint="hostd nodes lists them")
+            raise Forbidden(f"{name or '?'} is no node of this cluster", hint="hostd nodes lists them")
         if units not in ((), (roles.CONTROLLER,), (roles.READ_ONLY,), (roles.MEMBER,)):
-            raise Unauthorized(
+            raise Forbidden(
                 f"the certificate of {name or '?'} is for discovery only (role {', '.join(units)[:40]!r})",
                 hint="`hostd tls client NAME` on the host makes one for hostd",
             )
         if units == (roles.READ_ONLY,) and not is_looking:
-            raise Unauthorized(
+            raise Forbidden(
                 f"the certificate of {name or '?'} is read-only",
                 hint="`hostd tls client NAME` on the host makes one that may do everything",
             )

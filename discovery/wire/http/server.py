@@ -20,7 +20,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cache
 from pathlib import Path
-from typing import Any, Protocol, cast
+from typing import Any, Protocol, TypeVar, cast
 from urllib.parse import unquote
 
 import msgspec
@@ -41,6 +41,7 @@ from discovery.wire.keepalive import enable_keepalive
 from discovery.wire.tls.contexts import TRUST_CHECK_INTERVAL_S, ReloadingContext
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 
 BODY_BYTES_MAX = 4 * 1024 * 1024
 BODY_TIMEOUT_S = 60.0
@@ -62,7 +63,6 @@ class RequestContext:
     body: Any
     raw: Request | WebSocket
     send: Send
-    identity: str = ""
 
     @property
     def method(self) -> str:
@@ -117,8 +117,8 @@ class RequestContext:
 
 
 Handler = Callable[[RequestContext], Awaitable[Any]]
-Authorize = Callable[[HTTPConnection], Awaitable[str]]
-"""Returns who is calling, or raises `Unauthorized`."""
+Authorize = Callable[[HTTPConnection], Awaitable[object]]
+"""Rejects a request by raising `Unauthorized` or `Forbidden`. The return value is ignored."""
 
 
 @dataclass(frozen=True)
@@ -203,6 +203,19 @@ async def read_body(request: HTTPConnection) -> bytes:
     return bytes(raw)
 
 
+async def decode_body(request: HTTPConnection, body_type: type[T]) -> T:
+    """Read a JSON request body and decode it. An empty body counts as `{}`.
+
+    Raises:
+        Invalid: The body is too large, malformed or does not match `body_type`.
+        DeadlineExceeded: The body did not arrive in time.
+    """
+    try:
+        return msgspec.json.decode(await read_body(request) or b"{}", type=body_type)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise Invalid(f"request body: {error}", hint="see /openapi.json for the fields") from error
+
+
 class _Sent(Response):
     """Stands for an answer that has been sent."""
 
@@ -236,15 +249,12 @@ class _Answering:
         await response(scope, receive, send)
 
     async def _respond(self, raw: Request | WebSocket, send: Send) -> Response:
-        identity = "" if self._authorize is None else await self._authorize(raw)
-        body, wanted = None, self._endpoint.request
-        if wanted not in (None, bytes):
-            try:
-                body = msgspec.json.decode(await read_body(raw) or b"{}", type=wanted)
-            except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-                raise Invalid(f"request body: {error}", hint="see /openapi.json for the fields") from error
+        if self._authorize is not None:
+            await self._authorize(raw)
+        body_type = self._endpoint.request
+        body = None if body_type in (None, bytes) else await decode_body(raw, body_type)
         path = {name: unquote(value) for name, value in raw.path_params.items()}
-        result = await self._endpoint.handler(RequestContext(path, dict(raw.query_params), body, raw, send, identity))
+        result = await self._endpoint.handler(RequestContext(path, dict(raw.query_params), body, raw, send))
         if isinstance(result, Response):
             return result
         return Response(status_code=204) if result is None else json_response(result)

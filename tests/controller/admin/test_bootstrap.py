@@ -17,9 +17,9 @@ from controller.admin.bootstrap import actions, ports, secrets
 from controller.admin.bootstrap import command as bootstrap
 from controller.admin.bootstrap.command import MANIFEST, Printer, check_domain, router_ports
 from controller.admin.bootstrap.steps import DeployApp, Manifest, RunApp, Wait, filled, read_manifest
-from controller.errors import DomainFixed, Forbidden, HostPortTaken, StepFailed
+from controller.errors import DomainFixed, HostPortTaken, StepFailed
 from discovery.client import Services, Store
-from discovery.wire.errors import Invalid
+from discovery.wire.errors import Forbidden, Invalid
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 from router.client import Routes
 from tests.controller.client import ControllerClient

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import AsyncIterator
 from typing import Any
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -14,8 +12,6 @@ from buildpack.receive import build
 from buildpack.types import BuildResult
 from controller.blobstore.client import Shelf
 from controller.daemon import Controller
-from controller.errors import Forbidden
-from controller.state import validation
 from controller.types import (
     BUILD_COMMAND,
     RELEASE_COMMAND,
@@ -27,52 +23,19 @@ from controller.types import (
     NewRelease,
     ProcessType,
 )
-from discovery.wire.http.client import HttpClient
+from discovery.wire.errors import Forbidden
 from hostd.types import Layer, Port, VolumeMount
 from tests.controller.client import ControllerClient
-from tests.controller.conftest import PUSH_KEY, new_release, running_app
+from tests.controller.conftest import PUSH_KEY, new_release
 from tests.controller.fake_host import DIGEST, FakeHost
 
 LAYERS = (Layer(digest=DIGEST, size_bytes=1),)
-BODIES = {
-    "NewArtifact": {"kind": "image", "layers": []},
-    "NewRelease": {"artifact_ids": [], "env": {"A": "b"}},
-    "ReleaseRef": {"release_id": "v1"},
-    "NewDeployment": {"release_id": "v1"},
-    "Scale": {"processes": {}},
-    "NewJob": {"args": ["sh"]},
-    "NewSchedule": {"name": "a", "times": "* * * * *", "args": ["sh"]},
-    "NewKey": {"public_key": ""},
-    "NewReview": {"branch": "fix"},
-}
 
 
 @pytest.fixture
 async def pusher(controller: Controller) -> AsyncIterator[ControllerClient]:
     async with ControllerClient(f"http://127.0.0.1:{controller.port}", PUSH_KEY) as client:
         yield client
-
-
-async def test_key_is_forbidden_on_every_endpoint_outside_the_allow_list(
-    controller: Controller, client: ControllerClient, host: FakeHost
-) -> None:
-    app = await running_app(client, host, 1)
-    system = await controller.store.create_app(validation.app(NewApp(name="platform"), 1, is_system=True))
-    (job,), (deployment,) = await client.jobs(app.id), await controller.api.deployments.of_app(app.id)
-    anywhere = {"GET /cluster", "GET /apps/{app}", "GET /artifacts", "GET /keys/{fingerprint}"}
-    anywhere |= {"GET /deployments/{deployment}/events"}
-    ordinary = {"GET /apps/{app}/release", "GET /apps/{app}/jobs", "GET /apps/{app}/reviews", "PUT /apps/{app}/reviews"}
-    async with HttpClient(f"http://127.0.0.1:{controller.port}", key=PUSH_KEY) as caller:
-        for target, expected in ((app, anywhere | ordinary), (system, anywhere)):
-            allowed = set()
-            for endpoint in controller.api.endpoints():
-                path = endpoint.path.replace("{app}", target.id).replace("{job}", job.id)
-                path = re.sub(r"\{.*?\}", "x", path.replace("{deployment}", deployment.id))
-                body = msgspec.json.encode(BODIES.get(getattr(endpoint.request, "__name__", ""), {}))
-                status, answer = await caller.exchange(endpoint.method, path, data=body, timeout_s=20)
-                if status != Forbidden.http_status and b"request body: " not in answer:
-                    allowed.add(f"{endpoint.method} {endpoint.path}")
-            assert allowed == expected
 
 
 async def test_key_deploys_code_and_keeps_the_settings(

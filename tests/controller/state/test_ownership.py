@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from controller.api.app import ENDPOINTS
 from controller.daemon import Controller
 from controller.errors import AppProtected, NeedsTls
 from controller.state import validation
@@ -101,7 +102,7 @@ async def test_the_cluster_key_changes_nothing_of_the_platforms_own(
         ("POST", "/apps/{app}/routes/{route}"): RouteChange(is_sticky=True),
         ("DELETE", "/apps/{app}/routes/{route}"): None,
     }
-    table = [endpoint for endpoint in controller.api.endpoints() if "{app}" in endpoint.path]
+    table = [endpoint for endpoint in ENDPOINTS if "{app}" in endpoint.path]
     assert {(e.method, e.path) for e in table if e.method != "GET" or e.kind == "websocket"} == bodies.keys()
     async with HttpClient(client.address, key=KEY) as caller:
         for (method, path), body in bodies.items():

@@ -11,10 +11,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.auth.authenticator import Doorkeeper, parse_keys
 from controller.state import validation
 from controller.types import NewArtifact, parse_app_name
-from discovery.wire.errors import Invalid, Unauthorized
+from discovery.wire.errors import Invalid
 from discovery.wire.http.server import password_of
 from hostd.types import Layer
 
@@ -57,25 +56,6 @@ def test_any_blob_under_a_known_type_is_refused_or_read(blob: bytes) -> None:
 def test_made_up_names_are_names() -> None:
     for _ in range(50):
         assert parse_app_name(validation.made_up_name())
-
-
-def test_the_door_opens_to_each_key_and_to_nothing_else() -> None:
-    door = Doorkeeper(parse_keys(f"{KEY},{'l' * 32}"))
-
-    def header(password: str, user: str = "") -> str:
-        return "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()
-
-    assert door.identify(header(KEY)) != door.identify(header("l" * 32, user="any"))
-    for wrong in ("", "Basic", "Basic !!!", "Bearer " + KEY, header(""), header(KEY[:-1]), header(KEY + "x")):
-        with pytest.raises(Unauthorized):
-            door.identify(wrong)
-    assert KEY not in door.identify(header(KEY))
-
-
-@pytest.mark.parametrize("text", ["", ",", "short"])
-def test_a_controller_without_a_good_key_does_not_start(text: str) -> None:
-    with pytest.raises(Invalid):
-        parse_keys(text)
 
 
 @given(st.text())

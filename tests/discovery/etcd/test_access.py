@@ -110,8 +110,8 @@ async def test_each_role_may_do_what_it_may_and_nothing_else(
 
 async def test_services_go_by_the_same_roles(api: Remote) -> None:
     for what, get, put in (
-        ({"role": "controller"}, 200, 200), ({"role": "host"}, 200, 200), ({"role": "read-only"}, 200, 401),
-        ({}, 401, 401), ({"role": "job", "prefixes": ["/"]}, 401, 401),
+        ({"role": "controller"}, 200, 200), ({"role": "host"}, 200, 200), ({"role": "read-only"}, 200, 403),
+        ({}, 403, 403), ({"role": "job", "prefixes": ["/"]}, 403, 403),
     ):  # fmt: skip
         session = api.client(**what).session
         async with session.get("/services") as response:

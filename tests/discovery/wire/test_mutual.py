@@ -19,7 +19,7 @@ import pytest
 
 from discovery.wire import acceptor
 from discovery.wire.acceptor import Acceptor
-from discovery.wire.errors import ServiceError, Unauthorized, Unavailable
+from discovery.wire.errors import Forbidden, ServiceError, Unauthorized, Unavailable
 from discovery.wire.http import server as serve
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls import identity as roles
@@ -110,7 +110,7 @@ def test_a_certificate_of_the_authority_gets_in_and_its_name_is_known(server: Se
 def test_a_read_only_one_may_look_and_nothing_else(server: Server) -> None:
     caller = server.caller(server.bundle("bob", is_read_only=True))
     caller.request("GET", "/thing")
-    with pytest.raises(Unauthorized, match="read-only"):
+    with pytest.raises(Forbidden, match="read-only"):
         caller.request("PUT", "/thing")
     assert len(server.names) == 1
 
@@ -122,7 +122,7 @@ def test_a_read_only_one_cannot_open_a_websocket(server: Server) -> None:
             b"GET /shell HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nupgrade: websocket\r\n"
             b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
         )
-        assert b"401" in connection.recv(4096).splitlines()[0]
+        assert b"403" in connection.recv(4096).splitlines()[0]
     assert server.names == []
 
 

@@ -1,0 +1,85 @@
+"""Endpoints for apps."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from controller.api.routing import ApiRequest, EndpointGroup
+from controller.auth.permissions import Permission
+from controller.errors import AppHasVolumes
+from controller.state import validation
+from controller.types import (
+    DEPLOY_TIMEOUT_MAX_S,
+    App,
+    AppChange,
+    AppDeleted,
+    NewApp,
+)
+from discovery.wire.errors import Invalid
+
+_DELETE_QUERY = {"volumes": "also delete the app's volumes; required if any of them holds data"}
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("GET", "/apps", Permission.APP_LIST)
+async def list_apps(request: ApiRequest[None]) -> list[App]:
+    """List apps, sorted by name."""
+    return await request.backend.store.apps()
+
+
+@endpoints.add("POST", "/apps", Permission.APP_CREATE)
+async def create_app(request: ApiRequest[NewApp]) -> App:
+    """Create an app."""
+    return await request.backend.provisioner.create_app(request.body)
+
+
+@endpoints.add("GET", "/apps/{app}", Permission.APP_READ)
+async def get_app(request: ApiRequest[None]) -> App:
+    """Get an app by name or ID."""
+    return request.app
+
+
+@endpoints.add("POST", "/apps/{app}", Permission.APP_UPDATE)
+async def update_app(request: ApiRequest[AppChange]) -> App:
+    """Update an app's metadata or deploy timeout."""
+    change = request.body
+    if change.meta is not None:
+        validation.check_app_meta(change.meta)
+    if change.deploy_timeout_s is not None and not 1 <= change.deploy_timeout_s <= DEPLOY_TIMEOUT_MAX_S:
+        raise Invalid(
+            f"deploy_timeout_s={change.deploy_timeout_s:g} is out of range",
+            hint=f"use 1 to {DEPLOY_TIMEOUT_MAX_S:g} seconds",
+        )
+
+    def apply_change(app: App) -> App:
+        meta = app.meta if change.meta is None else change.meta
+        timeout_s = app.deploy_timeout_s if change.deploy_timeout_s is None else change.deploy_timeout_s
+        return replace(app, meta=meta, deploy_timeout_s=timeout_s)
+
+    return await request.backend.store.change_app(request.app.id, apply_change)
+
+
+@endpoints.add("DELETE", "/apps/{app}", Permission.APP_DELETE, query=_DELETE_QUERY)
+async def delete_app(request: ApiRequest[None]) -> AppDeleted:
+    """Delete an app and everything that belongs to it."""
+    backend, app = request.backend, request.app
+    volumes = [volume for volume in (await backend.store.volumes(app.id)).values() if volume.has_data]
+    if volumes and not request.http.query_flag("volumes"):
+        raise AppHasVolumes(
+            f"{app.name} has volumes with data: {', '.join(volume.name for volume in volumes)}",
+            hint="run flynn delete --with-volumes to delete the app and its data",
+        )
+    # Delete the review apps first, so that an interruption does not orphan them.
+    for review in await backend.reviews.of_app(app):
+        await backend.store.delete_app(review)
+        await backend.routes.remove_owned(review.id)
+    releases = await backend.store.delete_app(app)
+    routes = await backend.routes.remove_owned(app.id)
+    return AppDeleted(app_id=app.id, routes=routes, releases=releases, volumes=len(volumes))
+
+
+@endpoints.add("DELETE", "/apps/{app}/repository", Permission.REPOSITORY_RESET)
+async def reset_repository(request: ApiRequest[None]) -> None:
+    """Empty an app's git repository."""
+    await request.backend.store.reset_repository(request.app)

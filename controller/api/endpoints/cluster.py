@@ -1,0 +1,33 @@
+"""Endpoint that describes the cluster."""
+
+from __future__ import annotations
+
+from controller.api.routing import ApiRequest, EndpointGroup
+from controller.auth.permissions import Permission
+from controller.types import (
+    ClusterInfo,
+)
+from discovery.wire.version import VERSION
+from hostd.client import Nodes
+
+_GIT_HOST_KEY = "/bootstrap/gitreceive-key"
+"""The store key under which the bootstrap step `gitreceive-key` saves git-receive's SSH host key."""
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("GET", "/cluster", Permission.CLUSTER_READ)
+async def get_cluster(request: ApiRequest[None]) -> ClusterInfo:
+    """Get the version, domain and addresses of the cluster."""
+    backend = request.backend
+    nodes = await Nodes(backend.store.raw).list()
+    host_key = await backend.store.get(_GIT_HOST_KEY, dict[str, str])
+    return ClusterInfo(
+        version=VERSION,
+        domain=backend.domain,
+        git_address=backend.git_address,
+        host_count=len(backend.hosts.all) + len(backend.hosts.down_nodes()),
+        member_count=len(nodes),
+        addresses=tuple(node.endpoint.rpartition(":")[0] or node.address for node in nodes),
+        git_host_keys=tuple(host_key[0]["public_key"].splitlines()) if host_key else (),
+    )

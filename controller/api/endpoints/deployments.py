@@ -1,0 +1,61 @@
+"""Endpoints for deployments."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+from starlette.responses import Response
+
+from controller.api.endpoints.releases import prepare_release
+from controller.api.routing import ApiRequest, EndpointGroup
+from controller.apps import rollout
+from controller.auth.permissions import Permission
+from controller.state import validation
+from controller.types import (
+    DEPLOY_TIMEOUT_MAX_S,
+    Deployment,
+    DeploymentEvent,
+    NewDeployment,
+    Scale,
+)
+from discovery.wire.errors import Invalid
+from discovery.wire.http.server import send_events
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("GET", "/apps/{app}/deployments", Permission.DEPLOYMENT_READ)
+async def list_deployments(request: ApiRequest[None]) -> list[Deployment]:
+    """List an app's deployments, newest first."""
+    return await request.backend.deployments.of_app(request.app.id)
+
+
+@endpoints.add("POST", "/apps/{app}/deployments", Permission.DEPLOYMENT_CREATE)
+async def create_deployment(request: ApiRequest[NewDeployment]) -> Deployment:
+    """Deploy a release."""
+    backend, app, new = request.backend, request.app, request.body
+    if not 0 <= new.timeout_s <= DEPLOY_TIMEOUT_MAX_S:
+        raise Invalid(
+            f"timeout_s={new.timeout_s:g} is out of range",
+            hint=f"use up to {DEPLOY_TIMEOUT_MAX_S:g} seconds, or 0 for the app's deploy timeout",
+        )
+    release = await prepare_release(backend, app, new)
+    if release.id != new.release_id:
+        # A rollback copies settings from the current release, so it is valid only while that release is current.
+        new = replace(new, release_id=release.id, base_id=app.release_id)
+    if not release.artifact_ids:
+        raise Invalid(f"release v{release.number} has nothing to run", hint="run git push flynn main to deploy code")
+    validation.counts(Scale(processes=new.processes), release, app, {})
+    await backend.volumes.check_deployable(app, release, new.processes)
+    return await rollout.begin(backend.store, app, release, new)
+
+
+@endpoints.add("GET", "/deployments/{deployment}", Permission.DEPLOYMENT_READ)
+async def get_deployment(request: ApiRequest[None]) -> Deployment:
+    """Get a deployment."""
+    return await request.backend.deployments.get(request.http.path["deployment"])
+
+
+@endpoints.add("GET", "/deployments/{deployment}/events", Permission.DEPLOYMENT_WATCH, event_type=DeploymentEvent)
+async def watch_deployment(request: ApiRequest[None]) -> Response:
+    """Stream the events of a deployment until it finishes."""
+    return await send_events(request.http, request.backend.deployments.steps(request.http.path["deployment"]))

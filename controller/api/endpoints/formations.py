@@ -1,0 +1,34 @@
+"""Endpoints for formations: the desired number of jobs of each process type."""
+
+from __future__ import annotations
+
+from controller.api.endpoints.releases import current_release
+from controller.api.routing import ApiRequest, EndpointGroup
+from controller.auth.permissions import Permission
+from controller.state import validation
+from controller.types import (
+    Formation,
+    Scale,
+)
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("GET", "/apps/{app}/formations", Permission.FORMATION_READ)
+async def list_formations(request: ApiRequest[None]) -> list[Formation]:
+    """List an app's formations."""
+    return await request.backend.store.formations(request.app.id)
+
+
+@endpoints.add("PUT", "/apps/{app}/scale", Permission.FORMATION_SCALE)
+async def scale_app(request: ApiRequest[Scale]) -> Formation:
+    """Set the number of jobs of each process type."""
+    store, app, scale = request.backend.store, request.app, request.body
+    release = await store.release(app.id, scale.release_id) if scale.release_id else await current_release(store, app)
+    return await store.set_formation(app.id, release.id, lambda counts: validation.counts(scale, release, app, counts))
+
+
+@endpoints.add("GET", "/apps/{app}/waiting", Permission.FORMATION_READ)
+async def get_waiting_reasons(request: ApiRequest[None]) -> dict[str, str]:
+    """Get the reasons why jobs cannot be placed on a node, by process type."""
+    return await request.backend.store.waiting(request.app.id)

@@ -1,0 +1,59 @@
+"""Endpoints for the jobs of an app."""
+
+from __future__ import annotations
+
+from starlette.responses import Response
+
+from controller.api.routing import ApiRequest, EndpointGroup
+from controller.auth.permissions import Permission
+from controller.scheduler.translate import actual_job
+from controller.types import (
+    ActualJob,
+    NewJob,
+)
+from discovery.wire.http.server import SENT, open_websocket, send_events
+
+_ATTACH_QUERY = {"logs": "first replay the output that the job has written so far"}
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("GET", "/apps/{app}/jobs", Permission.JOB_LIST, query={"all": "include jobs that have ended"})
+async def list_jobs(request: ApiRequest[None]) -> list[ActualJob]:
+    """List an app's jobs, oldest first."""
+    return await request.backend.jobs.of_app(request.app, is_all=request.http.query_flag("all"))
+
+
+@endpoints.add("POST", "/apps/{app}/jobs", Permission.JOB_RUN)
+async def run_job(request: ApiRequest[NewJob]) -> ActualJob:
+    """Start a one-off job."""
+    return await request.backend.jobs.run(request.app, request.body)
+
+
+@endpoints.add("GET", "/apps/{app}/jobs/{job}", Permission.JOB_READ)
+async def get_job(request: ApiRequest[None]) -> ActualJob:
+    """Get a job."""
+    return actual_job(await request.backend.jobs.find(request.app, request.http.path["job"]))
+
+
+@endpoints.add("DELETE", "/apps/{app}/jobs/{job}", Permission.JOB_STOP)
+async def stop_job(request: ApiRequest[None]) -> None:
+    """Stop a job."""
+    await request.backend.jobs.stop(request.app, request.http.path["job"])
+
+
+@endpoints.add("GET", "/apps/{app}/jobs/{job}/attach", Permission.JOB_ATTACH, query=_ATTACH_QUERY, is_websocket=True)
+async def attach_job(request: ApiRequest[None]) -> Response:
+    """Attach to a job. `discovery.wire.attach.frames` defines the protocol."""
+    job = await request.backend.jobs.find(request.app, request.http.path["job"])
+    async with open_websocket(request.http) as websocket:
+        await request.backend.jobs.attach(request.app, job, websocket, has_logs=request.http.query_flag("logs"))
+    return SENT
+
+
+@endpoints.add("GET", "/apps/{app}/jobs/{job}/wait", Permission.JOB_WATCH, event_type=ActualJob)
+async def watch_job(request: ApiRequest[None]) -> Response:
+    """Stream the state of a job until it ends."""
+    jobs, job_id = request.backend.jobs, request.http.path["job"]
+    await jobs.find(request.app, job_id)  # Report an unknown job with status 404, before the stream starts.
+    return await send_events(request.http, jobs.wait(request.app, job_id))

@@ -1,0 +1,113 @@
+"""Endpoints for the releases of an app."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from controller.api.routing import ApiBackend, ApiRequest, EndpointGroup
+from controller.auth.permissions import Permission
+from controller.errors import NoRelease
+from controller.state import ownership, release_history, validation
+from controller.state.store import ControllerStore, new_id
+from controller.types import (
+    App,
+    NewRelease,
+    Release,
+    ReleaseRef,
+)
+from discovery.wire import clock
+from discovery.wire.errors import Conflict
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("GET", "/apps/{app}/releases", Permission.RELEASE_READ)
+async def list_releases(request: ApiRequest[None]) -> list[Release]:
+    """List an app's releases, newest first."""
+    releases = await request.backend.store.history(request.app.id)
+    return [validation.public_release(release, request.app) for release in releases]
+
+
+@endpoints.add("POST", "/apps/{app}/releases", Permission.RELEASE_CREATE)
+async def create_release(request: ApiRequest[NewRelease]) -> Release:
+    """Create a release without deploying it."""
+    store, app = request.backend.store, request.app
+    release = validation.release(request.body, app, clock.now_s())
+    await store.artifacts(release.artifact_ids)  # Raises ArtifactNotFound.
+    await store.check_services(app, ownership.services_of([release]))
+    processes = {
+        type: replace(process, volumes=store.own_volumes(app.id, process.volumes))
+        for type, process in release.processes.items()
+    }
+    release = replace(release, processes=processes)
+    await request.backend.volumes.check_release(app, release)
+    reason = release_history.reason(release, await current_release(store, app) if app.release_id else None)
+    return await store.create_release(replace(release, reason=reason))
+
+
+@endpoints.add("GET", "/apps/{app}/releases/{release}", Permission.RELEASE_READ)
+async def get_release(request: ApiRequest[None]) -> Release:
+    """Get a release by ID or by number (`vN`)."""
+    release = await request.backend.store.release(request.app.id, request.http.path["release"])
+    return validation.public_release(release, request.app)
+
+
+@endpoints.add("GET", "/apps/{app}/release", Permission.RELEASE_READ_CURRENT)
+async def get_current_release(request: ApiRequest[None]) -> Release:
+    """Get an app's current release."""
+    return validation.public_release(await current_release(request.backend.store, request.app), request.app)
+
+
+@endpoints.add("PUT", "/apps/{app}/release", Permission.RELEASE_SET_CURRENT)
+async def set_current_release(request: ApiRequest[ReleaseRef]) -> Release:
+    """Set an app's current release without deploying it."""
+    release = await prepare_release(request.backend, request.app, request.body)
+
+    def set_release_id(app: App) -> App:
+        validation.check_base(request.body, app)
+        return replace(app, release_id=release.id)
+
+    await request.backend.store.change_app(request.app.id, set_release_id, is_between_deployments=True)
+    return release
+
+
+async def current_release(store: ControllerStore, app: App) -> Release:
+    """Return the app's current release. Raises `NoRelease` if it has none."""
+    if not app.release_id:
+        raise NoRelease(f"{app.name} has no release yet", hint="run git push flynn main to create one")
+    return await store.release(app.id, app.release_id)
+
+
+async def prepare_release(backend: ApiBackend, app: App, ref: ReleaseRef) -> Release:
+    """Return the release to make current. For a rollback, this is a copy with the app's current volumes and limits.
+
+    Raises:
+        Conflict: The target of the rollback failed to deploy.
+        ReleaseOutdated: `ref.base_id` is no longer the current release.
+        Invalid: The release would replace a volume that holds data with an empty one.
+    """
+    store = backend.store
+    release = await store.release(app.id, ref.release_id)
+    current = await current_release(store, app) if app.release_id else None
+    if current is None or release.number == current.number or not release.artifact_ids:
+        return release
+    if release.number > current.number:
+        # Check again, because a volume may have received data since the release was created.
+        await backend.volumes.check_release(app, release)
+        return release
+    validation.check_base(ref, app)
+    for entry in await store.history(app.id):
+        if entry.id == release.id and entry.outcome == "failed":
+            raise Conflict(
+                f"v{entry.number} never served: {entry.error}", hint="run flynn release to pick one that did"
+            )
+    copy = replace(
+        release,
+        id=new_id(),
+        processes=release_history.processes(release, current),
+        reason=f"rollback to v{release.number}",
+        rollback_to=release.rollback_to or release.number,
+        created_at=clock.now_s(),
+    )
+    await backend.volumes.check_release(app, copy)
+    return await store.create_release(copy)

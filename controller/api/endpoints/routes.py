@@ -1,0 +1,86 @@
+"""Endpoints for HTTP and TCP routes. Responses and events never contain a route's secrets."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from msgspec.structs import asdict, replace
+
+from controller.api.routing import ApiBackend, ApiRequest, EndpointGroup
+from controller.auth.permissions import Permission
+from controller.state import ownership
+from controller.state.store import ControllerStore, event_put
+from controller.types import (
+    App,
+    NewRoute,
+    RouteChange,
+)
+from router.errors import InvalidRoute, RouteNotFound
+from router.types import Route, RouteStatus
+
+RouteT = TypeVar("RouteT", bound=Route)
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("GET", "/routes", Permission.ROUTE_LIST_ALL)
+async def list_all_routes(request: ApiRequest[None]) -> list[RouteStatus]:
+    """List the routes of all apps."""
+    return [_redact(route) for route in await request.backend.routes.statuses("")]
+
+
+@endpoints.add("GET", "/apps/{app}/routes", Permission.ROUTE_READ)
+async def list_routes(request: ApiRequest[None]) -> list[RouteStatus]:
+    """List an app's routes."""
+    return [_redact(route) for route in await request.backend.routes.statuses(request.app.id)]
+
+
+@endpoints.add("POST", "/apps/{app}/routes", Permission.ROUTE_WRITE)
+async def add_route(request: ApiRequest[NewRoute]) -> Route:
+    """Add a route."""
+    backend, app, new = request.backend, request.app, request.body
+    await backend.store.check_services(app, {new.service} - {""})
+    if new.kind == "tcp" and (new.port in ownership.SYSTEM_PORTS or new.port >= ownership.JOB_PORTS_LOW):
+        raise InvalidRoute(f"port {new.port} is reserved for the host", hint="omit the port to get a free one")
+    await backend.provisioner.check_domain(app, new.domain)
+    route = await backend.provisioner.add_route(app, new)
+    await _record_event(backend.store, "route", route)
+    return _redact(route)
+
+
+@endpoints.add("POST", "/apps/{app}/routes/{route}", Permission.ROUTE_WRITE)
+async def update_route(request: ApiRequest[RouteChange]) -> Route:
+    """Update a route."""
+    backend, change = request.backend, request.body
+    route = await _find_route(backend, request.app, request.http.path["route"])
+    fields = {name: value for name, value in asdict(change).items() if value is not None}
+    if route.kind == "tcp" and fields.keys() - {"service"}:
+        raise InvalidRoute("a TCP route has no certificate or sticky sessions", hint="only its service can be changed")
+    if change.service is not None:
+        await backend.store.check_services(request.app, {change.service})
+    route = await backend.routes.change(route.id, **fields)
+    await _record_event(backend.store, "route", route)
+    return _redact(route)
+
+
+@endpoints.add("DELETE", "/apps/{app}/routes/{route}", Permission.ROUTE_WRITE)
+async def remove_route(request: ApiRequest[None]) -> None:
+    """Remove a route."""
+    route = await _find_route(request.backend, request.app, request.http.path["route"])
+    await request.backend.routes.remove(route.id)
+    await _record_event(request.backend.store, "route_deleted", route)
+
+
+async def _find_route(backend: ApiBackend, app: App, route_id: str) -> Route:
+    route = await backend.routes.get(route_id)
+    if route.owner != app.id:
+        raise RouteNotFound(f"{app.name} has no route {route.id}", hint="run flynn route to list its routes")
+    return route
+
+
+async def _record_event(store: ControllerStore, kind: str, route: Route) -> None:
+    await store.add_events([event_put(kind, route.owner, route.id, _redact(route))])
+
+
+def _redact(route: RouteT) -> RouteT:
+    return replace(route, private_key="", proxy_token="")

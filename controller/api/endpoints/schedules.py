@@ -1,0 +1,30 @@
+"""Endpoints for the cron schedules of an app."""
+
+from __future__ import annotations
+
+from controller.api.routing import ApiRequest, EndpointGroup
+from controller.auth.permissions import Permission
+from controller.types import (
+    NewSchedule,
+    Schedule,
+)
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("GET", "/apps/{app}/schedules", Permission.SCHEDULE_READ)
+async def list_schedules(request: ApiRequest[None]) -> list[Schedule]:
+    """List an app's schedules with their recent runs."""
+    return await request.backend.schedules.of_app(request.app)
+
+
+@endpoints.add("POST", "/apps/{app}/schedules", Permission.SCHEDULE_WRITE)
+async def add_schedule(request: ApiRequest[NewSchedule]) -> Schedule:
+    """Schedule a command."""
+    return await request.backend.schedules.add(request.app, request.body)
+
+
+@endpoints.add("DELETE", "/apps/{app}/schedules/{schedule}", Permission.SCHEDULE_WRITE)
+async def remove_schedule(request: ApiRequest[None]) -> None:
+    """Remove a schedule."""
+    await request.backend.schedules.remove(request.app, request.http.path["schedule"])

@@ -1,0 +1,129 @@
+"""Declare the endpoints of the controller's API.
+
+A handler is an async function that takes an `ApiRequest[BodyType]`. Its annotations define the request and response
+schemas, and the first line of its docstring is the summary in the OpenAPI document:
+
+    @endpoints.add("POST", "/apps", Permission.APP_CREATE)
+    async def create_app(request: ApiRequest[NewApp]) -> App: ...
+
+A handler runs only after the request was authenticated, decoded and authorized.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from types import NoneType
+from typing import Any, Generic, Literal, TypeVar, get_args, get_type_hints
+
+import msgspec
+from starlette.responses import Response
+
+from controller.apps.cron import Schedules
+from controller.apps.jobs import Jobs
+from controller.apps.provisioning import AppProvisioner
+from controller.apps.reviews import Reviews
+from controller.auth.permissions import Permission, Principal
+from controller.scheduler.hosts import Hosts
+from controller.scheduler.volumes import Volumes
+from controller.state.deployments import Deployments
+from controller.state.store import ControllerStore
+from controller.types import App
+from discovery.wire.http.server import RequestContext
+from router.client import Routes
+
+BodyT = TypeVar("BodyT")
+
+
+class ApiBackend:
+    """The components and settings that handlers work with."""
+
+    def __init__(
+        self, store: ControllerStore, hosts: Hosts, jobs: Jobs, routes: Routes, *, domain: str, git_address: str
+    ) -> None:
+        self.store = store
+        self.hosts = hosts
+        self.jobs = jobs
+        self.routes = routes
+        self.domain = domain
+        self.git_address = git_address
+        self.deployments = Deployments(store)
+        self.provisioner = AppProvisioner(store, routes, domain)
+        self.reviews = Reviews(store, self.provisioner.create_app)
+        self.schedules = Schedules(store)
+        self.volumes = Volumes(store, hosts)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ApiRequest(Generic[BodyT]):
+    """An authenticated request with its decoded body."""
+
+    principal: Principal
+    target_app: App | None
+    """The app that the permission is checked against, or `None` for a cluster-wide request."""
+    body: BodyT
+    http: RequestContext
+    backend: ApiBackend
+
+    @property
+    def app(self) -> App:
+        """Return the target app of an endpoint that always has one."""
+        assert self.target_app is not None
+        return self.target_app
+
+
+ApiHandler = Callable[[ApiRequest[Any]], Awaitable[object]]
+HandlerT = TypeVar("HandlerT", bound=ApiHandler)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ApiEndpoint:
+    """One operation of the API, and the permission that it requires."""
+
+    method: str
+    path: str
+    permission: Permission
+    handler: ApiHandler
+    summary: str
+    kind: Literal["json", "sse", "websocket"]
+    query: dict[str, str]
+    body_type: type[msgspec.Struct] | None
+    response_type: object
+
+
+class EndpointGroup(list[ApiEndpoint]):
+    """The endpoints of one resource."""
+
+    def add(
+        self,
+        method: str,
+        path: str,
+        permission: Permission,
+        *,
+        query: dict[str, str] | None = None,
+        event_type: type[msgspec.Struct] | None = None,
+        is_websocket: bool = False,
+    ) -> Callable[[HandlerT], HandlerT]:
+        """Return a decorator that registers a handler.
+
+        `query` maps query parameters to their descriptions. `event_type` declares a stream of Server-Sent Events.
+        """
+
+        def register(handler: HandlerT) -> HandlerT:
+            hints = get_type_hints(handler)
+            (body_type,) = get_args(hints["request"])
+            endpoint = ApiEndpoint(
+                method=method,
+                path=path,
+                permission=permission,
+                handler=handler,
+                summary=(handler.__doc__ or "").partition("\n")[0].removesuffix("."),
+                kind="websocket" if is_websocket else "sse" if event_type else "json",
+                query=query or {},
+                body_type=None if body_type is NoneType else body_type,
+                response_type=event_type if hints["return"] in (NoneType, Response) else hints["return"],
+            )
+            self.append(endpoint)
+            return handler
+
+        return register

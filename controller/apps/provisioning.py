@@ -1,0 +1,74 @@
+"""Create apps and their routes."""
+
+from __future__ import annotations
+
+from controller.errors import AppNotFound
+from controller.state import validation
+from controller.state.store import ControllerStore
+from controller.types import App, NewApp, NewRoute
+from discovery.wire import clock
+from discovery.wire.errors import AlreadyExists
+from router.client import Routes
+from router.errors import RouteExists
+from router.types import Route
+
+
+class AppProvisioner:
+    """Creates apps and routes. An app gets the default route `APP.DOMAIN`, unless `domain` is empty."""
+
+    def __init__(self, store: ControllerStore, routes: Routes, domain: str) -> None:
+        self._store = store
+        self._routes = routes
+        self._domain = domain
+
+    async def create_app(self, new: NewApp) -> App:
+        """Create an app with its default route.
+
+        Raises:
+            AppExists: The name or ID is in use.
+            RouteExists: Another app has a route for the default domain.
+        """
+        app = validation.app(new, clock.now_s())
+        # Create the route first. If the controller crashes in between, garbage collection removes the orphaned route.
+        route = await self._add_default_route(app) if self._domain else None
+        try:
+            return await self._store.create_app(app)
+        except AlreadyExists:
+            if route is not None:
+                await self._routes.remove(route.id)
+            raise
+
+    async def add_route(self, app: App, new: NewRoute, *, is_default: bool = False) -> Route:
+        """Add a route to an app. Raises `RouteExists`, with the name of the owner in `detail["app"]`."""
+        try:
+            return await self._routes.add(validation.route(new, app, clock.now_s()), is_default=is_default)
+        except RouteExists as error:
+            if not error.detail["owner"]:
+                raise
+            owner = await self._find_app(error.detail["owner"])
+            name = owner.name if owner else "an app that is being deleted"
+            raise RouteExists(f"{error.message}, to {name}", hint=error.hint, app=name) from error
+
+    async def check_domain(self, app: App, domain: str) -> None:
+        """Raise `RouteExists` if the domain is another app's default domain, or a subdomain of it."""
+        subdomain, _, suffix = f".{domain.lower().rstrip('.')}".rpartition(f".{self._domain}")
+        name = subdomain.rpartition(".")[2]
+        if not suffix and name not in ("", app.name) and (owner := await self._find_app(name)) and owner.name == name:
+            raise RouteExists(
+                f"{domain} belongs to the app {name}", hint="choose a name outside that app's default domain"
+            )
+
+    async def _add_default_route(self, app: App) -> Route | None:
+        """Add the default route. Return `None` if an app with the same name already has it."""
+        try:
+            return await self.add_route(app, NewRoute(domain=f"{app.name}.{self._domain}"), is_default=True)
+        except RouteExists as error:
+            if error.detail.get("app") == app.name:
+                return None
+            raise
+
+    async def _find_app(self, name_or_id: str) -> App | None:
+        try:
+            return await self._store.app(name_or_id)
+        except AppNotFound:
+            return None

@@ -1,0 +1,151 @@
+"""The access policy of the controller: principals, permissions, and which principal holds which permission."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum, auto
+
+from controller.state import validation
+from controller.types import App
+from discovery.wire.errors import Forbidden
+
+
+class PrincipalKind(StrEnum):
+    """The type of credential that a caller presented."""
+
+    ANONYMOUS = auto()
+    CLUSTER_KEY = auto()
+    PUSH_KEY = auto()
+    """The restricted key of git-receive."""
+
+
+@dataclass(frozen=True)
+class Principal:
+    """The caller of a request. `name` identifies the caller and is safe to log."""
+
+    kind: PrincipalKind
+    name: str
+
+
+ANONYMOUS = Principal(PrincipalKind.ANONYMOUS, "anonymous")
+
+
+class Permission(StrEnum):
+    """An operation that a principal may be allowed to perform."""
+
+    PUBLIC = auto()
+    """Held by every caller, without authentication."""
+
+    # Permissions that apply to the whole cluster.
+    CLUSTER_READ = auto()
+    APP_LIST = auto()
+    APP_CREATE = auto()
+    ARTIFACT_LIST = auto()
+    ARTIFACT_READ = auto()
+    ARTIFACT_CREATE = auto()
+    ROUTE_LIST_ALL = auto()
+    SSH_KEY_LIST = auto()
+    SSH_KEY_READ = auto()
+    SSH_KEY_WRITE = auto()
+
+    # Permissions that apply to one app.
+    APP_READ = auto()
+    APP_UPDATE = auto()
+    APP_DELETE = auto()
+    DEPLOYMENT_READ = auto()
+    DEPLOYMENT_WATCH = auto()
+    DEPLOYMENT_CREATE = auto()
+    EVENT_READ = auto()
+    """Applies to the whole cluster if the request names no app."""
+    FORMATION_READ = auto()
+    FORMATION_SCALE = auto()
+    JOB_LIST = auto()
+    JOB_READ = auto()
+    JOB_WATCH = auto()
+    JOB_RUN = auto()
+    JOB_STOP = auto()
+    JOB_ATTACH = auto()
+    LOG_READ = auto()
+    RELEASE_READ = auto()
+    RELEASE_READ_CURRENT = auto()
+    RELEASE_CREATE = auto()
+    RELEASE_SET_CURRENT = auto()
+    REPOSITORY_RESET = auto()
+    REVIEW_READ = auto()
+    REVIEW_CREATE = auto()
+    ROUTE_READ = auto()
+    ROUTE_WRITE = auto()
+    SCHEDULE_READ = auto()
+    SCHEDULE_WRITE = auto()
+    VOLUME_READ = auto()
+    VOLUME_WRITE = auto()
+
+
+_PUSH_PERMISSIONS = frozenset(
+    {
+        Permission.CLUSTER_READ,
+        Permission.ARTIFACT_LIST,
+        Permission.ARTIFACT_CREATE,
+        Permission.SSH_KEY_READ,
+        Permission.APP_READ,
+        Permission.APP_DELETE,
+        Permission.DEPLOYMENT_WATCH,
+        Permission.DEPLOYMENT_CREATE,
+        Permission.JOB_LIST,
+        Permission.JOB_WATCH,
+        Permission.JOB_RUN,
+        Permission.JOB_STOP,
+        Permission.LOG_READ,
+        Permission.RELEASE_READ_CURRENT,
+        Permission.RELEASE_CREATE,
+        Permission.REVIEW_READ,
+        Permission.REVIEW_CREATE,
+    }
+)
+"""The permissions of git-receive. `controller.api.push_access` narrows some of them by the content of the request."""
+
+_SYSTEM_APP_PERMISSIONS = frozenset(
+    {
+        Permission.APP_READ,
+        Permission.DEPLOYMENT_READ,
+        Permission.DEPLOYMENT_WATCH,
+        Permission.EVENT_READ,
+        Permission.FORMATION_READ,
+        Permission.FORMATION_SCALE,
+        Permission.JOB_LIST,
+        Permission.JOB_READ,
+        Permission.JOB_WATCH,
+        Permission.LOG_READ,
+        Permission.RELEASE_READ,
+        Permission.RELEASE_READ_CURRENT,
+        Permission.REVIEW_READ,
+        Permission.ROUTE_READ,
+        Permission.SCHEDULE_READ,
+        Permission.VOLUME_READ,
+    }
+)
+"""The most that any principal may do with a system app. Its jobs are privileged, so changing it would grant root."""
+
+
+def check_permission(principal: Principal, permission: Permission, app: App | None) -> None:
+    """Check that the principal holds the permission on the app, or on the whole cluster if `app` is `None`.
+
+    Raises:
+        Forbidden: The principal does not hold the permission.
+        AppProtected: The app is a system app, and the permission would change it or act with its privileges.
+    """
+    if permission is Permission.PUBLIC:
+        return
+    if permission not in _granted_permissions(principal, app):
+        scope = f" on app {app.name}" if app else ""
+        raise Forbidden(f"{principal.name} lacks the permission {permission}{scope}", hint="use the cluster key")
+    if app is not None and permission not in _SYSTEM_APP_PERMISSIONS:
+        validation.check_changeable(app)
+
+
+def _granted_permissions(principal: Principal, app: App | None) -> frozenset[Permission]:
+    if principal.kind is PrincipalKind.CLUSTER_KEY:
+        return frozenset(Permission)
+    if principal.kind is PrincipalKind.PUSH_KEY:
+        return frozenset({Permission.APP_READ}) if app and validation.is_system(app) else _PUSH_PERMISSIONS
+    return frozenset()

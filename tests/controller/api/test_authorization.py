@@ -1,0 +1,152 @@
+"""Every route of a real controller checks a permission, and each principal reaches exactly the expected endpoints."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+import msgspec
+import pytest
+from starlette.routing import Route, WebSocketRoute
+
+from controller.api import app as api
+from controller.api.routing import ApiEndpoint, ApiRequest
+from controller.auth.authenticator import Authenticator
+from controller.auth.permissions import Permission, Principal
+from controller.daemon import Controller
+from controller.types import App
+from discovery.wire.errors import Forbidden, Unauthorized
+from discovery.wire.http.client import HttpClient
+from discovery.wire.http.server import listen_tcp
+from tests.controller.client import ControllerClient
+from tests.controller.conftest import KEY, PUSH_KEY, running_app
+from tests.controller.fake_host import FakeHost
+
+BODIES = {
+    "MoveVolume": {"host_id": "one"},
+    "NewArtifact": {"kind": "image", "layers": []},
+    "NewDeployment": {"release_id": "v1"},
+    "NewJob": {"args": ["sh"]},
+    "NewKey": {"public_key": ""},
+    "NewRelease": {"artifact_ids": [], "env": {"A": "b"}},
+    "NewReview": {"branch": "fix"},
+    "NewSchedule": {"name": "a", "times": "* * * * *", "args": ["sh"]},
+    "ReleaseRef": {"release_id": "v1"},
+    "Scale": {"processes": {}},
+}
+"""A well-formed body for each type with required fields. None of them is a request that a push would make."""
+
+ALL = {f"{endpoint.method} {endpoint.path}" for endpoint in api.ENDPOINTS}
+PUBLIC = {"GET /ping", "GET /openapi.json"}
+PUSH_ON_SYSTEM_APP = PUBLIC | {"GET /cluster", "GET /apps/{app}", "GET /artifacts", "GET /keys/{fingerprint}"}
+PUSH_ON_ORDINARY_APP = PUSH_ON_SYSTEM_APP | {
+    "GET /apps/{app}/jobs",
+    "GET /apps/{app}/release",
+    "GET /apps/{app}/reviews",
+    "PUT /apps/{app}/reviews",
+    "GET /deployments/{deployment}/events",
+}
+APP_CHANGES = {name for name in ALL if "{app}" in name and not name.startswith("GET ")}
+CLUSTER_ON_SYSTEM_APP = (ALL - APP_CHANGES - {"GET /apps/{app}/jobs/{job}/attach"}) | {"PUT /apps/{app}/scale"}
+
+
+@pytest.fixture
+async def path_params(client: ControllerClient, host: FakeHost) -> dict[str, str]:
+    """Create an app with one deployment and one web job, and return their IDs."""
+    app = await running_app(client, host, 1)
+    (job,), (deployment,) = await client.jobs(app.id), await client.deployments(app.id)
+    return {"app": app.id, "job": job.id, "deployment": deployment.id}
+
+
+def fill_path(path: str, params: dict[str, str]) -> str:
+    return re.sub(r"\{(\w+)\}", lambda match: params.get(match[1], "x"), path)
+
+
+async def request_status(caller: HttpClient, endpoint: ApiEndpoint, params: dict[str, str]) -> int:
+    body = msgspec.json.encode(BODIES.get(endpoint.body_type.__name__, {})) if endpoint.body_type else b""
+    status, _ = await caller.exchange(endpoint.method, fill_path(endpoint.path, params), data=body, timeout_s=20)
+    return status
+
+
+async def test_every_route_checks_the_permission_of_its_endpoint(
+    controller: Controller, path_params: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checked: list[Permission] = []
+
+    def deny(principal: Principal, permission: Permission, app: App | None) -> None:
+        checked.append(permission)
+        raise Forbidden("denied by the test")
+
+    monkeypatch.setattr(api, "check_permission", deny)
+    endpoints = {(endpoint.method, endpoint.path): endpoint for endpoint in api.ENDPOINTS}
+    assert len(endpoints) == len(api.ENDPOINTS), "two endpoints have the same method and path"
+    async with HttpClient(f"http://127.0.0.1:{controller.port}", key=KEY) as caller:
+        for route in controller.application.router.routes:
+            if isinstance(route, WebSocketRoute):
+                endpoint = endpoints["GET", route.path]
+                with pytest.raises(Forbidden):
+                    async with caller.websocket(fill_path(route.path, path_params)):
+                        pass
+            else:
+                assert isinstance(route, Route)
+                (method,) = set(route.methods or ()) - {"HEAD"}
+                endpoint = endpoints[method, route.path]
+                assert await request_status(caller, endpoint, path_params) == 403, (method, route.path)
+            assert checked.pop() is endpoint.permission
+    assert {endpoint.permission for endpoint in api.ENDPOINTS} == set(Permission)
+
+
+@pytest.mark.parametrize(
+    ("key", "is_system_app", "expected", "denied_status"),
+    [
+        pytest.param("", False, PUBLIC, 401, id="no-key"),
+        pytest.param("x" * 32, False, PUBLIC, 401, id="unknown-key"),
+        pytest.param(PUSH_KEY, False, PUSH_ON_ORDINARY_APP, 403, id="push-key"),
+        pytest.param(PUSH_KEY, True, PUSH_ON_SYSTEM_APP, 403, id="push-key-on-system-app"),
+        pytest.param(KEY, False, ALL, 403, id="cluster-key"),
+        pytest.param(KEY, True, CLUSTER_ON_SYSTEM_APP, 403, id="cluster-key-on-system-app"),
+    ],
+)
+async def test_principal_reaches_exactly_the_expected_handlers(
+    controller: Controller,
+    path_params: dict[str, str],
+    monkeypatch: pytest.MonkeyPatch,
+    key: str,
+    is_system_app: bool,
+    expected: set[str],
+    denied_status: int,
+) -> None:
+    async def no_content(request: ApiRequest[None]) -> None:
+        """Stand in for every handler, so that no request changes the state that the next one is checked against."""
+
+    if is_system_app:
+        await controller.store.change_app(
+            path_params["app"], lambda app: msgspec.structs.replace(app, meta={"system": "true"})
+        )
+    monkeypatch.setattr(api, "ENDPOINTS", [replace(endpoint, handler=no_content) for endpoint in api.ENDPOINTS])
+    application = api.create_application(controller.backend, Authenticator([KEY], [PUSH_KEY]))
+    async with (
+        listen_tcp(application, "127.0.0.1", 0) as port,
+        HttpClient(f"http://127.0.0.1:{port}", key=key) as caller,
+    ):
+        statuses = {
+            f"{endpoint.method} {endpoint.path}": await request_status(caller, endpoint, path_params)
+            for endpoint in api.ENDPOINTS
+        }
+    assert statuses == {name: 204 if name in expected else denied_status for name in ALL}
+
+
+@pytest.mark.parametrize(("key", "error"), [("", Unauthorized), ("x" * 32, Unauthorized), (PUSH_KEY, Forbidden)])
+async def test_websocket_upgrade_requires_the_cluster_key(
+    controller: Controller, path_params: dict[str, str], key: str, error: type[Exception]
+) -> None:
+    async with ControllerClient(f"http://127.0.0.1:{controller.port}", key) as client:
+        with pytest.raises(error):
+            async with client.attach(path_params["app"], path_params["job"]):
+                pass
+
+
+async def test_request_is_authenticated_before_its_body_and_app_are_examined(controller: Controller) -> None:
+    async with HttpClient(f"http://127.0.0.1:{controller.port}") as caller:
+        status, _ = await caller.exchange("POST", "/apps/nosuch/jobs", data=b"not JSON", timeout_s=20)
+    assert status == 401
