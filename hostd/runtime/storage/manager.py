@@ -65,6 +65,8 @@ _HOSTNAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,62})?")
 _GONE = ".gone-"
 _NOTE = "launch.json"
 _DIRECT_AFTER_S = 1.0
+FETCH_STALL_S = 30.0
+"""How long another host may send nothing before a layer is requested from the next one."""
 _log = logging.getLogger(__name__)
 
 
@@ -202,12 +204,17 @@ class FilesStep:
 
     async def _fetch(self, layer: Layer, into: Store) -> Path:
         for address in self._others():
-            with suppress(ServiceError, BlobMismatch):
-                async with HostClient(address) as host:
+            try:
+                async with HostClient(address) as host, asyncio.timeout(FETCH_STALL_S) as deadline:
                     with into.new_blob(layer.digest, layer.size_bytes) as writer:
                         async for part in host.blob(layer.digest):
                             writer.write(part)
+                            deadline.reschedule(asyncio.get_running_loop().time() + FETCH_STALL_S)
                 return into.blob(layer.digest)
+            except TimeoutError:
+                _log.warning("fetching layer %s from %s stalled for %g s", layer.digest, address, FETCH_STALL_S)
+            except (ServiceError, BlobMismatch) as error:
+                _log.debug("cannot fetch layer %s from %s: %s", layer.digest, address, error)
         raise BlobMissing(
             f"layer {layer.digest} has no URL, and no host that can be reached has it",
             hint="`hostd image list` shows what there is, `hostd image build` builds the images",

@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ from discovery.wire.errors import Invalid, Unavailable
 from hostd.admission import check_files
 from hostd.errors import HostFull, ImageNotFound, InvalidSpec, LaunchFailed
 from hostd.runtime.spawner import init
+from hostd.runtime.storage import manager
 from hostd.runtime.storage.manager import FilesState, FilesStep
 from hostd.types import MIB, BindMount, JobSpec, Layer, VolumeMount
 from rootfs.types import ImageConfig
@@ -552,3 +553,22 @@ async def test_a_layer_that_two_want_at_a_time_is_fetched_once(tmp_path: Path) -
         layer = Layer(digest=DIGEST, size_bytes=len(CONTENT))
         await asyncio.gather(step.fetch(layer, step.images), step.fetch(layer, step.images))
     assert len(other.requests) == 1
+
+
+@pytest.mark.parametrize("sent", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 999\r\n\r\nabc"], ids=["head", "body"])
+async def test_layer_fetch_skips_a_host_that_stalls(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sent: bytes
+) -> None:
+    monkeypatch.setattr(manager, "FETCH_STALL_S", 0.5 * SLOWNESS)
+
+    async def stall(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(OSError):
+            writer.write(sent)
+            await reader.read()
+
+    async with await asyncio.start_server(stall, "127.0.0.1") as frozen, web.serving(Server().answer) as port:
+        ports = frozen.sockets[0].getsockname()[1], port
+        step = FilesStep(tmp_path / "state", others=lambda: [f"http://127.0.0.1:{each}" for each in ports])
+        async with asyncio.timeout(5 * SLOWNESS):
+            path = await step.fetch(Layer(digest=DIGEST, size_bytes=len(CONTENT)), step.images)
+    assert path.read_bytes() == CONTENT
