@@ -220,12 +220,11 @@ async def _relay_both(client: MessageSocket, host: MessageSocket) -> int | None:
             async for message in messages(host):
                 await client.send_bytes(message)
 
-    async def to_host() -> int | None:
-        with suppress(OSError):
-            while (message := await client.receive())["type"] == "websocket.receive":
+    async def to_host() -> int:
+        while (message := await client.receive())["type"] == "websocket.receive":
+            with suppress(OSError):  # the host has closed, but `to_client` may still have its last frames to deliver
                 await host.send_bytes(message["bytes"])
-            return int(message.get("code", _GONE))
-        return None
+        return int(message.get("code", _GONE))
 
     async with asyncio.TaskGroup() as group:
         sending, receiving = group.create_task(to_client()), group.create_task(to_host())

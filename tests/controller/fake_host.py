@@ -68,6 +68,7 @@ class FakeHost:
         self.jobs: dict[str, Job] = {}
         self.starts: list[JobSpec] = []
         self.stops: list[str] = []
+        self.attach_delay_s = 0.0
         self.lines: dict[str, list[LogLine]] = {}
         self.images = {
             name: Image(name=name, digest=DIGEST, layers=(Layer(digest=DIGEST, size_bytes=1),))
@@ -320,6 +321,7 @@ class FakeHost:
     async def attach(self, call: RequestContext) -> Response:
         job = self._job(call)
         async with open_websocket(call) as websocket:
+            await asyncio.sleep(self.attach_delay_s)  # like hostd, which reads no input until the job is launched
             async for frame in frames(websocket):
                 if isinstance(frame, attach.Data) and frame.payload:
                     await websocket.send_bytes(attach.encode(attach.Data(attach.STDOUT, frame.payload.upper())))

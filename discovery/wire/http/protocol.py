@@ -129,6 +129,9 @@ class ProtocolFactory:
             ws="wsproto",
             ws_max_size=FRAME_BYTES_MAX,
             ws_ping_interval=PING_INTERVAL_S,
+            # Pings are keepalives only; TCP detects a dead peer. A pong queues behind unread data, so a deadline would
+            # close healthy connections, such as one with stdin pending for a job whose image is still being fetched.
+            ws_ping_timeout=None,
             ws_per_message_deflate=False,
             timeout_keep_alive=KEEP_ALIVE_S,
             log_config=None,
