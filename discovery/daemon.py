@@ -22,16 +22,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+
 from discovery.etcd import api, tls_listener
 from discovery.etcd.gateway import Gateway
-from discovery.etcd.maintenance import MaintenanceApi, Sample
+from discovery.etcd.maintenance import MaintenanceApi
 from discovery.proxy.agent import Agent
 from discovery.raft import offline
 from discovery.raft.compactor import trim_history
 from discovery.raft.leases import Leases
 from discovery.raft.member import Member
 from discovery.raft.membership.config import TIMING, Cluster, Timing
-from discovery.raft.metrics import Times
 from discovery.raft.storage.frames import Damaged
 from discovery.raft.transport.messages import Change
 from discovery.registry.services import Directory, Services
@@ -99,7 +100,7 @@ class Daemon:
     def application(self) -> Any:
         """Return the HTTP application."""
         etcd = api.EtcdApi(self.gateway, self.member, self.watches)
-        operating = MaintenanceApi(self.status, self._image, self._samples, self._times(), self._change)
+        operating = MaintenanceApi(self.status, self._image, self._metrics, self._change)
         return api.make_application(etcd, api.ServicesApi(self.services, self.directory), operating)
 
     def status(self) -> StoreStatus:
@@ -139,15 +140,14 @@ class Daemon:
             return False
         return True
 
-    def _samples(self) -> list[Sample]:
+    def _metrics(self) -> list[Metric]:
+        member = self.member
         return [
-            ("proposals_total", "counter", "Changes that this process asked for.", self.member.proposals.count),
-            ("proposals_waiting", "gauge", "Those that are under way.", len(self.member.proposals)),
-            ("leader_changes_total", "counter", "Changes of leader that were seen.", self.member.leader_changes),
+            CounterMetricFamily("discovery_proposals_total", "Proposals made by this process.", member.proposals.count),
+            GaugeMetricFamily("discovery_proposals_pending", "Proposals in flight.", len(member.proposals)),
+            CounterMetricFamily("discovery_leader_changes_total", "Leader changes observed.", member.leader_changes),
+            *member.core.journal.sync_histogram.collect(),
         ]
-
-    def _times(self) -> dict[str, tuple[str, Times]]:
-        return {"log_sync_seconds": ("How long the log's syncs to disk took.", self.member.core.journal.sync_times)}
 
     async def _change(self, verb: str, member_id: str, address: str, uuid: str) -> None:
         await self.member.change(Change(verb, member_id, address, uuid))

@@ -1,143 +1,125 @@
-"""What an operator asks a discovery daemon: how it is, its numbers for Prometheus, the whole store as one file.
-
-    GET /status     a `StoreStatus`
-    GET /metrics    Prometheus' text format
-    GET /snapshot   a snapshot file, as the store itself keeps them: checked from the first byte to the last
-    POST /members/ID/promote, demote, remove     change who has a vote
-
-The daemon makes one of a member or an agent; `hostd discovery` and whoever scrapes are the callers.
-
-Source: Prometheus exposition formats, text format 0.0.4.
-"""
+"""Operator endpoints of a discovery daemon: status, Prometheus metrics, snapshots and membership changes."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 
+from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, generate_latest
+from prometheus_client.core import GaugeMetricFamily, Metric
 from starlette.responses import Response
 
 from discovery.etcd.access import role_of
-from discovery.raft.metrics import Times
 from discovery.raft.storage import snapshot
 from discovery.store import codec
 from discovery.store.operations import Image
 from discovery.types import StoreStatus
 from discovery.wire.errors import Forbidden, Invalid
 from discovery.wire.http.server import Endpoint, RequestContext, send_stream
-from discovery.wire.tls import identity as roles
-
-METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-
-Sample = tuple[str, str, str, float]
-"""Name (without the prefix), type, help, value."""
+from discovery.wire.tls import identity
 
 
 class MaintenanceApi:
-    """The operator's endpoints over whatever `status` describes."""
+    """The operator endpoints of a member or an agent. It is also the daemon's Prometheus collector.
+
+    Args:
+        get_status: Returns the daemon's status.
+        get_state: Returns the whole state with its log index and term.
+        get_metrics: Returns metrics in addition to those derived from the status.
+        change_membership: Called with the action, member ID, address and node UUID. `None` on an agent.
+    """
 
     def __init__(
         self,
-        status: Callable[[], StoreStatus],
-        image: Callable[[], Awaitable[tuple[Image, int, int]]],
-        samples: Callable[[], list[Sample]] = list,
-        times: Mapping[str, tuple[str, Times]] = {},
-        change: Callable[[str, str, str, str], Awaitable[None]] | None = None,
+        get_status: Callable[[], StoreStatus],
+        get_state: Callable[[], Awaitable[tuple[Image, int, int]]],
+        get_metrics: Callable[[], Iterable[Metric]],
+        change_membership: Callable[[str, str, str, str], Awaitable[None]] | None = None,
     ) -> None:
-        """Take what there is to say: the status, the state with its place in the log (index, term), more numbers.
-
-        `times` are histograms with what they are about, by name;
-        `change` carries out a verb on a member (with its address and node ID); an agent has none.
-        """
-        self._change = change
-        self._times = times
-        self._status = status
-        self._image = image
-        self._samples = samples
+        self._get_status = get_status
+        self._get_state = get_state
+        self._get_metrics = get_metrics
+        self._change_membership = change_membership
 
     def endpoints(self) -> list[Endpoint]:
-        """Return the table that `wire.serve` serves and documents."""
-        vote = "Give a member a vote once it has caught up; with an address, let a new one come"
-        address = {"address": "HOST:PORT of one that is no member yet", "uuid": "the ID of its node"}
-        text = "Show its numbers, in Prometheus' text format"
+        """Return the endpoint table."""
+        promote = "Make a member a voter once it has caught up, or add a new member if an address is given"
+        new_member = {"address": "HOST:PORT of a new member", "uuid": "UUID of the new member's node"}
         return [
-            Endpoint("GET", "/status", self.status, "Show how it is", StoreStatus),
-            Endpoint("GET", "/metrics", self.metrics, text, bytes, kind="bytes"),
-            Endpoint("GET", "/snapshot", self.snapshot, "Save the whole store", bytes, kind="bytes"),
-            Endpoint("POST", "/members/{id}/promote", self.change, vote, query=address),
-            Endpoint("POST", "/members/{id}/demote", self.change, "Take a member's vote; it goes on following"),
-            Endpoint("POST", "/members/{id}/remove", self.change, "Take a member out"),
+            Endpoint("GET", "/status", self._status, "Show the daemon's status", StoreStatus),
+            Endpoint("GET", "/metrics", self._metrics, "Show Prometheus metrics", bytes, kind="bytes"),
+            Endpoint("GET", "/snapshot", self._snapshot, "Download a snapshot of the store", bytes, kind="bytes"),
+            Endpoint("POST", "/members/{id}/promote", self._change_member, promote, query=new_member),
+            Endpoint("POST", "/members/{id}/demote", self._change_member, "Turn a voter into a learner"),
+            Endpoint("POST", "/members/{id}/remove", self._change_member, "Remove a member"),
         ]
 
-    async def status(self, call: RequestContext) -> StoreStatus:
-        _check(call, is_whole=False)
-        return self._status()
+    def collect(self) -> Iterator[Metric]:
+        """Yield the current metrics, as `prometheus_client`'s collector interface requires."""
+        yield from _status_metrics(self._get_status())
+        yield from self._get_metrics()
 
-    async def metrics(self, call: RequestContext) -> Response:
-        _check(call, is_whole=False)
-        lines = [text_of(self._status(), self._samples())]
-        for name, (about, times) in self._times.items():
-            lines += [line + "\n" for line in times.lines(f"discovery_{name}", about)]
-        return Response("".join(lines), headers={"Content-Type": METRICS_TYPE})
+    async def _status(self, ctx: RequestContext) -> StoreStatus:
+        _authorize(ctx, needs_operator=False)
+        return self._get_status()
 
-    async def snapshot(self, call: RequestContext) -> Response:
-        _check(call, is_whole=True)
-        image, index, term = await self._image()
-        parts = _parts(snapshot.written(index, term, codec.encode_image(image)))
-        return await send_stream(call, parts, "application/octet-stream", b"")
+    async def _metrics(self, ctx: RequestContext) -> Response:
+        _authorize(ctx, needs_operator=False)
+        return Response(generate_latest(self), headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
 
-    async def change(self, call: RequestContext) -> None:
-        _check(call, is_whole=True)
-        verb, address = call.target.rpartition("/")[2], call.query.get("address", "")
-        if self._change is None:
-            raise Invalid("this is an agent: it has no members", hint="ask on the host of a member")
+    async def _snapshot(self, ctx: RequestContext) -> Response:
+        """Stream the state in the store's checksummed snapshot file format."""
+        _authorize(ctx, needs_operator=True)
+        state, index, term = await self._get_state()
+        chunks = _iterate_in_thread(snapshot.written(index, term, codec.encode_image(state)))
+        return await send_stream(ctx, chunks, "application/octet-stream", b"")
+
+    async def _change_member(self, ctx: RequestContext) -> None:
+        _authorize(ctx, needs_operator=True)
+        action, address = ctx.target.rpartition("/")[2], ctx.query.get("address", "")
+        if self._change_membership is None:
+            raise Invalid("an agent cannot change the store's membership", hint="run this on a member's node")
         host, _, port = address.rpartition(":")
         if address and not (host and port.isdigit()):
-            raise Invalid(f"address {address[:80]!r}", hint="HOST:PORT")
-        verb = "add" if address and verb == "promote" else verb
-        await self._change(verb, call.path["id"], address, call.query.get("uuid", ""))
+            raise Invalid(f"invalid member address {address[:80]!r}", hint="use HOST:PORT")
+        action = "add" if address and action == "promote" else action
+        await self._change_membership(action, ctx.path["id"], address, ctx.query.get("uuid", ""))
 
 
-def _check(call: RequestContext, *, is_whole: bool) -> None:
-    """Hold a request to its certificate: the whole store is for those who may operate it."""
-    role = role_of(roles.peer_certificate(call.transport))
-    if not (role.may_operate if is_whole else role.may_read_services):
-        raise Forbidden("this certificate does not allow that", hint="one with the unit controller does")
+def _authorize(ctx: RequestContext, *, needs_operator: bool) -> None:
+    role = role_of(identity.peer_certificate(ctx.transport))
+    if not (role.may_operate if needs_operator else role.may_read_services):
+        raise Forbidden(
+            f"role {role.name!r} is not allowed to {ctx.method} {ctx.target}",
+            hint="use a certificate with the controller role",
+        )
 
 
-async def _parts(parts: Iterator[bytes]) -> AsyncIterator[bytes]:
-    """Make one part after the other, beside the loop: a large store takes its time."""
-    while True:
-        part = await asyncio.to_thread(next, parts, None)
-        if part is None:
-            return
-        yield part
+async def _iterate_in_thread(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
+    """Produce each chunk in a worker thread, because encoding a large store would block the event loop."""
+    while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
+        yield chunk
 
 
-def text_of(status: StoreStatus, more: list[Sample]) -> str:
-    """Write a status, and what else was measured, as Prometheus reads it."""
-    samples: list[Sample] = [
-        ("is_leader", "gauge", "Whether this member leads.", status.role == "leader"),
-        ("has_leader", "gauge", "Whether a leader is known.", bool(status.leader_id)),
-        ("is_connected", "gauge", "Whether an agent follows a member.", status.is_connected),
-        ("term", "counter", "The term of the store.", status.term),
-        ("revision", "counter", "The newest revision here.", status.revision),
-        ("compacted_revision", "counter", "The oldest revision that is retained.", status.compacted_revision),
-        ("applied_index", "counter", "The last log entry that was applied.", status.applied_index),
-        ("log_entries", "gauge", "Entries of the log in memory.", status.log_entries),
-        ("disk_bytes", "gauge", "Size of log and snapshots.", status.disk_bytes),
-        ("keys", "gauge", "Keys.", status.keys),
-        ("history_events", "gauge", "Changes that are retained for watches.", status.history_events),
-        ("history_bytes", "gauge", "Their size.", status.history_bytes),
-        ("leases", "gauge", "Leases.", status.leases),
-        ("watches", "gauge", "Watches that are open.", status.watches),
-        ("services", "gauge", "Services.", status.services),
-        ("instances", "gauge", "Instances.", status.instances),
-        ("members", "gauge", "Members of the store, learners included.", len(status.members)),
-        *more,
+def _status_metrics(status: StoreStatus) -> Iterator[Metric]:
+    gauges: list[tuple[str, str, float]] = [
+        ("is_leader", "Whether this member is the leader.", status.role == "leader"),
+        ("has_leader", "Whether a leader is known.", bool(status.leader_id)),
+        ("is_connected", "Whether this agent is connected to a member.", status.is_connected),
+        ("term", "Current Raft term.", status.term),
+        ("revision", "Latest revision on this node.", status.revision),
+        ("compacted_revision", "Oldest retained revision.", status.compacted_revision),
+        ("applied_index", "Index of the last applied log entry.", status.applied_index),
+        ("log_entries", "Log entries held in memory.", status.log_entries),
+        ("disk_bytes", "Size of the log and snapshots on disk.", status.disk_bytes),
+        ("keys", "Number of keys.", status.keys),
+        ("history_events", "Events retained for watches.", status.history_events),
+        ("history_bytes", "Size of the events retained for watches.", status.history_bytes),
+        ("leases", "Number of leases.", status.leases),
+        ("watches", "Number of open watches.", status.watches),
+        ("services", "Number of services.", status.services),
+        ("instances", "Number of service instances.", status.instances),
+        ("members", "Number of store members, including learners.", len(status.members)),
     ]
-    lines = []
-    for name, kind, about, value in samples:
-        name = f"discovery_{name}"
-        lines += [f"# HELP {name} {about}", f"# TYPE {name} {kind}", f"{name} {float(value):.15g}"]
-    return "\n".join(lines) + "\n"
+    for name, documentation, value in gauges:
+        yield GaugeMetricFamily(f"discovery_{name}", documentation, value)

@@ -11,11 +11,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from prometheus_client.core import CounterMetricFamily, Metric
+
 from discovery.etcd import api, replies
 from discovery.etcd import requests as shapes
 from discovery.etcd.access import Role, permission_denied
 from discovery.etcd.gateway import Gateway
-from discovery.etcd.maintenance import MaintenanceApi, Sample
+from discovery.etcd.maintenance import MaintenanceApi
 from discovery.proxy.mirror import OWN_WRITES_S, Mirror
 from discovery.proxy.upstream import Upstream
 from discovery.registry.services import Directory, Services
@@ -93,7 +95,7 @@ class Agent:
     def application(self) -> Any:
         """Return the HTTP application."""
         etcd = api.EtcdApi(self.gateway, self.mirror, self.watches)
-        operating = MaintenanceApi(self.status, self._image, self._samples)
+        operating = MaintenanceApi(self.status, self._image, self._metrics)
         return api.make_application(etcd, api.ServicesApi(self.services, self.directory), operating)
 
     def status(self) -> StoreStatus:
@@ -123,10 +125,11 @@ class Agent:
         lasting = [record for record in state.read(everything).records if not record.lease]
         return Image(state.revision, state.revision + 1, [], lasting, []), state.revision, self.mirror.term
 
-    def _samples(self) -> list[Sample]:
+    def _metrics(self) -> list[Metric]:
+        mirror = self.mirror
         return [
-            ("agent_snapshots_total", "counter", "Copies that were made.", self.mirror.resyncs),
-            ("agent_failures_total", "counter", "Members that could not be followed any longer.", self.mirror.failures),
+            CounterMetricFamily("discovery_agent_snapshots_total", "Full copies of the store.", mirror.resyncs),
+            CounterMetricFamily("discovery_agent_failures_total", "Failures to follow a member.", mirror.failures),
         ]
 
     async def run(self) -> None:

@@ -37,7 +37,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from discovery.raft.metrics import Times
+from prometheus_client import Histogram
+
 from discovery.raft.storage import frames
 from discovery.raft.storage.disk import DISK, Disk
 from discovery.raft.storage.frames import Damaged
@@ -57,6 +58,7 @@ _CLOSED = ".closed"
 _HEAD_COMMAND = b"\x01"
 """The command of the log's first entry, which the snapshot contains: only its index and term are needed."""
 
+_SYNC_BUCKETS_S = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0)
 _SYNCED_PAYLOAD = bytes((_SYNCED,))
 _SYNCED_BYTES = len(frames.encode(_SYNCED_PAYLOAD))
 
@@ -135,7 +137,12 @@ class Journal:
         self._durable = 0
         self._filled = 0
         self.bytes_since_snapshot = 0
-        self.sync_times = Times()
+        self.sync_histogram = Histogram(
+            "discovery_log_sync_seconds",
+            "Duration of fdatasync on the Raft log.",
+            buckets=_SYNC_BUCKETS_S,
+            registry=None,
+        )
         self._usual_s = 0.0
         self._is_syncing = False
         try:
@@ -328,7 +335,7 @@ class Journal:
         began_s = clock.monotonic_s()
         self._disk.fdatasync(self._fd)
         took_s = clock.monotonic_s() - began_s
-        self.sync_times.add(took_s)
+        self.sync_histogram.observe(took_s)
         self._usual_s += (took_s - self._usual_s) / 4
         self._disk.write_all(self._fd, frames.encode(_SYNCED_PAYLOAD, end), end)
 

@@ -117,12 +117,12 @@ async def test_status_and_members(node: Process, capsys: pytest.CaptureFixture[s
     assert run("members") == 0
     assert "host-1" in capsys.readouterr().out
     text = SyncHttpClient(node.address).request("GET", "/metrics").decode()
-    assert "discovery_revision 2\n" in text
-    assert "discovery_is_leader 1\n" in text
-    assert "discovery_proposals_total 1\n" in text
+    assert "discovery_revision 2.0\n" in text
+    assert "discovery_is_leader 1.0\n" in text
+    assert "discovery_proposals_total 1.0\n" in text
     samples = dict(line.rsplit(" ", 1) for line in text.splitlines() if not line.startswith("#"))
     assert len(samples) == sum(not line.startswith("#") for line in text.splitlines()), "no name twice"
-    assert int(samples["discovery_log_sync_seconds_count"]) >= 2
+    assert float(samples["discovery_log_sync_seconds_count"]) >= 2
     assert samples['discovery_log_sync_seconds_bucket{le="+Inf"}'] == samples["discovery_log_sync_seconds_count"]
     assert float(samples["discovery_log_sync_seconds_sum"]) > 0
     assert SyncHttpClient(node.address).request("GET", "/status", into=StoreStatus).leases == 0
