@@ -54,6 +54,15 @@ class ConnectionLimit:
         """Take note that nothing is being answered."""
         self._note(transport, is_busy=False)
 
+    def stop_reading(self) -> None:
+        """Shut down the read side of every open socket.
+
+        A closing TLS transport otherwise stays open for 30 s if the client does not answer its close_notify.
+        """
+        for link in list(self._links.values()):
+            if link.is_open():
+                link.shut_down(socket.SHUT_RD)
+
     def _note(self, transport: Any, *, is_busy: bool) -> _Link:
         link = self._links.get(transport) or self._links.setdefault(transport, _Link(transport))
         link.is_busy, link.since = is_busy, next(self._moments)
@@ -89,8 +98,8 @@ class _Link:
     def is_open(self) -> bool:
         return not self._is_shut_down and self._socket.fileno() >= 0
 
-    def shut_down(self) -> None:
+    def shut_down(self, how: int = socket.SHUT_RDWR) -> None:
         """End it; not by `abort`: a file that is being sent would wait for ever for a closed socket (asyncio)."""
         self._is_shut_down = True
         with suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RDWR)
+            self._socket.shutdown(how)

@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Protocol
 
 from starlette.types import Receive, Scope, Send
@@ -37,6 +37,7 @@ WRITE_BUFFER_BYTES = 64 * 1024
 PING_INTERVAL_S = 30.0
 SHUTDOWN_TIMEOUT_S = 2.0
 """How long requests in flight may take to finish at shutdown."""
+_SHUTDOWN_POLL_INTERVAL_S = 0.002
 
 logging.getLogger("uvicorn").setLevel(logging.ERROR)  # Any client can trigger its warnings and flood the log.
 
@@ -160,8 +161,11 @@ class ProtocolFactory:
         for connection in list(self.connections):
             if not connection.transport.is_closing():
                 connection.transport.abort()
-        if self._state.tasks:
-            await asyncio.wait(self._state.tasks, timeout=SHUTDOWN_TIMEOUT_S)
+        self._limit.stop_reading()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
+                while self._state.tasks or self.connections:
+                    await asyncio.sleep(_SHUTDOWN_POLL_INTERVAL_S)
 
 
 @asynccontextmanager

@@ -297,6 +297,18 @@ def test_beyond_the_most_connections_the_one_idle_longest_goes(tmp_path: Path, m
             assert third.recv(1) == b""
 
 
+def test_shutdown_closes_a_tls_connection_whose_client_ignores_close_notify(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        with serving(tmp_path) as server:
+            connection = stack.enter_context(server.caller(server.bundle()).connect())
+            connection.sendall(b"GET /v1/thing HTTP/1.1\r\nHost: x\r\n\r\n")
+            assert b"204" in connection.recv(4096)
+        raw = stack.enter_context(socket.fromfd(connection.fileno(), socket.AF_INET, socket.SOCK_STREAM))
+        raw.settimeout(DEADLINE_S)
+        while raw.recv(4096):  # Raises TimeoutError if the server keeps the TCP connection open.
+            pass
+
+
 def test_headers_and_bodies_are_bounded(server: Server) -> None:
     with server.caller(server.bundle()).connect() as connection:
         connection.sendall(b"GET /thing HTTP/1.1\r\nHost: x\r\nX-Long: " + b"a" * 20000 + b"\r\n\r\n")
