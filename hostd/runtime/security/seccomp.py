@@ -1,12 +1,10 @@
-"""Compile the stock seccomp profile of containers-common to BPF, once per profile, capabilities and machine.
+"""Compile the seccomp profile of containers-common to BPF, and cache the result.
 
-libseccomp needs about 80 ms for it, which is most of what crun spends on a start; so the bytes are
-kept in files named after everything they came from. Called by `launch`, which hands the path to the
-spawner. Refuses a profile it does not fully understand: a rule left out could be a door left open.
-What the packaged profile leaves open and Docker's does not is closed by `seccomp_delta`, and what libseccomp
-writes at length is made short by `seccomp_ranges`.
-Only the names of system calls that this libseccomp does not know are passed over, as podman does
-(what is not named gets the profile's default, a refusal).
+libseccomp needs about 80 ms per filter, so each filter is stored in a file that is named after a hash of its inputs:
+the profile, the capabilities, the machine and the kernel release. `seccomp_overrides` adds restrictions to the profile.
+
+A profile with an unknown field or action is rejected, because ignoring a rule could weaken the filter. Only syscall
+names that libseccomp does not know are skipped, as podman does. Those syscalls get the profile's default action.
 """
 
 from __future__ import annotations
@@ -25,11 +23,10 @@ import msgspec
 
 from discovery.wire.errors import Invalid, ServiceError, Unavailable, error_from_response
 from hostd.runtime.security.seccomp_overrides import DELTA, PREFIX
-from hostd.runtime.security.seccomp_ranges import shrink
 from rootfs.oci.store import write_durably
 
 PROFILE_PATH = Path("/usr/share/containers/seccomp.json")
-_CACHE_VERSION = "4"  # changes with how we read a profile, and with the delta
+_CACHE_VERSION = "5"  # increment when the compiler or the overrides change
 
 _ARCHITECTURES = {"x86_64": "SCMP_ARCH_X86_64", "aarch64": "SCMP_ARCH_AARCH64"}
 _UNKNOWN = -1  # __NR_SCMP_ERROR
@@ -74,7 +71,7 @@ class _Profile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="
 
 
 class SeccompCache:
-    """The compiled filters of one host, in one directory."""
+    """A directory of compiled seccomp filters."""
 
     def __init__(self, directory: Path, profile: Path = PROFILE_PATH) -> None:
         self._directory = directory
@@ -82,10 +79,13 @@ class SeccompCache:
         self._known: dict[frozenset[str], Path] = {}
 
     def path_for(self, capabilities: Iterable[str]) -> Path:
-        """Return the file with the filter for a job that has these capabilities; blocks ~0.2 s the first time ever.
+        """Return the path of the filter for a job with these capabilities.
 
-        Raises `Invalid` (the profile does not parse, or says what we do not understand) or `Unavailable` (the profile
-        or libseccomp is not installed).
+        On a cache miss, this blocks while the filter is compiled.
+
+        Raises:
+            Invalid: The profile is malformed or uses an unsupported feature.
+            Unavailable: The profile or libseccomp is not installed.
         """
         wanted = frozenset(capabilities)
         if wanted not in self._known:
@@ -111,7 +111,7 @@ class SeccompCache:
 
 
 def _compiled_apart(raw: bytes, capabilities: Iterable[str]) -> bytes:
-    """Compile in a process that ends: libseccomp and its binding would leave 1.4 MiB in this one (measured)."""
+    """Compile the profile in a subprocess. Loading libseccomp here would add 1.4 MiB to the daemon."""
     command = [sys.executable, "-P", "-m", "hostd.runtime.security.seccomp", *sorted(capabilities)]
     done = subprocess.run(command, input=raw, capture_output=True, check=False)
     if done.returncode:
@@ -120,7 +120,7 @@ def _compiled_apart(raw: bytes, capabilities: Iterable[str]) -> bytes:
 
 
 def main(capabilities: Sequence[str]) -> int:
-    """Compile the profile on stdin to stdout; a refusal is its JSON there, and its exit status."""
+    """Compile the profile from stdin to stdout. On failure, write the error as JSON and return its exit status."""
     try:
         sys.stdout.buffer.write(compile_profile(sys.stdin.buffer.read(), capabilities))
     except ServiceError as error:
@@ -130,23 +130,24 @@ def main(capabilities: Sequence[str]) -> int:
 
 
 def compile_profile(raw: bytes, capabilities: Iterable[str]) -> bytes:
-    """Return the profile as an array of `struct sock_filter`, for this machine and these capabilities.
+    """Compile a JSON profile to an array of `struct sock_filter` for this machine and these capabilities.
 
-    Raises `Invalid` (the profile does not parse, or says what we do not understand) or `Unavailable` (libseccomp is not
-    installed).
+    Raises:
+        Invalid: The profile is malformed or uses an unsupported feature.
+        Unavailable: libseccomp is not installed.
     """
     try:
         profile = msgspec.json.decode(raw, type=_Profile)
     except msgspec.MsgspecError as error:
-        raise Invalid(f"the seccomp profile does not parse: {error}") from error
+        raise Invalid(f"cannot parse the seccomp profile: {error}") from error
     try:
-        import pyseccomp  # imports slowly (it looks for its libraries with ldconfig), and rarely needed
+        import pyseccomp  # imported late, because it runs ldconfig to find its libraries
     except (ImportError, RuntimeError) as error:
         raise Unavailable(f"seccomp: {error}", hint="install libseccomp2") from error
     machine = os.uname().machine
     default = _action(pyseccomp, profile.default_action, profile.default_errno_ret)
     program = pyseccomp.SyscallFilter(defaction=default)
-    program.set_attr(pyseccomp.Attr.CTL_OPTIMIZE, 2)  # a binary tree: half the time to load, and to run
+    program.set_attr(pyseccomp.Attr.CTL_OPTIMIZE, 2)  # a binary tree halves the load time and the run time
     for architecture in _sub_architectures(profile, machine):
         program.add_arch(_named(pyseccomp.Arch, architecture.removeprefix("SCMP_ARCH_")))
     granted = {f"CAP_{name}" for name in capabilities}
@@ -154,28 +155,30 @@ def compile_profile(raw: bytes, capabilities: Iterable[str]) -> bytes:
         action = _action(pyseccomp, rule.action, rule.errno_ret)
         if action != default and _applies(rule, granted, machine):
             _add(pyseccomp, program, action, rule)
-    prefix = b"".join(struct.pack("=HBBI", *each) for each in PREFIX.get(machine, ()))
-    return shrink(prefix + _export(program))
+    prefix = b"".join(struct.pack("=HBBI", *instruction) for instruction in PREFIX.get(machine, ()))
+    return prefix + _export(program)
 
 
 def _tightened(rules: Sequence[_Rule]) -> list[_Rule]:
-    """Put the delta's rules in the place of the packaged ones of the same calls."""
-    delta = msgspec.convert(DELTA, tuple[_Rule, ...])
-    ours = {name for rule in delta for name in rule.names}
-    named = {name for rule in rules for name in rule.names}
-    kept = [msgspec.structs.replace(rule, names=tuple(n for n in rule.names if n not in ours)) for rule in rules]
-    return kept + [msgspec.structs.replace(rule, names=tuple(n for n in rule.names if n in named)) for rule in delta]
+    """Replace the profile's rules with the overrides, for each syscall that both of them name."""
+    overrides = msgspec.convert(DELTA, tuple[_Rule, ...])
+    overridden = {name for rule in overrides for name in rule.names}
+    in_profile = {name for rule in rules for name in rule.names}
+    return [
+        *(msgspec.structs.replace(rule, names=tuple(n for n in rule.names if n not in overridden)) for rule in rules),
+        *(msgspec.structs.replace(rule, names=tuple(n for n in rule.names if n in in_profile)) for rule in overrides),
+    ]
 
 
 def _sub_architectures(profile: _Profile, machine: str) -> tuple[str, ...]:
     if machine not in _ARCHITECTURES:
-        raise Invalid(f"seccomp: machine {machine} is not known", hint="known: " + ", ".join(_ARCHITECTURES))
+        raise Invalid(f"seccomp: unsupported architecture {machine}", hint="supported: " + ", ".join(_ARCHITECTURES))
     native = _ARCHITECTURES[machine]
-    return next((each.sub_architectures or () for each in profile.arch_map if each.architecture == native), ())
+    return next((entry.sub_architectures or () for entry in profile.arch_map if entry.architecture == native), ())
 
 
 def _applies(rule: _Rule, granted: set[str], machine: str) -> bool:
-    """Read `includes` and `excludes` as containers/common does: all named caps, any named architecture."""
+    """Evaluate a rule's `includes` and `excludes` the way containers/common does."""
     architecture = _GO_NAMES[machine]
     wants, refuses = rule.includes, rule.excludes
     if wants.min_kernel and _release() < _version(wants.min_kernel):
@@ -197,7 +200,7 @@ def _version(text: str) -> tuple[int, ...]:
     try:
         return tuple(int(part) for part in text.split("."))
     except ValueError as error:
-        raise Invalid(f"seccomp: {text!r} is no kernel version") from error
+        raise Invalid(f"seccomp: {text!r} is not a kernel version") from error
 
 
 def _add(pyseccomp: Any, program: Any, action: int, rule: _Rule) -> None:
@@ -207,7 +210,7 @@ def _add(pyseccomp: Any, program: Any, action: int, rule: _Rule) -> None:
             continue
         for arguments in _conjunctions(rule.args or ()):
             try:
-                program.add_rule(action, number, *[_comparison(pyseccomp, each) for each in arguments])
+                program.add_rule(action, number, *[_comparison(pyseccomp, argument) for argument in arguments])
             except OSError as error:
                 raise Invalid(f"seccomp: rule for {name}: {error}") from error
 
@@ -218,13 +221,14 @@ def _comparison(pyseccomp: Any, argument: _Argument) -> Any:
 
 
 def _conjunctions(arguments: Sequence[_Argument]) -> list[Sequence[_Argument]]:
-    """Split a rule's arguments into rules: compared together, or one by one when an index comes twice.
+    """Group a rule's argument comparisons into libseccomp rules.
 
-    libseccomp takes each index only once; runc and crun read a repeated one as "any of these".
+    The comparisons normally form one rule. libseccomp accepts each argument index only once per rule, so if an index
+    repeats, each comparison becomes a separate rule. runc and crun do the same.
     """
-    if len({each.index for each in arguments}) == len(arguments):
+    if len({argument.index for argument in arguments}) == len(arguments):
         return [arguments]
-    return [[each] for each in arguments]
+    return [[argument] for argument in arguments]
 
 
 def _action(pyseccomp: Any, name: str, errno_ret: int | None) -> int:
