@@ -1,13 +1,12 @@
-"""Bridge, veth, addresses, routes, tracked connections: the only importer of pyroute2, through its asyncio classes.
+"""Manage the bridge, veth pairs, addresses, routes and conntrack entries through pyroute2.
 
-What every job needs (`add_veth`, `configure_inside`) is packed by `netns.rtnetlink` instead, which is quicker.
+Each job gets a veth pair whose inner end is created directly in the job's namespace. The outer end is a bridge port
+that is isolated (jobs communicate only through the host, where the firewall sees their packets), in hairpin mode, and
+locked to the job's MAC address.
 
-A veth is made with its far end straight inside the job's namespace, so it is never seen on the host, and the
-bridge port is isolated (jobs talk only through the host, where the firewall sees them), in hairpin mode, and locked to
-its own hardware address.
-A veth is never deleted in a job's way (it waits 28 ms for RCU): the death of its namespace takes it along. That makes
-who asks for one meanwhile wait for the kernel's lock, hence `connect` asks in a thread of this file.
-Called by `hostd.runtime.network.manager`.
+Deleting a veth waits about 28 ms for an RCU grace period, so jobs leave that to the kernel, which deletes the pair
+together with the namespace. Netlink requests block on the kernel's lock during that cleanup. `Links.connect` therefore
+runs in a worker thread.
 """
 
 from __future__ import annotations
@@ -17,38 +16,43 @@ import fcntl
 import os
 import socket
 import struct
-import sys
 from collections.abc import AsyncIterator, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
 from errno import ENODEV, ENXIO
-from importlib.util import find_spec, module_from_spec
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 from typing import Any
 
-from netns import rtnetlink
+from pyroute2 import AsyncIPRoute, AsyncNFCTSocket, IPRoute, NetlinkError
+from pyroute2.netlink.nfnetlink.nfctsocket import NFCTAttrTuple
+from pyroute2.netlink.rtnl.ndmsg import NTF_MASTER, NUD_NOARP, NUD_PERMANENT
+
 from netns.errors import KernelError
-
-# pyroute2's `__init__` only gathers names, and imports every netlink family for that, Wi-Fi too: it is not run.
-if _spec := find_spec("pyroute2"):
-    sys.modules.setdefault("pyroute2", module_from_spec(_spec))
-
-import pyroute2.config.log  # noqa: F401 — keeps its log quiet
-from pyroute2.iproute import AsyncIPRoute
-from pyroute2.netlink.exceptions import NetlinkError
+from netns.syscalls import closing
 from pyroute2.netlink.nfnetlink.nfctsocket import AsyncNFCTSocket, NFCTAttrTuple
 
 INNER_NAME = "eth0"
 _SIOCGIFMTU, _IFREQ_MTU = 0x8921, struct.Struct("16si20x")
 _NETWORK_BITS_MIN = 8
+_MAIN_TABLE = 254
 _GUEST_KINDS = ("bridge", "veth", "tun", "wireguard")
-"""The kinds of device behind which other software puts containers, virtual machines and VPN clients."""
+"""Device kinds that other software uses for containers, virtual machines and VPN clients."""
+_JOB_PORT_OPTIONS = {
+    "isolated": 1,  # no traffic to other isolated ports
+    "mode": 1,  # hairpin: a job can reach its own published ports
+    "locked": 1,  # accept frames only from MAC addresses that have an FDB entry for this port
+    "learning": 0,
+    "unicast_flood": 0,
+    "mcast_flood": 0,
+    "bcast_flood": 0,
+}
+"""Options of a job's bridge port. Source: bridge(8), and IFLA_BRPORT_* in linux/if_link.h."""
 
 
 @contextmanager
 def _refusals(request: str, target: str) -> Iterator[None]:
-    """Turn netlink's refusal into a `KernelError` that names what it was about."""
+    """Convert a `NetlinkError` to a `KernelError` that names the request and its target."""
     try:
         yield
     except NetlinkError as error:
@@ -56,7 +60,7 @@ def _refusals(request: str, target: str) -> Iterator[None]:
 
 
 def index_of(name: str) -> int:
-    """Return a link's index, 0 when there is none of that name."""
+    """Return a link's index, or 0 if the link does not exist."""
     try:
         return socket.if_nametoindex(name)
     except OSError:
@@ -64,47 +68,43 @@ def index_of(name: str) -> int:
 
 
 def device_mtu(name: str) -> int:
-    """Return the MTU of a device, in bytes; 0 if there is none of that name. Source: netdevice(7)."""
+    """Return a device's MTU in bytes, or 0 if the device does not exist. Source: netdevice(7)."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket, suppress(OSError):
         return int(_IFREQ_MTU.unpack(fcntl.ioctl(any_socket, _SIOCGIFMTU, _IFREQ_MTU.pack(name.encode(), 0)))[1])
     return 0
 
 
 def mac_of(address: IPv4Address) -> str:
-    """Return the fixed hardware address of an IP address, so that neighbour entries are never stale."""
-    return _packed_mac(address).hex(":")
-
-
-def _packed_mac(address: IPv4Address) -> bytes:
-    return b"\x02\x64" + address.packed
+    """Derive a MAC address from an IP address, so that reusing the address never leaves a stale neighbour entry."""
+    return (b"\x02\x64" + address.packed).hex(":")
 
 
 class Links:
     """The links of the network namespace in which `open_links` was entered."""
 
-    def __init__(self, route: Any, per_job: socket.socket, thread: ThreadPoolExecutor) -> None:
+    def __init__(self, route: Any, thread: ThreadPoolExecutor) -> None:
         self._route = route
-        self._per_job = per_job
         self._thread = thread
         self._dumping = asyncio.Lock()
 
     async def _dump(self, kind: str, **chosen: Any) -> list[Any]:
-        """Return all entries of a kind; one dump at a time, for the kernel refuses a second one on a socket (EBUSY)."""
+        """Return all entries of a kind. Dumps are serialized, because a second one on a socket fails with EBUSY."""
         async with self._dumping:
             return [entry async for entry in await getattr(self._route, kind)("dump", **chosen)]
 
     async def ensure_bridge(self, name: str, gateway: IPv4Interface, mtu: int) -> None:
-        """Make the bridge with its address, or bring an existing one to that state.
+        """Create the bridge with its address, or update an existing bridge to match.
 
-        IPv6 is off on it: no rule of ours guards link-local addresses, so the host must not listen there.
+        IPv6 is disabled on the bridge, because the firewall has no rules for link-local addresses.
         """
         with _refusals("RTM_NEWLINK", name):
             if not index_of(name):
                 await self._route.link("add", ifname=name, kind="bridge", br_stp_state=0, br_mcast_snooping=0)
             index = index_of(name)
             _disable_ipv6(name)
-            # An address of its own: by itself a bridge takes its ports' lowest, and jobs' neighbour entries go stale.
-            if await self._mac(index) != mac_of(gateway.ip):  # setting even the same one forgets all neighbours
+            # Without a fixed MAC address, a bridge adopts the lowest one of its ports, and the jobs' neighbour entries
+            # become stale.
+            if await self._mac(index) != mac_of(gateway.ip):  # setting it flushes all neighbour entries
                 await self._route.link("set", index=index, address=mac_of(gateway.ip))
             await self._route.link("set", index=index, mtu=mtu, state="up")
         with _refusals("RTM_NEWADDR", f"{gateway} on {name}"):
@@ -118,21 +118,21 @@ class Links:
         return str(links[0].get("address"))
 
     async def _addresses(self, index: int = 0) -> list[IPv4Interface]:
-        """Return the addresses of a device, or of all."""
+        """Return the IPv4 addresses of a device, or of all devices if `index` is 0."""
         chosen = {"index": index} if index else {}
         found = await self._dump("addr", family=socket.AF_INET, **chosen)
         return [IPv4Interface(f"{entry.get('address')}/{entry['prefixlen']}") for entry in found]
 
     async def network_of(self, device: str) -> IPv4Network | None:
-        """Return the network that a device has an address in, `None` without one."""
+        """Return the network of a device's first IPv4 address, or None if it has none."""
         index = index_of(device)
         found = await self._addresses(index) if index else []
         return found[0].network if found else None
 
     async def networks(self, but: str) -> frozenset[IPv4Network]:
-        """Return all networks that this host has routes to, its own addresses among them, except by the device `but`.
+        """Return the networks that this host has routes to, including its own addresses.
 
-        Routes to more than a /8 lead everywhere, like the default route: no network is meant by them.
+        Routes through `exclude_device` are skipped. So are routes wider than /8, which act as default routes.
         """
         index, found = index_of(but), set()
         for route in await self._dump("route", family=socket.AF_INET):
@@ -141,9 +141,10 @@ class Links:
         return frozenset(found)
 
     async def forget_udp_flows(self, number: int, but: IPv4Address | None = None) -> int:
-        """Make the kernel forget the UDP flows to this port of the host that do not lead to `but`; return how many.
+        """Delete the conntrack entries of UDP flows to a port of this host, and return how many were deleted.
 
-        Otherwise a client that keeps sending reaches the ended job for ever. TCP connections end with the job.
+        Flows that are translated to `keep` stay. Without this, a client that keeps sending would stay mapped to a job
+        that has exited. TCP needs no such cleanup, because its connections end with the job.
         """
         own = {str(interface.ip) for interface in await self._addresses()}
         forgotten = 0
@@ -155,7 +156,7 @@ class Links:
                 there = NFCTAttrTuple.from_netlink(socket.AF_INET, flow.get_attr("CTA_TUPLE_ORIG"))
                 back = NFCTAttrTuple.from_netlink(socket.AF_INET, flow.get_attr("CTA_TUPLE_REPLY"))
                 if there.dport == number and there.daddr in own and back.saddr != str(but):
-                    with suppress(NetlinkError):  # it ended by itself
+                    with suppress(NetlinkError):  # the entry has already expired
                         await tracking.entry("del", tuple_orig=there)
                         forgotten += 1
         return forgotten
@@ -163,44 +164,32 @@ class Links:
     async def connect(
         self, name: str, bridge: str, netns_fd: int, netlink_fd: int, address: IPv4Interface, mtu: int
     ) -> None:
-        """Make a veth into a namespace and set it up inside; the first host of the address's network is its router.
+        """Connect a network namespace to the bridge with a veth pair, and configure the namespace.
 
-        Takes both fds over: they are closed afterwards, also on failure, and also if nobody waits any more.
+        The outer end is called `name`. The inner end is `eth0`, with `address` and a default route through the first
+        host of the address's network. `netlink_fd` is a NETLINK_ROUTE socket that was opened inside the namespace.
+
+        Takes ownership of both file descriptors and closes them, even on failure or cancellation.
+
+        Raises:
+            KernelError: The bridge does not exist, or the kernel rejected a request.
         """
 
-        def make() -> None:
-            try:
-                self.add_veth(name, bridge, netns_fd, address.ip, mtu)
-            except BaseException:
-                os.close(netlink_fd)
-                raise
-            finally:
-                os.close(netns_fd)
-            configure_inside(netlink_fd, address, address.network[1])
+        def connect_in_thread() -> None:
+            with closing(netns_fd), socket.socket(fileno=netlink_fd) as netlink:
+                _add_veth(name, bridge, netns_fd, address.ip, mtu)
+                _configure_namespace(netlink, address)
 
-        await asyncio.shield(asyncio.get_running_loop().run_in_executor(self._thread, make))
-
-    def add_veth(self, name: str, bridge: str, netns_fd: int, address: IPv4Address, mtu: int) -> None:
-        """Make a veth: `name` is a port of the bridge, its far end `eth0` in the namespace, to be configured there.
-
-        The bridge and the host have static entries for both addresses, so no other job can claim them.
-        """
-        if not (index := index_of(bridge)):
-            raise KernelError(ENODEV, "RTM_NEWLINK", f"{name} on {bridge}")
-        mac = _packed_mac(address)
-        veth = rtnetlink.new_veth(name, index, mtu, INNER_NAME, mac, netns_fd)
-        rtnetlink.exchange(self._per_job, [veth, rtnetlink.isolate_port(name)])
-        pins = [rtnetlink.pin_sender(index_of(name), mac), rtnetlink.pin_neighbour(index, address, mac)]
-        rtnetlink.exchange(self._per_job, pins)
+        await asyncio.shield(asyncio.get_running_loop().run_in_executor(self._thread, connect_in_thread))
 
     async def ports(self, bridge: str) -> frozenset[str]:
-        """Return the names of all links that are ports of the bridge; none without a bridge."""
+        """Return the names of the bridge's ports. The result is empty if the bridge does not exist."""
         if not (master := index_of(bridge)):
             return frozenset()
         return frozenset(str(link.get("ifname")) for link in await self._dump("link") if link.get("master") == master)
 
     async def remove(self, name: str) -> None:
-        """Delete a link (slow: waits for RCU); one that is not there is fine."""
+        """Delete a link if it exists. This is slow, because the kernel waits for an RCU grace period."""
         if not (index := index_of(name)):
             return
         try:
@@ -210,8 +199,8 @@ class Links:
                 raise KernelError(int(error.code), "RTM_DELLINK", name) from error
 
     async def egress_mtu(self) -> int:
-        """Return the MTU, in bytes, of the device that the default route leads to; 0 without one."""
-        found = await self._dump("route", family=socket.AF_INET, table=254)
+        """Return the MTU, in bytes, of the default route's device, or 0 if there is no default route."""
+        found = await self._dump("route", family=socket.AF_INET, table=_MAIN_TABLE)
         routes = [route for route in found if route["dst_len"] == 0 and route.get("oif")]
         if not routes:
             return 0
@@ -224,7 +213,7 @@ class Links:
         These are the devices with a default route or one of `addresses`, and all that are not of `_GUEST_KINDS`:
         network cards, bonds and VLANs. Names with `ignored_prefix` are skipped, because a host has hundreds of them.
         """
-        routes = await self._dump("route", family=socket.AF_INET, table=254)
+        routes = await self._dump("route", family=socket.AF_INET, table=_MAIN_TABLE)
         assigned = await self._dump("addr", family=socket.AF_INET)
         primary = {route.get("oif") for route in routes if route["dst_len"] == 0}
         primary |= {entry["index"] for entry in assigned if entry.get("local") in addresses}
@@ -252,26 +241,47 @@ class Links:
 
 @asynccontextmanager
 async def open_links() -> AsyncIterator[Links]:
-    """Speak to the network namespace of the calling thread."""
+    """Open a netlink connection to the network namespace of the calling thread."""
     async with AsyncIPRoute() as route:
-        with rtnetlink.open_socket() as per_job, ThreadPoolExecutor(1, thread_name_prefix="netns-links") as thread:
-            yield Links(route, per_job, thread)
+        with ThreadPoolExecutor(1, thread_name_prefix="netns-links") as thread:
+            yield Links(route, thread)
 
 
-def configure_inside(netlink_fd: int, address: IPv4Interface, gateway: IPv4Address) -> None:
-    """Through a netlink socket that was opened inside a namespace: lo and eth0 up, address, default route.
+def _add_veth(name: str, bridge: str, netns_fd: int, address: IPv4Address, mtu: int) -> None:
+    """Create a veth pair between the bridge and a namespace.
 
-    Takes the fd over: it is closed afterwards, also on failure.
+    Static FDB and neighbour entries tie the MAC and IP addresses to this port, so no other job can claim them.
     """
-    with rtnetlink.open_socket(netlink_fd) as inner:
-        up = [rtnetlink.raise_link("lo"), rtnetlink.raise_link(INNER_NAME), rtnetlink.get_link(INNER_NAME)]
-        index = rtnetlink.index_in(rtnetlink.exchange(inner, up)[0])
-        default = rtnetlink.new_default_route(index, gateway)
-        rtnetlink.exchange(inner, [rtnetlink.new_address(index, address), default])
+    if not (bridge_index := index_of(bridge)):
+        raise KernelError(ENODEV, "RTM_NEWLINK", f"{name} on {bridge}")
+    mac = mac_of(address)
+    peer = {"ifname": INNER_NAME, "address": mac, "mtu": mtu, "net_ns_fd": netns_fd}
+    with IPRoute() as route:
+        with _refusals("RTM_NEWLINK", name):
+            route.link("add", ifname=name, kind="veth", peer=peer, mtu=mtu, master=bridge_index, state="up")
+            index = index_of(name)
+            route.brport("set", index=index, **_JOB_PORT_OPTIONS)
+        with _refusals("RTM_NEWNEIGH", f"{address} at {mac}"):
+            route.fdb("replace", ifindex=index, lladdr=mac, state=NUD_NOARP, flags=NTF_MASTER)
+            route.neigh("replace", ifindex=bridge_index, dst=str(address), lladdr=mac, state=NUD_PERMANENT)
+
+
+def _configure_namespace(netlink: socket.socket, address: IPv4Interface) -> None:
+    """Bring up `lo` and `eth0`, and add the address and the default route, in the namespace of `netlink`."""
+    gateway = address.network[1]
+    with IPRoute(use_socket=netlink) as route:
+        with _refusals("RTM_NEWLINK", INNER_NAME):
+            route.link("set", ifname="lo", state="up")
+            route.link("set", ifname=INNER_NAME, state="up")
+            index = route.link("get", ifname=INNER_NAME)[0]["index"]
+        with _refusals("RTM_NEWADDR", str(address)):
+            route.addr("add", index=index, address=str(address.ip), prefixlen=address.network.prefixlen)
+        with _refusals("RTM_NEWROUTE", f"default via {gateway}"):
+            route.route("add", dst="default", gateway=str(gateway), oif=index)
 
 
 def _disable_ipv6(device: str) -> None:
-    """Write the switch where the kernel has IPv6 at all."""
+    """Disable IPv6 on a device, if the kernel supports IPv6."""
     switch = Path("/proc/sys/net/ipv6/conf") / device / "disable_ipv6"
     if switch.exists():
         switch.write_text("1")

@@ -1,3 +1,5 @@
+"""Tests for bridges, veth pairs and routes, against the real kernel."""
+
 from __future__ import annotations
 
 import asyncio
@@ -16,8 +18,9 @@ import pytest
 
 from netns import sysctls
 from netns.errors import KernelError
-from netns.links import configure_inside, index_of, mac_of, open_links
+from netns.links import index_of, mac_of, open_links
 from tests.netns import namespaces, topology
+from tests.support.waiting import async_wait_until
 
 pytestmark = pytest.mark.needs_root
 
@@ -35,7 +38,7 @@ def shown(*arguments: str) -> Any:
     return json.loads(topology.ip("-j", "-d", *arguments))
 
 
-async def test_a_bridge_is_brought_to_its_wanted_state_again_and_again() -> None:
+async def test_ensure_bridge_is_idempotent_and_corrects_settings() -> None:
     async with open_links() as links:
         await links.ensure_bridge("tbr0", IPv4Interface("10.9.9.1/24"), 1500)
         for _ in range(2):
@@ -51,17 +54,17 @@ async def test_a_bridge_is_brought_to_its_wanted_state_again_and_again() -> None
         assert not index_of("tbr0")
 
 
-async def test_many_questions_at_once_are_all_answered() -> None:
-    """The kernel refuses a second dump on a socket while the first lasts."""
+async def test_concurrent_dumps_all_succeed() -> None:
+    """The kernel rejects a second dump on a socket while the first is in progress."""
     async with open_links() as links:
         for number in range(3):
             await links.ensure_bridge(f"many{number}", IPv4Interface(f"10.9.{number}.1/24"), 1500)
         async with asyncio.TaskGroup() as group:
-            asked = [
-                group.create_task(ask) for _ in range(5) for ask in (links.ports("many0"), links.networks("many0"))
+            tasks = [
+                group.create_task(dump) for _ in range(5) for dump in (links.ports("many0"), links.networks("many0"))
             ]
-        assert {task.result() for task in asked[::2]} == {frozenset()}
-        assert len({task.result() for task in asked[1::2]}) == 1
+        assert {task.result() for task in tasks[::2]} == {frozenset()}
+        assert len({task.result() for task in tasks[1::2]}) == 1
 
 
 def bridge(*arguments: str) -> None:
@@ -69,23 +72,23 @@ def bridge(*arguments: str) -> None:
 
 
 def empty_datagram(source: IPv4Address, to: IPv4Address) -> bytes:
-    """Write an IP header of protocol UDP, with its checksum."""
+    """Build the IP header of a UDP packet without payload."""
     words = struct.unpack("!10H", bytes.fromhex("450000140000000040110000") + source.packed + to.packed)
     total = sum(words)
     checksum = ~((total & 0xFFFF) + (total >> 16)) & 0xFFFF
     return struct.pack("!10H", *words[:5], checksum, *words[6:])
 
 
-async def test_a_veth_is_isolated_hairpin_and_dies_with_its_namespace() -> None:
+async def test_veth_port_is_isolated_and_is_deleted_with_its_namespace() -> None:
     made = namespaces.create()
     async with open_links() as links:
         await links.ensure_bridge("tbr0", GATEWAY, 1400)
-        links.add_veth("tbr0-a", "tbr0", made.netns_fd, JOB, 1400)
-        configure_inside(made.netlink_fd, IPv4Interface(f"{JOB}/24"), GATEWAY.ip)
+        await topology.attach(links, "tbr0-a", "tbr0", made, JOB)
         (port,) = shown("link", "show", "dev", "tbr0-a")
         assert port["linkinfo"]["info_slave_data"]["isolated"]
         assert port["linkinfo"]["info_slave_data"]["hairpin"]
         assert port["linkinfo"]["info_slave_data"]["locked"]
+        assert not port["linkinfo"]["info_slave_data"]["learning"]
         assert not any(port["linkinfo"]["info_slave_data"][f"{kind}flood"] for kind in ("", "mcast_", "bcast_"))
         assert await links.ports("tbr0") == {"tbr0-a"}
         await links.ensure_bridge("tbr0", GATEWAY, 1400)
@@ -97,19 +100,22 @@ async def test_a_veth_is_isolated_hairpin_and_dies_with_its_namespace() -> None:
             assert (inner["address"], inner["mtu"]) == (mac_of(JOB), 1400)
             assert shown("route", "show", "default")[0]["gateway"] == "100.100.0.1"
             assert "UP" in shown("link", "show", "dev", "lo")[0]["flags"]
-        namespaces.close(made.netns_fd)
-        await topology.until(lambda: not index_of("tbr0-a"))
+        for fd in made:
+            namespaces.close(fd)
+        await async_wait_until("the kernel deletes the veth", lambda: not index_of("tbr0-a"))
 
 
-async def test_a_job_sees_no_frame_that_is_for_another_and_can_send_none_in_its_name() -> None:
+async def test_job_cannot_sniff_or_spoof_frames_of_another_job() -> None:
     a, b = namespaces.create(), namespaces.create()
     there = {"a": JOB, "b": JOB + 1}
     async with open_links() as links:
         await links.ensure_bridge("tbr0", GATEWAY, 1400)
         for (name, address), made in zip(there.items(), (a, b), strict=True):
-            links.add_veth(f"tbr0-{name}", "tbr0", made.netns_fd, address, 1400)
-            configure_inside(made.netlink_fd, IPv4Interface(f"{address}/24"), GATEWAY.ip)
-            await topology.until(lambda name=name: shown("link", "show", "dev", f"tbr0-{name}")[0]["operstate"] == "UP")  # type: ignore[misc]
+            await topology.attach(links, f"tbr0-{name}", "tbr0", made, address)
+        await async_wait_until(
+            "both ports are up",
+            lambda: all(port["operstate"] == "UP" for port in shown("link", "show", "master", "tbr0")),
+        )
         with namespaces.inside(a.netns_fd):
             ears = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0800))
             ears.bind(("eth0", 0))
@@ -129,56 +135,68 @@ async def test_a_job_sees_no_frame_that_is_for_another_and_can_send_none_in_its_
         with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0800)) as host:
             host.bind(("tbr0", 0))
             host.settimeout(3)
-            for claimed in (there["b"], there["a"]):  # the second is true, and the first to arrive
+            for claimed in (there["b"], there["a"]):  # only the second, genuine frame may arrive
                 macs = bytes.fromhex((mac_of(GATEWAY.ip) + mac_of(claimed)).replace(":", ""))
                 ears.send(macs + b"\x08\0" + empty_datagram(claimed, GATEWAY.ip))
             frames = iter(lambda: host.recv(2048), b"")
             assert next(frame for frame in frames if frame[23] == 17)[26:30] == there["a"].packed
-        # and these protections are what does it:
+        # Control: without these protections, the frame is visible.
         bridge("fdb", "del", mac_of(there["b"]), "dev", "tbr0-b", "master")
         bridge("link", "set", "dev", "tbr0-a", "flood", "on")
         assert first_heard() == str(there["b"])
         ears.close()
-    for made in (a, b):
-        namespaces.close(made.netns_fd)
-
-
-async def test_a_refusal_names_the_link() -> None:
-    made = namespaces.create()
-    async with open_links() as links:
-        await links.ensure_bridge("tbr0", GATEWAY, 1400)
-        links.add_veth("tbr0-a", "tbr0", made.netns_fd, JOB, 1400)
-        with pytest.raises(KernelError, match="tbr0-a") as refused:
-            links.add_veth("tbr0-a", "tbr0", made.netns_fd, JOB, 1400)
-        assert refused.value.errno == errno.EEXIST
-        with pytest.raises(KernelError, match="no-bridge"):
-            links.add_veth("tbr0-b", "no-bridge", made.netns_fd, JOB, 1400)
-        with pytest.raises(KernelError, match="default via"):
-            configure_inside(os.dup(made.netlink_fd), IPv4Interface(f"{JOB}/24"), IPv4Address("10.9.9.9"))
-        other = namespaces.create()
-        links.add_veth("tbr0-b", "tbr0", other.netns_fd, JOB + 1, 1400)  # what was refused is not in the way
-        assert await links.ports("tbr0") == {"tbr0-a", "tbr0-b"}
-        for fd in other:
-            namespaces.close(fd)
-    for fd in made:
+    for fd in (*a, *b):
         namespaces.close(fd)
 
 
-async def test_the_mtu_is_that_of_where_the_default_route_leads() -> None:
+async def test_errors_name_the_link_or_route() -> None:
+    first, unroutable, last = (namespaces.create() for _ in range(3))
+    async with open_links() as links:
+        await links.ensure_bridge("tbr0", GATEWAY, 1400)
+        await topology.attach(links, "tbr0-a", "tbr0", first, JOB)
+        with pytest.raises(KernelError, match="tbr0-a") as caught:
+            await topology.attach(links, "tbr0-a", "tbr0", first, JOB)
+        assert caught.value.errno == errno.EEXIST
+        with pytest.raises(KernelError, match="no-bridge"):
+            await topology.attach(links, "tbr0-b", "no-bridge", first, JOB)
+        with namespaces.inside(unroutable.netns_fd):
+            topology.ip("route", "add", "blackhole", "default")
+        with pytest.raises(KernelError, match="default via"):
+            await topology.attach(links, "tbr0-c", "tbr0", unroutable, JOB + 2)
+        await topology.attach(links, "tbr0-b", "tbr0", last, JOB + 1)  # earlier errors do not affect later calls
+        assert await links.ports("tbr0") == {"tbr0-a", "tbr0-b", "tbr0-c"}
+    for fd in (*first, *unroutable, *last):
+        namespaces.close(fd)
+
+
+async def test_connect_closes_its_file_descriptors_on_success_and_failure() -> None:
+    fds = namespaces.create()
+    async with open_links() as links:
+        await links.ensure_bridge("tbr0", GATEWAY, 1400)
+        before = set(os.listdir("/proc/self/fd"))
+        await topology.attach(links, "tbr0-a", "tbr0", fds, JOB)
+        with pytest.raises(KernelError):
+            await topology.attach(links, "tbr0-a", "tbr0", fds, JOB)
+        assert len(os.listdir("/proc/self/fd")) <= len(before)
+    for fd in fds:
+        namespaces.close(fd)
+
+
+async def test_egress_mtu_follows_the_default_route() -> None:
     async with open_links() as links:
         assert await links.egress_mtu() == 1400
         topology.ip("route", "del", "default")
         assert await links.egress_mtu() == 0
 
 
-def test_sysctls_remember_what_was_and_restore_it(tmp_path: Path) -> None:
+def test_sysctls_are_backed_up_and_restored(tmp_path: Path) -> None:
     memory = tmp_path / "run" / "network.json"
     before = sysctls.read("ipv4/ip_forward"), sysctls.read("ipv4/ip_local_reserved_ports")
     sysctls.write("ipv4/ip_local_reserved_ports", "8080")
     wanted = {
         "ipv4/ip_forward": sysctls.to("1"),
         "ipv4/ip_local_reserved_ports": sysctls.including(range(55000, 57000), range(57000, 65536)),
-        "ipv4/no_such_switch": sysctls.to("1"),
+        "ipv4/no_such_sysctl": sysctls.to("1"),
     }
     for _ in range(2):
         in_force = sysctls.ensure(wanted, memory)
@@ -190,7 +208,7 @@ def test_sysctls_remember_what_was_and_restore_it(tmp_path: Path) -> None:
     assert not memory.exists()
 
 
-def test_namespaces_are_told_apart() -> None:
+def test_namespace_helpers_identify_namespaces() -> None:
     made = namespaces.create()
     own = namespaces.current()
     assert namespaces.identity(made.netns_fd) != namespaces.identity(own)

@@ -1,3 +1,5 @@
+"""Tests for both NAT backends, with real packets between network namespaces."""
+
 from __future__ import annotations
 
 import asyncio
@@ -5,7 +7,7 @@ import errno
 import shutil
 import socket
 import subprocess
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
@@ -14,7 +16,7 @@ import pytest
 
 from netns import nat_legacy, sysctls
 from netns.errors import KernelError, NatUnavailable
-from netns.links import configure_inside, mac_of, open_links
+from netns.links import mac_of, open_links
 from netns.nat import METADATA, Backend, Client, Nat, NatConfig, Publication
 from netns.nat_backends import open_nat
 from tests.netns import namespaces, topology
@@ -51,7 +53,7 @@ def run(command: str) -> None:
 
 
 def rules() -> str:
-    """Return all rules of both flavours in the node's namespace."""
+    """Return all nftables and legacy iptables rules in the node's namespace."""
     listed = subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True, check=True).stdout
     for table in ("nat", "filter"):
         if shutil.which("iptables-legacy-save"):
@@ -61,7 +63,7 @@ def rules() -> str:
 
 
 class Jobs:
-    """Two jobs `a` (.2) and `b` (.3) on the bridge, with forwarding on."""
+    """Two jobs on the bridge, `a` (.2) and `b` (.3), with forwarding enabled."""
 
     def __init__(self) -> None:
         self.fds = {name: namespaces.create() for name in "ab"}
@@ -71,8 +73,7 @@ class Jobs:
             await links.ensure_bridge("tnat0", IPv4Interface(f"{GATEWAY}/24"), 1400)
             for index, (name, fds) in enumerate(self.fds.items(), start=2):
                 address = IPv4Address(f"100.100.0.{index}")
-                links.add_veth(f"tnat0-{name}", "tnat0", fds.netns_fd, address, 1400)
-                configure_inside(fds.netlink_fd, IPv4Interface(f"{address}/24"), IPv4Address(GATEWAY))
+                await topology.attach(links, f"tnat0-{name}", "tnat0", fds, address)
         sysctls.write("ipv4/ip_forward", "1")
         if sysctls.read("bridge/bridge-nf-call-iptables"):
             sysctls.write("bridge/bridge-nf-call-iptables", "0")
@@ -80,21 +81,27 @@ class Jobs:
     def netns_fd(self, name: str) -> int:
         return self.fds[name].netns_fd
 
+    def close(self) -> None:
+        for fds in self.fds.values():
+            namespaces.close(fds.netns_fd)
+            namespaces.close(fds.netlink_fd)
+
 
 @pytest.fixture
-async def jobs(nat: Nat) -> Jobs:
-    made = Jobs()
-    await made.connect()
+async def jobs(nat: Nat) -> AsyncIterator[Jobs]:
+    jobs = Jobs()
+    await jobs.connect()
     await nat.ensure_base()
     await nat.set_members([IPv4Address(topology.NODE), IPv4Address(topology.MEMBER)])
-    return made
+    yield jobs
+    jobs.close()
 
 
 def published(job_id: str, number: int, *, is_public: bool = False, host: int = 2) -> Publication:
     return Publication(job_id=job_id, number=number, address=IPv4Address(f"100.100.0.{host}"), is_public=is_public)
 
 
-async def test_ensure_and_remove_leave_no_rule(nat: Nat) -> None:
+async def test_remove_all_leaves_no_rules(nat: Nat) -> None:
     before = rules()
     await nat.ensure_base()
     await nat.publish([published("job-a", 55000, is_public=True)])
@@ -105,7 +112,7 @@ async def test_ensure_and_remove_leave_no_rule(nat: Nat) -> None:
     await nat.remove_all()
 
 
-async def test_what_was_published_reads_back_and_survives_another_ensure(nat: Nat) -> None:
+async def test_mappings_can_be_read_back_and_survive_ensure_base(nat: Nat) -> None:
     wanted = (
         published("job-a", 55000),
         published("job-a", 55001, is_public=True),
@@ -123,7 +130,7 @@ async def test_what_was_published_reads_back_and_survives_another_ensure(nat: Na
     assert await nat.members() == {IPv4Address(topology.MEMBER)}
 
 
-async def test_unpublish_takes_only_that_jobs_ports_and_twice_is_fine(nat: Nat) -> None:
+async def test_unpublish_is_idempotent_and_affects_only_one_job(nat: Nat) -> None:
     await nat.ensure_base()
     await nat.publish([published("job-a", 55000, is_public=True), published("job-b", 55001)])
     await nat.unpublish("job-a")
@@ -132,7 +139,7 @@ async def test_unpublish_takes_only_that_jobs_ports_and_twice_is_fine(nat: Nat) 
     assert await nat.publications() == (published("job-b", 55001),)
 
 
-async def test_another_process_after_a_crash_can_unpublish(nat: Nat, backend: Backend) -> None:
+async def test_new_instance_can_unpublish_after_a_crash(nat: Nat, backend: Backend) -> None:
     await nat.ensure_base()
     await nat.publish([published("job-a", 55000)])
     successor = open_nat(CONFIG, backend)
@@ -143,7 +150,7 @@ async def test_another_process_after_a_crash_can_unpublish(nat: Nat, backend: Ba
     successor.close()
 
 
-async def test_rules_of_others_stay_and_base_comes_back_after_a_flush(nat: Nat, backend: Backend) -> None:
+async def test_ensure_base_repairs_a_flush_and_preserves_foreign_rules(nat: Nat, backend: Backend) -> None:
     await nat.ensure_base()
     if backend == "nft":
         run("nft add table ip foreign")
@@ -158,17 +165,17 @@ async def test_rules_of_others_stay_and_base_comes_back_after_a_flush(nat: Nat, 
     assert ("table ip foreign" if backend == "nft" else "198.51.100.1") in rules()
 
 
-async def test_both_backends_at_once_are_refused(nat: Nat, backend: Backend) -> None:
+async def test_backend_is_refused_while_the_other_is_active(nat: Nat, backend: Backend) -> None:
     if not nat_legacy.is_installed():
         pytest.skip("needs python-iptables: pip install hostd[legacy]")
     await nat.ensure_base()
-    with pytest.raises(NatUnavailable, match="live"):
+    with pytest.raises(NatUnavailable, match="active"):
         open_nat(CONFIG, "legacy" if backend == "nft" else "nft")
 
 
-async def test_a_port_is_never_published_to_two_addresses(nat: Nat, backend: Backend) -> None:
+async def test_port_cannot_be_mapped_to_two_addresses(nat: Nat, backend: Backend) -> None:
     if backend == "legacy":
-        pytest.skip("legacy rules have no keys; NetworkStep's port pool guards them")
+        pytest.skip("legacy rules have no unique keys; the port allocator prevents duplicates")
     await nat.ensure_base()
     await nat.publish([published("job-a", 55000)])
     with pytest.raises(KernelError) as refused:
@@ -177,7 +184,7 @@ async def test_a_port_is_never_published_to_two_addresses(nat: Nat, backend: Bac
     assert await nat.publications() == (published("job-a", 55000),)
 
 
-async def test_the_host_and_jobs_reach_a_published_port_through_the_hosts_address(nat: Nat, jobs: Jobs) -> None:
+async def test_host_and_jobs_reach_a_published_port_on_the_host_address(nat: Nat, jobs: Jobs) -> None:
     await nat.publish([published("job-a", 55000)])
     with topology.serve(55000, jobs.netns_fd("a")) as listener:
         topology.connect(topology.NODE, 55000).close()
@@ -188,7 +195,7 @@ async def test_the_host_and_jobs_reach_a_published_port_through_the_hosts_addres
         assert topology.peer_seen_by(listener) == GATEWAY
 
 
-async def test_members_reach_a_published_port_and_strangers_only_a_public_one(
+async def test_non_members_reach_only_public_ports(
     nat: Nat, jobs: Jobs, outside: topology.Outside
 ) -> None:
     await nat.publish([published("job-a", 55000), published("job-a", 55001, is_public=True)])
@@ -221,7 +228,7 @@ async def test_removing_a_member_cuts_its_open_connections(
             server.recv(100)
 
 
-async def test_ports_of_a_job_on_the_hosts_network_are_guarded_the_same_way(
+async def test_host_network_ports_are_filtered_like_mapped_ports(
     nat: Nat, jobs: Jobs, outside: topology.Outside
 ) -> None:
     await nat.publish(
@@ -238,7 +245,7 @@ async def test_ports_of_a_job_on_the_hosts_network_are_guarded_the_same_way(
         assert topology.peer_seen_by(internal) == topology.MEMBER
 
 
-async def test_a_job_cannot_reach_another_directly_nor_unpublished_ports_of_the_host(nat: Nat, jobs: Jobs) -> None:
+async def test_job_cannot_reach_other_jobs_directly_or_unpublished_host_ports(nat: Nat, jobs: Jobs) -> None:
     await nat.publish([published("job-a", 55000)])
     with topology.serve(55000, jobs.netns_fd("a")), topology.serve(8080, jobs.netns_fd("a")), topology.serve(9999):
         for port in (55000, 8080):
@@ -249,14 +256,14 @@ async def test_a_job_cannot_reach_another_directly_nor_unpublished_ports_of_the_
                 topology.connect(address, 9999, jobs.netns_fd("b"))
 
 
-async def test_a_stranger_cannot_route_into_the_subnet(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
+async def test_outside_hosts_cannot_route_into_the_job_subnet(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
     with namespaces.inside(outside.netns_fd):
         topology.ip("route", "add", "100.100.0.0/24", "via", topology.NODE)
     with topology.serve(8080, jobs.netns_fd("a")), pytest.raises(TimeoutError):
         outside.connect("100.100.0.2", 8080, topology.MEMBER, timeout_s=0.5)
 
 
-async def test_a_job_gets_out_masqueraded_and_asks_the_gateway_for_names(
+async def test_job_egress_is_masqueraded_and_gateway_dns_is_reachable(
     nat: Nat, jobs: Jobs, outside: topology.Outside
 ) -> None:
     with topology.serve(7000, outside.netns_fd) as beyond:
@@ -266,12 +273,13 @@ async def test_a_job_gets_out_masqueraded_and_asks_the_gateway_for_names(
         with namespaces.inside(jobs.netns_fd("a")):
             client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         with client:
-            client.sendto(b"who", (GATEWAY, 53))
-            assert names.recvfrom(10)[0] == b"who"
+            client.sendto(b"query", (GATEWAY, 53))
+            assert names.recvfrom(10)[0] == b"query"
 
 
-async def test_metadata_is_for_those_alone_who_may_read_it(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
-    addresses = [str(IPv4Network(each)[-1] if each.endswith("/16") else IPv4Network(each)[0]) for each in METADATA]
+async def test_metadata_service_requires_permission(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
+    networks = [IPv4Network(network) for network in METADATA]
+    addresses = [str(network[-1]) for network in networks]
     with namespaces.inside(outside.netns_fd):
         for address in addresses:
             topology.ip("addr", "add", f"{address}/32", "dev", "out0")
@@ -279,7 +287,7 @@ async def test_metadata_is_for_those_alone_who_may_read_it(nat: Nat, jobs: Jobs,
     with topology.serve(80, outside.netns_fd):
         for clients in ([reader], []):
             await nat.set_clients(clients)
-            await nat.ensure_base()  # keeps them
+            await nat.ensure_base()  # must preserve the policies
             for address in addresses:
                 for name in "ab":
                     if clients and name == "a":
@@ -289,7 +297,7 @@ async def test_metadata_is_for_those_alone_who_may_read_it(nat: Nat, jobs: Jobs,
                             topology.connect(address, 80, jobs.netns_fd(name), timeout_s=0.3)
 
 
-async def test_the_store_is_for_those_alone_who_are_granted_it(
+async def test_store_requires_permission(
     outside: topology.Outside, backend: Backend, jobs: Jobs
 ) -> None:
     config = replace(CONFIG, store=(IPv4Address(GATEWAY), 1111))
@@ -300,7 +308,7 @@ async def test_the_store_is_for_those_alone_who_are_granted_it(
         with topology.serve(1111), topology.serve(1112):
             for clients in ([client], []):
                 await nat.set_clients(clients)
-                await nat.ensure_base()  # keeps them
+                await nat.ensure_base()  # must preserve the policies
                 for name in "ab":
                     for address, port in ((GATEWAY, 1111), (topology.NODE, 1111), (GATEWAY, 1112)):
                         if clients and name == "a" and (address, port) == (GATEWAY, 1111):
@@ -312,7 +320,7 @@ async def test_the_store_is_for_those_alone_who_are_granted_it(
         nat.close()
 
 
-async def test_the_gateways_address_is_for_jobs_and_the_host_alone(
+async def test_gateway_is_reachable_only_from_jobs_and_the_host(
     nat: Nat, outside: topology.Outside, jobs: Jobs
 ) -> None:
     with namespaces.inside(outside.netns_fd):
@@ -325,7 +333,7 @@ async def test_the_gateways_address_is_for_jobs_and_the_host_alone(
             outside.connect(GATEWAY, 53, topology.MEMBER, timeout_s=0.5)
 
 
-async def test_jobs_do_not_reach_other_members_apis(outside: topology.Outside, backend: Backend, jobs: Jobs) -> None:
+async def test_jobs_cannot_reach_guarded_ports_of_members(outside: topology.Outside, backend: Backend, jobs: Jobs) -> None:
     nat = open_nat(replace(CONFIG, guarded_ports=(1111, 1113)), backend)
     try:
         await nat.ensure_base()
@@ -336,9 +344,9 @@ async def test_jobs_do_not_reach_other_members_apis(outside: topology.Outside, b
         ):
             for members in ([IPv4Address(topology.MEMBER)], []):
                 await nat.set_members(members)
-                await nat.ensure_base()  # keeps them
+                await nat.ensure_base()  # must preserve the members
                 topology.connect(topology.MEMBER, 80, jobs.netns_fd("a")).close()
-                topology.connect(topology.MEMBER, 1111).close()  # the host itself does
+                topology.connect(topology.MEMBER, 1111).close()  # the host itself is not restricted
                 for port in (1111, 1113):
                     if members:
                         with pytest.raises(ConnectionRefusedError):
@@ -378,7 +386,7 @@ async def test_jobs_reach_only_the_published_ports_of_another_member(
         assert listener.recv(10) == b"host"
 
 
-async def test_jobs_send_members_no_protocol_without_ports_except_icmp(outside: topology.Outside, jobs: Jobs) -> None:
+async def test_jobs_can_send_only_tcp_udp_and_icmp_to_members(outside: topology.Outside, jobs: Jobs) -> None:
     experimental = 253  # RFC 3692
     echo_request = bytes.fromhex("0800f7ff00000000")
     for protocol, first_to_arrive in ((experimental, topology.STRANGER), (socket.IPPROTO_ICMP, topology.MEMBER)):
@@ -393,7 +401,7 @@ async def test_jobs_send_members_no_protocol_without_ports_except_icmp(outside: 
             assert socket.inet_ntoa(listener.recv(100)[16:20]) == first_to_arrive
 
 
-async def test_a_sender_that_is_pinned_has_one_address(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
+async def test_pinned_job_cannot_use_another_source_address(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
     own, other = IPv4Address("100.100.0.2"), "100.100.0.77"
     with namespaces.inside(jobs.netns_fd("a")):
         topology.ip("addr", "add", f"{other}/32", "dev", "eth0")
@@ -416,7 +424,7 @@ async def test_a_sender_that_is_pinned_has_one_address(nat: Nat, jobs: Jobs, out
                 assert heard == ([str(own)] if is_pinned else [other, str(own)])
 
 
-async def test_one_jobs_flows_are_bounded_and_do_not_touch_anothers(
+async def test_flow_limit_applies_per_job(
     nat: Nat, jobs: Jobs, outside: topology.Outside
 ) -> None:
     held = []
@@ -431,7 +439,7 @@ async def test_one_jobs_flows_are_bounded_and_do_not_touch_anothers(
             connection.close()
 
 
-async def test_udp_is_published_too(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
+async def test_udp_port_can_be_published(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
     await nat.publish(
         [Publication(job_id="job-a", number=5353, protocol="udp", address=IPv4Address("100.100.0.2"), is_public=True)]
     )
@@ -445,7 +453,7 @@ async def test_udp_is_published_too(nat: Nat, jobs: Jobs, outside: topology.Outs
         assert client.recvfrom(20) == (b"ping-pong", (topology.NODE, 5353))
 
 
-async def test_legacy_keeps_every_rule_while_another_program_changes_the_tables(outside: topology.Outside) -> None:
+async def test_legacy_backend_loses_no_rules_under_concurrent_changes(outside: topology.Outside) -> None:
     if not nat_legacy.is_installed():
         pytest.skip("needs python-iptables: pip install hostd[legacy]")
     nat = open_nat(CONFIG, "legacy")
@@ -461,7 +469,7 @@ async def test_legacy_keeps_every_rule_while_another_program_changes_the_tables(
     nat.close()
 
 
-def test_auto_follows_the_machines_iptables(
+def test_auto_backend_follows_the_iptables_variant(
     outside: topology.Outside, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     program = tmp_path / "iptables"
@@ -476,7 +484,7 @@ def test_auto_follows_the_machines_iptables(
         opened.close()
 
 
-def test_values_that_could_carry_a_rule_of_their_own_are_refused() -> None:
+def test_values_that_could_inject_rules_are_rejected() -> None:
     with pytest.raises(ValueError):
         Publication(job_id='x" } ; flush ruleset', number=1)
     with pytest.raises(ValueError):

@@ -1,4 +1,4 @@
-"""A node's network namespace and the network outside it, made for one test, entered by the test's own thread."""
+"""A test network: one namespace for a node, which the test's thread enters, and one for the outside network."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import socket
 import subprocess
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,13 +17,14 @@ import msgspec
 
 from hostd.config import Config, load
 from netns import sysctls
+from netns.links import Links
 from tests.netns import namespaces
 
 NODE, MEMBER, STRANGER = "192.0.2.1", "192.0.2.2", "192.0.2.3"
 
 
 def config(folder: Path, name: str, **settings: object) -> Config:
-    """Return the settings of a node whose uplink is ours, as far as its network goes."""
+    """Return the network settings of a node in this topology."""
     own = {"nat_name": name, "bridge": "tnet0", "subnet": "100.100.0.0/24", "host_ip": NODE, "discovery_listen": ""}
     made = load(own | settings, file=folder / "none")
     return msgspec.structs.replace(made, state_dir=folder, run_dir=folder)
@@ -34,7 +36,7 @@ def ip(*arguments: str) -> str:
 
 @dataclass
 class Outside:
-    """The network beyond the node: one namespace that has the addresses of a member and of a stranger."""
+    """The network outside the node: one namespace with the addresses `MEMBER` and `NON_MEMBER`."""
 
     netns_fd: int
 
@@ -45,12 +47,12 @@ class Outside:
 
 @contextlib.contextmanager
 def node() -> Iterator[Outside]:
-    """Enter a fresh namespace with lo, an uplink of MTU 1400 at 192.0.2.1 and a default route; leave it behind."""
+    """Enter a new namespace with lo, an uplink of MTU 1400 at `NODE`, and a default route."""
     own, outside = namespaces.create(), namespaces.create()
     fds = [*own, *outside]
     try:
         with namespaces.inside(own.netns_fd):
-            sysctls.write("ipv4/ip_forward", "0")  # a new namespace inherits the machine's
+            sysctls.write("ipv4/ip_forward", "0")  # a new namespace inherits the machine's value
             ip("link", "set", "lo", "up")
             target = f"/proc/self/fd/{outside.netns_fd}"
             subprocess.run(
@@ -78,7 +80,7 @@ class _Held(NamedTuple):
 
 @dataclass
 class Source:
-    """Makes namespaces as the spawner does, in this process; `netns_of` lets a test act inside one."""
+    """Creates namespaces like the spawner does, but in this process. `netns_of` gives tests access to them."""
 
     held: dict[str, int] = field(default_factory=dict)
     creations: int = 0
@@ -106,15 +108,14 @@ class Source:
         self.held.clear()
 
 
-async def until(condition: Callable[[], bool], timeout_s: float = 5.0) -> None:
-    """Wait for something that the kernel does in its own time."""
-    async with asyncio.timeout(timeout_s):
-        while not condition():
-            await asyncio.sleep(0.005)
+async def attach(links: Links, name: str, bridge: str, fds: namespaces.NamespaceFds, address: IPv4Address) -> None:
+    """Connect a namespace to a bridge with a /24 address and MTU 1400. The caller keeps ownership of `fds`."""
+    interface = IPv4Interface(f"{address}/24")
+    await links.connect(name, bridge, os.dup(fds.netns_fd), os.dup(fds.netlink_fd), interface, 1400)
 
 
 def serve(port: int, netns_fd: int | None = None, address: str = "0.0.0.0", *, is_udp: bool = False) -> socket.socket:
-    """Listen in a namespace (None = the node's own)."""
+    """Listen in the given namespace, or in the node's namespace by default."""
     with namespaces.inside(netns_fd) if netns_fd is not None else contextlib.nullcontext():
         if is_udp:
             listener = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -128,13 +129,13 @@ def serve(port: int, netns_fd: int | None = None, address: str = "0.0.0.0", *, i
 def connect(
     address: str, port: int, netns_fd: int | None = None, timeout_s: float = 3.0, source: str = ""
 ) -> socket.socket:
-    """Connect from a namespace (None = the node's own)."""
+    """Connect from the given namespace, or from the node's namespace by default."""
     with namespaces.inside(netns_fd) if netns_fd is not None else contextlib.nullcontext():
         return socket.create_connection((address, port), timeout_s, source_address=(source, 0) if source else None)
 
 
 def peer_seen_by(listener: socket.socket) -> str:
-    """Return the address from which the next connection seems to come."""
+    """Accept a connection and return its source address."""
     accepted, (address, _) = listener.accept()
     accepted.close()
     return str(address)
