@@ -1,8 +1,7 @@
-"""Chooses a subnet, and hands out its IPv4 addresses and port numbers; pure.
+"""Choose a subnet, and allocate IPv4 addresses and ports. This module does no I/O.
 
-Each pool gives the next number after the last one. An address that is used again at once meets stale neighbour entries,
-and a client that still has the port of an ended job would talk to another one. Called by
-`hostd.runtime.network.manager`.
+The pools allocate round-robin to delay reuse. An address that is reused immediately can hit stale neighbour entries,
+and a reused port would connect the clients of an exited job to a different job.
 """
 
 from __future__ import annotations
@@ -14,15 +13,18 @@ from itertools import chain, count
 from netns.errors import Exhausted, Taken
 
 _PRIVATE = tuple(map(IPv4Network, ("172.16.0.0/12", "10.0.0.0/8", "192.168.0.0/16", "198.18.0.0/15")))
-"""Where subnets are looked for, first where VPNs are rare; the last one is reserved for benchmarks."""
+"""Candidate ranges, starting with the one that VPNs use least. The last is reserved for benchmarking (RFC 2544)."""
 _PREFIX_LENGTH = 22
 
 
 def free_subnet(taken: Collection[IPv4Network], *, start: int) -> IPv4Network:
-    """Return a subnet of 1,021 jobs that overlaps nothing taken, the first free one from the `start`-th on.
+    """Return a /22 subnet (1,021 jobs) that does not overlap any network in `in_use`.
 
-    A private range in which nothing at all is taken comes first: behind the router of one network there are often more.
-    Raises `Exhausted`.
+    Completely unused private ranges are preferred, because a range that is partly in use often has more networks behind
+    a router. Within a range, the search begins at subnet number `start` and wraps around.
+
+    Raises:
+        PoolExhausted: No range has a free subnet.
     """
     for block in sorted(_PRIVATE, key=lambda block: any(block.overlaps(network) for network in taken)):
         near = [network for network in taken if network.overlaps(block)]
@@ -33,23 +35,23 @@ def free_subnet(taken: Collection[IPv4Network], *, start: int) -> IPv4Network:
             subnet = subnets[(start + index) % len(subnets)]
             if not any(subnet.overlaps(network) for network in near):
                 return subnet
-    raise Exhausted("every private range of addresses is in use on this machine")
+    raise Exhausted("every private address range is in use on this machine")
 
 
 class AddressPool:
-    """The addresses of a subnet but network, gateway (the first) and broadcast."""
+    """The addresses of a subnet, except the network, gateway (first host) and broadcast addresses."""
 
     def __init__(self, subnet: IPv4Network, start: int = 0) -> None:
-        """Begin with the `start`-th address, so that a restarted node does not use the last ones again."""
+        """Start allocating at offset `start`, which lets a restarted node avoid recently used addresses."""
         if subnet.num_addresses < 4:
-            raise ValueError(f"{subnet} has no room for a gateway and a job")
+            raise ValueError(f"{subnet} is too small for a gateway and a job")
         self.subnet = subnet
         self.gateway = subnet[1]
         self._taken: set[IPv4Address] = set()
         self._last = 1 + start
 
     def take_next(self) -> IPv4Address:
-        """Take the next free address after the last one given, going round. Raises `Exhausted`."""
+        """Allocate the next free address, wrapping around. Raises `PoolExhausted` if there is none."""
         usable = self.subnet.num_addresses - 3
         for step in range(usable):
             index = 2 + (self._last - 1 + step) % usable
@@ -61,27 +63,33 @@ class AddressPool:
         raise Exhausted(f"no free address in {self.subnet}")
 
     def take(self, address: IPv4Address) -> None:
-        """Take this very address. Raises `Taken`, or `ValueError` if it is not one of the pool's."""
+        """Allocate a specific address.
+
+        Raises:
+            AlreadyAllocated: The address is in use.
+            ValueError: The address is not in the pool.
+        """
         if address not in self.subnet or address in (self.subnet[0], self.gateway, self.subnet[-1]):
             raise ValueError(f"{address} is not a job address of {self.subnet}")
         if address in self._taken:
-            raise Taken(f"address {address} is taken")
+            raise Taken(f"address {address} is already in use")
         self._taken.add(address)
 
     def give_back(self, address: IPv4Address) -> None:
-        """Return an address; one that was not taken is fine."""
+        """Free an address. Does nothing if it is not allocated."""
         self._taken.discard(address)
 
 
 class PortPool:
-    """Port numbers, each held by an owner, or by several that agreed to share; one for all protocols.
+    """Tracks the owners of port numbers, regardless of protocol.
 
-    Automatic numbers are `low` to `high`; a specific one may be any from 1 to 65535.
+    A port has one owner, or several that all requested sharing. Automatic ports come from `low` to `high`, inclusive.
+    Any port from 1 to 65535 can be reserved explicitly.
     """
 
     def __init__(self, low: int, high: int) -> None:
         if not 1 <= low <= high <= 65535:
-            raise ValueError(f"ports {low} to {high}")
+            raise ValueError(f"invalid port range {low} to {high}")
         self.low, self.high = low, high
         self._last = high
         self._owners: dict[int, str] = {}
@@ -90,9 +98,10 @@ class PortPool:
         self._taken_in_turn: dict[int, int] = {}
 
     def take_next(self, owner: str, *, is_free: Callable[[int], bool] = lambda _: True) -> int:
-        """Take the next number after the last one given, going round, that nobody has and that `is_free`.
+        """Allocate the next port that has no owner and passes `is_free`, wrapping around.
 
-        Raises `Exhausted`.
+        Raises:
+            PoolExhausted: There is no such port.
         """
         for number in chain(range(self._last + 1, self.high + 1), range(self.low, self._last + 1)):
             if number not in self._owners and number not in self._sharers and is_free(number):
@@ -102,7 +111,11 @@ class PortPool:
         raise Exhausted(f"no free port from {self.low} to {self.high}")
 
     def take_from(self, numbers: Iterable[int], owner: str, *, is_free: Callable[[int], bool] = lambda _: True) -> int:
-        """Take the least recently taken of these numbers that has no owner and `is_free`. Raises `Exhausted`."""
+        """Allocate the least recently allocated of `numbers` that has no owner and passes `is_free`.
+
+        Raises:
+            PoolExhausted: There is no such port.
+        """
         for number in sorted(numbers, key=lambda number: self._taken_in_turn.get(number, 0)):
             if number not in self._owners and number not in self._sharers and is_free(number):
                 self._taken_in_turn[number] = next(self._turns)
@@ -111,16 +124,20 @@ class PortPool:
         raise Exhausted("no free port among those reserved for the job")
 
     def take(self, number: int, owner: str, *, is_shared: bool = False) -> bool:
-        """Take this very number; the owner may take it again (the other protocol). Return whether it is alone.
+        """Allocate a specific port, and return whether `owner` is its only owner.
 
-        Raises `Taken` unless both owners share it, or `ValueError` for what is not a port number.
+        An owner may reserve the same port twice, once for each protocol.
+
+        Raises:
+            AlreadyAllocated: The port has another owner, and not both requested sharing.
+            ValueError: `number` is not a valid port.
         """
         if not 1 <= number <= 65535:
-            raise ValueError(f"port {number}")
+            raise ValueError(f"invalid port {number}")
         holders = {self._owners.get(number, owner), *(self._sharers.get(number, ()) if not is_shared else ())} - {owner}
         if holders:
-            raise Taken(f"port {number} is taken by {min(holders)}")
-        if self.low <= number <= self.high:  # after a restart, too, the numbers of ended jobs wait for their turn
+            raise Taken(f"port {number} is in use by {min(holders)}")
+        if self.low <= number <= self.high:  # continue from here, so that reuse is also delayed after a restart
             self._last = number
         if is_shared:
             self._sharers.setdefault(number, set()).add(owner)
@@ -129,7 +146,7 @@ class PortPool:
         return self._sharers.get(number, {owner}) == {owner}
 
     def give_back(self, owner: str) -> None:
-        """Return all numbers of an owner; an unknown owner is fine."""
+        """Free all ports of an owner. Does nothing for an unknown owner."""
         for number in [number for number, holder in self._owners.items() if holder == owner]:
             del self._owners[number]
         for number, sharers in list(self._sharers.items()):

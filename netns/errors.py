@@ -1,4 +1,4 @@
-"""What netns can refuse, and the error of a failed system call."""
+"""Errors of the netns package."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import os
 
 
 class KernelError(OSError):
-    """A system call (or netlink, or netfilter request) that the kernel refused.
+    """A failed system call, netlink request or netfilter request.
 
-    `syscall` is its name as in its man page, `target` what it was about (a path, a link, a rule).
+    `syscall` is the name from the man page. `target` is the object of the call, such as a path, a link or a rule.
     """
 
     def __init__(self, number: int, syscall: str, target: str = "") -> None:
@@ -18,12 +18,12 @@ class KernelError(OSError):
 
 
 class Exhausted(Exception):
-    """Every address or port of a pool is taken."""
+    """A pool has no free address or port."""
 
 
 class Taken(Exception):
-    """The wanted address or port is in use."""
+    """The requested address or port is in use."""
 
 
 class NatUnavailable(Exception):
-    """No backend can work here, or using this one would leave two sets of NAT rules live."""
+    """The NAT backend does not work on this machine, or the other backend still has active rules."""

@@ -1,9 +1,10 @@
-"""Other firewalls on this machine: makes them accept jobs' packets, or says which command would.
+"""Let jobs' traffic pass other firewalls on the machine, or report the command that would.
 
-A packet has to pass every firewall. All users of iptables (Docker, ufw, libvirt) share its chains INPUT and FORWARD, so
-we insert rules there that accept packets of our bridge; our own table still decides about them. A table of nftables
-belongs to whoever made it: we do not change it, and `obstacles` names the command that helps. Called by
-`hostd.runtime.network.manager`.
+A packet must pass every firewall. All users of iptables (Docker, ufw, libvirt) share the INPUT and FORWARD chains, so
+this module inserts rules there that accept the bridge's traffic. The node's own rules still filter that traffic.
+
+An nftables table belongs to the software that created it and is never changed. `Firewalls.find_problems` reports the
+command that the operator can run instead.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _DROPS_ALL = re.compile(r'(?:counter |log (?:prefix "[^"]*" )?)*(?:drop|reject)(
 
 @dataclass(frozen=True)
 class _Chain:
-    """A chain that sees every packet of a hook. `table` is its family and name, `table_text` all that is in there."""
+    """An nftables base chain. `table` is the family and name of its table, and `table_text` is that table's listing."""
 
     table: str
     name: str
@@ -38,7 +39,7 @@ class _Chain:
 
 
 class Firewalls:
-    """The other firewalls in the network namespace of the thread that makes this; `name` marks our rules in them."""
+    """The other firewalls in the network namespace of the creating thread. `name` tags the rules added to them."""
 
     def __init__(self, name: str, bridge: str) -> None:
         self._name = name
@@ -47,24 +48,24 @@ class Firewalls:
         self._refusals: dict[Flavour, str] = {}
 
     async def ensure(self) -> None:
-        """Have iptables' own chains accept jobs' packets where they drop by default.
+        """Make iptables' built-in chains accept jobs' traffic, if they drop by default.
 
-        If other rules name the bridge, their owner has decided what jobs may do, and ours go. If iptables refuses,
-        `obstacles` says so.
+        If any other rule mentions the bridge, the operator is in control, and the tagged rules are removed. Errors from
+        iptables are not raised. `find_problems` reports them.
         """
         await self._change(lambda saved: _wanted(saved, self._name, self._bridge))
 
     async def remove(self) -> None:
-        """Remove our rules; none there is fine."""
+        """Remove the tagged rules, if there are any."""
         await self._change(lambda _saved: [])
 
     def obstacles(self, ports: Iterable[tuple[Transport, int]]) -> tuple[str, ...]:
-        """Say what still drops packets of jobs, and what drops those from outside to these ports of the host itself.
+        """Describe the firewalls that drop jobs' traffic, or incoming traffic to these ports of the host.
 
-        Each sentence ends with the command that helps.
+        Each description ends with the command that fixes the problem.
         """
         chains = [chain for chain in _chains(self._nft.run("list ruleset")) if chain.drops]
-        found = [f"hostd cannot add its rules to the machine's: {refusal}" for refusal in self._refusals.values()]
+        found = [f"hostd cannot add its rules to iptables: {error}" for error in self._refusals.values()]
         for table in dict.fromkeys(chain.table for chain in chains):
             closed = [chain for chain in chains if chain.table == table]
             if not _names(closed[0].table_text, self._bridge):
@@ -77,11 +78,11 @@ class Firewalls:
         return tuple(found)
 
     def close(self) -> None:
-        """Free the library's context; the rules stay."""
+        """Free the libnftables context. The rules stay in place."""
         self._nft.close()
 
     def _flavours(self) -> Iterator[Flavour]:
-        """Return which of the two kinds of iptables have a filter table here, without making one by looking."""
+        """Yield the iptables variants that have a filter table, without creating one as a side effect."""
         if "chain FORWARD {" in self._nft.run("list chains ip"):
             yield "nft"
         try:
@@ -91,7 +92,7 @@ class Firewalls:
             return
 
     async def _change(self, wanted_in: Callable[[str], list[str]]) -> None:
-        """Bring our rules in each saved table to those that are wanted, in one transaction a table."""
+        """Make the tagged rules match `desired_rules(saved table)`, in one transaction per iptables variant."""
         self._refusals.clear()
         for flavour in self._flavours():
             try:
@@ -116,7 +117,7 @@ def _is_ours(rule: str, name: str) -> bool:
 
 
 def _wanted(saved: str, name: str, bridge: str) -> list[str]:
-    """Return the rules that a saved filter table needs of us."""
+    """Return the rules that must be added to a saved filter table for jobs' traffic to pass."""
     rules = _rules(saved)
     if any(_names(rule, bridge) for rule in rules if not _is_ours(rule, name)):
         return []
@@ -132,7 +133,7 @@ def _names(text: str, bridge: str) -> bool:
 
 
 def _chains(ruleset: str) -> Iterator[_Chain]:
-    """Find the chains of a ruleset that filter what comes in or is forwarded."""
+    """Yield the filter chains of the input and forward hooks in a ruleset listing."""
     for table, inside in re.findall(r"^table ((?:ip|inet) \S+) \{.*?\n(.*?)^\}", ruleset, re.MULTILINE | re.DOTALL):
         for name, text in re.findall(r"^\tchain (\S+) \{\n(.*?)^\t\}", inside, re.MULTILINE | re.DOTALL):
             head, *rules = (line.strip() for line in text.splitlines() or [""])
@@ -142,7 +143,7 @@ def _chains(ruleset: str) -> Iterator[_Chain]:
 
 
 def _accepted(text: str, protocol: str, numbers: Iterable[int]) -> set[int]:
-    """Return which of the ports are named by a rule that accepts."""
+    """Return those of the ports that an accept rule mentions."""
     named = re.findall(protocol + r" dport (?:\{ )?([\d, -]+).*\baccept", text)
     ranges = [part.strip().partition("-") for found in named for part in found.split(",")]
     return {number for number in numbers for low, _, high in ranges if int(low) <= number <= int(high or low)}
@@ -160,7 +161,7 @@ def _on_jobs(closed: list[_Chain], bridge: str) -> str:
         ]
         help_ = f"nft '{'; '.join(rules)}'"
     names = " and ".join(chain.name for chain in closed)
-    return f"table {table} ({names}) drops packets of jobs; to let them through: {help_}"
+    return f"table {table} ({names}) drops jobs' traffic; to allow it, run: {help_}"
 
 
 def _on_ports(chain: _Chain, protocol: str, numbers: list[int]) -> str:
@@ -174,11 +175,11 @@ def _on_ports(chain: _Chain, protocol: str, numbers: list[int]) -> str:
         help_ = f"iptables -I INPUT -p {protocol} -m multiport --dports {ports} -j ACCEPT"
     else:
         help_ = f"nft 'insert rule {chain.table} {chain.name} {protocol} dport {{ {ports} }} accept'"
-    return f"chain {chain.name} of table {chain.table} keeps others from {protocol} {ports}; to let them in: {help_}"
+    return f"chain {chain.name} of table {chain.table} blocks {protocol} {ports}; to allow it, run: {help_}"
 
 
 async def _run(*command: str, stdin: str = "") -> str:
-    """Run one of iptables' programs and return what it prints."""
+    """Run an iptables command and return its output. Raises `KernelError` on failure or timeout."""
     pipe = asyncio.subprocess.PIPE
     try:
         process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=pipe)

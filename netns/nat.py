@@ -1,8 +1,7 @@
-"""NAT and firewall of one node: what is published to whom, as one interface with two backends.
+"""The interface and types of a node's NAT and firewall rules.
 
-`nat_nft` has a table of its own through libnftables, `nat_legacy` chains of its own through python-iptables;
-`nat_backends` chooses. Rules carry the job id; other rules are never changed. Called by
-`hostd.runtime.network.manager`.
+There are two backends: `nat_nft` uses a dedicated nftables table, and `nat_legacy` uses dedicated iptables chains.
+Port mappings are tagged with their job ID. Rules of other software are never changed.
 """
 
 from __future__ import annotations
@@ -17,9 +16,9 @@ Backend = Literal["nft", "legacy"]
 Transport = Literal["tcp", "udp"]
 
 METADATA = ("169.254.0.0/16", "168.63.129.16/32", "100.100.100.200/32")
-"""Where clouds serve a machine's secrets (most of them link-local, Azure, Alibaba); jobs need a permission."""
+"""Cloud metadata services (link-local for most clouds, then Azure and Alibaba). Blocked for jobs by default."""
 JOB_SOURCE_PORTS = range(16384, 32768)
-"""The source ports of jobs' TCP and UDP traffic after NAT. Other nodes use them to tell a job from its host.
+"""The source ports of jobs' TCP and UDP traffic after NAT. Other nodes use them to distinguish a job from its host.
 
 The range is below Linux's default ephemeral range and must be the same on all nodes.
 """
@@ -29,10 +28,10 @@ _NAME = re.compile(r"[a-z][a-z0-9_]{0,14}")
 
 @dataclass(frozen=True, kw_only=True)
 class Publication:
-    """One port of one job: `number` on every address of the host leads to `address:number`.
+    """A published port: traffic to `port` on any address of the host is forwarded to `address:port`.
 
-    Without `address` the job is on the host's network: nothing is translated, the firewall opens the port.
-    `is_public` opens it to everyone; otherwise only members and local jobs reach it.
+    `address` is None for a job on the host network. The port is then opened in the firewall without translation.
+    A port with `is_public` is open to all clients. Other ports are open only to cluster members and local jobs.
     """
 
     job_id: str
@@ -43,16 +42,18 @@ class Publication:
 
     def __post_init__(self) -> None:
         if not _JOB_ID.fullmatch(self.job_id) or not 1 <= self.number <= 65535:
-            raise ValueError(f"publication of job {self.job_id!r} port {self.number}")
+            raise ValueError(f"invalid port mapping: job {self.job_id!r}, port {self.number}")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Client:
-    """The address of a job with rules of its own.
+    """Firewall rules that apply to one job's address.
 
-    `reads_metadata` opens `METADATA` to it, `reaches_store` this host's store. `mac` holds the frames of this sender to
-    this address, for a job that can write any packet; that they bear this sender's address is the bridge's business
-    (`netns.links`).
+    Attributes:
+        reads_metadata: Allow connections to `METADATA_NETWORKS`.
+        reaches_store: Allow connections to this host's store.
+        mac: If set, drop frames from this MAC address that have another source IP address. This is for jobs that can
+            forge packets. The bridge prevents them from forging the MAC address (see `netns.links`).
     """
 
     address: IPv4Address
@@ -63,16 +64,20 @@ class Client:
 
 @dataclass(frozen=True, kw_only=True)
 class NatConfig:
-    """What the skeleton of rules depends on. `name` marks all that is ours (`hostd` → table `hostd`, chains `HOSTD-*`).
+    """The parameters of the base ruleset.
 
-    Jobs may reach `gateway_ports` (udp and tcp) on the gateway, and those that are granted it the `store` (an address
-    of this host, and a port); any other port of the host only if published. Nobody but they and the host reaches the
-    gateway's address. `guarded_ports` (tcp) of other members are closed to all jobs, `member_ports` (tcp) of this
-    host to all but members. A job has at most `flows_max` tracked flows that it began itself: the machine's table of
-    them is shared by all, and so are `JOB_SOURCE_PORTS`.
+    Jobs reach only those ports of this host that are published or listed here. Jobs of other members reach only its
+    published ports. The gateway address is reachable only from local jobs and the host itself.
 
-    Jobs of other members reach only this host's published ports. Jobs of this host cannot open connections to
-    `blocked_networks`, except to members' addresses.
+    Attributes:
+        name: Identifies the rules. `hostd` gives the table `hostd` or the chains `HOSTD-*`.
+        gateway_ports: TCP and UDP ports on the gateway that all jobs can reach.
+        store: The local address and port of the store, for jobs with `AddressPolicy.reaches_store`.
+        guarded_ports: TCP ports of other members that are closed to jobs.
+        member_ports: TCP ports of this host that are open only to members.
+        blocked_networks: Networks that jobs cannot connect to. Members' addresses are exempt.
+        flows_max: The maximum number of tracked outgoing flows per job. All jobs share the conntrack table and
+            `JOB_SOURCE_PORTS`.
     """
 
     name: str
@@ -87,44 +92,44 @@ class NatConfig:
 
     def __post_init__(self) -> None:
         if not _NAME.fullmatch(self.name) or not re.fullmatch(r"[a-zA-Z0-9_.-]{1,15}", self.bridge):
-            raise ValueError(f"nat name {self.name!r}, bridge {self.bridge!r}")
+            raise ValueError(f"invalid NAT name {self.name!r} or bridge name {self.bridge!r}")
 
 
 class Nat(Protocol):
-    """The rules of one node. Every change is one transaction; a failed one leaves all as it was.
+    """The NAT and firewall rules of one node.
 
-    Raises (all methods): KernelError.
+    Each change to a table is one transaction. All methods raise `KernelError` on failure.
     """
 
     @property
     def backend(self) -> Backend: ...
 
     async def ensure_base(self) -> None:
-        """Bring the skeleton into place, keeping publications and members that are there already."""
+        """Install or repair the base ruleset, preserving existing port mappings and members."""
 
     async def publish(self, publications: Iterable[Publication]) -> None:
-        """Add publications, all or none; one that is there already is fine."""
+        """Add port mappings. Mappings that already exist are skipped."""
 
     async def unpublish(self, job_id: str) -> None:
-        """Remove all of a job's publications; an unknown job is fine."""
+        """Remove all port mappings of a job. Does nothing for an unknown job."""
 
     async def publications(self) -> tuple[Publication, ...]:
-        """Read back from the kernel what is published."""
+        """Read the current port mappings from the kernel."""
 
     async def set_members(self, addresses: Iterable[IPv4Address]) -> None:
         """Replace the set of hosts that may reach ports that are not public."""
 
     async def members(self) -> frozenset[IPv4Address]:
-        """Read the members back from the kernel."""
+        """Read the current members from the kernel."""
 
     async def set_clients(self, clients: Iterable[Client]) -> None:
-        """Replace the addresses with rules of their own."""
+        """Replace all per-address policies."""
 
     async def set_uplinks(self, devices: Iterable[str]) -> None:
         """Replace the devices from which only replies and connections to published (DNAT) ports are forwarded."""
 
     async def remove_all(self) -> None:
-        """Remove everything that is ours; nothing there is fine."""
+        """Remove all of the node's rules, if there are any."""
 
     def close(self) -> None:
-        """Let go of the backend's resources; the rules stay."""
+        """Release the backend's resources. The rules stay in place."""

@@ -1,4 +1,4 @@
-"""Finds out which backend of `nat` this machine needs, and opens it. Called by `hostd.runtime.network.manager`."""
+"""Select and open the NAT backend for this machine."""
 
 from __future__ import annotations
 
@@ -11,24 +11,28 @@ from netns.nat import Backend, Nat, NatConfig
 
 
 def open_nat(config: NatConfig, backend: Literal["auto", "nft", "legacy"] = "auto") -> Nat:
-    """Choose the backend and open it, without changing a rule. Raises `NatUnavailable`.
+    """Open a NAT backend without changing any rule.
 
-    `auto` takes legacy where the machine's `iptables` is the legacy one and python-iptables is installed, else nft.
-    Both at once would translate every packet twice, so a backend is refused while the other has rules of our name.
+    `auto` selects legacy if the machine's `iptables` is the legacy variant and python-iptables is installed, and nft
+    otherwise.
+
+    Raises:
+        NatUnavailable: The backend does not work, or the other backend has rules with the same name. Two active
+            rulesets would translate every packet twice.
     """
     chosen = backend if backend != "auto" else _probe()
     try:
         if chosen == "legacy":
             if nat_nft.is_live(config.name):
-                raise NatUnavailable(f"nftables table ip {config.name} is live: remove it, or choose backend nft")
+                raise NatUnavailable(f"nftables table ip {config.name} is active: remove it, or set nat_backend to nft")
             return nat_legacy.LegacyNat(config)
         if nat_legacy.is_live(config.name):
             raise NatUnavailable(
-                f"legacy iptables chains {config.name.upper()}-* are live: remove them, or choose backend legacy"
+                f"legacy iptables chains {config.name.upper()}-* are active: remove them, or set nat_backend to legacy"
             )
         return nat_nft.NftNat(config)
     except KernelError as error:
-        raise NatUnavailable(f"NAT backend {chosen} does not work here: {error}") from error
+        raise NatUnavailable(f"NAT backend {chosen} does not work on this machine: {error}") from error
 
 
 def _probe() -> Backend:
@@ -36,7 +40,7 @@ def _probe() -> Backend:
 
 
 def _iptables_flavour() -> str:
-    """Return `legacy` or `nf_tables` as the machine's own iptables says, "" when it has none."""
+    """Return the variant that `iptables --version` reports (`legacy` or `nf_tables`), or "" without iptables."""
     try:
         said = subprocess.run(["iptables", "--version"], capture_output=True, text=True, timeout=10, check=False).stdout
     except (OSError, subprocess.TimeoutExpired):

@@ -1,9 +1,10 @@
-"""The legacy iptables backend: own chains `<NAME>-*` through python-iptables, for hosts that still have that iptables.
+"""The NAT backend for hosts with legacy iptables: chains named `<NAME>-*`, managed through python-iptables.
 
-python-iptables hides failed commits, takes no lock and is not thread safe. So one thread makes all changes: take the
-lock of the iptables program, read the table, change, commit (again on EAGAIN), read back. The kernel evaluates these
-rules one by one, which is slower than nft above some hundred ports. Called through `nat_backends`; the only importer of
-iptc, and only when it is used.
+python-iptables hides failed commits, does not take the xtables lock and is not thread-safe. A single worker thread
+therefore makes all changes. It takes the lock, reads the table, changes it, commits (retrying on EAGAIN) and verifies
+the result.
+
+The kernel evaluates these rules sequentially, so this backend is slower than nftables beyond a few hundred ports.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, kw_only=True)
 class Rule:
-    """One rule as a value; `!` before a source, destination or interface negates it. Empty fields match all."""
+    """An iptables rule. A leading `!` negates a source, destination or interface. Empty fields match everything."""
 
     target: str
     target_options: Mapping[str, str] = field(default_factory=dict)
@@ -56,12 +57,12 @@ _REPLIES = (
 )
 """Narrower than `_ESTABLISHED`: a removed member's open connections must end, so its packets are checked again."""
 _REFUSALS = (Rule(protocol="tcp", target="REJECT", target_options={"reject-with": "tcp-reset"}), Rule(target="REJECT"))
-_TRANSLATED = (("conntrack", "ctstate", "DNAT"),)  # a virtual state; `--ctstatus` does not get through python-iptables
+_TRANSLATED = (("conntrack", "ctstate", "DNAT"),)  # a virtual state, because python-iptables rejects `--ctstatus`
 _TO_LOCAL = (("addrtype", "dst-type", "LOCAL"),)
 
 
 class LegacyNat:
-    """The rules of one node in the legacy tables nat and filter, in the namespace of the thread that makes this."""
+    """Implements `Nat` in the legacy nat and filter tables, in the network namespace of the thread that creates it."""
 
     backend: Backend = "legacy"
 
@@ -72,23 +73,23 @@ class LegacyNat:
         self._iptc = self._owner.submit(_import_iptc).result()
 
     async def ensure_base(self) -> None:
-        """Rebuild the chains whose rules never change and put their hooks first; publications and members stay."""
+        """Rebuild the static chains and insert any missing jumps to them, preserving port mappings and members."""
         await self._change("filter", self._ensure(_filter_base(self._config)))
         await self._change("nat", self._ensure(_nat_base(self._config)))
 
     async def publish(self, publications: Iterable[Publication]) -> None:
-        """Append the rules of one or more publications, firewall first."""
+        """Append the rules for these port mappings. Filter rules are added before NAT rules."""
         for table_name, rules in _rules_of(publications).items():
             if rules:
                 await self._change(table_name, functools.partial(self._append, rules=rules))
 
     async def unpublish(self, job_id: str) -> None:
-        """Delete all rules that carry the job's id, translation first."""
+        """Delete the rules that are tagged with the job ID. NAT rules are deleted before filter rules."""
         await self._change("nat", lambda table: self._purge(table, ("PUBLISHED",), job_id))
         await self._change("filter", lambda table: self._purge(table, ("PUBLIC", "HOST-PORTS"), job_id))
 
     async def publications(self) -> tuple[Publication, ...]:
-        """Read the rules and put publications together again."""
+        """Reconstruct the port mappings from the rules."""
         return await self._on_owner(self._list)
 
     async def set_members(self, addresses: Iterable[IPv4Address]) -> None:
@@ -124,7 +125,7 @@ class LegacyNat:
         return await self._on_owner(read)
 
     async def set_clients(self, clients: Iterable[Client]) -> None:
-        """Rebuild the chains of addresses with rules of their own in one commit."""
+        """Rebuild the chains that implement per-address policies in one commit."""
         given = sorted(set(clients), key=lambda client: client.address)
         rules = []
         for client in given:
@@ -141,21 +142,21 @@ class LegacyNat:
         await self._refill(("UPLINKS",), rules)
 
     async def remove_all(self) -> None:
-        """Remove hooks and chains of both tables."""
+        """Remove the node's chains, and the jumps to them, from both tables."""
         await self._change("nat", lambda table: self._remove(table, _nat_base(self._config)))
         await self._change("filter", lambda table: self._remove(table, _filter_base(self._config)))
 
     def close(self) -> None:
-        """End the owner thread; the rules stay."""
+        """Stop the worker thread. The rules stay in place."""
         self._owner.shutdown()
 
-    # What follows runs on the owner thread.
+    # The methods from here to `_read_mappings` run on the worker thread.
 
     def _chain(self, name: str) -> str:
         return f"{self._prefix}-{name}"
 
     def _table(self, name: str) -> Any:
-        """Return the table as it is in the kernel now."""
+        """Return a table with the kernel's current rules."""
         table = self._iptc.Table(name, autocommit=False)
         table.refresh()
         return table
@@ -165,7 +166,7 @@ class LegacyNat:
         return list(self._iptc.Chain(table, name).rules) if table.is_chain(name) else []
 
     def _append(self, table: Any, rules: Iterable[tuple[str, Rule]]) -> None:
-        """Append rules, skipping those whose like (port and comment) is there."""
+        """Append rules to their chains. A tagged rule is skipped if one with the same tag and port exists."""
         for name, rule in rules:
             if rule.comment and any(_is_same(present, rule) for present in self._rules(table, name)):
                 continue
@@ -247,8 +248,6 @@ class LegacyNat:
             )
         return tuple(sorted(publications, key=lambda p: (p.job_id, p.protocol, p.number)))
 
-    # The way onto the owner thread.
-
     async def _on_owner(self, act: Callable[[], _T]) -> _T:
         def guarded() -> _T:
             try:
@@ -259,11 +258,11 @@ class LegacyNat:
         return await asyncio.get_running_loop().run_in_executor(self._owner, guarded)
 
     async def _change(self, table_name: str, change: Callable[[Any], bool | None]) -> None:
-        """Run a change on the owner thread; one that returns False had nothing to do."""
+        """Apply `change` to a table on the worker thread. If it returns False, nothing is committed."""
         await self._on_owner(lambda: self._commit(table_name, change))
 
     def _commit(self, table_name: str, change: Callable[[Any], bool | None]) -> None:
-        """Carry out one change: lock, read the table, change, commit, read back; again if it was changed in between."""
+        """Apply and commit a change under the xtables lock, retrying if the table was modified concurrently."""
         failure = ""
         with _xtables_lock():
             for _ in range(_COMMITS):
@@ -277,19 +276,22 @@ class LegacyNat:
                     failure = str(error)
                     continue
                 if self._picture(self._table(table_name)) != wanted:
-                    raise KernelError(EBADMSG, "iptables", f"table {table_name} does not read back as committed")
+                    raise KernelError(EBADMSG, "iptables", f"table {table_name} differs from what was committed")
                 return
         raise KernelError(EAGAIN, "iptables", failure)
 
     def _picture(self, table: Any) -> dict[str, int]:
-        """Count the rules of each of our chains: a lost commit shows as another count."""
+        """Count the rules in each of the node's chains. A lost commit shows up as a different count."""
         names = [chain.name for chain in table.chains if chain.name.startswith(self._prefix + "-")]
         return {name: len(self._iptc.Chain(table, name).rules) for name in names}
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Base:
-    """The skeleton of one table: `chains` with their rules, `kept` ones for what is published, hooks to them."""
+    """The base ruleset of one table.
+
+    `chains` have fixed rules. `dynamic_chains` are filled at run time. `hooks` are the jumps from built-in chains.
+    """
 
     chains: Mapping[str, tuple[Rule, ...]]
     kept: tuple[str, ...]
@@ -364,12 +366,12 @@ def _filter_base(config: NatConfig) -> _Base:
 
 
 def _too_many(config: NatConfig) -> Rule:
-    """Refuse a flow to a sender that began too many; for what is not part of one that is there."""
+    """Return the rule that drops packets from a source with too many flows. It must follow `_ESTABLISHED`."""
     return Rule(matches=(("connlimit", "connlimit-above", str(config.flows_max)),), target="DROP")
 
 
 def _from_job_ports(protocol: Transport) -> Rule:
-    """Return the rule that refuses a new flow if it comes from a job of another member."""
+    """Return the rule that rejects new flows from the jobs of other members."""
     source_ports = (protocol, "sport", f"{JOB_SOURCE_PORTS[0]}:{JOB_SOURCE_PORTS[-1]}")
     matches = (source_ports, ("conntrack", "ctstate", "NEW"))
     return Rule(in_interface="!lo", protocol=protocol, matches=matches, target="PEER-JOBS")
@@ -416,7 +418,7 @@ def _to_host(config: NatConfig, too_many: Rule) -> tuple[Rule, ...]:
 
 
 def _rules_of(publications: Iterable[Publication]) -> dict[str, list[tuple[str, Rule]]]:
-    """Return the rules of publications with their chains, by table, firewall first."""
+    """Return the (chain, rule) pairs for these port mappings by table, with the filter table first."""
     filters, nat = [], []
     for p in publications:
         rule = functools.partial(Rule, protocol=p.protocol, number=p.number, comment=p.job_id)
@@ -430,12 +432,12 @@ def _rules_of(publications: Iterable[Publication]) -> dict[str, list[tuple[str, 
 
 
 def is_installed() -> bool:
-    """Whether python-iptables is there; looked up without loading its libraries."""
+    """Return whether python-iptables is installed, without importing it."""
     return importlib.util.find_spec("iptc") is not None
 
 
 def is_live(name: str) -> bool:
-    """Whether legacy chains of that name are there; does not bring legacy tables to life by looking."""
+    """Return whether legacy chains with this name exist. Avoids listing a table that is absent, which would create it."""
     try:
         tables = Path("/proc/thread-self/net/ip_tables_names").read_text().split()
     except OSError:
@@ -453,7 +455,7 @@ def is_live(name: str) -> bool:
 
 def _import_iptc() -> Any:
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # its sources have invalid escapes, a warning whenever they are compiled
+        warnings.simplefilter("ignore")  # python-iptables has invalid escape sequences in its source
         try:
             import iptc
             import iptc.xtables
@@ -465,9 +467,13 @@ def _import_iptc() -> Any:
 
 
 def _know_longer_options(xtables: Any) -> None:
-    """Have python-iptables find all options of a match beside iptables 1.8.11, whose entries grew by `base`.
+    """Patch python-iptables to work with iptables 1.8.11, which added `base` to `struct xt_option_entry`.
 
-    Source: include/xtables.h, `struct xt_option_entry`; python-iptables issue 353.
+    The library walks a C array of these structs with the old size, so it finds only the first option of each match, and
+    most rules cannot be built. Release 1.2.0 has no fix and no public way to change the lookup. Replacing its private
+    method is the only way to use the library there. Remove this function once upstream has fixed it.
+
+    Source: include/xtables.h; python-iptables issue 353.
     """
     shorter, ctypes = xtables.xt_option_entry, xtables.ct
 
@@ -487,7 +493,7 @@ def _know_longer_options(xtables: Any) -> None:
 
 @contextmanager
 def _xtables_lock() -> Iterator[None]:
-    """Hold the lock that iptables takes with `-w`, on the owner thread."""
+    """Hold the lock that `iptables -w` takes. This blocks, so call it only on the worker thread."""
     deadline = time.monotonic() + _LOCK_TIMEOUT_S
     with _LOCK.open("a") as file:
         while True:

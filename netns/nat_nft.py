@@ -1,10 +1,10 @@
-"""The nftables backend: a table of our own whose rules never change; publications are elements of its sets.
+"""The nftables NAT backend: a dedicated table with fixed rules, whose sets and maps hold the port mappings.
 
-A packet needs one lookup, however many publications there are. What another table drops, this one cannot accept:
-`netns.firewalls` sees to that. Called through `nat_backends`.
+A packet needs one lookup, regardless of the number of mappings. This table cannot accept a packet that another table
+drops. `netns.firewalls` deals with that case.
 
-Every packet towards a port that is not public is checked against `members`, not only the first of a connection, so
-removing an address also cuts the connections that it has open.
+Every packet to a non-public port is checked against `members`, not only the first packet of a connection. Removing a
+member therefore also cuts its open connections.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ _GUARD = "add rule ip {name} from_jobs ip daddr @members tcp dport {{ {ports} }}
 
 
 class NftNat:
-    """The rules of one node as table `ip <name>`, in the namespace of the thread that makes this."""
+    """Implements `Nat` as the table `ip <name>`, in the network namespace of the thread that creates it."""
 
     backend: Backend = "nft"
 
@@ -117,7 +117,7 @@ class NftNat:
         self._known: dict[str, tuple[Publication, ...]] = {}
 
     async def ensure_base(self) -> None:
-        """Put the rules back as they should be; elements of the sets stay."""
+        """Rewrite the table's rules, preserving the elements of its sets."""
         name, store, guarded = self._config.name, self._config.store, self._config.guarded_ports
         of_members = self._config.member_ports
         skeleton = _SKELETON.format(
@@ -139,15 +139,16 @@ class NftNat:
         except KernelError as error:
             if error.errno not in (EEXIST, EINVAL):
                 raise
-            # An older release's table with other types; hostd publishes its ports again.
+            # The existing table has incompatible set types. Replace it. The caller restores the mappings.
             self._nft.run(self._removal() + skeleton)
         await self._read_back()
 
     async def publish(self, publications: Iterable[Publication]) -> None:
-        """Add the elements of one or more publications.
+        """Add port mappings in one transaction.
 
-        On the host's network a number passes from job to job (its listeners share the port); one that leads
-        to an address is refused to everybody else.
+        A port on the host network can be shared, so its mapping passes to the latest job. Mapping a port that is
+        already
+        translated to another address fails with EEXIST.
         """
         new = [p for p in publications if p not in self._known.get(p.job_id, ())]
         if not new:
@@ -163,7 +164,7 @@ class NftNat:
         self._remember(new)
 
     async def unpublish(self, job_id: str) -> None:
-        """Delete a job's elements; if another program changed the table, read it again and delete what is there."""
+        """Delete a job's mappings. If another program changed the table, reload it and delete those that remain."""
         try:
             self._delete(self._known.get(job_id, ()))
         except KernelError as error:
@@ -178,7 +179,7 @@ class NftNat:
             self._nft.run("\n".join(commands))
 
     async def publications(self) -> tuple[Publication, ...]:
-        """Read the elements and put publications together again."""
+        """Reconstruct the port mappings from the table's sets and maps."""
         public = {_key_of(element) for element in self._read("set", "public")}
         leading = [(element, IPv4Address(address)) for element, address in self._read("map", "published")]
         found = []
@@ -196,14 +197,14 @@ class NftNat:
         return tuple(sorted(found, key=lambda p: (p.job_id, p.protocol, p.number)))
 
     async def set_members(self, addresses: Iterable[IPv4Address]) -> None:
-        """Swap the members' set in one transaction."""
+        """Replace the set of members in one transaction."""
         self._refill({"members": [str(address) for address in sorted(set(addresses))]})
 
     async def members(self) -> frozenset[IPv4Address]:
         return frozenset(IPv4Address(element) for element in self._read("set", "members"))
 
     async def set_clients(self, clients: Iterable[Client]) -> None:
-        """Swap the sets of addresses with rules of their own in one transaction."""
+        """Replace the sets that implement per-address policies in one transaction."""
         given = sorted(set(clients), key=lambda client: client.address)
         pinned = [client for client in given if client.mac]
         wanted = {
@@ -231,11 +232,11 @@ class NftNat:
         self._known.clear()
 
     def close(self) -> None:
-        """Free the library's context; the rules stay."""
+        """Free the libnftables context. The rules stay in place."""
         self._nft.close()
 
     def _removal(self) -> str:
-        # Adding first makes deleting fine when there is none (`destroy` came with a later nft).
+        # Add the table first, so that deleting it cannot fail. Older versions of nft lack `destroy`.
         return f"add table ip {self._config.name}\ndelete table ip {self._config.name}\n"
 
     def _elements(self, verb: str, publication: Publication) -> list[str]:
@@ -270,7 +271,7 @@ class NftNat:
 
 
 def is_live(name: str) -> bool:
-    """Whether a table of that name is there; False where there are no nftables at all."""
+    """Return whether the table `ip <name>` exists. Returns False if nftables is unavailable."""
     try:
         nft = Nftables()
     except KernelError:

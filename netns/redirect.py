@@ -1,7 +1,7 @@
-"""Redirects ports inside a job's own network namespace, for programs that listen on a number of their own choice.
+"""Redirect ports inside a job's network namespace, for programs that listen on a fixed port.
 
-The host's rules know nothing of it, and it ends with the namespace, so there is nothing to undo. `nft` runs as a
-program, because a daemon never enters a namespace itself. Called by `hostd.runtime.network.manager`.
+The rules are independent of the host's rules and disappear with the namespace, so they need no cleanup. `nft` runs as a
+subprocess, because the daemon never enters another namespace.
 
 Source: nft(8), "NAT statements".
 """
@@ -17,10 +17,10 @@ from netns.errors import KernelError
 from netns.nat import NatConfig, Transport
 
 Redirects = Mapping[tuple[Transport, int], int]
-"""By protocol and published number: where the program listens."""
+"""Maps a protocol and published port to the port that the program listens on."""
 
 TIMEOUT_S = 30.0
-# NAT makes the kernel track this namespace's flows, in memory that is charged to nobody: so they are limited here, too.
+# NAT enables connection tracking in the namespace. No cgroup is charged for that memory, so limit the flows.
 _RULES = """
 add table ip job
 add chain ip job redirects {{ type nat hook prerouting priority dstnat; }}
@@ -32,7 +32,12 @@ add rule ip job flows ct state new ct count over {flows_max} drop
 
 
 async def redirect(netns_fd: int, redirects: Redirects) -> None:
-    """Set the redirects of a new namespace; the caller keeps its fd. Raises `KernelError`, `TimeoutError`."""
+    """Install the redirects in a new namespace. The caller keeps ownership of `netns_fd`.
+
+    Raises:
+        KernelError: `nft` failed.
+        TimeoutError: `nft` did not finish within `TIMEOUT_S`.
+    """
     rules = _RULES.format(flows_max=NatConfig.flows_max)
     for (protocol, number), target in redirects.items():
         rules += f"add rule ip job redirects {protocol} dport {number} redirect to :{target}\n"

@@ -1,8 +1,9 @@
-"""System calls that Python's standard library does not have: the only file that uses ctypes.
+"""Wrappers for system calls that Python's standard library lacks. This is the only module that uses ctypes.
 
-Functions have the name and the arguments of the system call (man section 2). An error is a `KernelError` with the
-call's name and its target. Standard library only, because the spawner imports this file without site-packages. Knows
-x86_64 and aarch64; numbers above 423 are the same everywhere. Called by the spawner, `netns` and `rootfs`.
+The wrappers take their names and arguments from section 2 of the manual, and raise `KernelError` on failure. x86_64 and
+aarch64 are supported. Syscall numbers above 423 are the same on both.
+
+Import only the standard library here, because the spawner runs without site-packages.
 """
 
 from __future__ import annotations
@@ -75,14 +76,14 @@ CAPABILITIES = (
     "SYS_BOOT SYS_NICE SYS_RESOURCE SYS_TIME SYS_TTY_CONFIG MKNOD LEASE AUDIT_WRITE AUDIT_CONTROL SETFCAP MAC_OVERRIDE "
     "MAC_ADMIN SYSLOG WAKE_ALARM BLOCK_SUSPEND AUDIT_READ PERFMON BPF CHECKPOINT_RESTORE"
 ).split()
-"""Names without `CAP_`; the index is the kernel's number."""
+"""Capability names without the `CAP_` prefix, indexed by capability number."""
 
 _SYS_CLONE3, _SYS_OPENAT2 = 435, 437
 _SYS_FSOPEN, _SYS_FSCONFIG, _SYS_FSMOUNT = 430, 431, 432
 _FSCONFIG_SET_FLAG, _FSCONFIG_SET_STRING, _FSCONFIG_CMD_CREATE = 0, 1, 6
 _LOOP_CTL_GET_FREE, _LOOP_CONFIGURE, _LOOP_SET_DIRECT_IO, _LOOP_GET_STATUS64 = 0x4C82, 0x4C0A, 0x4C08, 0x4C05
 _LOOP_INFO64_BYTES = 232
-_LOOP_CONFIG = struct.Struct("=II52xI240x")  # struct loop_config, as far as we fill it: fd, block_size, lo_flags
+_LOOP_CONFIG = struct.Struct("=II52xI240x")  # struct loop_config: only fd, block_size and lo_flags are set
 _FIFREEZE, _FITHAW = 0xC0045877, 0xC0045878
 _PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 0xC040FF0B, 1 << 3  # _IOWR(0xFF, 11, 64 bytes)
 
@@ -138,12 +139,12 @@ _NUMBERS = {
     "write": (1, 64),
     "writev": (20, 66),
 }
-"""By name: the number on x86_64 and on aarch64. Source: asm/unistd_64.h and asm-generic/unistd.h."""
+"""Syscall numbers on x86_64 and aarch64. Source: asm/unistd_64.h and asm-generic/unistd.h."""
 
-# PyDLL, not CDLL: none of these calls waits for long, and a child made by clone3 must not give away
-# an interpreter lock that it could find changed.
+# PyDLL holds the GIL during a call. These calls are short, and a child of clone3 must not inherit the GIL in a state
+# that another thread could have changed.
 _libc = ctypes.PyDLL(None, use_errno=True)
-# What may wait for a disk gives the interpreter lock away; never for a child of the spawner.
+# CDLL releases the GIL, for calls that may wait for a disk. Never use it in a child of the spawner.
 _libc_waiting = ctypes.CDLL(None, use_errno=True)
 _long, _int, _ulong, _text = ctypes.c_long, ctypes.c_int, ctypes.c_ulong, ctypes.c_char_p
 _libc.syscall.restype = _libc_waiting.syscall.restype = _long
@@ -172,7 +173,7 @@ def _ioctl(fd: int, request: int, argument: int | bytes | bytearray, name: str) 
 
 @contextlib.contextmanager
 def closing(fd: int) -> Iterator[int]:
-    """Close an fd when the block is left, as `contextlib.closing` does for objects."""
+    """Close a file descriptor at the end of the block, like `contextlib.closing`."""
     try:
         yield fd
     finally:
@@ -180,9 +181,10 @@ def closing(fd: int) -> Iterator[int]:
 
 
 def clone3(flags: int, exit_signal: int) -> tuple[int, int]:
-    """Make a copy-on-write child, as fork does, in new namespaces; return (pid, pidfd), in the child (0, -1).
+    """Fork a child in the namespaces that `flags` requests.
 
-    For a single-threaded caller only: no fork handlers run. The pidfd closes on exec.
+    Returns (pid, pidfd) in the parent and (0, -1) in the child. The pidfd is close-on-exec. The caller must be
+    single-threaded, because no fork handlers run.
     """
     pidfd = ctypes.c_int(-1)
     arguments = (ctypes.c_uint64 * 11)(flags | CLONE_PIDFD, ctypes.addressof(pidfd), 0, 0, exit_signal)
@@ -191,10 +193,12 @@ def clone3(flags: int, exit_signal: int) -> tuple[int, int]:
 
 
 def pidfd_exit_status(pidfd: int) -> int | None:
-    """Return the wait status of an ended process that was reaped, child of ours or not; None if the kernel lacks it.
+    """Return the wait status of a reaped process, or None if the kernel does not provide it.
 
-    The kernel keeps it for as long as somebody holds a pidfd of it. Source: PIDFD_GET_INFO, Linux 6.15
-    (include/uapi/linux/pidfd.h); an older kernel knows the call not at all, or leaves the bit unset.
+    The process need not be a child of the caller. The kernel retains the status while a pidfd for the process is open.
+    Older kernels either reject the ioctl or leave the exit bit unset.
+
+    Source: PIDFD_GET_INFO in include/uapi/linux/pidfd.h, Linux 6.15.
     """
     info = bytearray(struct.pack("Q56x", _PIDFD_INFO_EXIT))
     try:
@@ -207,7 +211,7 @@ def pidfd_exit_status(pidfd: int) -> int | None:
 
 @functools.cache
 def numbers() -> dict[str, int]:
-    """Return the numbers of the system calls that tables are made of, on this machine. Raises `KernelError`."""
+    """Return this machine's syscall numbers by name. Raises `KernelError` on an unsupported architecture."""
     machine = os.uname().machine
     if machine not in ("x86_64", "aarch64"):
         raise KernelError(errno.ENOSYS, "syscall", machine)
@@ -215,25 +219,25 @@ def numbers() -> dict[str, int]:
 
 
 def call(number: int, *arguments: int) -> int:
-    """Make any system call; the result is the kernel's, below 0 an errno."""
-    result = int(_libc.syscall(_long(number), *(_long(each) for each in arguments)))
+    """Make a system call by number. Returns the kernel's result, which is a negative errno on failure."""
+    result = int(_libc.syscall(_long(number), *(_long(argument) for argument in arguments)))
     return -ctypes.get_errno() if result == -1 else result
 
 
 def map_at(address: int, length: int, protection: int, flags: int, fd: int) -> None:
-    """Map a file at a fixed address where nothing is mapped yet; `flags` is MAP_SHARED or MAP_PRIVATE."""
+    """Map a file at a fixed address that must not be mapped yet. `flags` is MAP_SHARED or MAP_PRIVATE."""
     flags |= 0x100000  # MAP_FIXED_NOREPLACE
     arguments = (ctypes.c_void_p(address), ctypes.c_size_t(length), _int(protection), _int(flags), _int(fd), _long(0))
     _check(0 if _libc.mmap(*arguments) == address else -1, "mmap", address)
 
 
 def run_at(address: int, argument: int) -> None:
-    """Call machine code that has been mapped there, with one argument."""
+    """Call the machine code at `address` with one argument."""
     ctypes.PYFUNCTYPE(None, ctypes.c_void_p)(address)(argument)
 
 
 def highest_address() -> int:
-    """Return the end of the highest mapping of this process, but for those that cannot be unmapped."""
+    """Return the end address of this process's highest mapping, ignoring [vsyscall], which cannot be unmapped."""
     with open("/proc/self/maps") as file:
         spans = [line.split()[0] for line in file if "[vsyscall]" not in line]
     return int(spans[-1].partition("-")[2], 16)
@@ -245,7 +249,7 @@ def unshare(flags: int) -> None:
 
 
 def setns(fd: int, kind: int) -> None:
-    """Move the caller into the namespace(s) that `fd` stands for; `kind` is a CLONE_NEW* flag, 0 = any."""
+    """Move the caller into the namespaces that `fd` refers to. `kind` is a CLONE_NEW* flag, or 0 for any kind."""
     _check(_libc.setns(fd, kind), "setns", kind)
 
 
@@ -256,14 +260,14 @@ def mount(source: str | None, target: str, fstype: str | None, flags: int, data:
 
 
 def umount2(target: str, flags: int) -> None:
-    """Unmount what is mounted last at `target`."""
+    """Unmount the topmost mount at `target`."""
     _check(_libc.umount2(_encode(target), flags), "umount2", target)
 
 
 def fsmount(fstype: str, options: Iterable[tuple[str, str | None]], attributes: int) -> int:
-    """Return an fd of a new mount that has no place in the tree, and ends with its last fd.
+    """Create a detached mount and return its file descriptor. Unless attached, it ends with its last descriptor.
 
-    `options` are texts, or flags without a value. Source: fsopen(2), fsconfig(2), fsmount(2).
+    `options` are (key, value) pairs, with a value of None for a flag. Source: fsopen(2), fsconfig(2), fsmount(2).
     """
     opened = _libc.syscall(_long(_SYS_FSOPEN), _encode(fstype), _long(FSOPEN_CLOEXEC))
     with closing(_check(opened, "fsopen", fstype)) as fd:
@@ -278,17 +282,17 @@ def fsmount(fstype: str, options: Iterable[tuple[str, str | None]], attributes: 
 
 
 def loop_get_free(control_fd: int) -> int:
-    """Return the number of a loop device that is free now; another may take it first."""
+    """Return the number of a free loop device. Another process may claim it before the caller does."""
     return fcntl.ioctl(control_fd, _LOOP_CTL_GET_FREE)
 
 
 def loop_configure(loop_fd: int, file_fd: int, flags: int, block_bytes: int = 0) -> None:
-    """Attach a file to a loop device, with blocks of 512 bytes by default. EBUSY: another one was attached first."""
+    """Attach a file to a loop device. A `block_bytes` of 0 means 512. Fails with EBUSY if the device is in use."""
     _ioctl(loop_fd, _LOOP_CONFIGURE, _LOOP_CONFIG.pack(file_fd, block_bytes, flags), "LOOP_CONFIGURE")
 
 
 def loop_file(loop_fd: int) -> tuple[int, int]:
-    """Return the device and inode numbers of a loop device's file. ENXIO: it has none."""
+    """Return the device and inode numbers of a loop device's backing file. Fails with ENXIO if there is none."""
     info = bytearray(_LOOP_INFO64_BYTES)
     _ioctl(loop_fd, _LOOP_GET_STATUS64, info, "LOOP_GET_STATUS64")
     device, inode = struct.unpack_from("QQ", info)
@@ -296,27 +300,27 @@ def loop_file(loop_fd: int) -> tuple[int, int]:
 
 
 def loop_set_direct_io(loop_fd: int) -> None:
-    """Have a loop device read and write its file past the page cache; writes out what is there first.
+    """Flush a loop device, and make it bypass the page cache for its backing file.
 
-    EINVAL: the file's file system cannot, or not in blocks as small as the device's.
+    Fails with EINVAL if the backing file system does not support direct I/O at the device's block size.
     """
     _ioctl(loop_fd, _LOOP_SET_DIRECT_IO, 1, "LOOP_SET_DIRECT_IO")
 
 
 def freeze(fd: int) -> None:
-    """Bring a file system to a clean state on its device and hold all writes to it until `thaw`."""
+    """Flush a file system to a consistent state, and block all writes to it until `thaw`."""
     _ioctl(fd, _FIFREEZE, 0, "FIFREEZE")
 
 
 def thaw(fd: int) -> None:
-    """Let writes to a file system go on. EINVAL: it is not frozen."""
+    """Resume writes to a frozen file system. Fails with EINVAL if it is not frozen."""
     _ioctl(fd, _FITHAW, 0, "FITHAW")
 
 
 def openat2(directory_fd: int, path: str, flags: int, mode: int = 0, resolve: int = 0) -> int:
-    """Open `path` with the walk restricted as `resolve` (RESOLVE_*) says; the fd closes on exec.
+    """Open `path`, restricting path resolution by the RESOLVE_* flags in `resolve`. The result is close-on-exec.
 
-    Tries again when the kernel could not tell, for a rename elsewhere, whether the walk left the tree (EAGAIN).
+    Retries on EAGAIN, which the kernel returns if a concurrent rename prevents it from checking the restriction.
     """
     how = struct.pack("=3Q", flags | os.O_CLOEXEC, mode, resolve)  # struct open_how
     for _ in range(100):
@@ -327,14 +331,14 @@ def openat2(directory_fd: int, path: str, flags: int, mode: int = 0, resolve: in
 
 
 def prctl(option: int, argument: int = 0) -> int:
-    """Do an operation on the calling process that takes one number."""
+    """Call prctl(2) with a single argument."""
     return _check(_libc.prctl(option, argument, 0, 0, 0), "prctl", option)
 
 
 def rt_sigaction_default(number: int) -> None:
-    """Give a signal its default action, also one that glibc keeps for itself and `signal.signal` refuses.
+    """Reset a signal to its default action, including the signals that glibc reserves and `signal.signal` rejects.
 
-    An all-zero `struct kernel_sigaction` is SIG_DFL. Source: rt_sigaction(2), signal(7) on signals 32 and 33.
+    An all-zero `struct kernel_sigaction` is SIG_DFL. Source: rt_sigaction(2), and signal(7) on signals 32 and 33.
     """
     action = ctypes.create_string_buffer(32)
     call = _long(numbers()["rt_sigaction"])
@@ -342,7 +346,7 @@ def rt_sigaction_default(number: int) -> None:
 
 
 def capability_mask(names: Iterable[str]) -> int:
-    """Return the bits of these capabilities. Raises `KernelError` (EINVAL) for an unknown name."""
+    """Return the bit mask of these capabilities. Raises `KernelError` (EINVAL) for an unknown name."""
     mask = 0
     for name in names:
         if name not in CAPABILITIES:
@@ -352,9 +356,9 @@ def capability_mask(names: Iterable[str]) -> int:
 
 
 def capabilities_known() -> int:
-    """Return the bits of all capabilities that this kernel has."""
+    """Return the bit mask of all capabilities that the running kernel supports."""
     number = 0
-    with contextlib.suppress(KernelError):  # beyond the last one
+    with contextlib.suppress(KernelError):  # fails after the last capability
         while True:
             prctl(PR_CAPBSET_READ, number)
             number += 1
@@ -362,20 +366,20 @@ def capabilities_known() -> int:
 
 
 def capability_bounding_set() -> int:
-    """Return the bits of the capabilities that the caller and its children can ever have."""
+    """Return the caller's capability bounding set as a bit mask."""
     return sum(prctl(PR_CAPBSET_READ, number) << number for number in range(capabilities_known().bit_length()))
 
 
 class Nftables:
-    """libnftables in this process: one context, bound to the network namespace of the thread that makes it.
+    """A libnftables context, bound to the network namespace of the thread that creates it.
 
-    Each `run` is one transaction of the kernel. Not for two threads at once.
+    Each `run` is one kernel transaction. Not thread-safe.
     """
 
     _STATELESS, _JSON, _TERSE = 1 << 2, 1 << 4, 1 << 11
 
     def __init__(self, *, is_text: bool = False) -> None:
-        """Open a context; with `is_text` it lists in nft's language, without counters and the elements of sets."""
+        """Open a context. Listings are JSON, or with `is_text` nft syntax without counters and set elements."""
         try:
             library = ctypes.CDLL("libnftables.so.1")
         except OSError as error:
@@ -398,7 +402,7 @@ class Nftables:
         library.nft_ctx_output_set_flags(self._context, self._STATELESS | self._TERSE if is_text else self._JSON)
 
     def run(self, commands: str) -> str:
-        """Carry out commands in nft's language, all or none; return what they list."""
+        """Run nft commands atomically and return their output. Raises `KernelError` on failure."""
         failed = self._library.nft_run_cmd_from_buffer(self._context, commands.encode())
         output: bytes = self._library.nft_ctx_get_output_buffer(self._context)
         complaint: bytes = self._library.nft_ctx_get_error_buffer(self._context)
@@ -408,14 +412,14 @@ class Nftables:
         return output.decode()
 
     def close(self) -> None:
-        """Free the context and its netlink socket; a second time is fine."""
+        """Free the context and its netlink socket. Safe to call twice."""
         if self._context:
             self._library.nft_ctx_free(self._context)
             self._context = None
 
 
 def _errno_of(complaint: str) -> int:
-    """Read the errno back from libnftables' words, which end their first line with strerror's text."""
+    """Recover the errno from a libnftables error message, whose first line ends with the strerror text."""
     first = complaint.partition("\n")[0]
     for number in (errno.EEXIST, errno.ENOENT, errno.EBUSY, errno.EPERM, errno.EOPNOTSUPP, errno.ENOMEM, errno.EINVAL):
         if first.endswith(os.strerror(number)):

@@ -1,7 +1,7 @@
-"""Kernel switches under /proc/sys/net of the calling thread's network namespace.
+"""Set and restore the sysctls under /proc/sys/net, in the network namespace of the calling thread.
 
-The value before our first write is kept in a file, so that a teardown after any crash restores it. The file lives as
-long as the boot, as the switches do. Called by `hostd.runtime.network.manager`.
+The original values are saved to a backup file before the first change, so that they can be restored even after a crash.
+Like the sysctls themselves, that file must not survive a reboot.
 """
 
 from __future__ import annotations
@@ -15,16 +15,19 @@ from netns.errors import KernelError
 _ROOT = Path("/proc/sys/net")
 
 Wanted = Callable[[str], str]
-"""From a switch's present value to the wanted one."""
+"""Computes a sysctl's desired value from its current value."""
 
 
 def to(value: str) -> Wanted:
-    """Want this very value."""
-    return lambda _present: value
+    """Return a transform that sets a fixed value."""
+    return lambda _current: value
 
 
 def including(*ranges: range) -> Wanted:
-    """Want a list of port ranges that covers these. The kernel merges adjacent ranges when it prints the list."""
+    """Return a transform that adds `ranges` to a list of port ranges, unless the list already covers them.
+
+    The kernel merges adjacent ranges when it prints the list, so comparing strings would not work.
+    """
 
     def extend(present: str) -> str:
         listed = [(int(part.split("-")[0]), int(part.split("-")[-1])) for part in present.split(",") if part]
@@ -35,7 +38,7 @@ def including(*ranges: range) -> Wanted:
 
 
 def read(name: str) -> str | None:
-    """Return a switch such as `ipv4/ip_forward`, `None` where the kernel has none."""
+    """Return the value of a sysctl such as `ipv4/ip_forward`, or None if it does not exist."""
     try:
         return (_ROOT / name).read_text().strip()
     except OSError:
@@ -43,6 +46,7 @@ def read(name: str) -> str | None:
 
 
 def write(name: str, value: str) -> None:
+    """Set a sysctl. Raises `KernelError` on failure."""
     try:
         (_ROOT / name).write_text(value + "\n")
     except OSError as error:
@@ -50,9 +54,9 @@ def write(name: str, value: str) -> None:
 
 
 def ensure(wanted: Mapping[str, Wanted], memory: Path) -> dict[str, str]:
-    """Bring every switch that exists to its wanted value; return the values now in force.
+    """Apply each transform to its sysctl and return the resulting values. Sysctls that do not exist are skipped.
 
-    `memory` keeps what each was before our first write.
+    The original value of each changed sysctl is saved in `backup_file`.
     """
     present = {name: value for name in wanted if (value := read(name)) is not None}
     changes = {name: want for name, value in present.items() if (want := wanted[name](value)) != value}
@@ -70,7 +74,7 @@ def original(name: str, memory: Path) -> str | None:
 
 
 def restore(memory: Path) -> None:
-    """Write back what `ensure` remembered and forget it; nothing remembered is fine."""
+    """Restore the values that `ensure` saved, if any, and delete the backup file."""
     for name, value in _recall(memory).items():
         if read(name) is not None:
             write(name, value)

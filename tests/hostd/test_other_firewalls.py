@@ -1,4 +1,4 @@
-"""A node's jobs beside what other tools set on the machine: the outside, each other, DNS, and a published port."""
+"""Tests that egress, job-to-job traffic, DNS and published ports work alongside other firewalls."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from netns.links import open_links
 from tests.netns import firewalls, topology
 
 pytestmark = pytest.mark.needs_root
-_PATIENCE_S = 2.0  # a first packet may be lost while the bridge sees that its port is up: it comes again after 1 s
+_PATIENCE_S = 2.0  # the first SYN can be lost while the bridge port comes up; it is resent after 1 s
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def backend(request: pytest.FixtureRequest) -> str:
 
 
 class Node:
-    """A node with two jobs, `one` and `two`; the first publishes port 55000 to everyone."""
+    """A node with two jobs, `one` and `two`. The first has the public port 55000."""
 
     def __init__(self, step: NetworkStep, source: topology.Source, outside: topology.Outside) -> None:
         self.step, self.source, self.outside = step, source, outside
@@ -49,7 +49,7 @@ class Node:
         self.one, self.two = self.source.netns_of(one.netns_name), self.source.netns_of(two.netns_name)
 
     def what_fails(self) -> list[str]:
-        """Try everything that a job needs and return what does not work."""
+        """Try each kind of connection that jobs need, and return the names of those that fail."""
         gateway = str(self.step._gateway.ip)
         with (
             topology.serve(55000, self.one),
@@ -76,7 +76,7 @@ class Node:
 
 @asynccontextmanager
 async def a_node(backend: str, outside: topology.Outside, folder: Path) -> AsyncIterator[Node]:
-    """Bring up a node with the range that it chooses itself; take it down at the end."""
+    """Set up a node's network with an automatically chosen subnet, and tear it down afterwards."""
     async with open_links() as links:
         chosen = await subnet.at_start(links, "tfw0", "", folder / "subnet")
     config = topology.config(folder, "testfw", bridge="tfw0", subnet=str(chosen), nat_backend=backend, netns_pool=0)
@@ -96,22 +96,22 @@ def run(command: str) -> str:
 
 
 @pytest.mark.parametrize("flavour", ["nft", "legacy"])
-async def test_jobs_get_through_what_others_tell_iptables(
+async def test_jobs_work_with_iptables_rules_of_other_tools(
     backend: str, flavour: firewalls.Flavour, outside: topology.Outside, tmp_path: Path
 ) -> None:
     async with a_node(backend, outside, tmp_path) as node:
         for rules in (firewalls.DOCKER, firewalls.UFW, firewalls.UFW_REJECT, firewalls.TAILSCALE):
             firewalls.set_rules(rules, flavour)
-            await node.step.prepare()  # as it does every few seconds
+            await node.step.prepare()  # simulates the periodic repair
             assert node.what_fails() == [], rules
             assert await node.step.obstacles() == ()
-            run(f"iptables-{flavour} -F; iptables-{flavour} -X")  # policies stay, as after a reload that went wrong
+            run(f"iptables-{flavour} -F; iptables-{flavour} -X")  # keeps the policies, like a failed reload
             await node.step.prepare()
             assert node.what_fails() == [], rules
     assert "testfw" not in run(f"iptables-{flavour} -S").lower()
 
 
-async def test_rules_of_the_operator_that_name_the_bridge_have_the_last_word(
+async def test_operator_rules_that_mention_the_bridge_take_precedence(
     outside: topology.Outside, tmp_path: Path
 ) -> None:
     firewalls.set_rules(firewalls.DOCKER)
@@ -122,8 +122,8 @@ async def test_rules_of_the_operator_that_name_the_bridge_have_the_last_word(
         assert node.what_fails() == ["outside", "each other", "from outside"]
 
 
-@pytest.mark.parametrize("rules", ["OWN_FILE", "FIREWALLD"])
-async def test_a_table_of_nftables_is_named_with_the_command_that_helps(
+@pytest.mark.parametrize("rules", ["NFTABLES_CONF", "FIREWALLD"])
+async def test_blocking_nftables_table_is_reported_with_a_fix(
     backend: str, rules: str, outside: topology.Outside, tmp_path: Path
 ) -> None:
     firewalls.set_rules(getattr(firewalls, rules))
@@ -135,21 +135,21 @@ async def test_a_table_of_nftables_is_named_with_the_command_that_helps(
                 "firewall-cmd --permanent --zone=trusted --add-interface=tfw0 && firewall-cmd --reload"
             )
             return
-        run(obstacle.partition("to let them through: ")[2])
+        run(obstacle.partition("to allow it, run: ")[2])
         assert node.what_fails() == []
         assert await node.step.obstacles() == ()
 
 
-@pytest.mark.parametrize("rules", ["UFW", "OWN_FILE", "FIREWALLD"])
-async def test_ports_of_the_host_that_a_firewall_closes_are_named(
+@pytest.mark.parametrize("rules", ["UFW", "NFTABLES_CONF", "FIREWALLD"])
+async def test_blocked_host_ports_are_reported_with_a_fix(
     rules: str, outside: topology.Outside, tmp_path: Path
 ) -> None:
     firewalls.set_rules(getattr(firewalls, rules))
     helps = {
         "UFW": "ufw allow 80,443/tcp",
-        "OWN_FILE": "nft 'insert rule inet filter input tcp dport { 443 } accept'",
+        "NFTABLES_CONF": "nft 'insert rule inet filter input tcp dport { 443 } accept'",
         "FIREWALLD": "firewall-cmd --permanent --add-port=80/tcp --add-port=443/tcp && firewall-cmd --reload",
     }
     async with a_node("nft", outside, tmp_path) as node:
         await node.step.apply("router", (Port(number=80, is_public=True), Port(number=443, is_public=True)), True)
-        assert (await node.step.obstacles())[-1].endswith(f"to let them in: {helps[rules]}")
+        assert (await node.step.obstacles())[-1].endswith(f"to allow it, run: {helps[rules]}")

@@ -1,4 +1,4 @@
-"""What other tools set on a machine, as text for `iptables-restore --noflush` or `nft -f`, cut to what decides."""
+"""Abridged rulesets of common firewall tools, as input for `iptables-restore --noflush` or `nft -f`."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ table inet filter {
     }
 }
 """
-"""An `/etc/nftables.conf` that somebody has written."""
+"""A handwritten `/etc/nftables.conf`."""
 FIREWALLD = """
 table inet firewalld {
     chain filter_INPUT {
@@ -121,6 +121,6 @@ table inet firewalld {
 
 
 def set_rules(rules: str, flavour: Flavour = "nft") -> None:
-    """Load one of the above into the network namespace of this thread."""
+    """Load a ruleset into the calling thread's network namespace."""
     command = [f"iptables-{flavour}-restore", "--noflush"] if rules.startswith("*") else ["nft", "-f", "-"]
     subprocess.run(command, input=rules, text=True, check=True)

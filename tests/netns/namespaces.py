@@ -1,4 +1,4 @@
-"""Network namespaces by file descriptor, for tests: make one, enter one, tell them apart."""
+"""Create, enter and identify network namespaces by file descriptor."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _OWN = "/proc/thread-self/ns/net"
 
 
 class NamespaceFds(NamedTuple):
-    """A network namespace and a NETLINK_ROUTE datagram socket opened inside it; both are the caller's to close."""
+    """A network namespace and a NETLINK_ROUTE socket opened inside it. The caller must close both."""
 
     netns_fd: int
     netlink_fd: int
@@ -26,18 +26,18 @@ def current() -> int:
 
 
 def identity(netns_fd: int) -> int:
-    """Return the number that tells namespaces apart (the kernel's inode)."""
+    """Return the namespace's inode number."""
     return os.fstat(netns_fd).st_ino
 
 
 def close(fd: int) -> None:
-    """Let go of a namespace or of a socket inside one."""
+    """Close a namespace or socket file descriptor."""
     os.close(fd)
 
 
 @contextmanager
 def inside(netns_fd: int) -> Iterator[None]:
-    """Put the calling thread into a namespace for a while."""
+    """Move the calling thread into a namespace for the duration of the block."""
     own = current()
     try:
         syscalls.setns(netns_fd, syscalls.CLONE_NEWNET)
@@ -48,7 +48,7 @@ def inside(netns_fd: int) -> Iterator[None]:
 
 
 def create() -> NamespaceFds:
-    """Make a namespace; the calling thread stays where it was."""
+    """Create a namespace without moving the calling thread into it."""
     own = current()
     try:
         syscalls.unshare(syscalls.CLONE_NEWNET)

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from netns.addresses import AddressPool, PortPool, free_subnet
 from netns.errors import Exhausted, Taken
 
-SMALL = IPv4Network("10.1.0.0/29")  # .1 is the gateway, .2 to .6 are jobs'
+SMALL = IPv4Network("10.1.0.0/29")  # .1 is the gateway, and .2 to .6 are for jobs
 
 
-def test_gateway_network_and_broadcast_are_never_given() -> None:
+def test_gateway_network_and_broadcast_addresses_are_never_allocated() -> None:
     pool = AddressPool(SMALL)
     given_out = {pool.take_next() for _ in range(5)}
     assert given_out == {IPv4Address(f"10.1.0.{n}") for n in range(2, 7)}
@@ -23,7 +23,7 @@ def test_gateway_network_and_broadcast_are_never_given() -> None:
             pool.take(IPv4Address(address))
 
 
-def test_an_address_given_back_is_the_last_to_come_again() -> None:
+def test_released_address_is_reused_last() -> None:
     pool = AddressPool(SMALL)
     first = pool.take_next()
     pool.give_back(first)
@@ -31,7 +31,7 @@ def test_an_address_given_back_is_the_last_to_come_again() -> None:
     assert [pool.take_next() for _ in range(5)][-1] == first
 
 
-def test_a_specific_address_is_taken_once() -> None:
+def test_address_cannot_be_reserved_twice() -> None:
     pool = AddressPool(SMALL)
     pool.take(IPv4Address("10.1.0.3"))
     with pytest.raises(Taken):
@@ -39,7 +39,7 @@ def test_a_specific_address_is_taken_once() -> None:
 
 
 @given(st.lists(st.one_of(st.none(), st.integers(2, 6)), max_size=60))
-def test_no_two_hold_an_address(moves: list[int | None]) -> None:
+def test_address_is_never_allocated_twice(moves: list[int | None]) -> None:
     pool = AddressPool(SMALL)
     held: set[IPv4Address] = set()
     for move in moves:
@@ -61,18 +61,18 @@ def networks(*texts: str) -> list[IPv4Network]:
     ("taken", "chosen"),
     [
         ((), "172.16.4.0/22"),
-        (("172.17.0.0/16",), "10.0.4.0/22"),  # Docker's
+        (("172.17.0.0/16",), "10.0.4.0/22"),  # Docker's default network
         (("172.17.0.0/16", "10.1.2.0/24"), "192.168.4.0/22"),
         (("172.17.0.0/16", "10.1.2.0/24", "192.168.1.0/24"), "198.18.4.0/22"),
         (("172.17.0.0/16", "10.1.2.0/24", "192.168.1.0/24", "198.18.1.0/30"), "172.16.4.0/22"),
         (("172.16.0.0/12", "10.0.0.0/8", "192.168.0.0/16", "198.18.5.0/30"), "198.18.8.0/22"),
     ],
 )
-def test_a_subnet_is_looked_for_where_nothing_is_taken(taken: tuple[str, ...], chosen: str) -> None:
+def test_free_subnet_prefers_unused_ranges(taken: tuple[str, ...], chosen: str) -> None:
     assert free_subnet(networks(*taken), start=1) == IPv4Network(chosen)
 
 
-def test_a_subnet_is_found_if_one_is_free_and_else_none() -> None:
+def test_free_subnet_finds_the_last_free_subnet_and_then_fails() -> None:
     but_one = [*IPv4Network("198.18.0.0/15").address_exclude(IPv4Network("198.18.0.0/22"))]
     everything = networks("172.16.0.0/12", "10.0.0.0/8", "192.168.0.0/16")
     assert free_subnet([*everything, *but_one], start=9999) == IPv4Network("198.18.0.0/22")
@@ -80,12 +80,12 @@ def test_a_subnet_is_found_if_one_is_free_and_else_none() -> None:
         free_subnet([*everything, IPv4Network("198.18.0.0/15")], start=0)
 
 
-def test_a_subnet_without_room_is_refused() -> None:
+def test_too_small_subnet_is_rejected() -> None:
     with pytest.raises(ValueError):
         AddressPool(IPv4Network("10.1.0.0/31"))
 
 
-def test_a_port_that_is_given_back_goes_to_nobody_until_all_others_had_their_turn() -> None:
+def test_released_port_is_reused_last() -> None:
     pool = PortPool(55000, 55004)
     assert [pool.take_next("a"), pool.take_next("b"), pool.take_next("a")] == [55000, 55001, 55002]
     pool.give_back("a")
@@ -97,14 +97,14 @@ def test_a_port_that_is_given_back_goes_to_nobody_until_all_others_had_their_tur
     assert [pool.take_next("e") for _ in range(3)] == [55002, 55004, 55000]
 
 
-def test_a_restarted_node_goes_on_after_the_ports_that_its_jobs_have() -> None:
+def test_allocation_continues_after_reserved_ports() -> None:
     pool = PortPool(55000, 55004)
     pool.take(55001, "a")
     pool.take(55002, "b")
     assert pool.take_next("c") == 55003
 
 
-def test_a_specific_port_is_one_owners() -> None:
+def test_reserved_port_has_one_owner() -> None:
     pool = PortPool(55000, 55000)
     pool.take(80, "router")
     pool.take(80, "router")
@@ -117,7 +117,7 @@ def test_a_specific_port_is_one_owners() -> None:
         pool.take(0, "x")
 
 
-def test_a_number_is_shared_only_by_those_who_all_want_to() -> None:
+def test_port_is_shared_only_if_all_owners_request_it() -> None:
     pool = PortPool(80, 90)
     assert pool.take(80, "old", is_shared=True)
     assert not pool.take(80, "new", is_shared=True)

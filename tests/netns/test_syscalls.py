@@ -1,4 +1,4 @@
-"""System calls, each carried out for real; what changes this process is done in a child of its own."""
+"""Tests for the system call wrappers. Calls that would change the test process run in a child process."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.waiting import SLOWNESS
 
 
 def in_child(code: str, *arguments: str) -> str:
-    """Run code in a fresh interpreter and return what it prints; its namespaces die with it."""
+    """Run code in a new interpreter and return its output. Namespaces that it creates end with it."""
     script = "import os, sys\nfrom netns import syscalls\n" + textwrap.dedent(code)
     done = subprocess.run(
         [sys.executable, "-c", script, *arguments], capture_output=True, text=True, timeout=30 * SLOWNESS, check=False
@@ -28,7 +28,7 @@ def in_child(code: str, *arguments: str) -> str:
     return done.stdout.strip()
 
 
-def test_an_error_names_the_call_and_its_target() -> None:
+def test_error_names_the_syscall_and_its_target() -> None:
     with pytest.raises(KernelError) as caught:
         syscalls.umount2("/no/such/place", 0)
     assert (caught.value.syscall, caught.value.target, caught.value.errno) == (
@@ -55,7 +55,7 @@ def test_openat2_keeps_a_symlink_inside_the_root(tmp_path: Path) -> None:
     os.close(root)
 
 
-def test_openat2_beneath_refuses_to_leave(tmp_path: Path) -> None:
+def test_openat2_resolve_beneath_rejects_escapes(tmp_path: Path) -> None:
     root = os.open(tmp_path, os.O_PATH)
     with pytest.raises(KernelError) as caught:
         syscalls.openat2(root, "../", os.O_PATH, resolve=syscalls.RESOLVE_BENEATH)
@@ -63,7 +63,7 @@ def test_openat2_beneath_refuses_to_leave(tmp_path: Path) -> None:
     os.close(root)
 
 
-def test_clone3_gives_a_child_with_its_own_memory_and_a_pidfd() -> None:
+def test_clone3_returns_a_pidfd_and_a_child_with_separate_memory() -> None:
     value = ["parent"]
     pid, pidfd = syscalls.clone3(0, signal.SIGCHLD)
     if pid == 0:
@@ -78,7 +78,7 @@ def test_clone3_gives_a_child_with_its_own_memory_and_a_pidfd() -> None:
 
 
 @pytest.mark.needs_root
-def test_clone3_makes_the_first_process_of_a_pid_namespace() -> None:
+def test_clone3_child_is_pid_1_in_a_new_pid_namespace() -> None:
     here, there = os.pipe()
     pid, pidfd = syscalls.clone3(syscalls.CLONE_NEWPID, signal.SIGCHLD)
     if pid == 0:
@@ -91,14 +91,14 @@ def test_clone3_makes_the_first_process_of_a_pid_namespace() -> None:
     os.close(here)
 
 
-def test_clone3_refuses_flags_that_exclude_each_other() -> None:
+def test_clone3_rejects_conflicting_flags() -> None:
     with pytest.raises(KernelError) as caught:
         syscalls.clone3(syscalls.CLONE_NEWNS | 0x200, signal.SIGCHLD)  # CLONE_FS
     assert (caught.value.syscall, caught.value.errno) == ("clone3", errno.EINVAL)
 
 
 @pytest.mark.needs_root
-def test_unshare_and_setns_change_the_network_and_bring_it_back() -> None:
+def test_unshare_and_setns_switch_network_namespaces() -> None:
     found = in_child(
         """
         home = os.open("/proc/self/ns/net", os.O_RDONLY)
@@ -131,13 +131,13 @@ def test_mount_flags_take_effect(tmp_path: Path) -> None:
     assert stat.S_ISDIR(tmp_path.stat().st_mode)
 
 
-def test_a_path_that_is_not_utf8_reaches_the_kernel_unchanged() -> None:
+def test_non_utf8_path_reaches_the_kernel_unchanged() -> None:
     with pytest.raises(KernelError) as caught:
         syscalls.umount2(os.fsdecode(b"/no/\xff"), 0)
     assert caught.value.errno == errno.ENOENT
 
 
-def test_capability_names_are_the_kernels_numbers() -> None:
+def test_capability_names_match_kernel_numbers() -> None:
     assert syscalls.capability_mask(["CHOWN"]) == 1
     assert syscalls.capability_mask(["SYS_ADMIN"]) == 1 << 21
     assert syscalls.capability_mask(["CHECKPOINT_RESTORE"]) == 1 << 40
@@ -147,12 +147,12 @@ def test_capability_names_are_the_kernels_numbers() -> None:
         syscalls.capability_mask(["CAP_CHOWN"])
 
 
-def test_the_bounding_set_is_what_proc_says() -> None:
+def test_bounding_set_matches_proc_status() -> None:
     status = dict(line.split(":\t", 1) for line in Path("/proc/self/status").read_text().splitlines())
     assert syscalls.capability_bounding_set() == int(status["CapBnd"], 16)
 
 
-def test_only_this_file_imports_ctypes() -> None:
+def test_only_the_syscalls_module_imports_ctypes() -> None:
     tree = Path(syscalls.__file__).parent.parent
     rooms = ("netns", "rootfs", "discovery", "hostd", "router", "controller", "buildpack")
     users = [

@@ -1,9 +1,6 @@
-"""Launch step one: put limits on a job, on cgroup v1 or v2, whichever the machine has.
+"""Detect the machine's cgroup version and the disk that I/O limits apply to.
 
-Finds where cgroups are mounted and which disk is under the jobs' files, and chooses the version; from there on both
-answer the same calls (`hostd.runtime.cgroup.tree.CgroupStep`). Controllers that the machine lacks are skipped and
-named in `missing`. Called by `hostd.daemon`; `hostd.runtime.launch`, `hostd.jobs.lifecycle` and `hostd.host.usage` use
-the step.
+Both versions implement `CgroupStep`. Controllers that the machine lacks are skipped and listed in `CgroupStep.missing`.
 """
 
 from __future__ import annotations
@@ -22,14 +19,14 @@ from netns.errors import KernelError
 
 @dataclass(frozen=True, kw_only=True)
 class Mounts:
-    """Where this machine's cgroups are: v1 controllers by name (several may share a directory), v2's root."""
+    """The cgroup mount points: v1 hierarchies by controller (several may share one), and the v2 root."""
 
     v1: Mapping[str, Path]
     v2: Path | None
 
 
 def find_mounts(mountinfo: Path = Path("/proc/self/mountinfo")) -> Mounts:
-    """Read where cgroups are mounted; the first mount of a controller counts."""
+    """Read the cgroup mount points. If a controller is mounted more than once, the first mount is used."""
     v1: dict[str, Path] = {}
     v2: Path | None = None
     for line in mountinfo.read_text().splitlines():
@@ -45,9 +42,12 @@ def find_mounts(mountinfo: Path = Path("/proc/self/mountinfo")) -> Mounts:
 
 
 def open_cgroups(parent: str, mounts: Mounts | None = None, device: str = "") -> CgroupStep:
-    """Choose v2 when it carries the memory and pids controllers, else v1, else v2 without limits.
+    """Use cgroup v2 if it has the memory and pids controllers, otherwise v1, otherwise v2 without those limits.
 
-    `device` is what `find_disk` says of the state directory. Raises `KernelError`: neither is mounted.
+    `parent` names the cgroup that contains the jobs. `device` is the result of `find_disk` for the state directory.
+
+    Raises:
+        KernelError: No cgroup hierarchy is mounted.
     """
     found = mounts or find_mounts()
     if found.v2 is not None and {"memory", "pids"} <= controllers(found.v2):
@@ -60,10 +60,10 @@ def open_cgroups(parent: str, mounts: Mounts | None = None, device: str = "") ->
 
 
 def find_disk(path: Path, sys: Path = Path("/sys/dev/block")) -> str:
-    """Return `MAJOR:MINOR` of the whole disk that a directory lies on; "" when no single disk is under it.
+    """Return `MAJOR:MINOR` of the whole disk that stores `path`, or "" if there is no single disk.
 
-    The kernel takes io limits for disks (and device mapper volumes), not for partitions. btrfs gives its files a device
-    number of their own, so the mount's source is asked when there is no such disk.
+    The kernel accepts I/O limits for disks and device-mapper volumes, but not for partitions. btrfs reports an
+    anonymous device number, in which case the mount's source device is used.
     """
     number = path.stat().st_dev
     found = f"{os.major(number)}:{os.minor(number)}"
@@ -78,7 +78,7 @@ def find_disk(path: Path, sys: Path = Path("/sys/dev/block")) -> str:
 
 
 def _source_device(number: str, mountinfo: Path = Path("/proc/self/mountinfo")) -> str:
-    """Return the device number of the block device that is mounted under a made-up one."""
+    """Return the number of the block device behind a mount with an anonymous device number, or ""."""
     for line in mountinfo.read_text().splitlines():
         before, _, after = line.partition(" - ")
         source = Path(after.split(" ", 2)[1])

@@ -1,9 +1,9 @@
-"""What both cgroup versions share: one directory a job below `<mount>/<parent>` in each hierarchy, and its files.
+"""The launch step that limits a job's resources: the code that cgroup v1 and v2 share.
 
-In a hierarchy that is `flat` it is `<mount>/<parent>~<job>`. Touches nothing else. A job is killed by first forbidding
-it new processes (v1) or by the kernel (v2, and v1 beside a mounted v2), so a fork bomb cannot outrun it. Refuses a
-parent name that could lead elsewhere. Called by `hostd.runtime.cgroup.v1` and `hostd.runtime.cgroup.v2`, which know
-the files.
+Each job has the directory `<mount>/<parent>/<job>` in every hierarchy, or `<mount>/<parent>~<job>` in the `flat`
+hierarchy. Names are validated, so they cannot refer to other cgroups.
+
+A fork bomb cannot outrun `kill`: v1 forbids new processes first, and v2 kills the whole cgroup through `cgroup.kill`.
 """
 
 from __future__ import annotations
@@ -28,15 +28,17 @@ from netns.syscalls import closing
 CPU_PERIOD_US = 100_000
 IO_WEIGHT_DEFAULT = 100
 JOBS_WEIGHT = 10
-"""All jobs together weigh as much as so many ordinary processes of the host, among which they would else be one."""
+"""The combined CPU weight of all jobs, in ordinary host processes. By default they would count as only one."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 _READ_BYTES = 16 * 1024
 
 
 class CgroupState(msgspec.Struct, frozen=True, kw_only=True):
-    """`procs` are the cgroup.procs files into which the job's first process writes `0` before anything else.
+    """The cgroups of one job.
 
-    `view` is what the job may look at: its own directories by controller, on cgroup v2 the one, by "".
+    Attributes:
+        procs: The `cgroup.procs` files to which the job's first process writes `0` before it does anything else.
+        view: The cgroup directories that are visible inside the job, by controller. On cgroup v2, the only key is "".
     """
 
     procs: tuple[str, ...]
@@ -44,7 +46,7 @@ class CgroupState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Incidents(msgspec.Struct, frozen=True, kw_only=True):
-    """How often a job met its limits. `is_host_oom`: it lost processes although it never met its own memory limit."""
+    """How often a job hit its limits. `is_host_oom` means that it was OOM-killed while below its own memory limit."""
 
     oom_kills: int = 0
     is_host_oom: bool = False
@@ -59,26 +61,25 @@ class Memory(msgspec.Struct, frozen=True):
 
 
 class CgroupStep(ABC):
-    """The limits of this node's jobs."""
+    """Manages the cgroups of this node's jobs."""
 
     version: int
     missing: tuple[str, ...]
-    """Controllers, or parts of them, that the machine lacks: these limits are not enforced."""
+    """Controllers or controller features that the machine lacks. Their limits are not enforced."""
     _v2: str
-    """What, with a job's id behind it, is its directory in v2's hierarchy; one that does not exist without v2."""
+    """The prefix that, followed by a job ID, is the job's v2 directory. A nonexistent path if v2 is not mounted."""
 
     def __init__(self, hierarchies: Iterable[Path], parent: str, flat: Path | None = None) -> None:
         if not _NAME.fullmatch(parent):
-            raise ValueError(f"cgroup parent {parent!r}")
+            raise ValueError(f"invalid cgroup parent {parent!r}")
         every = tuple(dict.fromkeys(hierarchies))
         self._flat, self._flat_begin = flat, f"{parent}~"
         self._tops = tuple(hierarchy / parent for hierarchy in every if hierarchy != flat)
         self._begins = tuple(self._begin(hierarchy, parent) for hierarchy in every)
-        self._older = f"{flat}/{parent}"
         self._has_tops = False
 
     async def apply(self, job_id: str, resources: Resources) -> CgroupState:
-        """Make the job's cgroups with their limits set. Raises `KernelError`: a limit was refused; nothing is left."""
+        """Create the job's cgroups and set its limits. On `KernelError`, the cgroups are removed again."""
         made = self._names_of(job_id)
         try:
             if not self._has_tops or not self._make(made):
@@ -87,7 +88,7 @@ class CgroupStep(ABC):
                 for directory in made:
                     mkdir(Path(directory))
             for directory in made:
-                os.chmod(directory, 0o755)  # noqa: PTH101, S103 — whatever the daemon's umask: the job may look at it
+                os.chmod(directory, 0o755)  # noqa: PTH101, S103 — the job must be able to read it, whatever the umask
             self._limit(job_id, resources)
         except BaseException:
             await self.undo(job_id)
@@ -95,16 +96,16 @@ class CgroupStep(ABC):
         return CgroupState(procs=self.procs(job_id), view=self._view(job_id))
 
     def _begin(self, hierarchy: Path, parent: str) -> str:
-        """Return what, with a job's id behind it, is the job's directory."""
+        """Return the prefix that, followed by a job ID, is the job's directory in a hierarchy."""
         return f"{hierarchy}/{self._flat_begin}" if hierarchy == self._flat else f"{hierarchy}/{parent}/"
 
     @staticmethod
     def _make(directories: Iterable[str]) -> bool:
-        """Make a job's cgroups; return whether what they are in is there."""
+        """Create a job's cgroups. Returns False if a parent directory is missing."""
         try:
             for directory in directories:
                 with suppress(FileExistsError):
-                    os.mkdir(directory, 0o755)  # noqa: PTH102 — each start makes five
+                    os.mkdir(directory, 0o755)  # noqa: PTH102 — avoids Path objects on the job start path
         except FileNotFoundError:
             return False
         except OSError as error:
@@ -112,25 +113,23 @@ class CgroupStep(ABC):
         return True
 
     def procs(self, job_id: str) -> tuple[str, ...]:
-        """Return the files into which a process writes `0` to be one of the job's."""
+        """Return the files to which a process writes `0` to join the job's cgroups."""
         return tuple(f"{directory}/cgroup.procs" for directory in self._names_of(job_id))
 
     async def undo(self, job_id: str) -> None:
-        """Kill what is left inside and remove the job's cgroups; may be called twice, or without apply.
+        """Kill any remaining processes and remove the job's cgroups. Safe to call twice, or without `apply`.
 
-        The kernel removes no cgroup that has a process or a cgroup inside, so trying is how to find out: there is
-        nothing to kill in one that goes, and a job that ended by itself costs no look into each hierarchy.
+        Removal is tried first, because the kernel only removes empty cgroups. That avoids listing the processes in each
+        hierarchy in the common case that the job has already exited.
         """
         if left := [directory for directory in self._names_of(job_id) if not _is_removed(directory)]:
             await self.kill(job_id)
             for directory in left:
                 await remove_tree(Path(directory))
-        if self._flat is not None:
-            _is_removed(f"{self._older}/{job_id}")  # where an older hostd had it
 
     async def kill(self, job_id: str, timeout_s: float = 5.0) -> None:
-        """Kill every process of the job and return when none is left. Raises `KernelError`."""
-        self.set_priority(job_id, Resources())  # it needs the CPU to die, and idle it may wait for long
+        """Kill all processes of the job and wait until they are gone. Raises `KernelError` on timeout."""
+        self.set_priority(job_id, Resources())  # exiting needs CPU time, which an idle cgroup may not get
         deadline = monotonic_s() + timeout_s
         pause_s = 0.001
         while self.pids(job_id):
@@ -141,8 +140,8 @@ class CgroupStep(ABC):
             pause_s = min(pause_s * 2, 0.1)
 
     async def freeze(self, job_id: str, timeout_s: float = 5.0) -> None:
-        """Hold all processes of the job still until `thaw`. Raises `KernelError`."""
-        if not any(Path(directory).exists() for directory in self._names_of(job_id)):  # it has just ended
+        """Suspend all processes of the job until `thaw`. Raises `KernelError` on failure or timeout."""
+        if not any(Path(directory).exists() for directory in self._names_of(job_id)):  # the job just exited
             return
         self._set_frozen(job_id, True)
         deadline = monotonic_s() + timeout_s
@@ -153,7 +152,7 @@ class CgroupStep(ABC):
             await asyncio.sleep(0.002)
 
     def thaw(self, job_id: str) -> None:
-        """Let a frozen job go on; one that is not frozen, or gone, is fine."""
+        """Resume a frozen job. Does nothing if the job is not frozen or has exited."""
         with suppress(KernelError):
             self._set_frozen(job_id, False)
 
@@ -164,12 +163,12 @@ class CgroupStep(ABC):
         return field(read(f"{self._v2}{job_id}/cgroup.events"), "frozen") == 1
 
     def pids(self, job_id: str) -> tuple[int, ...]:
-        """Return the job's processes, as the host numbers them."""
+        """Return the job's process IDs in the host's PID namespace."""
         found = {pid for directory in self._names_of(job_id) for pid in _pids_below(Path(directory))}
         return tuple(sorted(found))
 
     def list(self) -> tuple[str, ...]:
-        """Return the ids of all jobs that have a cgroup."""
+        """Return the IDs of all jobs that have a cgroup."""
         found = {name for top in self._tops for name in _names(top)}
         if self._flat is not None:
             begin = self._flat_begin
@@ -177,13 +176,11 @@ class CgroupStep(ABC):
         return tuple(sorted(found))
 
     async def teardown(self) -> None:
-        """Kill all jobs that are left and remove `<parent>` itself."""
+        """Kill all remaining jobs and remove the parent cgroup."""
         for job_id in self.list():
             await self.undo(job_id)
         for top in self._tops:
             await remove_tree(top)
-        if self._flat is not None:
-            _is_removed(self._older)
 
     def _names_of(self, job_id: str) -> tuple[str, ...]:
         name: JobId = parse_job_id(job_id)
@@ -200,21 +197,21 @@ class CgroupStep(ABC):
 
     @abstractmethod
     def _view(self, job_id: str) -> dict[str, str]:
-        """Return the directories in which programs look for their limits, by controller."""
+        """Return the directories in which the job can read its limits, by controller."""
 
     @abstractmethod
     def limit_disk(self, job_id: str, resources: Resources, device: str) -> None:
-        """Set the job's io limits for a disk. Raises `KernelError`: they were refused."""
+        """Set the job's I/O limits for the disk `MAJOR:MINOR`. Raises `KernelError` if the kernel rejects them."""
 
     def set_priority(self, job_id: str, resources: Resources) -> None:
-        """Give a running job its CPU weight; batch work is idle.
+        """Set a running job's CPU weight, or mark it idle if it is a batch job. Does nothing if the job has exited.
 
-        Not part of `apply`: on a busy machine an idle launch would take longer than it may. A job that is gone is fine.
+        This is separate from `apply`, because launching in an idle cgroup could time out on a busy machine.
         """
         weight = self._weight_file(job_id)
         with suppress(KernelError):
             write(weight.with_name("cpu.idle"), str(int(resources.is_batch)))
-            if not resources.is_batch:  # an idle cgroup takes no weight
+            if not resources.is_batch:  # the kernel rejects a weight for an idle cgroup
                 write(weight, self.weight(resources.cpu_millis))
 
     @abstractmethod
@@ -223,17 +220,17 @@ class CgroupStep(ABC):
 
     @abstractmethod
     def weight(self, cpu_millis: int) -> str:
-        """Return what belongs into that file."""
+        """Convert thousandths of a CPU to the value for the weight file."""
 
     @abstractmethod
     def incidents(self, job_id: str) -> Incidents:
-        """Return how often the job met its limits."""
+        """Return how often the job hit its limits."""
 
     @abstractmethod
     def usage(self, job_id: str, *, has_quota: bool = True) -> Usage:
-        """Return what the job uses now, without what `incidents` says.
+        """Return the job's current resource usage, without the counters of `limit_events`.
 
-        Memory is without the page cache that can be dropped at once. Without `has_quota` nothing can be throttled.
+        Memory excludes inactive page cache. With `has_quota=False`, reading the throttled time may be skipped.
         """
 
     @abstractmethod
@@ -241,29 +238,29 @@ class CgroupStep(ABC):
         """Yield the memory of each cgroup that contains all jobs and has a limit."""
 
     def pressure(self, job_id: str) -> dict[str, Pressure]:
-        """Return how long the job's tasks waited for `cpu`, `memory` and `io`; without a v2 mount nothing."""
+        """Return the job's pressure stall times for `cpu`, `memory` and `io`. Empty if cgroup v2 is not mounted."""
         return pressure_in(f"{self._v2}{job_id}", ".pressure")
 
     @abstractmethod
     def unenforced(self, resources: Resources) -> tuple[str, ...]:
-        """Return the fields that this job asks for and that this machine cannot enforce."""
+        """Describe the limits in `resources` that this machine cannot enforce."""
 
     @abstractmethod
     def _limit(self, job_id: str, resources: Resources) -> None:
-        """Set all limits, those for the disk under the jobs' files included."""
+        """Set all limits, including the I/O limits for the disk of the state directory."""
 
     @abstractmethod
     def _kill_once(self, job_id: str) -> None:
-        """Send SIGKILL to all processes there are now."""
+        """Send SIGKILL to all current processes of the job."""
 
 
 def quota_us(resources: Resources) -> int:
-    """Return how long the job may run in a period."""
+    """Return the CPU time that the job may use in each `CPU_PERIOD_US`."""
     return max(1000, resources.cpu_quota_millis * CPU_PERIOD_US // 1000)
 
 
 def io_limits(resources: Resources) -> dict[str, int]:
-    """Return the limits that are set, by v2's names."""
+    """Return the I/O limits that are set, keyed by their names in `io.max`."""
     found = {
         "rbps": resources.io_read_bytes_per_s,
         "wbps": resources.io_write_bytes_per_s,
@@ -273,36 +270,33 @@ def io_limits(resources: Resources) -> dict[str, int]:
     return {name: value for name, value in found.items() if value}
 
 
-# files
-
-
 def read(file: str) -> str:
-    """Return the beginning of a file that may be gone: then it is empty. Much cheaper than `Path.read_text`."""
+    """Return the first 16 KiB of a file, or "" if it cannot be read. Much faster than `Path.read_text`."""
     try:
         fd = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
         return ""
     try:
         return os.read(fd, _READ_BYTES).decode()
-    except OSError:  # ENODEV: it went between open and read
+    except OSError:  # ENODEV: the cgroup was removed after the open
         return ""
     finally:
         os.close(fd)
 
 
 def number(file: str) -> int:
-    """Return the number in a file, 0 without."""
+    """Return the integer in a file, or 0 if the file is missing."""
     text = read(file)
     return int(text) if text else 0
 
 
 def field(text: str, name: str) -> int:
-    """Return the number beside a name in lines of `name number`, 0 without."""
+    """Return the value for `name` from lines of the form `name value`, or 0 if there is no such line."""
     return int(f"\n{text}".partition(f"\n{name} ")[2].partition("\n")[0] or 0)
 
 
 def pressure_in(directory: str, suffix: str = "") -> dict[str, Pressure]:
-    """Read PSI of the host from `/proc/pressure`, or of a v2 cgroup, whose files have the `suffix` `.pressure`."""
+    """Read pressure stall information from `/proc/pressure`, or from a v2 cgroup with `suffix=".pressure"`."""
     found = {}
     for name in ("cpu", "memory", "io"):
         some, _, full = read(f"{directory}/{name}{suffix}").partition("\n")
@@ -317,11 +311,7 @@ def _total_s(line: str) -> float:
 
 
 def mkdir(directory: Path) -> None:
-    """Make a cgroup; one that is there is fine.
-
-    Raises:
-        KernelError
-    """
+    """Create a cgroup unless it exists. Raises `KernelError` on failure."""
     try:
         directory.mkdir(mode=0o755, exist_ok=True)
     except OSError as error:
@@ -329,7 +319,7 @@ def mkdir(directory: Path) -> None:
 
 
 def write(file: Path, value: str) -> None:
-    """Write one value. Raises `KernelError`: it is refused; `target` names file and value."""
+    """Write a value to a cgroup file. Raises a `KernelError` that names the file and the value."""
     try:
         with closing(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)) as fd:
             os.write(fd, value.encode())
@@ -338,7 +328,7 @@ def write(file: Path, value: str) -> None:
 
 
 def _names(directory: Path) -> tuple[str, ...]:
-    """Return the names of the cgroups in one; asked for all jobs once a minute, hence not as paths."""
+    """Return the names of a cgroup's children. Avoids Path objects, because there may be hundreds of children."""
     try:
         return tuple(entry.name for entry in os.scandir(directory) if entry.is_dir(follow_symlinks=False))
     except FileNotFoundError:
@@ -346,7 +336,7 @@ def _names(directory: Path) -> tuple[str, ...]:
 
 
 def _pids_below(directory: Path) -> Iterator[int]:
-    """Yield the processes of a cgroup and of those below it; none when it is gone."""
+    """Yield the process IDs in a cgroup and its descendants, if it exists."""
     with suppress(FileNotFoundError, OSError):
         yield from (int(pid) for pid in (directory / "cgroup.procs").read_text().split())
     for name in _names(directory):
@@ -354,20 +344,20 @@ def _pids_below(directory: Path) -> Iterator[int]:
 
 
 def _is_removed(directory: str) -> bool:
-    """Remove a cgroup that nothing is in; tell whether it is gone."""
+    """Remove a cgroup if it is empty, and return whether it is gone."""
     try:
-        os.rmdir(directory)  # noqa: PTH106 — each end removes five
+        os.rmdir(directory)  # noqa: PTH106 — avoids Path objects on the job exit path
     except FileNotFoundError:
         return True
-    except OSError:  # busy, or something that `_remove_tree` will name
+    except OSError:  # busy, or an error that `remove_tree` will report
         return False
     return True
 
 
 async def remove_tree(directory: Path, timeout_s: float = 2.0) -> None:
-    """Remove a cgroup and those below it; one that is not there is fine.
+    """Remove a cgroup and its descendants, if it exists.
 
-    The kernel may need a moment after the last process was killed, until it has let go of it.
+    Retries on EBUSY, because the kernel releases a cgroup shortly after its last process has been killed.
     """
     for name in _names(directory):
         await remove_tree(directory / name, timeout_s)

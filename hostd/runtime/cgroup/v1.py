@@ -1,14 +1,17 @@
-"""A job's limits on cgroup v1: one directory in each of the hierarchies memory, cpu, cpuacct, pids and blkio.
+"""Resource limits on cgroup v1, with one directory per job in the memory, cpu, cpuacct, pids and blkio hierarchies.
 
-Beside a mounted v2 (a hybrid machine) the job gets a directory there, too: it carries no limits, but the kernel counts
-CPU time and pressure in it and kills all of it at once. In `cpu`
-jobs are beside the host's own processes, not together in a directory: one that has to yield does so to both, and what
-it takes is not held against the other jobs.
-Not enforced by v1's kernel: io limits on buffered writes, which its flusher threads do (reads, O_DIRECT and O_SYNC
-writes are), and the io weight with any disk scheduler but BFQ. Limits are set through cgroupspy, figures are read
-without it: it takes three times the CPU, and `hostd stats` reads seven files a job. The JVM heeds no limit unless it
-finds itself in a cpuset as well, so all jobs are in one, which holds what the machine has. Made by
-`hostd.runtime.cgroup.detect.open_cgroups`.
+On a hybrid machine, the job also gets a v2 cgroup. It has no limits, but provides CPU time, pressure and `cgroup.kill`.
+
+In the cpu hierarchy, jobs are siblings of the host's processes and have no common parent. A low-priority job therefore
+yields to both, and its usage does not count against other jobs.
+
+All jobs share one cpuset with all CPUs, because the JVM ignores every limit unless it also finds a cpuset.
+
+cgroup v1 does not throttle buffered writes, only reads and O_DIRECT or O_SYNC writes. The I/O weight needs the BFQ
+scheduler.
+
+Limits are set through cgroupspy. Statistics are read directly, because cgroupspy needs three times the CPU time and
+`hostd stats` reads seven files per job.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ class _Freezer(Controller):  # type: ignore[misc]
 
 
 class _BlkIO(BlkIOController):  # type: ignore[misc]
-    """With v2's names of the limits; in the library two of these files have a space at their end."""
+    """Adds the limits under their v2 names. Two of cgroupspy's own file names have a trailing space."""
 
     rbps = BaseFileInterface("blkio.throttle.read_bps_device")
     wbps = BaseFileInterface("blkio.throttle.write_bps_device")
@@ -67,7 +70,7 @@ _CPUSET = ("cpuset.cpus", "cpuset.mems")
 
 
 class CgroupV1(CgroupStep):
-    """`roots` are the hierarchies by controller; `device` is `MAJOR:MINOR` of the disk under the jobs' files."""
+    """Implements `CgroupStep` on v1. `roots` maps controllers to mount points, and `device` is the jobs' disk."""
 
     version = 1
 
@@ -81,7 +84,7 @@ class CgroupV1(CgroupStep):
         super().__init__([*self._roots.values(), *beside], parent, flat=self._roots.get("cpu"))
         self._prefixes = {name: self._begin(root, parent) for name, root in self._roots.items()}
         self.missing = self._find_missing(roots)
-        # nobody can enter a cpuset without CPUs, as those are in which somebody else's container begins
+        # No process can join a cpuset without CPUs, and inside a container the root cpuset may be empty.
         has_cpuset = "cpuset" in roots and all(read(f"{roots['cpuset']}/{name}").strip() for name in _CPUSET)
         self._cpuset = roots["cpuset"] / parent if has_cpuset else None
 
@@ -89,18 +92,18 @@ class CgroupV1(CgroupStep):
         super()._ensure_tops()
         if self._cpuset is not None:
             mkdir(self._cpuset)
-            self._cpuset.chmod(0o755)  # whatever the daemon's umask: jobs look at it
+            self._cpuset.chmod(0o755)  # jobs must be able to read it, whatever the umask
             for name in _CPUSET:
                 write(self._cpuset / name, read(str(self._cpuset.parent / name)))
 
     async def teardown(self) -> None:
-        """Kill all jobs that are left and remove what is ours."""
+        """Kill all remaining jobs, and remove the parent cgroups and the shared cpuset."""
         await super().teardown()
         if self._cpuset is not None:
             await remove_tree(self._cpuset)
 
     def procs(self, job_id: str) -> tuple[str, ...]:
-        """Return the files into which a process writes `0` to be one of the job's."""
+        """Return the files to which a process writes `0` to join the job's cgroups and the shared cpuset."""
         shared = () if self._cpuset is None else (f"{self._cpuset}/cgroup.procs",)
         return (*super().procs(job_id), *shared)
 
@@ -121,18 +124,18 @@ class CgroupV1(CgroupStep):
         return Path(self._path("cpu", job_id) + "cpu.shares")
 
     def weight(self, cpu_millis: int) -> str:
-        """Return the shares."""
+        """Convert thousandths of a CPU to `cpu.shares`."""
         return str(max(2, cpu_millis * 1024 // 1000))
 
     def _path(self, controller: str, job_id: str) -> str:
-        """Return the job's directory with a slash; one that does not exist if the machine lacks the controller."""
+        """Return the job's directory with a trailing slash, or a nonexistent path if the controller is missing."""
         return f"{self._prefixes.get(controller, _NOWHERE)}{job_id}/"
 
     def _has(self, controller: str, job_id: str, name: str) -> bool:
         return controller in self._roots and Path(self._path(controller, job_id) + name).exists()
 
     def _set(self, controller: str, job_id: str, name: str, value: object) -> None:
-        """Set one property of a controller; one that the machine lacks is in `missing`."""
+        """Set a property of a controller. Does nothing if the machine lacks the controller."""
         if controller in self._roots:
             group = _CONTROLLERS[controller](Node(self._path(controller, job_id)))
             try:
@@ -177,7 +180,7 @@ class CgroupV1(CgroupStep):
         return {name: directory for directory, name in found.items()}
 
     def unenforced(self, resources: Resources) -> tuple[str, ...]:
-        """Return the fields that this job asks for and that this machine cannot enforce."""
+        """Describe the limits in `resources` that this machine cannot enforce."""
         found = []
         if resources.io_weight != IO_WEIGHT_DEFAULT and not self._is_bfq():
             found.append("io_weight (the disk's scheduler is not BFQ)")
@@ -200,10 +203,10 @@ class CgroupV1(CgroupStep):
             Path(f"{self._v2}{job_id}/cgroup.kill").write_text("1")
         self._kill_each(job_id)
         if "freezer" in self._roots:
-            self.thaw(job_id)  # v1's freezer holds back the signal, too
+            self.thaw(job_id)  # on v1, frozen processes do not receive SIGKILL
 
     def incidents(self, job_id: str) -> Incidents:
-        """Read memory.oom_control, the highest memory use and pids.events."""
+        """Read memory.oom_control, the peak memory usage and pids.events."""
         memory = self._path("memory", job_id)
         kills = field(read(memory + "memory.oom_control"), "oom_kill")
         return Incidents(
@@ -224,7 +227,7 @@ class CgroupV1(CgroupStep):
                 yield Memory(limit, max(0, limit - number(directory + "memory.usage_in_bytes") + cache))
 
     def usage(self, job_id: str, *, has_quota: bool = True) -> Usage:
-        """Return what the job uses now, without what `incidents` says; each file costs some 10 us."""
+        """Read the job's current resource usage. Each file takes about 10 µs."""
         memory, cpu, pids = (self._path(name, job_id) for name in ("memory", "cpu", "pids"))
         blkio = self._path("blkio", job_id)
         used = number(memory + "memory.usage_in_bytes")
@@ -248,13 +251,13 @@ class CgroupV1(CgroupStep):
 
 
 def _was_full(memory: str) -> bool:
-    """Tell whether the limit was ever met, give or take what one charge may ask for (failcnt is 0 in Linux 6.18)."""
+    """Return whether peak usage came within 1/32 of the limit. memory.failcnt is always 0 on Linux 6.18."""
     limit = number(memory + "memory.limit_in_bytes")
     return number(memory + "memory.max_usage_in_bytes") >= limit - limit // 32
 
 
 def _io(text: str) -> tuple[int, int]:
-    """Add up `MAJOR:MINOR Read|Write NUMBER` over the devices."""
+    """Return the read and write totals of lines of the form `MAJOR:MINOR Read|Write NUMBER`."""
     read_total = written_total = 0
     for line in text.splitlines():
         if " Read " in line:

@@ -1,7 +1,7 @@
-"""A job's limits on cgroup v2: one directory in the single hierarchy, controllers enabled on the way down.
+"""Resource limits on cgroup v2, with one directory per job and the controllers enabled in its ancestors.
 
-Io limits hold for buffered writes, too, where the file system supports it (ext4, xfs, btrfs). The io weight needs
-BFQ, or io.cost switched on for the disk. Made by `hostd.runtime.cgroup.detect.open_cgroups`.
+I/O limits also apply to buffered writes if the file system supports it (ext4, xfs, btrfs). The I/O weight needs the BFQ
+scheduler, or io.cost enabled for the disk.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _WANTED = ("memory", "cpu", "pids", "io")
 
 
 class CgroupV2(CgroupStep):
-    """`root` is where v2 is mounted; `device` is `MAJOR:MINOR` of the disk under the jobs' files."""
+    """Implements `CgroupStep` on v2. `root` is the mount point, and `device` is `MAJOR:MINOR` of the jobs' disk."""
 
     version = 2
 
@@ -96,10 +96,10 @@ class CgroupV2(CgroupStep):
         return {"": str(self._tops[0] / job_id)}
 
     def unenforced(self, resources: Resources) -> tuple[str, ...]:
-        """Return the fields that this job asks for and that this machine cannot enforce."""
+        """Describe the limits in `resources` that this machine cannot enforce."""
         found = []
         if resources.io_weight != IO_WEIGHT_DEFAULT and not self._has_weight():
-            found.append("io_weight (neither BFQ nor io.cost is on for the disk)")
+            found.append("io_weight (neither BFQ nor io.cost is enabled for the disk)")
         if io_limits(resources) and not ("io" in self._enabled and self._device):
             found.append("io limits")
         return tuple(found)
@@ -113,7 +113,7 @@ class CgroupV2(CgroupStep):
         return any(line.startswith(f"{self._device} enable=1") for line in lines)
 
     def _kill_once(self, job_id: str) -> None:
-        with suppress(FileNotFoundError):  # it is gone
+        with suppress(FileNotFoundError):  # the cgroup was already removed
             (self._tops[0] / job_id / "cgroup.kill").write_text("1")
 
     def _path(self, job_id: str) -> str:
@@ -139,7 +139,7 @@ class CgroupV2(CgroupStep):
                 yield Memory(int(limit), max(0, int(limit) - used))
 
     def usage(self, job_id: str, *, has_quota: bool = True) -> Usage:
-        """Return what the job uses now, without what `incidents` says."""
+        """Read the job's current resource usage."""
         path = self._path(job_id)
         cpu = read(path + "cpu.stat")
         io = _io(read(path + "io.stat"))
@@ -156,12 +156,12 @@ class CgroupV2(CgroupStep):
 
 
 def controllers(root: Path) -> frozenset[str]:
-    """Return what a v2 mount has to give."""
+    """Return the controllers that are available in a v2 mount."""
     return frozenset(read(f"{root}/cgroup.controllers").split())
 
 
 def _io(text: str) -> dict[str, int]:
-    """Add up the `name=number` words of io.stat over the devices."""
+    """Sum the `name=number` fields of io.stat over all devices."""
     totals = {"rbytes": 0, "wbytes": 0, "rios": 0, "wios": 0}
     for word in text.split():
         name, equals, value = word.partition("=")

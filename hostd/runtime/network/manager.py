@@ -1,8 +1,6 @@
-"""Launch step two: give a job its network, taken from a small pool of ready namespaces.
+"""The launch step that gives a job its network, using a small pool of preconfigured namespaces.
 
-Owns the node's bridge, subnet, port numbers and NAT rules. Refuses numbers that somebody holds. Nothing above
-`netns` learns how it is done. Called by `hostd.runtime.launch` (apply, undo) and `hostd.daemon`
-(prepare, reconcile, run, set_members, teardown).
+This module manages the node's bridge, addresses, ports, NAT rules and sysctls, and periodically repairs them.
 """
 
 from __future__ import annotations
@@ -40,22 +38,25 @@ from netns.redirect import Redirects, redirect
 
 _log = logging.getLogger(__name__)
 
-_COMPARE_INTERVAL_S = {"nft": 10.0, "legacy": 60.0}  # comparing costs 10 ms, with legacy 100
-_SWEEP_INTERVAL_S = 60.0  # naming all links costs 20 ms with 500 jobs, and strangers only waste memory
+_COMPARE_INTERVAL_S = {"nft": 10.0, "legacy": 60.0}  # a repair pass takes 10 ms with nft and 100 ms with legacy
+_SWEEP_INTERVAL_S = 60.0  # listing the links of 500 jobs takes 20 ms, and orphaned links only waste memory
 _VANISH_TIMEOUT_S = 2.0
 _DEFAULT_MTU = 1500
 _ROUTES = "tcp.routes"
-"""In whose name the ports of TCP routes are published; no job's id has a dot."""
+"""The pseudo job ID that owns the ports of TCP routes. Real job IDs contain no dot."""
 _ENDED_MAX = 64
-"""So many namespaces of ended jobs may wait to be dropped; a job that ends then drops its own."""
+"""How many namespaces may be queued for deletion. Beyond that, `undo` deletes the namespace itself."""
 
 
 class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
-    """What a job got; goes into hostd's store. `netns_name` is None on the host's network.
+    """A job's network resources, as saved in hostd's job store.
 
-    `ip` is where the job's ports are reached from this host (the host's own address on the host's network);
-    `numbers` are the published ports in the spec's order, `ports` that part of the spec. `is_pinned`: the job can write
-    any packet, so the firewall holds it to its address.
+    Attributes:
+        netns_name: The name of the namespace and its veth, or None for a job on the host network.
+        ip: The address at which this host reaches the job. On the host network, this is the host's address.
+        host_ports: The published port numbers, in the order of `ports`.
+        ports: The ports that the job's spec requests.
+        is_pinned: The job can forge packets, so the firewall restricts it to its own source address.
     """
 
     netns_name: str | None
@@ -67,7 +68,7 @@ class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
     reaches_store: bool = False
 
     def client(self) -> Client | None:
-        """Return what is to be special for this job's address, if anything is."""
+        """Return the firewall policy for this job's address, or None if the default rules apply."""
         if not self.netns_name or not (self.reaches_metadata or self.is_pinned or self.reaches_store):
             return None
         address = IPv4Address(self.ip)
@@ -75,7 +76,7 @@ class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
         return Client(address=address, reads_metadata=self.reaches_metadata, reaches_store=self.reaches_store, mac=mac)
 
     def publications(self, job_id: str) -> tuple[Publication, ...]:
-        """Return what has to be published for this job."""
+        """Return the port mappings of this job."""
         address = IPv4Address(self.ip) if self.netns_name else None
         return tuple(
             Publication(job_id=job_id, number=number, protocol=port.protocol, address=address, is_public=port.is_public)
@@ -85,23 +86,23 @@ class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True)
 class _Ready:
-    """A namespace with its veth up and its address set; both ends bear the same name."""
+    """A configured network namespace. Its veth on the host has the same name."""
 
     name: str
     address: IPv4Address
 
 
 class NetworkStep:
-    """The network of this node's jobs."""
+    """Manages the networking of this node's jobs."""
 
     def __init__(self, config: Config, namespaces: Spawner, members: Iterable[IPv4Address] = ()) -> None:
-        """`config` has to say this host's address, and the range of jobs' addresses that was chosen for this start."""
+        """Create the step. `config` must contain the host's address and the subnet that was selected at startup."""
         self.namespaces = namespaces
         self._config = config
         self._subnet = IPv4Network(config.subnet)
         self._gateway = IPv4Interface(f"{config.gateway}/{self._subnet.prefixlen}")
         self._host_ip = IPv4Address(config.host_ip)
-        self._link_prefix = f"{config.bridge[:6]}-"  # 8 more characters make a link name's 15
+        self._link_prefix = f"{config.bridge[:6]}-"  # link names have at most 15 characters, and 8 are random
         self._addresses = AddressPool(self._subnet, start=secrets.randbelow(self._subnet.num_addresses))
         self._ports = Ports(config.port_low, config.port_high)
         self._jobs: dict[str, NetworkState] = {}
@@ -123,7 +124,7 @@ class NetworkStep:
 
     @property
     def backend(self) -> str:
-        """`nft` or `legacy`."""
+        """The NAT backend in use: `nft` or `legacy`."""
         return self._opened[1].backend
 
     @property
@@ -133,12 +134,13 @@ class NetworkStep:
         return self._links, self._nat
 
     async def prepare(self) -> None:
-        """Bring up rules, bridge and sysctls, in this order, so that nothing is forwarded unguarded.
+        """Set up the firewall rules, the bridge and the sysctls. Call this first. It is idempotent.
 
-        Called once at start, before anything else; may be called again.
+        The rules are installed before forwarding is enabled, so that no packet is forwarded unfiltered.
 
         Raises:
-            NatUnavailable, KernelError
+            NatUnavailable: The NAT backend cannot be used.
+            KernelError: The kernel rejected a change.
         """
         if self._nat is None:
             self._nat = open_nat(_nat_config(self._config), self._config.nat_backend)  # type: ignore[arg-type]
@@ -148,13 +150,13 @@ class NetworkStep:
             self._open.callback(self._firewalls.close)
         if self._links is None:
             self._links = await self._open.enter_async_context(open_links())
-        if not self._mtu:  # on a mesh, jobs' packets to other nodes have to fit into its own
+        if not self._mtu:  # packets to other nodes must also fit the MTU of the mesh device
             mtus = await self._links.egress_mtu(), device_mtu(self._config.mesh_device)
             self._mtu = min(filter(None, mtus), default=_DEFAULT_MTU)
         await self._ensure()
 
     async def _ensure(self) -> None:
-        """Bring the kernel's state to ours: skeleton, members, publications, bridge, sysctls."""
+        """Make the kernel's firewall rules, bridge and sysctls match the desired state."""
         links, nat = self._opened
         await nat.ensure_base()
         if await nat.members() != self._members:
@@ -180,11 +182,11 @@ class NetworkStep:
     async def _ensure_published(self, nat: Nat) -> None:
         present = frozenset(await nat.publications())
         if missing := [p for p in self._wanted() if p not in present]:
-            _log.warning("publishing %d ports again that were gone from the rules", len(missing))
+            _log.warning("restoring %d port mappings that are missing from the firewall", len(missing))
             await self._publish(missing)
 
     async def _publish(self, publications: Iterable[Publication]) -> None:
-        """Publish ports, also to UDP clients that have been sending to them before."""
+        """Add port mappings, and flush stale UDP flows so that existing clients follow the new mappings."""
         links, nat = self._opened
         new = tuple(publications)
         await nat.publish(new)
@@ -193,12 +195,12 @@ class NetworkStep:
                 await links.forget_udp_flows(publication.number, but=publication.address)
 
     def _wanted(self) -> list[Publication]:
-        """Return what has to be published; a shared number in the name of the job that came last."""
+        """Return the desired port mappings. A shared port is mapped to the job that started last."""
         every = (p for job_id, state in list(self._jobs.items()) for p in state.publications(job_id))
         return list({(p.protocol, p.number): p for p in (*self._routed, *every)}.values())
 
     async def reconcile(self, known: Mapping[str, NetworkState]) -> None:
-        """Take over the jobs that live on after a restart; remove every rule, veth and namespace of nobody."""
+        """Adopt the `known` jobs after a restart, and remove port mappings and namespaces that belong to no job."""
         _, nat = self._opened
         for job_id, state in known.items():
             self._adopt(job_id, state)
@@ -206,14 +208,14 @@ class NetworkStep:
         await self._unpublish_strangers()
         await self._ensure_published(nat)
         await self.obstacles()
-        asked = list(self._pool)  # what joins the pool while we ask is in no answer, and is there all the same
+        asked = list(self._pool)  # namespaces created during the listing may be missing from it
         held = [name for name in (await self.namespaces.listing()).netns if name.startswith(self._link_prefix)]
         self._forget([ready for ready in asked if ready.name not in held and ready in self._pool])
         for name in set(held) - self._names():
             await self.namespaces.drop_netns(name)
 
     def forget_pool(self) -> None:
-        """Hand out none of the ready namespaces any more: their keeper is dead. `run` compares with the next one."""
+        """Empty the pool, because the spawner that held its namespaces died. `run` reconciles with the next one."""
         self._keepers_lost += 1
         self._forget(list(self._pool))
 
@@ -238,12 +240,12 @@ class NetworkStep:
         self._jobs[job_id] = state
 
     def _names(self) -> set[str]:
-        """Return the names of all veths and namespaces that somebody needs."""
+        """Return the names of all namespaces and veths that are in use, in the pool or being created."""
         of_jobs = {state.netns_name for state in self._jobs.values() if state.netns_name}
         return of_jobs | {ready.name for ready in self._pool} | self._being_made
 
     async def run(self) -> None:
-        """Keep the pool filled and the kernel as wanted, for ever; a task of the daemon's group."""
+        """Refill the pool and repair the kernel's network state until cancelled."""
         self._is_kept = True
         try:
             await self._keep()
@@ -274,11 +276,11 @@ class NetworkStep:
                         swept_at = compared_at
                         await self._sweep()
                         await self.obstacles()
-            except Exception:  # noqa: BLE001 — one loop turn: the next one tries again
-                _log.exception("keeping the network in order failed; next try in %s s", interval_s)
+            except Exception:  # noqa: BLE001 — the next iteration retries
+                _log.exception("network maintenance failed; retrying in %s s", interval_s)
 
     async def _drop_ended(self) -> None:
-        """Drop the namespaces of ended jobs; their addresses are free from then on."""
+        """Delete the namespaces of exited jobs and free their addresses."""
         while self._ended:
             ended = self._ended.popleft()
             try:
@@ -292,23 +294,23 @@ class NetworkStep:
         while len(self._pool) < self._config.netns_pool:
             try:
                 self._pool.append(await self._make())
-            except HostFull:  # every address is in use: jobs that end refill the pool
+            except HostFull:  # no address is free; the pool is refilled when a job exits
                 return
 
     async def _sweep(self) -> None:
-        """Remove veths that belong to nobody in two turns running (a namespace's death takes a moment)."""
+        """Remove veths that are orphaned in two consecutive sweeps. The kernel deletes veths with a delay."""
         links, _ = self._opened
         named = {name for _, name in socket.if_nameindex() if name.startswith(self._link_prefix)}
         strangers = named - self._names()
-        if strangers:  # only then: asking which links are the bridge's own costs 0.5 ms of CPU a link
+        if strangers:  # checking bridge membership costs 0.5 ms of CPU time per link
             strangers &= await links.ports(self._config.bridge)
         for name in strangers & self._strangers:
-            _log.warning("removing link %s that belongs to no job", name)
+            _log.warning("removing orphaned link %s", name)
             await links.remove(name)
         self._strangers = frozenset(strangers)
 
     async def _make(self, uid_base: int = 0, redirects: Redirects | None = None) -> _Ready:
-        """Make a namespace with an address, connected to the bridge; the user namespace of `uid_base` owns it."""
+        """Create a namespace and connect it to the bridge. It is owned by the user namespace of `uid_base`."""
         links, _ = self._opened
         try:
             address = self._addresses.take_next()
@@ -317,7 +319,7 @@ class NetworkStep:
             try:
                 address = self._addresses.take_next()
             except Exhausted as error:
-                raise HostFull(str(error), hint="stop jobs, or give the host a larger subnet") from error
+                raise HostFull(str(error), hint="stop some jobs, or give the host a larger subnet") from error
         ready = _Ready(self._link_prefix + secrets.token_hex(4), address)
         self._being_made.add(ready.name)
         try:
@@ -353,16 +355,19 @@ class NetworkStep:
         has_power: bool = False,
         uid_base: int = 0,
     ) -> NetworkState:
-        """Give the job a namespace, an address and its published ports.
+        """Give a job a network namespace, an address and its published ports.
 
-        `has_power`: the job has capabilities over its network, so the namespace must belong to its user namespace (that
-        of `uid_base`, 0 = the host's). It is made for this job then, which takes longer than one of the pool. Raises
-        `PortTaken` (a number asked for belongs to a job or a process of the host), `HostFull` (no address or port is
-        left) or `KernelError`.
+        A job with `has_network_capabilities` needs a namespace that is owned by its user namespace, which `uid_base`
+        identifies (0 for the host's). Such a namespace is created on demand, which is slower than using the pool.
+
+        Raises:
+            PortTaken: A requested port is in use by another job or a host process.
+            HostFull: No address or port is free.
+            KernelError: The kernel rejected a change.
         """
         _, nat = self._opened
         if job_id in self._jobs:
-            raise ValueError(f"job {job_id} has a network already")
+            raise ValueError(f"job {job_id} already has a network")
         try:
             numbers = self._ports.take(job_id, ports)
             redirects = {(p.protocol, n): p.target for p, n in zip(ports, numbers, strict=True) if p.target}
@@ -394,14 +399,15 @@ class NetworkStep:
         return self._pool.popleft() if self._pool else await self._make()
 
     async def undo(self, job_id: str) -> None:
-        """Take all back from the id alone; may be called twice, or without apply."""
+        """Release a job's network resources. Safe to call twice, or without `apply`."""
         links, nat = self._opened
         state = self._jobs.pop(job_id, None)
-        async with AsyncExitStack() as undos:  # all run even if one fails, last first
+        async with AsyncExitStack() as undos:  # runs every callback in reverse order, even if one fails
             undos.callback(self._ports.give_back, job_id)
             if state is not None and state.netns_name:
                 ended = _Ready(state.netns_name, IPv4Address(state.ip))
-                if self._is_kept and len(self._ended) < _ENDED_MAX:  # a job's end waits for no word of the spawner's
+                # Leave the deletion to `run`, so that the job's exit does not wait for the spawner.
+                if self._is_kept and len(self._ended) < _ENDED_MAX:
                     undos.callback(self._ended.append, ended)
                     undos.callback(self._is_low.set)
                 else:
@@ -419,13 +425,13 @@ class NetworkStep:
                 undos.push_async_callback(self._publish, heirs)
 
     async def set_members(self, addresses: Iterable[IPv4Address]) -> None:
-        """Open ports that are not public to these hosts (our own always is)."""
+        """Open non-public ports to these hosts. This host is always included."""
         _, nat = self._opened
         self._members = frozenset(addresses) | {self._host_ip}
         await self._repaired(lambda: nat.set_members(self._members))
 
     async def set_routed(self, numbers: Iterable[int]) -> None:
-        """Let jobs reach the ports of TCP routes, as everybody else does; the router has no spec that names them."""
+        """Publish the ports of TCP routes, so that jobs can reach them. The router's job spec does not list them."""
         _, nat = self._opened
         self._routed = [Publication(job_id=_ROUTES, number=number, address=None, is_public=True) for number in numbers]
 
@@ -437,29 +443,30 @@ class NetworkStep:
         await self._repaired(change)
 
     async def _repaired(self, act: Callable[[], Awaitable[None]]) -> None:
-        """Change rules; where somebody flushed ours (a firewall that was reloaded), put them back and change again.
+        """Run `change`. If it fails, for example because a firewall reload flushed the rules, repair and retry once.
 
-        Raises `KernelError`: the second time as well.
+        Raises:
+            KernelError: The retry also failed.
         """
         try:
             await act()
         except KernelError as error:
-            _log.warning("the firewall's rules are not as we left them, putting them back: %s", error)
+            _log.warning("failed to change the firewall rules; restoring them and retrying: %s", error)
             await self._ensure()
             await act()
 
     @property
     def ready(self) -> int:
-        """How many namespaces of the pool wait for a job."""
+        """The number of namespaces in the pool."""
         return len(self._pool)
 
     def sysctls(self) -> dict[str, str]:
-        """Read the sysctls that this node depends on, as they are now."""
+        """Return the current values of the sysctls that the node depends on."""
         found = {name: sysctls.read(name) for name in _wanted_sysctls(self._config)}
         return {name.replace("/", "."): value for name, value in found.items() if value is not None}
 
     async def obstacles(self) -> tuple[str, ...]:
-        """Say what on this machine is in the jobs' way, and what helps; for `hostd status`. What is new is logged."""
+        """Describe subnet conflicts and firewalls that block jobs, with their fixes. New problems are also logged."""
         links, _ = self._opened
         assert self._firewalls is not None
         await self._firewalls.ensure()
@@ -474,13 +481,13 @@ class NetworkStep:
         return found
 
     async def close(self) -> None:
-        """Let go of sockets and threads; the network stays as it is, for the next hostd."""
+        """Close sockets and stop threads. The network stays configured for the next hostd process."""
         self._links = self._nat = self._firewalls = None
         self._ports.close()
         await self._open.aclose()
 
     async def teardown(self) -> None:
-        """Remove rules, namespaces, bridge and restore the sysctls. Jobs should have ended before."""
+        """Remove the rules, namespaces and bridge, and restore the sysctls. Stop all jobs first."""
         try:
             for name in (await self.namespaces.listing()).netns:
                 if name.startswith(self._link_prefix):
@@ -492,9 +499,10 @@ class NetworkStep:
 
 
 async def remove_leftovers(config: Config) -> None:
-    """Remove by name all that a node of this configuration has in the kernel; needs no spawner, nothing left is fine.
+    """Remove the rules and links of the node with this configuration, and restore the sysctls.
 
-    Namespaces that are dying get a moment to take their veths along; what then remains is deleted.
+    This is idempotent and needs no spawner. It waits briefly for the kernel to delete the veths of dying namespaces,
+    and then deletes the remaining ones.
     """
     if nat_nft.is_live(config.nat_name):
         with closing(nat_nft.NftNat(_nat_config(config))) as nft:
@@ -529,16 +537,17 @@ def _nat_config(config: Config) -> NatConfig:
 
 
 def _memory_of(config: Config) -> Path:
-    """Return where the sysctls are remembered as they were before us; it lives as long as a boot does."""
+    """Return the file that holds the original sysctl values. It does not survive a reboot."""
     return config.run_dir / "network.json"
 
 
 def _wanted_sysctls(config: Config) -> dict[str, sysctls.Wanted]:
-    """Say what the kernel must do for us.
+    """Return the sysctls that the node needs.
 
-    bridge-nf would push frames between two ports through the rules as if bridged, where isolation drops
-    translated ones. Connections that wait for a listener which closes move to the one that shares its port. Reserved
-    ports are never taken as the near end of the host's own connections.
+    - `ip_local_reserved_ports` prevents the host from using these ranges as source ports.
+    - `tcp_migrate_req` moves pending connections from a closing listener to another one on the same port.
+    - `bridge-nf-call-iptables` would treat translated traffic between two jobs as bridged, and port isolation would
+      then drop it.
     """
     automatic_ports = range(config.port_low, config.port_high + 1)
     return {

@@ -1,4 +1,4 @@
-"""Which port numbers of the host its jobs have; refuses those that somebody holds. Called by `network`."""
+"""Allocate host ports to jobs, avoiding ports that other jobs or host processes use."""
 
 from __future__ import annotations
 
@@ -15,14 +15,21 @@ from netns.errors import Exhausted, Taken
 
 
 class Ports:
-    """The numbers from `low` to `high`, and whatever others are asked for."""
+    """The host ports of this node's jobs. Automatic ports come from `low` to `high`, inclusive."""
 
     def __init__(self, low: int, high: int) -> None:
         self._pool = PortPool(low, high)
         self._bound: dict[str, list[socket.socket]] = {}
 
     def take(self, job_id: str, ports: tuple[Port, ...]) -> tuple[int, ...]:
-        """Take the numbers asked for first, so that no automatic one is in their way."""
+        """Allocate a job's ports and return their numbers in the order of `ports`.
+
+        Explicit ports are reserved first, so that an automatic port cannot collide with them.
+
+        Raises:
+            PortTaken: An explicit port is in use.
+            HostFull: No automatic port is free.
+        """
         for port in ports:
             if port.number:
                 self._take_asked(job_id, port)
@@ -32,46 +39,47 @@ class Ports:
         try:
             is_alone = self._pool.take(port.number, job_id, is_shared=port.is_shared)
         except Taken as error:
-            raise PortTaken(f"port {port.number} is taken by another job", number=port.number) from error
+            raise PortTaken(f"port {port.number} is in use by another job", number=port.number) from error
         if is_alone and not _is_free(port.number, port.protocol):
             raise PortTaken(
-                f"port {port.number} of this host is taken by a process that is no job",
-                hint=f"see who: ss -lnp 'sport = :{port.number}'",
+                f"port {port.number} is in use by another process on this host",
+                hint=f"to find the process, run: ss -lnp 'sport = :{port.number}'",
                 number=port.number,
             )
 
     def bind(self, job_id: str, ports: tuple[Port, ...]) -> None:
-        """Keep the host's processes off the numbers that a job asked for: what is sent there goes to the job.
+        """Bind a job's explicit TCP ports, so that host processes cannot listen on them.
 
-        So a TCP route to such a port is said to have a problem, instead of leading to another app's job.
+        Traffic to these ports is forwarded to the job. A TCP route on the same port must therefore fail with an error,
+        or its clients would reach another app's job.
         """
         for number in (port.number for port in ports if port.number and port.protocol == "tcp"):
             bound = socket.socket()
             self._bound.setdefault(job_id, []).append(bound)
-            bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)  # a router's ended connections are no hindrance
-            with suppress(OSError):  # those of others are, for a minute: `_is_free` has looked
+            bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)  # ignore the router's connections in TIME_WAIT
+            with suppress(OSError):  # other users' TIME_WAIT connections block this for a minute
                 bound.bind(("0.0.0.0", number))  # noqa: S104 — never listens
 
     def adopt(self, job_id: str, ports: tuple[Port, ...], numbers: tuple[int, ...]) -> None:
-        """Take the numbers that a job has had since before a restart."""
+        """Reserve the ports of a job that was already running when hostd started."""
         shared = {port.number for port in ports if port.is_shared}
         for number in numbers:
             self._pool.take(number, job_id, is_shared=number in shared)
 
     def give_back(self, job_id: str) -> None:
-        """Free all that a job has; nothing is fine."""
+        """Free all ports of a job. Does nothing for an unknown job."""
         for bound in self._bound.pop(job_id, ()):
             bound.close()
         self._pool.give_back(job_id)
 
     def close(self) -> None:
-        """Let go of the sockets, for the next hostd."""
+        """Close the bound sockets, so that the next hostd process can bind them."""
         for bound in itertools.chain(*self._bound.values()):
             bound.close()
         self._bound.clear()
 
     def _take_next(self, job_id: str, port: Port) -> int:
-        """Take the next number that neither a job nor a process of the host has."""
+        """Allocate the next port that neither a job nor a host process uses."""
         is_free = partial(_is_free, protocol=port.protocol)
         try:
             if port.ranges:
@@ -83,11 +91,11 @@ class Ports:
 
 
 def _is_free(number: int, protocol: Literal["tcp", "udp"]) -> bool:
-    """Whether no process of the host has this port, by taking it for a moment."""
+    """Return whether no host process uses this port, by binding it briefly."""
     kind = socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM
     with socket.socket(socket.AF_INET, kind) as probe:
         if protocol == "tcp":
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # finished connections are no hindrance
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # ignore connections in TIME_WAIT
         try:
             probe.bind(("0.0.0.0", number))  # noqa: S104 — never listens
         except OSError:

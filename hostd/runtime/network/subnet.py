@@ -1,8 +1,8 @@
-"""Choose the range of jobs' addresses: one that nothing else on this machine or in the cluster uses.
+"""Choose a subnet for jobs that nothing else on this machine or in the cluster uses.
 
-The choice is kept in a file, and made anew when something else has come to use the range. Living jobs keep their
-addresses: another range counts once the bridge is gone, after `hostd down` or a boot. Without a file the settings say
-the range. Called by `hostd.daemon` before the network is opened, and by `hostd.runtime.network.manager`.
+The choice is saved in a file, and is replaced if it later conflicts with another network. Running jobs keep their
+addresses, so a new subnet takes effect only once the bridge is gone, after `hostd down` or a reboot. If the `subnet`
+setting is used, there is no file.
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ _NAME_SERVER = re.compile(r"^\s*nameserver\s+(\d+\.\d+\.\d+\.\d+)\s*$", re.MULTI
 
 
 async def at_start(links: Links, bridge: str, wanted: str, memory: Path) -> IPv4Network:
-    """Return the range for this start: that of the bridge if it is there, else the wanted one, else one that is free.
+    """Return the bridge's subnet if the bridge exists, otherwise the configured subnet, otherwise a free one.
 
-    Raises `Unavailable`: no private range is free.
+    Raises:
+        Unavailable: No subnet is configured and no private range is free.
     """
     if wanted:
         memory.unlink(missing_ok=True)
@@ -40,45 +41,48 @@ async def at_start(links: Links, bridge: str, wanted: str, memory: Path) -> IPv4
         chosen = choose(memory, await find_taken(links, bridge))
     living = await links.network_of(bridge)
     if living and living != chosen:
-        _log.warning("jobs keep addresses of %s until `hostd down`, then they get some of %s", living, chosen)
+        _log.warning("jobs stay in subnet %s until `hostd down`, and then move to %s", living, chosen)
     return living or chosen
 
 
 def obstacle(subnet: IPv4Network, memory: Path, taken: Mapping[IPv4Network, str]) -> str:
-    """Say what is wrong with the range that jobs have now, and what helps; empty if it is free."""
+    """Describe the conflict of the jobs' current subnet and how to fix it. Returns "" if there is no conflict."""
     if not (why := conflict(subnet, taken)):
         return ""
-    said = f"jobs have addresses of {subnet}, which overlaps {why}"
+    problem = f"the job subnet {subnet} overlaps {why}"
     if not memory.exists():
-        return f"{said}: remove or change the setting `subnet`, then `hostd down` and `hostd up`"
+        return f"{problem}; remove or change the setting `subnet`, then run `hostd down` and `hostd up`"
     try:
-        return (
-            f"{said}; `hostd down` and `hostd up` move them to {choose(memory, taken)}: all jobs restart, volumes stay"
-        )
+        replacement = choose(memory, taken)
     except Unavailable as error:
-        return f"{said}, and {error.message}: {error.hint}"
+        return f"{problem}, and {error.message}; {error.hint}"
+    return f"{problem}; run `hostd down` and `hostd up` to move to {replacement} (jobs restart, volumes are preserved)"
 
 
 async def find_taken(links: Links, bridge: str, members: Iterable[IPv4Address] = ()) -> dict[IPv4Network, str]:
-    """Return the networks that jobs' addresses must not be in, with what each is."""
-    taken = {CARRIERS: "the range of carriers and of Tailscale"}
+    """Return the networks that the job subnet must not overlap, each with a description."""
+    taken = {CARRIERS: "the range of carrier-grade NAT and Tailscale"}
     taken |= {network: "a network of this host" for network in await links.networks(bridge)}
     taken |= {IPv4Network(address): "another host of the cluster" for address in members}
     return taken | {IPv4Network(address): "a name server of this host" for address in _name_servers()}
 
 
 def _name_servers() -> set[str]:
-    """Return the name servers of this host, also those behind systemd-resolved."""
+    """Return this host's name servers, including the upstream servers of systemd-resolved."""
     return {address for path in _RESOLV_CONF if path.exists() for address in _NAME_SERVER.findall(path.read_text())}
 
 
 def conflict(subnet: IPv4Network, taken: Mapping[IPv4Network, str]) -> str:
-    """Say what a range overlaps; empty if it is free."""
-    return next((f"{network}, {what}" for network, what in taken.items() if network.overlaps(subnet)), "")
+    """Describe the first network that overlaps `subnet`. Returns "" if there is none."""
+    return next((f"{network}, {label}" for network, label in taken.items() if network.overlaps(subnet)), "")
 
 
 def choose(memory: Path, taken: Mapping[IPv4Network, str]) -> IPv4Network:
-    """Return the range that was chosen before, or another if that one is not free any more. Raises `Unavailable`."""
+    """Return the saved subnet if it is still free. Otherwise choose a new one and save it.
+
+    Raises:
+        Unavailable: No private range is free.
+    """
     with suppress(FileNotFoundError, ValueError):
         kept = IPv4Network(memory.read_text().strip())
         if not conflict(kept, taken):
@@ -86,6 +90,6 @@ def choose(memory: Path, taken: Mapping[IPv4Network, str]) -> IPv4Network:
     try:
         chosen = free_subnet(taken, start=secrets.randbelow(2**14))
     except Exhausted as error:
-        raise Unavailable(str(error), hint="set `subnet` to one that jobs may have") from error
+        raise Unavailable(str(error), hint="set `subnet` to a range that jobs can use") from error
     write_durably(memory, f"{chosen}\n".encode())
     return chosen

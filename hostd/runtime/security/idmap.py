@@ -1,8 +1,6 @@
-"""Whose ids the jobs have: each job's own range of 65536 unprivileged ids of the host, root of the job among them.
+"""Allocate each job a range of 65536 unprivileged host IDs for its user namespace. This module does no I/O.
 
-Pure: it hands out ranges and takes them back. Called by `launch` and `hostd.jobs.recovery`.
-
-Source: user_namespaces(7); systemd's UIDS-GIDS.md for the range of containers.
+Source: user_namespaces(7); systemd's UIDS-GIDS.md for the range that is reserved for containers.
 """
 
 from __future__ import annotations
@@ -15,15 +13,15 @@ _COUNT = (HIGH + 1 - LOW) // RANGE_IDS
 
 
 class Ranges:
-    """Who has which range. The lowest free one goes first: its user namespace is likely to be there already."""
+    """Tracks the ID range of each job. The first free range is preferred, as its user namespace may already exist."""
 
     def __init__(self, start: int = 0) -> None:
-        """Begin at range number `start` (any number), so that two nodes on one machine seldom meet."""
+        """Start at range number `start` (any integer), so that two nodes on one machine are unlikely to collide."""
         self._start = start
         self._base_of: dict[str, int] = {}
 
     def take(self, job_id: str) -> int:
-        """Return the first id of the job's range; the same one if it has a range already. Raises `HostFull`."""
+        """Allocate a range, unless the job has one, and return its first ID. Raises `HostFull` if none is free."""
         if (base := self._base_of.get(job_id)) is not None:
             return base
         taken = set(self._base_of.values())
@@ -32,13 +30,13 @@ class Ranges:
             if base not in taken:
                 self.hold(job_id, base)
                 return base
-        raise HostFull("every range of user ids is in use", hint="stop jobs")
+        raise HostFull("all user ID ranges are in use", hint="stop some jobs")
 
     def hold(self, job_id: str, base: int) -> None:
-        """Note that a job has this range, from before a restart; 0 is no range."""
+        """Record that a job already uses the range that starts at `base`. A `base` of 0 means that it has none."""
         if base:
             self._base_of[job_id] = base
 
     def give_back(self, job_id: str) -> None:
-        """Free the job's range; none is fine. Nothing of the job may be left."""
+        """Free the job's range, if it has one. All processes of the job must have exited."""
         self._base_of.pop(job_id, None)

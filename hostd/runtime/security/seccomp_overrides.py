@@ -1,9 +1,11 @@
-"""What we refuse beyond the packaged seccomp profile, as rules of that profile's own format; data only.
+"""Restrictions on top of the packaged seccomp profile, written in that profile's format.
 
-containers-common leaves the doors to user namespaces open (rootless podman needs them): a job could become
-root of one, mount in it and reach kernel code that has never been meant for strangers. Docker's default
-refuses them to whoever lacks CAP_SYS_ADMIN, and so do we. `seccomp` takes a name that stands here out of the
-packaged rules and puts these in, for names that the packaged profile mentions at all: this only ever refuses.
+The containers-common profile allows user namespaces, because rootless podman needs them. A job could become root in
+one, mount file systems and reach kernel code that was never hardened against untrusted users. Like Docker's default
+profile, these rules deny that to jobs without CAP_SYS_ADMIN.
+
+For each syscall named here, these rules replace the packaged ones. A syscall that the packaged profile does not mention
+keeps the default action.
 
 Source: Docker's default profile (moby `profiles/seccomp/default.json`); seccomp(2); clone(2).
 """
@@ -14,24 +16,35 @@ from typing import Any
 
 _ADMIN = {"caps": ["CAP_SYS_ADMIN"]}
 BINDS = "BINDS"
-"""Stands among the capabilities in the place of SYS_ADMIN for a job with `JobSpec.has_own_mounts`."""
+"""A pseudo-capability that replaces SYS_ADMIN in the filter of a job with `JobSpec.has_own_mounts`."""
 _BINDS = {"caps": [f"CAP_{BINDS}"]}
 _BEHIND_ADMIN = [
-    *("unshare", "setns", "mount", "umount", "umount2", "pivot_root", "mount_setattr"),
-    *("fsopen", "fsconfig", "fsmount", "fspick", "move_mount", "open_tree"),
+    "unshare",
+    "setns",
+    "mount",
+    "umount",
+    "umount2",
+    "pivot_root",
+    "mount_setattr",
+    "fsopen",
+    "fsconfig",
+    "fsmount",
+    "fspick",
+    "move_mount",
+    "open_tree",
 ]
-_NAMESPACE_FLAGS = (1 << 17, *(1 << bit for bit in range(25, 31)))  # NEWNS; NEWCGROUP … NEWNET
+_NAMESPACE_FLAGS = (1 << 17, *(1 << bit for bit in range(25, 31)))  # CLONE_NEWNS, and CLONE_NEWCGROUP to CLONE_NEWNET
 _ALL_NAMESPACE_FLAGS = sum(_NAMESPACE_FLAGS)
 _NEW_MOUNTS_OR_NAME = 1 << 17 | 1 << 26
 _REMOUNT, _BIND, _PROPAGATIONS = 1 << 5, 1 << 12, tuple(1 << bit for bit in range(17, 21))
 _PROPAGATION_ALONE = 0xFFFF0000 | _REMOUNT | _BIND
-"""The whole upper half: with the magic number of old (0xC0ED) there the kernel forgets it, and mounts something new."""
+"""Covers the upper 16 bits: if they hold the legacy magic number 0xC0ED, the kernel drops them and creates a mount."""
 _EPERM, _ENOSYS, _EAFNOSUPPORT = 1, 38, 97
 _INT = 0xFFFFFFFF
-"""A family is an int: the kernel does not look at a register's upper half, so a comparison must not either."""
+"""The address family is an int. The kernel ignores the upper half of the register, so comparisons must ignore it."""
 _VSOCK = 40
 _FAMILY_RANGES = ((~31 & _INT, 0), (~7 & _INT, 32), (_INT, 41), (~1 & _INT, 42), (~3 & _INT, 44))
-"""Masks and values that cover 0 to 47 but for `_VSOCK`: what leads out of the machine past every namespace."""
+"""(mask, value) pairs that match the families 0 to 47 except AF_VSOCK, which bypasses network namespaces."""
 
 
 def _masked(index: int, mask: int, value: int) -> dict[str, Any]:
@@ -54,37 +67,37 @@ def _refuse(*names: str, errno: int = _EPERM, **more: Any) -> dict[str, Any]:
 DELTA: list[dict[str, Any]] = [
     _allow(*_BEHIND_ADMIN, "clone", "clone3", includes=_ADMIN),
     _refuse(*_BEHIND_ADMIN, excludes={"caps": [*_ADMIN["caps"], *_BINDS["caps"]]}),
-    # Who builds an image shows files that are there at other places, and mounts no file system. All else is unknown
-    # there (ENOSYS, the profile's default), so that mount(8) falls back to what is allowed.
+    # Image builds may create bind mounts but not mount file systems. The remaining mount syscalls fail with ENOSYS (the
+    # profile's default), so that mount(8) falls back to the allowed ones.
     _allow("umount2", "pivot_root", includes=_BINDS),
     _allow("unshare", args=[_masked(0, _INT & ~_NEW_MOUNTS_OR_NAME, 0)], includes=_BINDS),
     _allow("mount", args=[_masked(3, _BIND, _BIND)], includes=_BINDS),
-    *(_allow("mount", args=[_masked(3, _PROPAGATION_ALONE, each)], includes=_BINDS) for each in _PROPAGATIONS),
-    # clone's flags are in a register; clone3's in memory, where no filter can look: libc falls back to clone.
+    *(_allow("mount", args=[_masked(3, _PROPAGATION_ALONE, flag)], includes=_BINDS) for flag in _PROPAGATIONS),
+    # clone3 passes its flags in memory, which a filter cannot read. ENOSYS makes libc fall back to clone.
     _allow("clone", args=[_masked(0, _ALL_NAMESPACE_FLAGS, 0)], excludes=_ADMIN),
     *(_refuse("clone", args=[_masked(0, flag, flag)], excludes=_ADMIN) for flag in _NAMESPACE_FLAGS),
     _refuse("clone3", errno=_ENOSYS, excludes=_ADMIN),
-    # Keys know no namespace but the user's: one job could see another's.
+    # Keyrings are isolated only by user namespaces, so one job could see another job's keys.
     _refuse("keyctl", "add_key", "request_key"),
     _allow("syslog", includes={"caps": ["CAP_SYSLOG"]}),
     _refuse("syslog", excludes={"caps": ["CAP_SYSLOG"]}),
     _allow("reboot", includes={"caps": ["CAP_SYS_BOOT"]}),
     _refuse("reboot", excludes={"caps": ["CAP_SYS_BOOT"]}),
-    *(_allow("socket", args=[_masked(0, *each)], includes=_MAY_AUDIT) for each in _FAMILY_RANGES),
-    *(_allow("socket", args=[_masked(0, *each), _NOT_AUDIT], excludes=_MAY_AUDIT) for each in _FAMILY_RANGES),
+    *(_allow("socket", args=[_masked(0, *pair)], includes=_MAY_AUDIT) for pair in _FAMILY_RANGES),
+    *(_allow("socket", args=[_masked(0, *pair), _NOT_AUDIT], excludes=_MAY_AUDIT) for pair in _FAMILY_RANGES),
     _refuse("socket", errno=22, args=_AUDIT, excludes=_MAY_AUDIT),
     _refuse("socket", errno=_EAFNOSUPPORT, args=[_masked(0, _INT, _VSOCK)]),
 ]
 
-# What libseccomp cannot say: it opens i386's socketcall wherever socket is open, and there the family is in memory.
-# Programs of 32 bits have had socket(2) itself since Linux 4.3.
+# libseccomp cannot express this rule: allowing socket also allows i386's socketcall, which passes the address family in
+# memory. 32-bit programs have been able to call socket(2) directly since Linux 4.3.
 PREFIX = {
     "x86_64": (
         (0x20, 0, 0, 4),  # load the architecture
         (0x15, 0, 3, 0x40000003),  # i386?
-        (0x20, 0, 0, 0),  # load the call's number
+        (0x20, 0, 0, 0),  # load the syscall number
         (0x15, 0, 1, 102),  # socketcall?
-        (0x06, 0, 0, 0x00050000 | _ENOSYS),  # refuse
+        (0x06, 0, 0, 0x00050000 | _ENOSYS),  # return ENOSYS
     )
 }
-"""Instructions of classic BPF, by machine, that go before libseccomp's (all of its jumps are relative)."""
+"""Classic BPF instructions that precede libseccomp's output, by machine. BPF jumps are relative, so this is safe."""

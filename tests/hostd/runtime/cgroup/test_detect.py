@@ -16,7 +16,7 @@ from hostd.runtime.cgroup.v1 import CgroupV1
 from hostd.runtime.cgroup.v2 import CgroupV2
 from hostd.types import MIB, Pressure, Resources, Usage
 from netns.errors import KernelError
-from tests.support.waiting import SLOWNESS
+from tests.support.waiting import SLOWNESS, async_wait_until
 
 PARENT = f"hostd-test-{os.getpid()}"
 DISK = Path("/var/tmp")
@@ -29,9 +29,9 @@ def directories_below(parent: str) -> list[Path]:
     return sorted({path for root in roots for pattern in (parent, f"{parent}~*") for path in root.glob(pattern)})
 
 
-@pytest.fixture(params=["chosen", "unified", "v1"])
+@pytest.fixture(params=["detected", "unified", "v1"])
 async def step(request: pytest.FixtureRequest) -> AsyncIterator[CgroupStep]:
-    """Give the version that this machine has, v2 on whatever controllers it has left, and v1 without a v2 beside it."""
+    """Yield a step for the detected version, for v2 with its remaining controllers, or for v1 without v2."""
     mounts = find_mounts()
     if request.param == "unified":
         if mounts.v2 is None:
@@ -49,7 +49,7 @@ async def step(request: pytest.FixtureRequest) -> AsyncIterator[CgroupStep]:
 
 
 def start_inside(state: CgroupState, script: str) -> subprocess.Popen[bytes]:
-    """Start a shell that enters the cgroups itself, as a job's first process does."""
+    """Start a shell that joins the cgroups itself, like a job's first process."""
     enter = "".join(f"echo 0 > {file}; " for file in state.procs)
     return subprocess.Popen(["sh", "-c", f"{enter} echo; {script}"], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
 
@@ -78,21 +78,19 @@ async def test_apply_kill_undo_leave_nothing(step: CgroupStep) -> None:
 @pytest.mark.needs_root
 async def test_a_fork_bomb_cannot_outrun_kill(step: CgroupStep) -> None:
     if "pids" in step.missing:
-        pytest.skip("needs the pids controller: an unlimited bomb is no test")
+        pytest.skip("needs the pids controller to contain the fork bomb")
     state = await step.apply("bomb", Resources(pids_max=100))
-    # not a shell's: a shell gives up when a fork is refused, and the bomb would be over by itself
+    # A shell exits when a fork fails, so the fork bomb is written in Python.
     with start_inside(state, f"trap '' TERM; exec /usr/bin/python3 -SIc '{BOMB}'") as process:
         wait_until_inside(process)
-        async with asyncio.timeout(60 * SLOWNESS):
-            while len(step.pids("bomb")) < 50:
-                await asyncio.sleep(0.005)
+        await async_wait_until("the fork bomb has 50 processes", lambda: len(step.pids("bomb")) >= 50, 60)
         await asyncio.gather(step.kill("bomb"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
     assert step.pids("bomb") == ()
     await step.undo("bomb")
 
 
 @pytest.mark.needs_root
-async def test_batch_work_gets_what_others_leave_until_it_is_killed(step: CgroupStep) -> None:
+async def test_batch_job_yields_the_cpu_and_can_be_killed(step: CgroupStep) -> None:
     if "cpu" in step.missing:
         pytest.skip("needs the cpu controller")
     core = min(os.sched_getaffinity(0))
@@ -102,9 +100,9 @@ async def test_batch_work_gets_what_others_leave_until_it_is_killed(step: Cgroup
         wait_until_inside(processes[-1])
         step.set_priority(job_id, resources)
     before = {job_id: step.usage(job_id).cpu_s for job_id in ("batch", "service")}
-    async with asyncio.timeout(60 * SLOWNESS):
-        while step.usage("service").cpu_s - before["service"] < 0.5:
-            await asyncio.sleep(0.05)
+    await async_wait_until(
+        "the service has used 0.5 s of CPU time", lambda: step.usage("service").cpu_s - before["service"] >= 0.5, 60
+    )
     assert step.usage("batch").cpu_s - before["batch"] < 0.25
     for job_id, process in zip(before, processes, strict=True):
         with process:
@@ -113,7 +111,7 @@ async def test_batch_work_gets_what_others_leave_until_it_is_killed(step: Cgroup
 
 
 @pytest.mark.needs_root
-async def test_undo_kills_what_is_left(step: CgroupStep) -> None:
+async def test_undo_kills_remaining_processes(step: CgroupStep) -> None:
     state = await step.apply("job-2", Resources())
     with start_inside(state, "sleep 60") as process:
         wait_until_inside(process)
@@ -122,7 +120,7 @@ async def test_undo_kills_what_is_left(step: CgroupStep) -> None:
 
 
 @pytest.mark.needs_root
-async def test_limits_hold_and_are_counted(step: CgroupStep) -> None:
+async def test_limits_are_enforced_and_usage_is_reported(step: CgroupStep) -> None:
     if step.missing:
         pytest.skip(f"needs the controllers {', '.join(step.missing)}")
     resources = Resources(memory_bytes=16 * MIB, pids_max=8, cpu_quota_millis=500)
@@ -142,7 +140,7 @@ async def test_limits_hold_and_are_counted(step: CgroupStep) -> None:
 
 
 @pytest.mark.needs_root
-async def test_a_refused_limit_names_the_file_and_leaves_nothing(step: CgroupStep) -> None:
+async def test_rejected_limit_names_the_file_and_leaves_no_cgroup(step: CgroupStep) -> None:
     if step.missing:
         pytest.skip(f"needs the controllers {', '.join(step.missing)}")
     with pytest.raises(KernelError, match=r"pids\.max"):
@@ -151,24 +149,23 @@ async def test_a_refused_limit_names_the_file_and_leaves_nothing(step: CgroupSte
 
 
 @pytest.mark.needs_root
-async def test_a_cpu_quota_throttles(step: CgroupStep) -> None:
+async def test_cpu_quota_throttles(step: CgroupStep) -> None:
     if "cpu" in step.missing:
         pytest.skip("needs the cpu controller")
     state = await step.apply("spin", Resources(cpu_quota_millis=200))
     with start_inside(state, "while :; do :; done") as process:
         wait_until_inside(process)
         began, used = time.monotonic(), step.usage("spin").cpu_s
-        while (usage := step.usage("spin")).cpu_throttled_s < 1.0:
-            assert time.monotonic() - began < 60 * SLOWNESS
-            await asyncio.sleep(0.05)
+        await async_wait_until("the job was throttled for 1 s", lambda: step.usage("spin").cpu_throttled_s >= 1.0, 60)
+        usage = step.usage("spin")
         took_s = time.monotonic() - began
         await asyncio.gather(step.kill("spin"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
-    assert usage.cpu_s - used < took_s * 0.2 + 0.1  # a period more may have been begun
+    assert usage.cpu_s - used < took_s * 0.2 + 0.1  # allow for one partial period
     await step.undo("spin")
 
 
 @pytest.mark.needs_root
-async def test_an_io_limit_slows_direct_writes_and_reads_and_is_counted(step: CgroupStep, disk_file: Path) -> None:
+async def test_io_limit_throttles_direct_io_and_usage_is_reported(step: CgroupStep, disk_file: Path) -> None:
     if step.missing:
         pytest.skip(f"needs the controllers {', '.join(step.missing)}")
     limits = Resources(io_write_bytes_per_s=4 * MIB, io_read_bytes_per_s=8 * MIB)
@@ -203,7 +200,7 @@ def disk_file() -> Iterator[Path]:
 
 
 @pytest.mark.needs_root
-async def test_a_frozen_job_stands_still_until_it_is_thawed(step: CgroupStep) -> None:
+async def test_frozen_job_uses_no_cpu_until_thawed(step: CgroupStep) -> None:
     state = await step.apply("held", Resources())
     with start_inside(state, "while :; do :; done") as process:
         wait_until_inside(process)
@@ -214,10 +211,8 @@ async def test_a_frozen_job_stands_still_until_it_is_thawed(step: CgroupStep) ->
             await asyncio.sleep(0.1)
             assert step.usage("held").cpu_s == used
             step.thaw("held")
-            async with asyncio.timeout(20 * SLOWNESS):
-                while step.usage("held").cpu_s == used:
-                    await asyncio.sleep(0.01)
-            await step.freeze("held", 20 * SLOWNESS)  # and dies all the same
+            await async_wait_until("the job runs again", lambda: step.usage("held").cpu_s != used, 20)
+            await step.freeze("held", 20 * SLOWNESS)  # a frozen job can still be killed
         else:
             with pytest.raises(KernelError, match=r"cgroup\.freeze"):
                 await step.freeze("held")
@@ -226,23 +221,22 @@ async def test_a_frozen_job_stands_still_until_it_is_thawed(step: CgroupStep) ->
 
 
 @pytest.mark.needs_root
-async def test_met_limits_are_counted_while_the_job_lives(step: CgroupStep) -> None:
+async def test_limit_events_are_counted_while_the_job_runs(step: CgroupStep) -> None:
     if {"memory", "pids"} & set(step.missing):
         pytest.skip("needs the memory and pids controllers")
     state = await step.apply("met", Resources(memory_bytes=16 * MIB, pids_max=20))
     script = f"head -c 64M /dev/zero | tail -c 64M >/dev/null; exec /usr/bin/python3 -SIc '{BOMB}'"
     with start_inside(state, script) as process:
         wait_until_inside(process)
-        async with asyncio.timeout(30 * SLOWNESS):
-            while not (met := step.incidents("met")).forks_refused:
-                await asyncio.sleep(0.05)
+        await async_wait_until("a fork is refused", lambda: step.incidents("met").forks_refused)
+        met = step.incidents("met")
         assert met.oom_kills >= 1
         assert not met.is_host_oom
         await asyncio.gather(step.kill("met"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
     await step.undo("met")
 
 
-async def test_job_names_never_lead_out_of_the_parent(tmp_path: Path) -> None:
+async def test_job_id_cannot_escape_the_parent_cgroup(tmp_path: Path) -> None:
     step = CgroupV2(tmp_path, "hostd")
     for name in ("..", "a/b", "", "."):
         with pytest.raises(Exception, match="job id"):
@@ -258,8 +252,8 @@ def fake_v2(root: Path, controllers: str) -> Path:
     return root
 
 
-async def test_v2_values(tmp_path: Path) -> None:
-    """Only the words that would be written: this machine's v2 may lack the controllers themselves."""
+async def test_limits_are_written_to_the_v2_files(tmp_path: Path) -> None:
+    """Uses a fake hierarchy, because this machine's v2 mount may lack the controllers."""
     root = fake_v2(tmp_path / "v2", "cpuset cpu io memory hugetlb pids")
     parent = root / "hostd"
     parent.mkdir()
@@ -269,7 +263,7 @@ async def test_v2_values(tmp_path: Path) -> None:
     assert step.missing == ()
     (parent / "j").mkdir()
     for name in ("memory.swap.max", "io.weight"):
-        (parent / "j" / name).touch()  # these the kernel may lack, so they are only written when they are there
+        (parent / "j" / name).touch()  # optional files are written only if they exist
     resources = Resources(
         memory_bytes=MIB,
         swap_bytes=2 * MIB,
@@ -294,7 +288,7 @@ async def test_v2_values(tmp_path: Path) -> None:
     }
 
 
-def test_priority_is_the_weight_and_batch_work_is_idle(tmp_path: Path) -> None:
+def test_set_priority_sets_the_weight_or_marks_batch_jobs_idle(tmp_path: Path) -> None:
     step = CgroupV2(fake_v2(tmp_path / "v2", "cpu"), "hostd")
     job = tmp_path / "v2/hostd/j"
     job.mkdir(parents=True)
@@ -310,8 +304,8 @@ def test_priority_is_the_weight_and_batch_work_is_idle(tmp_path: Path) -> None:
     step.set_priority("gone", Resources())
 
 
-async def test_v2_counters(tmp_path: Path) -> None:
-    """The words of Linux 6.1, as they are in the machine of `make test-vm`."""
+async def test_usage_is_read_from_the_v2_files(tmp_path: Path) -> None:
+    """The file formats are those of Linux 6.1, which `make test-vm` runs."""
     root = fake_v2(tmp_path / "v2", "cpu io memory pids")
     job = root / "hostd" / "j"
     job.mkdir(parents=True)
@@ -330,13 +324,13 @@ async def test_v2_counters(tmp_path: Path) -> None:
     assert step.usage("j") == Usage(
         memory_bytes=4000, cpu_s=1.5, cpu_throttled_s=0.25, pids=4,
         io_read_bytes=15, io_write_bytes=25, io_read_ops=2, io_write_ops=3,
-    )  # fmt: skip
+    )
     assert step.incidents("j") == Incidents(oom_kills=2, is_host_oom=True, forks_refused=9)
     assert step.pressure("j") == {"io": Pressure(some_s=2.5, full_s=1.0)}
     assert step.usage("gone") == Usage()
 
 
-def test_io_limits_are_for_the_disk_not_the_partition(tmp_path: Path) -> None:
+def test_find_disk_returns_the_disk_of_a_partition(tmp_path: Path) -> None:
     device = tmp_path.stat().st_dev
     disk = tmp_path / "devices/disk"
     part = disk / "disk1"
@@ -351,7 +345,7 @@ def test_io_limits_are_for_the_disk_not_the_partition(tmp_path: Path) -> None:
     assert find_disk(tmp_path, sys) == "254:16"
 
 
-async def test_what_cannot_be_enforced_is_named(tmp_path: Path) -> None:
+async def test_unenforceable_limits_are_reported(tmp_path: Path) -> None:
     step = open_cgroups("hostd", Mounts(v1={}, v2=fake_v2(tmp_path / "v2", "memory pids")))
     assert set(step.missing) == {"cpu", "io"}
     asked = Resources(io_weight=50, io_read_ops_per_s=10)
@@ -372,10 +366,10 @@ def test_hybrid_machines_get_v1_and_combined_controllers_share_a_directory(tmp_p
     step = open_cgroups("hostd", mounts)
     assert isinstance(step, CgroupV1)
     assert step.missing[:2] == ("pids", "blkio")
-    assert len(step.missing) == 3  # and swap cannot be bounded here
+    assert len(step.missing) == 3  # the third is the swap limit
 
 
-def test_jobs_share_a_cpuset_where_there_are_cpus_in_one(tmp_path: Path) -> None:
+def test_jobs_share_a_cpuset_only_if_the_root_cpuset_has_cpus(tmp_path: Path) -> None:
     for name in ("memory", "cpuset"):
         (tmp_path / name).mkdir()
     (tmp_path / "cpuset/cpuset.mems").write_text("0\n")
@@ -385,6 +379,6 @@ def test_jobs_share_a_cpuset_where_there_are_cpus_in_one(tmp_path: Path) -> None
         assert (str(tmp_path / "cpuset/hostd/cgroup.procs") in step.procs("web")) is has_one
 
 
-def test_no_cgroups_at_all_is_said() -> None:
+def test_missing_cgroup_mounts_are_an_error() -> None:
     with pytest.raises(KernelError, match="no cgroup hierarchy"):
         open_cgroups("hostd", Mounts(v1={}, v2=None))

@@ -23,6 +23,8 @@ from netns import nat_legacy, sysctls
 from netns.links import index_of
 from router.haproxy.ports import Ports
 from tests.netns import namespaces, topology
+from tests.support.waiting import async_wait_until
+
 
 pytestmark = pytest.mark.needs_root
 
@@ -48,7 +50,7 @@ def config(request: pytest.FixtureRequest, tmp_path: Path) -> Config:
 
 
 def picture() -> dict[str, str]:
-    """Return all that a node could leave behind in the node's namespace."""
+    """Return the links, rules and sysctls that a node could leave behind in its namespace."""
     legacy = ""
     for table in ("nat", "filter"):
         saved = subprocess.run(["iptables-legacy", "-t", table, "-S"], capture_output=True, text=True, check=True)
@@ -65,7 +67,7 @@ def picture() -> dict[str, str]:
 
 
 def step_of(config: Config, spawner: Any) -> NetworkStep:
-    """Open the step on namespaces that the lab makes."""
+    """Create the step with a fake spawner."""
     return NetworkStep(config, spawner)
 
 
@@ -81,7 +83,7 @@ async def step(config: Config, source: topology.Source) -> AsyncIterator[Network
     assert source.held == {}
 
 
-async def test_a_job_is_reached_by_its_number_and_gone_after_undo(
+async def test_published_port_is_reachable_until_undo(
     step: NetworkStep, source: topology.Source, outside: topology.Outside
 ) -> None:
     state = await step.apply("web-1", (Port(), Port(is_public=True)), False)
@@ -97,23 +99,23 @@ async def test_a_job_is_reached_by_its_number_and_gone_after_undo(
         topology.connect(topology.NODE, 55000)
 
 
-async def test_jobs_that_listen_on_the_same_number_are_reached_by_their_own_and_by_members_only(
+async def test_jobs_with_the_same_target_port_get_separate_non_public_ports(
     step: NetworkStep, source: topology.Source, outside: topology.Outside
 ) -> None:
-    for id in ("web-1", "web-2"):
-        state = await step.apply(id, (Port(target=80),), False)
+    for job_id in ("web-1", "web-2"):
+        state = await step.apply(job_id, (Port(target=80),), False)
         with topology.serve(80, source.netns_of(state.netns_name)) as listener:
             topology.connect(topology.NODE, state.numbers[0]).close()
             assert topology.peer_seen_by(listener) == topology.NODE
             with pytest.raises(TimeoutError):
                 outside.connect(topology.NODE, state.numbers[0], topology.MEMBER, timeout_s=0.3)
-    for id in ("web-1", "web-2"):
-        await step.undo(id)
+    for job_id in ("web-1", "web-2"):
+        await step.undo(job_id)
 
 
-async def test_ports_of_routes_come_and_go_beside_the_routers_own(step: NetworkStep) -> None:
+async def test_route_ports_are_independent_of_the_router_job_ports(step: NetworkStep) -> None:
     async def opened() -> set[int]:
-        return {each.number for each in await step._opened[1].publications()}
+        return {mapping.number for mapping in await step._opened[1].publications()}
 
     await step.set_routed([2222, 3000, 3001])
     await step.apply("router", (Port(number=2222, is_public=True),), True)
@@ -125,7 +127,7 @@ async def test_ports_of_routes_come_and_go_beside_the_routers_own(step: NetworkS
     assert await opened() == {3001}
 
 
-async def test_members_get_in(step: NetworkStep, source: topology.Source, outside: topology.Outside) -> None:
+async def test_members_reach_non_public_ports(step: NetworkStep, source: topology.Source, outside: topology.Outside) -> None:
     state = await step.apply("web-1", (Port(),), False)
     with topology.serve(55000, source.netns_of(state.netns_name)):
         with pytest.raises(TimeoutError):
@@ -134,7 +136,7 @@ async def test_members_get_in(step: NetworkStep, source: topology.Source, outsid
         outside.connect(topology.NODE, 55000, topology.MEMBER).close()
 
 
-async def test_a_number_that_a_job_or_a_process_holds_is_refused(step: NetworkStep) -> None:
+async def test_port_used_by_a_job_or_host_process_is_refused(step: NetworkStep) -> None:
     await step.apply("router", (Port(number=80, is_public=True),), True)
     with pytest.raises(PortTaken) as refused:
         await step.apply("other", (Port(number=80),), False)
@@ -145,8 +147,8 @@ async def test_a_number_that_a_job_or_a_process_holds_is_refused(step: NetworkSt
     assert state.numbers == (55000, 8080)
 
 
-async def test_no_tcp_route_takes_a_port_that_leads_to_a_job(step: NetworkStep) -> None:
-    user = 65534  # the router gives its ports to HAProxy's
+async def test_tcp_route_cannot_bind_a_port_mapped_to_a_job(step: NetworkStep) -> None:
+    user = 65534  # the router opens its sockets as HAProxy's user
     await step.apply("database", (Port(number=5432),), False)
     with pytest.raises(OSError):
         Ports("").open(5432, user)
@@ -156,14 +158,14 @@ async def test_no_tcp_route_takes_a_port_that_leads_to_a_job(step: NetworkStep) 
     ports.keep(())
 
 
-async def test_an_automatic_number_goes_round_a_process_of_the_host(step: NetworkStep) -> None:
+async def test_automatic_port_skips_ports_of_host_processes(step: NetworkStep) -> None:
     with topology.serve(55000):
         assert (await step.apply("web-1", (Port(),), False)).numbers == (55001,)
     await step.undo("web-1")
     assert (await step.apply("web-2", (Port(),), False)).numbers == (55002,)
 
 
-async def test_a_job_on_the_hosts_network_gets_a_number_and_no_namespace(step: NetworkStep) -> None:
+async def test_host_network_job_gets_a_port_but_no_namespace(step: NetworkStep) -> None:
     state = await step.apply("router", (Port(is_public=True),), True)
     assert (state.netns_name, state.ip, state.numbers) == (None, topology.NODE, (55000,))
 
@@ -171,15 +173,15 @@ async def test_a_job_on_the_hosts_network_gets_a_number_and_no_namespace(step: N
 async def test_the_pool_is_filled_in_the_background_and_used(step: NetworkStep, source: topology.Source) -> None:
     async with asyncio.TaskGroup() as group:
         running = group.create_task(step.run())
-        await topology.until(lambda: source.creations == 2)
+        await async_wait_until("the pool is full", lambda: source.creations == 2)
         ready = set(source.held)
         state = await step.apply("web-1", (), False)
         assert state.netns_name in ready
-        await topology.until(lambda: source.creations == 3)
+        await async_wait_until("the pool is refilled", lambda: source.creations == 3)
         running.cancel()
 
 
-async def test_what_joins_the_pool_during_a_comparison_stays_with_its_address(
+async def test_namespace_pooled_during_reconcile_keeps_its_address(
     step: NetworkStep, source: topology.Source, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listed = source.listing
@@ -195,32 +197,32 @@ async def test_what_joins_the_pool_during_a_comparison_stays_with_its_address(
     assert {ready.address for ready in step._pool} <= step._addresses._taken
 
 
-async def test_the_namespace_of_an_ended_job_goes_behind_its_end_and_frees_its_address_then(
+async def test_namespace_and_address_are_released_in_the_background_after_undo(
     step: NetworkStep, source: topology.Source
 ) -> None:
     async with asyncio.TaskGroup() as group:
         running = group.create_task(step.run())
-        await topology.until(lambda: source.creations == 2)
+        await async_wait_until("the pool is full", lambda: source.creations == 2)
         state = await step.apply("web-1", (), False)
         address = IPv4Address(state.ip)
         await step.undo("web-1")
         assert state.netns_name in source.held
         assert address in step._addresses._taken
-        await topology.until(lambda: address not in step._addresses._taken)
+        await async_wait_until("the address is released", lambda: address not in step._addresses._taken)
         assert state.netns_name not in source.held
         running.cancel()
 
 
-async def test_a_restarted_node_takes_over_living_jobs_and_forgets_the_dead(
+async def test_restart_adopts_running_jobs_and_cleans_up_exited_ones(
     config: Config, step: NetworkStep, source: topology.Source
 ) -> None:
-    living = await step.apply("living", (Port(),), False)
+    living = await step.apply("running", (Port(),), False)
     await step.apply("dead", (Port(),), False)
     with topology.serve(55000, source.netns_of(living.netns_name)) as listener:
         await step.close()
         successor = step_of(config, source)
         await successor.prepare()
-        await successor.reconcile({"living": living})
+        await successor.reconcile({"running": living})
         topology.connect(topology.NODE, 55000).close()
         assert topology.peer_seen_by(listener) == topology.NODE
     assert set(source.held) == {living.netns_name}
@@ -229,7 +231,7 @@ async def test_a_restarted_node_takes_over_living_jobs_and_forgets_the_dead(
     fresh = await successor.apply("fresh", (Port(),), False)
     assert fresh.numbers == (55001,)
     assert fresh.ip != living.ip
-    await successor.undo("living")
+    await successor.undo("running")
     await successor.close()
 
 
@@ -237,7 +239,7 @@ def run(command: str) -> None:
     subprocess.run(command.split(), check=True)
 
 
-async def test_rules_that_vanish_come_back(config: Config, step: NetworkStep, source: topology.Source) -> None:
+async def test_flushed_rules_are_restored(config: Config, step: NetworkStep, source: topology.Source) -> None:
     state = await step.apply("web-1", (Port(),), False)
     if step.backend == "nft":
         run("nft flush ruleset")
@@ -250,9 +252,9 @@ async def test_rules_that_vanish_come_back(config: Config, step: NetworkStep, so
     assert step.sysctls()["ipv4.ip_forward"] == "1"
 
 
-async def test_a_reloaded_firewall_stops_neither_a_start_nor_an_end(step: NetworkStep, source: topology.Source) -> None:
+async def test_apply_and_undo_survive_a_firewall_reload(step: NetworkStep, source: topology.Source) -> None:
     if step.backend != "nft":
-        pytest.skip("flushed legacy chains raise no error; they are put back by comparing, once a minute")
+        pytest.skip("flushed legacy chains raise no error; the periodic repair restores them")
 
     def reload() -> None:
         run("nft flush ruleset")
@@ -280,7 +282,7 @@ async def test_leftovers_of_a_killed_node_are_removed_by_name(
     await remove_leftovers(config)
 
 
-async def test_a_full_subnet_is_said_and_freed_again(
+async def test_full_subnet_raises_host_full_until_an_address_is_released(
     config: Config, source: topology.Source, outside: topology.Outside
 ) -> None:
     small = step_of(msgspec.structs.replace(config, subnet="100.100.0.0/30"), source)
@@ -294,12 +296,12 @@ async def test_a_full_subnet_is_said_and_freed_again(
     await small.teardown()
 
 
-async def test_before_prepare_everything_says_not_yet(config: Config, source: topology.Source) -> None:
+async def test_apply_before_prepare_raises_unavailable(config: Config, source: topology.Source) -> None:
     with pytest.raises(Unavailable):
         await step_of(config, source).apply("early", (), False)
 
 
-async def test_a_udp_client_that_keeps_sending_is_led_to_the_successor(
+async def test_active_udp_client_is_redirected_to_the_next_job(
     step: NetworkStep, source: topology.Source, outside: topology.Outside
 ) -> None:
     port = Port(number=5353, protocol="udp", is_public=True)
@@ -307,22 +309,22 @@ async def test_a_udp_client_that_keeps_sending_is_led_to_the_successor(
         client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     with client:
         for job_id in ("first", "second"):
-            client.sendto(b"to nobody yet", (topology.NODE, 5353))
+            client.sendto(b"no listener yet", (topology.NODE, 5353))
             state = await step.apply(job_id, (port,), False)
             with topology.serve(5353, source.netns_of(state.netns_name), is_udp=True) as listener:
                 listener.settimeout(0.2)
 
                 def heard(listener: socket.socket = listener, sent: bytes = job_id.encode()) -> bool:
-                    client.sendto(sent, (topology.NODE, 5353))  # the bridge takes a moment to see that its port is up
+                    client.sendto(sent, (topology.NODE, 5353))  # the bridge port takes a moment to come up
                     with contextlib.suppress(TimeoutError):
                         return listener.recv(20) == sent
                     return False
 
-                await topology.until(heard)
+                await async_wait_until("the job receives a datagram", heard)
             await step.undo(job_id)
 
 
-async def test_jobs_are_led_round_the_bridge_filter_whatever_the_machine_had_set(
+async def test_bridge_netfilter_is_disabled_and_restored(
     config: Config, source: topology.Source, outside: topology.Outside
 ) -> None:
     if sysctls.read("bridge/bridge-nf-call-iptables") is None:
@@ -338,13 +340,13 @@ async def test_jobs_are_led_round_the_bridge_filter_whatever_the_machine_had_set
     assert sysctls.read("bridge/bridge-nf-call-iptables") == "1"
 
 
-async def test_a_state_survives_its_way_through_json(step: NetworkStep) -> None:
+async def test_network_state_round_trips_through_json(step: NetworkStep) -> None:
     state = await step.apply("web-1", (Port(service="web"),), False)
     assert msgspec.json.decode(msgspec.json.encode(state), type=NetworkState) == state
     assert index_of(state.netns_name or "") > 0
 
 
-async def test_a_shared_port_is_handed_over_without_a_moment_closed(step: NetworkStep) -> None:
+async def test_shared_port_stays_open_during_handover(step: NetworkStep) -> None:
     port = (Port(number=8080, is_public=True, is_shared=True),)
     await step.apply("old", port, True)
     with socket.create_server(("0.0.0.0", 8080), reuse_port=True):
@@ -408,12 +410,12 @@ def private(outside: topology.Outside) -> Iterator[int]:
 
 
 @pytest.mark.parametrize("was_router", [False, True])
-async def test_a_node_routes_for_its_neighbours_only_if_it_did_before(
+async def test_node_forwards_for_neighbours_only_if_it_was_a_router(
     config: Config, source: topology.Source, outside: topology.Outside, private: int, was_router: bool
 ) -> None:
     sysctls.write("ipv4/ip_forward", str(int(was_router)))
     with topology.serve(7000, private):
-        for _ in range(2):  # a restarted hostd finds forwarding turned on
+        for _ in range(2):  # after a restart, forwarding is already enabled
             step = step_of(config, source)
             await step.prepare()
             await step.close()
@@ -433,12 +435,12 @@ async def test_containers_of_other_software_keep_their_egress_and_published_port
     run("nft delete table ip other")
 
 
-async def test_a_network_card_that_is_added_later_is_not_routed_from(
+async def test_traffic_from_a_hotplugged_network_card_is_not_forwarded(
     private: int, step: NetworkStep, outside: topology.Outside
 ) -> None:
     with attached_network("wire0", "10.8.0") as neighbour, topology.serve(7000, private):
         topology.ip("addr", "flush", "dev", "wire0")
-        topology.ip("link", "add", "card0", "up", "link", "wire0", "type", "macvlan")  # stands for a second card
+        topology.ip("link", "add", "card0", "up", "link", "wire0", "type", "macvlan")  # simulates a second card
         topology.ip("addr", "add", "10.8.0.1/24", "dev", "card0")
         sysctls.write("ipv4/conf/wire0/arp_ignore", "1")
         topology.connect("10.7.0.2", 7000, neighbour).close()

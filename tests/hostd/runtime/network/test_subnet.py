@@ -26,7 +26,7 @@ def outside() -> Iterator[topology.Outside]:
 
 @pytest.fixture
 def memory(outside: topology.Outside, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return where the choice is kept; the machine's name servers are in `resolv.conf` beside it."""
+    """Return the path of the subnet file, and substitute a `resolv.conf` with known name servers."""
     (tmp_path / "resolv.conf").write_text("# from DHCP\nnameserver 10.0.0.2\nnameserver fe80::1\n")
     monkeypatch.setattr(subnet, "_RESOLV_CONF", (tmp_path / "resolv.conf", tmp_path / "none"))
     return tmp_path / "subnet"
@@ -43,24 +43,24 @@ async def said(memory: Path, now: IPv4Network, *members: str) -> str:
         return subnet.obstacle(now, memory, taken)
 
 
-async def test_a_range_is_chosen_beside_routes_and_name_servers_and_kept(memory: Path) -> None:
+async def test_subnet_avoids_routes_and_name_servers_and_is_saved(memory: Path) -> None:
     topology.ip("route", "add", "172.16.0.0/12", "dev", "up0")
-    topology.ip("route", "add", "192.168.7.0/24", "dev", "up0", "table", "52")  # where Tailscale has its routes
-    topology.ip("route", "add", "0.0.0.0/1", "dev", "up0")  # as OpenVPN leads everything through it
+    topology.ip("route", "add", "192.168.7.0/24", "dev", "up0", "table", "52")  # Tailscale's routing table
+    topology.ip("route", "add", "0.0.0.0/1", "dev", "up0")  # OpenVPN's replacement for a default route
     chosen = await start(memory)
     assert chosen.subnet_of(IPv4Network("198.18.0.0/15"))
     assert [await start(memory) for _ in range(3)] == [chosen] * 3
     assert await said(memory, chosen) == ""
 
 
-async def test_a_conflict_is_said_and_the_next_start_without_living_jobs_moves(memory: Path) -> None:
+async def test_conflict_is_reported_and_subnet_changes_once_the_bridge_is_gone(memory: Path) -> None:
     chosen = await start(memory)
     async with open_links() as links:
         await links.ensure_bridge(BRIDGE, IPv4Interface(f"{chosen[1]}/22"), 1500)
     assert await said(memory, chosen) == ""
     topology.ip("route", "add", f"{chosen[512]}/32", "dev", "up0")
     text = await said(memory, chosen)
-    assert f"{chosen}, which overlaps {chosen[512]}/32, a network of this host; `hostd down`" in text
+    assert f"{chosen} overlaps {chosen[512]}/32, a network of this host; run `hostd down`" in text
     assert await start(memory) == chosen
     topology.ip("link", "del", BRIDGE)
     moved = await start(memory)
@@ -68,34 +68,32 @@ async def test_a_conflict_is_said_and_the_next_start_without_living_jobs_moves(m
     assert str(moved) in text
 
 
-async def test_another_host_of_the_cluster_is_in_the_way_also_at_the_next_start(memory: Path) -> None:
+async def test_conflict_with_a_member_changes_the_subnet_at_the_next_start(memory: Path) -> None:
     chosen = await start(memory)
     assert "another host of the cluster" in await said(memory, chosen, str(chosen[9]))
     assert not (await start(memory)).overlaps(chosen)
 
 
-async def test_a_setting_wins_and_its_conflict_is_said(memory: Path) -> None:
+async def test_configured_subnet_is_used_and_its_conflict_is_reported(memory: Path) -> None:
     await start(memory)
     wanted = IPv4Network("10.0.0.0/24")
     assert await start(memory, str(wanted)) == wanted
-    assert "overlaps 10.0.0.2/32, a name server of this host: remove or change the setting" in await said(
-        memory, wanted
-    )
+    problem = await said(memory, wanted)
+    assert "overlaps 10.0.0.2/32, a name server of this host; remove or change the setting" in problem
 
 
-async def test_an_upgraded_node_keeps_its_range_while_it_is_up(memory: Path) -> None:
+async def test_existing_bridge_keeps_its_subnet_despite_a_conflict(memory: Path) -> None:
     old = IPv4Network("100.100.0.0/22")
     async with open_links() as links:
         await links.ensure_bridge(BRIDGE, IPv4Interface("100.100.0.1/22"), 1500)
     assert await start(memory) == old
-    assert "100.64.0.0/10, the range of carriers and of Tailscale; `hostd down` and `hostd up`" in await said(
-        memory, old
-    )
+    problem = await said(memory, old)
+    assert "100.64.0.0/10, the range of carrier-grade NAT and Tailscale; run `hostd down` and `hostd up`" in problem
     topology.ip("link", "del", BRIDGE)
     assert not (await start(memory)).overlaps(subnet.CARRIERS)
 
 
-async def test_without_any_free_range_the_setting_is_asked_for(memory: Path) -> None:
+async def test_error_suggests_the_setting_if_no_range_is_free(memory: Path) -> None:
     for taken in ("172.16.0.0/12", "10.0.0.0/8", "192.168.0.0/16", "198.18.0.0/15"):
         topology.ip("route", "add", taken, "dev", "up0")
     with pytest.raises(Unavailable) as refused:
@@ -103,16 +101,16 @@ async def test_without_any_free_range_the_setting_is_asked_for(memory: Path) -> 
     assert "set `subnet`" in refused.value.hint
 
 
-async def test_a_torn_file_is_as_none(memory: Path) -> None:
+async def test_empty_subnet_file_is_ignored(memory: Path) -> None:
     memory.write_text("")
     assert str(await start(memory)) == memory.read_text().strip()
 
 
-def test_a_node_of_before_keeps_its_jobs_and_moves_with_their_data_when_it_is_down() -> None:
+def test_subnet_change_waits_for_down_and_preserves_volumes() -> None:
     with new_node(31) as node:
         node.subnet = "100.100.0.0/22"
         node.up()
-        script = "echo kept >> /data/file; cat /data/file; exec python3 -m http.server $PORT"
+        script = "echo started >> /data/file; cat /data/file; exec python3 -m http.server $PORT"
         node.start(
             node.spec(
                 "web",
@@ -134,15 +132,15 @@ def test_a_node_of_before_keeps_its_jobs_and_moves_with_their_data_when_it_is_do
         node.curl(f"http://{node.host_ip}:{old.ports[0]}/")
         status = node.status()
         assert status.subnet == "100.100.0.0/22"
-        assert "`hostd down` and `hostd up` move them to " in status.obstacles[0]
+        assert "run `hostd down` and `hostd up` to move to " in status.obstacles[0]
         node.down()
         node.up()
-        (back,) = wait_until("it is back", lambda: node.jobs(active=""))
+        (back,) = wait_until("the job is restarted", lambda: node.jobs(active=""))
         new = node.wait_up(back.spec.id)
         node.curl(f"http://{node.host_ip}:{new.ports[0]}/")
         status = node.status()
         assert status.obstacles == ()
         assert IPv4Address(new.ip) in IPv4Network(status.subnet)
         assert not IPv4Network(status.subnet).overlaps(subnet.CARRIERS)
-        assert node.log(new.spec.id)[:2] == ["kept", "kept"]
+        assert node.log(new.spec.id)[:2] == ["started", "started"]
         node.down()

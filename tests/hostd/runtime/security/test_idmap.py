@@ -1,4 +1,4 @@
-"""Whose ids a job has: ranges as values, and what a real job on a real node sees and leaves behind."""
+"""Tests for ID range allocation, and for the user namespaces of real jobs."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from hostd.admission import RANGE_IDS
+from hostd.admission import RANGE_IDS, check
 from hostd.errors import InvalidSpec
 from hostd.runtime.security.idmap import HIGH, LOW, Ranges
-from hostd.types import BindMount, JobSpec, Port, Resources, VolumeMount
+from hostd.types import BindMount, JobSpec, Layer, Port, Resources, VolumeMount
 from tests.support.waiting import wait_until
 from vagrant.lab.node import Node, sh, up_node
 
@@ -49,7 +49,7 @@ for _ in range(3):
 
 
 @pytest.mark.needs_root
-def test_a_job_that_exhausts_inotify_leaves_the_quota_of_other_jobs_and_root() -> None:
+def test_inotify_quota_is_separate_for_each_job_and_root() -> None:
     wait_for_maps = 'echo; read line; exec "$@"'
     command = ["unshare", "--user", "sh", "-c", wait_for_maps, "sh", sys.executable, "-c", COUNT_INOTIFY_INSTANCES]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
@@ -61,14 +61,14 @@ def test_a_job_that_exhausts_inotify_leaves_the_quota_of_other_jobs_and_root() -
     assert counts.split() == ["5", "5", "5"]
 
 
-def test_every_job_has_a_range_of_its_own_inside_the_containers_part() -> None:
+def test_each_job_gets_a_distinct_range_within_the_container_ids() -> None:
     ranges = Ranges(start=2**32 - 1)
     bases = [ranges.take(f"job-{number}") for number in range(300)]
     assert len(set(bases)) == 300
     assert all(base % RANGE_IDS == 0 and LOW <= base and base + RANGE_IDS - 1 <= HIGH for base in bases)
 
 
-def test_a_range_is_free_again_when_it_was_given_back_and_not_before() -> None:
+def test_range_is_reused_only_after_release() -> None:
     ranges = Ranges()
     first = ranges.take("a")
     assert ranges.take("a") == first
@@ -78,7 +78,7 @@ def test_a_range_is_free_again_when_it_was_given_back_and_not_before() -> None:
     assert ranges.take("c") == first
 
 
-def test_ranges_from_before_a_restart_are_not_given_away() -> None:
+def test_reserved_ranges_are_not_allocated() -> None:
     ranges = Ranges()
     ranges.hold("old", LOW)
     ranges.hold("none", 0)
@@ -87,10 +87,7 @@ def test_ranges_from_before_a_restart_are_not_given_away() -> None:
     assert ranges.take("newer") == LOW
 
 
-def test_a_user_that_the_namespace_does_not_have_is_refused() -> None:
-    from hostd.admission import check
-    from hostd.types import Layer
-
+def test_user_outside_the_id_range_is_rejected() -> None:
     layers = (Layer(digest="sha256:" + "0" * 64, size_bytes=1),)
     for user in ("65536", "0:65536", "0:0,65536", "0,1", "0:0,"):
         with pytest.raises(InvalidSpec):
@@ -101,12 +98,12 @@ def test_a_user_that_the_namespace_does_not_have_is_refused() -> None:
 
 @pytest.fixture(scope="module")
 def machine() -> Iterator[Node]:
-    with up_node() as made:
-        yield made
+    with up_node() as started:
+        yield started
 
 
 def said(machine: Node, job_id: str, script: str, **fields: object) -> list[str]:
-    """Run a shell script in a job and return its lines."""
+    """Run a shell script in a job and return its output lines."""
     machine.start(machine.spec(job_id, "/bin/sh", "-ec", script, image="system", **fields))
     ended = machine.wait_ended(job_id)
     assert ended.exit_status == 0, (machine.log(job_id), ended.error)
@@ -119,10 +116,10 @@ def uid_map(pid: int) -> list[int]:
 
 @pytest.mark.needs_root
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-class TestOnANode:
-    """What jobs of one real node see."""
+class TestRealJobs:
+    """Jobs on a real node."""
 
-    def test_a_job_that_is_granted_the_api_has_one_too_and_can_speak_to_it(self, machine: Node) -> None:
+    def test_job_with_api_access_has_a_user_namespace_and_can_connect(self, machine: Node) -> None:
         place = str(machine.run_dir / "api")
         script = (
             f"python3 -c \"import socket; s = socket.socket(socket.AF_UNIX); s.connect('{place}/hostd.sock'); "
@@ -133,10 +130,10 @@ class TestOnANode:
         assert status == "200"
         assert int(ids.split()[1]) >= LOW
 
-    def test_root_inside_is_nobody_outside_and_two_jobs_share_no_id(self, machine: Node) -> None:
+    def test_jobs_map_root_to_distinct_unprivileged_ids(self, machine: Node) -> None:
         for job_id in ("one", "two"):
             machine.start(machine.spec(job_id, "sleep", "600"))
-        pids = [wait_until("it runs", lambda job_id=job_id: machine.job(job_id).pid) for job_id in ("one", "two")]  # type: ignore[misc]
+        pids = [wait_until("the job is running", lambda job_id=job_id: machine.job(job_id).pid) for job_id in ("one", "two")]  # type: ignore[misc]
         maps = [uid_map(pid) for pid in pids]
         assert all(first == 0 and LOW <= base and count == RANGE_IDS for first, base, count in maps)
         assert maps[0][1] != maps[1][1]
@@ -144,15 +141,15 @@ class TestOnANode:
         for job_id in ("one", "two"):
             machine.stop(job_id)
 
-    def test_a_jobs_user_namespace_is_owned_by_its_own_range(self, machine: Node) -> None:
+    def test_user_namespace_is_owned_by_the_jobs_range(self, machine: Node) -> None:
         machine.start(machine.spec("owner", "sleep", "600"))
-        pid = wait_until("it runs", lambda: machine.job("owner").pid)
+        pid = wait_until("the job is running", lambda: machine.job("owner").pid)
         with open(f"/proc/{pid}/ns/user") as namespace:
             (owner,) = struct.unpack("I", fcntl.ioctl(namespace, NS_GET_OWNER_UID, bytes(4)))
         assert owner == uid_map(pid)[1]
         machine.stop("owner")
 
-    def test_root_inside_owns_its_files_and_they_are_roots_on_the_disk(self, machine: Node) -> None:
+    def test_file_owners_are_the_same_inside_the_job_and_on_disk(self, machine: Node) -> None:
         script = (
             "stat -c %u:%g / /etc/passwd /etc/hosts /usr/bin/env; touch /new; chown 33:33 /new; stat -c %u:%g /new; "
             "echo more >> /etc/passwd; rm /etc/hosts; mkdir /data/dir; chown 7:8 /data/dir; touch /data/file"
@@ -167,16 +164,15 @@ class TestOnANode:
         again = "stat -c %u:%g /data/dir /data/file"
         assert said(machine, "files-2", again, volumes=(VolumeMount(name="owned", path="/data"),)) == ["7:8", "0:0"]
 
-    def test_other_users_have_home_terminal_and_streams(self, machine: Node) -> None:
-        script = "id -u; id -g; pwd; echo words > /dev/stdout; touch /tmp/mine; stat -c %u:%g /tmp/mine"
-        assert said(machine, "user", script, user="1000:1001", working_dir="/made/here") == [
-            "1000", "1001", "/made/here", "words", "1000:1001",
-        ]  # fmt: skip
+    def test_non_root_user_has_a_working_directory_terminal_and_streams(self, machine: Node) -> None:
+        script = "id -u; id -g; pwd; echo hello > /dev/stdout; touch /tmp/mine; stat -c %u:%g /tmp/mine"
+        lines = said(machine, "user", script, user="1000:1001", working_dir="/new/dir")
+        assert lines == ["1000", "1001", "/new/dir", "hello", "1000:1001"]
         script = "tty; stat -c %u:%g $(tty); stat -c %u /dev/pts/ptmx"
         lines = said(machine, "tty", script, user="1000", has_tty=True, attach_timeout_s=0.1)
         assert [line.strip() for line in lines] == ["/dev/pts/0", "1000:5", "0"]
 
-    def test_a_file_capability_works_and_can_be_set(self, machine: Node) -> None:
+    def test_job_can_set_file_capabilities(self, machine: Node) -> None:
         script = (
             'python3 -c "import os, struct; '
             "os.setxattr('/usr/bin/env', 'security.capability', struct.pack('<5I', 0x2000001, 1 << 10, 0, 0, 0))\"; "
@@ -184,8 +180,8 @@ class TestOnANode:
         )
         assert said(machine, "filecaps", script)[0] in ("20", "24")
 
-    def test_a_program_starts_whose_capability_the_job_cannot_have(self, machine: Node) -> None:
-        """As ping is on Debian: cap_net_raw with the effective bit."""
+    def test_program_with_an_unavailable_file_capability_starts(self, machine: Node) -> None:
+        """Debian's ping is such a program: it has cap_net_raw with the effective bit."""
         script = (
             'cp /usr/bin/id /tmp/id; python3 -c "import os, struct; '
             "os.setxattr('/tmp/id', 'security.capability', struct.pack('<5I', 0x2000001, 1 << 13, 0, 0, 0))\"; "
@@ -193,21 +189,21 @@ class TestOnANode:
         )
         assert said(machine, "ping", script) == ["0"]
 
-    def test_a_user_has_further_groups(self, machine: Node) -> None:
+    def test_supplementary_groups_are_set(self, machine: Node) -> None:
         assert said(machine, "groups", "id -G", user="1000:1001,7,9") == ["1001 7 9"]
         assert said(machine, "no-groups", "id -G", user="1000:1001") == ["1001"]
 
-    def test_low_ports_are_everybodys_in_a_network_of_its_own(self, machine: Node) -> None:
+    def test_non_root_user_can_bind_low_ports(self, machine: Node) -> None:
         script = "python3 -c \"import socket; s = socket.socket(); s.bind(('', 80)); print(s.getsockname()[1])\""
         assert said(machine, "low", script, user="1000") == ["80"]
 
-    def test_it_finds_its_own_limits_and_nobody_elses(self, machine: Node) -> None:
+    def test_job_sees_only_its_own_cgroup_read_only(self, machine: Node) -> None:
         script = (
             "cat /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null || cat /sys/fs/cgroup/memory.max; "
             "cut -d: -f3 /proc/self/cgroup | sort -u; "
             "grep -c . /sys/fs/cgroup/memory/cgroup.procs 2>/dev/null || grep -c . /sys/fs/cgroup/cgroup.procs; "
             "(echo 0 > /sys/fs/cgroup/memory/cgroup.procs) 2>/dev/null && echo writable; "
-            "mkdir /sys/fs/cgroup/memory/x 2>/dev/null && echo made; true"
+            "mkdir /sys/fs/cgroup/memory/x 2>/dev/null && echo created; true"
         )
         limit = 300 * 2**20
         lines = said(machine, "cgroup", script, resources=Resources(memory_bytes=limit))
@@ -215,8 +211,8 @@ class TestOnANode:
         assert 2 <= int(lines[2]) <= 8
         assert lines[3:] == []
 
-    def test_the_jvm_finds_all_controllers_that_it_wants(self, machine: Node) -> None:
-        """Without one of them it takes a quarter of the machine's memory. v2 has them in one place."""
+    def test_job_sees_all_controllers_that_the_jvm_needs(self, machine: Node) -> None:
+        """If one is missing, the JVM ignores the limits and takes a quarter of the machine's memory."""
         if machine.status().cgroup_version != 1:
             pytest.skip("needs cgroup v1")
         lines = said(machine, "jvm", "grep ' - cgroup ' /proc/self/mountinfo; cat /sys/fs/cgroup/cpuset/cpuset.cpus")
@@ -224,10 +220,10 @@ class TestOnANode:
         assert {"memory", "cpu", "cpuacct", "cpuset"} <= shown
         assert lines[-1] == Path("/sys/fs/cgroup/cpuset/cpuset.cpus").read_text().strip()
 
-    def test_the_host_by_name(self, machine: Node) -> None:
+    def test_job_can_request_the_host_user_namespace(self, machine: Node) -> None:
         assert said(machine, "named", "cat /proc/self/uid_map", user_namespace="host")[0].split()[2] == "4294967295"
 
-    def test_added_capabilities_reach_only_what_is_the_jobs_own(self, machine: Node) -> None:
+    def test_sys_admin_applies_only_to_the_jobs_namespaces(self, machine: Node) -> None:
         script = (
             "mount -t tmpfs none /mnt && echo mounted; hostname other && hostname; "
             "umount /proc/sys 2>/dev/null && echo unmasked; "
@@ -238,9 +234,9 @@ class TestOnANode:
         lines = said(machine, "admin", script, capabilities_add=("SYS_ADMIN",))
         assert lines == ["mounted", "other"]
 
-    def test_added_capabilities_over_its_network_and_no_other(self, machine: Node) -> None:
+    def test_net_admin_cannot_take_over_another_jobs_address(self, machine: Node) -> None:
         machine.start(machine.spec("victim", "sleep", "600"))
-        victim = wait_until("it has an address", lambda: machine.job("victim").ip)
+        victim = wait_until("the job has an address", lambda: machine.job("victim").ip)
         script = f"""
 import socket, struct, fcntl, time
 raw = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
@@ -255,9 +251,9 @@ probe.connect(("100.102.0.1", 53))
 probe.send(bytes.fromhex("123401000001000000000000") + b"\\0\\0\\2\\0\\1")
 try:
     probe.recv(512)
-    print("an answer")
+    print("response")
 except TimeoutError:
-    print("silence")
+    print("timeout")
 """
 
         def ask(job_id: str, *capabilities: str) -> list[str]:
@@ -266,7 +262,7 @@ except TimeoutError:
             machine.wait_ended(job_id)
             return machine.log(job_id)
 
-        assert ask("netadmin", "NET_ADMIN", "NET_RAW") == ["packets", "another address", "silence"]
+        assert ask("netadmin", "NET_ADMIN", "NET_RAW") == ["packets", "another address", "timeout"]
         assert "PermissionError" in "".join(ask("no-netadmin"))
         low = "import socket; s = socket.socket(); s.bind(('', 80)); print(s.getsockname()[1])"
         ports = said(machine, "low-own", f'python3 -c "{low}"', user="1000", capabilities_add=("NET_ADMIN",))
@@ -275,12 +271,12 @@ except TimeoutError:
         assert "PERMANENT" in neighbours
         machine.stop("victim")
 
-    def test_a_restarted_hostd_keeps_the_ranges_of_living_jobs(self, machine: Node) -> None:
+    def test_restarted_hostd_keeps_the_ranges_of_running_jobs(self, machine: Node) -> None:
         machine.start(machine.spec("stays", "sleep", "600", ports=(Port(),)))
-        base = uid_map(wait_until("it runs", lambda: machine.job("stays").pid))[1]
+        base = uid_map(wait_until("the job is running", lambda: machine.job("stays").pid))[1]
         machine.kill_daemon()
         machine.up()
         machine.start(machine.spec("next", "sleep", "600"))
-        assert uid_map(wait_until("it runs", lambda: machine.job("next").pid))[1] != base
+        assert uid_map(wait_until("the job is running", lambda: machine.job("next").pid))[1] != base
         for job_id in ("stays", "next"):
             machine.stop(job_id)

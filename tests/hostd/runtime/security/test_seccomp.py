@@ -1,4 +1,4 @@
-"""The stock profile, compiled: what it says, when it is compiled again, what it refuses."""
+"""Tests for the compiled seccomp filter, its cache and invalid profiles."""
 
 from __future__ import annotations
 
@@ -19,25 +19,37 @@ from hostd.runtime.security.seccomp_overrides import BINDS
 from tests.support.waiting import SLOWNESS
 
 ARCHITECTURE = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}[os.uname().machine]
-NUMBERS = {
-    "x86_64": {
-        **{"read": 0, "mount": 165, "bpf": 321, "chroot": 161, "kexec_load": 246, "personality": 135, "socket": 41},
-        **{"clone": 56, "umount2": 166, "pivot_root": 155, "unshare": 272, "setns": 308, "syslog": 103, "reboot": 169},
-        **{"keyctl": 250, "clone3": 435, "fsopen": 430, "move_mount": 429, "open_tree": 428, "mount_setattr": 442},
-    },
-    "aarch64": {
-        **{"read": 63, "mount": 40, "bpf": 280, "chroot": 51, "kexec_load": 104, "personality": 92, "socket": 198},
-        **{"clone": 220, "umount2": 39, "pivot_root": 41, "unshare": 97, "setns": 268, "syslog": 116, "reboot": 142},
-        **{"keyctl": 219, "clone3": 435, "fsopen": 430, "move_mount": 429, "open_tree": 428, "mount_setattr": 442},
-    },
-}[os.uname().machine]
+# Syscall numbers on x86_64 and aarch64.
+SYSCALLS = {
+    "bpf": (321, 280),
+    "chroot": (161, 51),
+    "clone": (56, 220),
+    "clone3": (435, 435),
+    "fsopen": (430, 430),
+    "kexec_load": (246, 104),
+    "keyctl": (250, 219),
+    "mount": (165, 40),
+    "mount_setattr": (442, 442),
+    "move_mount": (429, 429),
+    "open_tree": (428, 428),
+    "personality": (135, 92),
+    "pivot_root": (155, 41),
+    "read": (0, 63),
+    "reboot": (169, 142),
+    "setns": (308, 268),
+    "socket": (41, 198),
+    "syslog": (103, 116),
+    "umount2": (166, 39),
+    "unshare": (272, 97),
+}
+NUMBERS = {name: numbers[os.uname().machine == "aarch64"] for name, numbers in SYSCALLS.items()}
 ALLOW, EPERM, EINVAL, ENOSYS, EAFNOSUPPORT = 0x7FFF0000, 0x00050001, 0x00050016, 0x00050026, 0x00050061
 NAMESPACE_FLAGS = (0x20000, 0x2000000, 0x4000000, 0x8000000, 0x10000000, 0x20000000, 0x40000000)
 BEHIND_ADMIN = "unshare setns mount umount2 pivot_root fsopen move_mount open_tree mount_setattr".split()
 
 
 def judge(program: bytes, name: str, *arguments: int) -> int:
-    """Run the filter on one call, as the kernel would: the classic BPF that libseccomp writes."""
+    """Interpret the BPF filter for one native syscall, and return the seccomp action."""
     return judge_number(program, ARCHITECTURE, NUMBERS[name], *arguments)
 
 
@@ -67,7 +79,7 @@ def program() -> bytes:
     return compile_profile(PROFILE_PATH.read_bytes(), DEFAULT_CAPABILITIES)
 
 
-def test_it_allows_and_refuses_as_the_profile_says(program: bytes) -> None:
+def test_filter_follows_the_profile(program: bytes) -> None:
     assert judge(program, "read") == ALLOW
     assert judge(program, "kexec_load") == EPERM
     assert judge(program, "bpf") == EPERM
@@ -90,24 +102,24 @@ def test_capabilities_change_what_is_allowed() -> None:
 
 
 @pytest.mark.parametrize("name", BEHIND_ADMIN)
-def test_namespaces_and_mounts_are_for_administrators_as_in_dockers_default(program: bytes, name: str) -> None:
+def test_namespace_and_mount_syscalls_require_sys_admin(program: bytes, name: str) -> None:
     assert judge(program, name, 0x10000000) == EPERM
     assert judge(compile_profile(PROFILE_PATH.read_bytes(), ["SYS_ADMIN"]), name, 0x10000000) == ALLOW
 
 
-def test_clone_makes_processes_and_threads_but_no_namespaces(program: bytes) -> None:
+def test_clone_allows_processes_and_threads_but_not_namespaces(program: bytes) -> None:
     as_fork, as_thread, as_vfork = 0x1200011, 0x3D0F00, 0x4111
     for flags in (as_fork, as_thread, as_vfork):
         assert judge(program, "clone", flags) == ALLOW
         for flag in NAMESPACE_FLAGS:
             assert judge(program, "clone", flags | flag) == EPERM
-    assert judge(program, "clone", 0x11 | 1 << 40 | 0x10000000) == EPERM  # the kernel cuts the upper half off
-    assert judge(program, "clone3") == ENOSYS  # its flags are in memory: libc falls back to clone
+    assert judge(program, "clone", 0x11 | 1 << 40 | 0x10000000) == EPERM  # the kernel ignores the upper half
+    assert judge(program, "clone3") == ENOSYS  # makes libc fall back to clone
     admin = compile_profile(PROFILE_PATH.read_bytes(), ["SYS_ADMIN"])
     assert judge(admin, "clone", 0x10000011) == judge(admin, "clone3") == ALLOW
 
 
-def test_who_builds_images_makes_bind_mounts_and_no_others() -> None:
+def test_image_builds_may_create_only_bind_mounts() -> None:
     program = compile_profile(PROFILE_PATH.read_bytes(), [*DEFAULT_CAPABILITIES, BINDS])
     bind, again, recursive, private, magic = 0x1000, 0x20, 0x4000, 0x40000, 0xC0ED0000
     for flags in (bind, bind | recursive | private, bind | again | 1, private, private | recursive, magic | bind):
@@ -124,44 +136,44 @@ def test_who_builds_images_makes_bind_mounts_and_no_others() -> None:
     assert judge(program, "bpf") == judge(program, "syslog", 3) == EPERM
 
 
-def test_keys_the_kernels_log_and_reboot_are_refused(program: bytes) -> None:
+def test_keyctl_syslog_and_reboot_are_denied(program: bytes) -> None:
     for name in ("keyctl", "syslog", "reboot"):
         assert judge(program, name, 3) == EPERM
     assert judge(compile_profile(PROFILE_PATH.read_bytes(), ["SYSLOG"]), "syslog", 3) == ALLOW
 
 
-def test_no_socket_leads_to_the_hypervisor(program: bytes) -> None:
+def test_vsock_is_denied(program: bytes) -> None:
     for capabilities in (DEFAULT_CAPABILITIES, [*DEFAULT_CAPABILITIES, "AUDIT_WRITE"]):
         program = compile_profile(PROFILE_PATH.read_bytes(), capabilities)
         assert judge(program, "socket", 40, 1, 0) == EAFNOSUPPORT
-        assert judge(program, "socket", 40 | 1 << 32, 1, 0) == EAFNOSUPPORT  # an int: the upper half does not count
+        assert judge(program, "socket", 40 | 1 << 32, 1, 0) == EAFNOSUPPORT  # the kernel ignores the upper half
         for family in {*range(48)} - {40}:
             assert judge(program, "socket", family, 1, 0) == ALLOW
             assert judge(program, "socket", family | 1 << 32, 1, 0) == ALLOW
         assert judge(program, "socket", 48, 1, 0) == ENOSYS
 
 
-@pytest.mark.skipif(os.uname().machine != "x86_64", reason="i386 calls need a machine that has them")
-def test_nor_one_of_a_32_bit_program(program: bytes) -> None:
+@pytest.mark.skipif(os.uname().machine != "x86_64", reason="needs x86_64 for i386 syscalls")
+def test_overrides_also_apply_to_i386_syscalls(program: bytes) -> None:
     i386, socketcall, socket, clone, unshare = 0x40000003, 102, 359, 120, 310
-    assert judge_number(program, i386, socketcall, 1) == ENOSYS  # the family would be in memory
+    assert judge_number(program, i386, socketcall, 1) == ENOSYS  # the filter cannot read its arguments
     assert judge_number(program, i386, socket, 40, 1, 0) == EAFNOSUPPORT
     assert judge_number(program, i386, socket, 2, 1, 0) == ALLOW
     assert judge_number(program, i386, clone, 0x10000011) == judge_number(program, i386, unshare, 1 << 28) == EPERM
     assert judge_number(program, i386, clone, 0x11) == ALLOW
 
 
-def test_a_profile_that_names_less_is_not_widened(tmp_path: Path) -> None:
+def test_overrides_do_not_allow_syscalls_that_the_profile_omits(tmp_path: Path) -> None:
     profile = {"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [{"names": ["read"], "action": "SCMP_ACT_ALLOW"}]}
     program = compile_profile(json.dumps(profile).encode(), ["SYS_ADMIN"])
     assert judge(program, "clone", 17) == judge(program, "socket", 2, 1, 0) == judge(program, "mount") == EPERM
 
 
-def test_the_same_question_has_the_same_answer_byte_for_byte(program: bytes) -> None:
+def test_compilation_is_deterministic(program: bytes) -> None:
     assert compile_profile(PROFILE_PATH.read_bytes(), DEFAULT_CAPABILITIES) == program
 
 
-def test_it_is_compiled_once_and_kept(tmp_path: Path, program: bytes) -> None:
+def test_filter_is_compiled_once_and_cached(tmp_path: Path, program: bytes) -> None:
     first = SeccompCache(tmp_path / "seccomp").path_for(DEFAULT_CAPABILITIES)
     assert first.read_bytes() == program
     stamp = first.stat().st_mtime_ns
@@ -171,7 +183,7 @@ def test_it_is_compiled_once_and_kept(tmp_path: Path, program: bytes) -> None:
     assert len(list((tmp_path / "seccomp").iterdir())) == 2
 
 
-def test_another_profile_is_another_file(tmp_path: Path) -> None:
+def test_changed_profile_is_recompiled(tmp_path: Path) -> None:
     profile = tmp_path / "profile.json"
     rules: list[dict[str, Any]] = [{"names": ["read"], "action": "SCMP_ACT_ALLOW"}]
     profile.write_text(json.dumps({"defaultAction": "SCMP_ACT_ERRNO", "syscalls": rules}))
@@ -198,13 +210,13 @@ def test_another_profile_is_another_file(tmp_path: Path) -> None:
         },
     ],
 )
-def test_what_it_does_not_understand_it_refuses(change: dict[str, Any]) -> None:
+def test_unsupported_profile_is_rejected(change: dict[str, Any]) -> None:
     profile = {"defaultAction": "SCMP_ACT_ERRNO", "syscalls": []} | change
     with pytest.raises(Invalid):
         compile_profile(json.dumps(profile).encode(), [])
 
 
-def test_a_refusal_comes_through_the_cache_as_it_was(tmp_path: Path) -> None:
+def test_cache_propagates_compile_errors(tmp_path: Path) -> None:
     profile = tmp_path / "profile.json"
     profile.write_text('{"defaultAction": "SCMP_ACT_SHRUG", "syscalls": []}')
     with pytest.raises(Invalid, match="SHRUG"):
@@ -212,20 +224,20 @@ def test_a_refusal_comes_through_the_cache_as_it_was(tmp_path: Path) -> None:
     assert list((tmp_path / "s").iterdir()) == []
 
 
-def test_a_machine_without_the_profile_says_what_to_install(tmp_path: Path) -> None:
+def test_missing_profile_error_names_the_package(tmp_path: Path) -> None:
     with pytest.raises(Unavailable) as caught:
         SeccompCache(tmp_path, tmp_path / "missing.json").path_for(["SYS_ADMIN"])
     assert "golang-github-containers-common" in caught.value.hint
 
 
-def test_the_kernel_takes_it(tmp_path: Path) -> None:
+def test_kernel_accepts_the_filter(tmp_path: Path) -> None:
     path = SeccompCache(tmp_path).path_for(DEFAULT_CAPABILITIES)
     script = (
         "import ctypes, struct, sys; from netns import syscalls; syscalls.prctl(syscalls.PR_SET_NO_NEW_PRIVS, 1);"
         "program = ctypes.create_string_buffer(open(sys.argv[1], 'rb').read());"
         "whole = ctypes.create_string_buffer(struct.pack('HP', len(program) // 8, ctypes.addressof(program)));"
-        "number = syscalls.numbers()['prctl'];"
-        "assert syscalls.call(number, syscalls.PR_SET_SECCOMP, 2, ctypes.addressof(whole), 0, 0) == 0;"
+        "number = syscalls.syscall_numbers()['prctl'];"
+        "assert syscalls.syscall(number, syscalls.PR_SET_SECCOMP, 2, ctypes.addressof(whole), 0, 0) == 0;"
         "print([line.split()[1] for line in open('/proc/self/status') if line.startswith('Seccomp:')])"
     )
     done = subprocess.run(
