@@ -58,7 +58,7 @@ from hostd.runtime.cgroup.detect import find_disk, open_cgroups
 from hostd.runtime.launch import Launcher, NoStore, proxy_variables
 from hostd.runtime.network import subnet
 from hostd.runtime.network.manager import NetworkStep
-from hostd.runtime.security.idmap import Ranges
+from hostd.runtime.security.idmap import UidAllocator
 from hostd.runtime.security.seccomp import SeccompCache
 from hostd.runtime.spawner.client import ProcessStep, Spawner
 from hostd.runtime.storage.manager import FilesStep
@@ -135,7 +135,7 @@ class Node:
             group.create_task(parts.registry.run())
         if parts.cluster is not None and parts.joining is not None:
             group.create_task(parts.cluster.run())
-            group.create_task(parts.cluster.follow_routed(parts.network.set_routed))
+            group.create_task(parts.cluster.follow_routed(parts.network.set_route_ports))
             group.create_task(parts.joining.run())
             group.create_task(updates.catch_up(parts.config))
             group.create_task(self.host.images.copy_from(parts.cluster.others))
@@ -201,7 +201,7 @@ async def open_parts(config: Config) -> AsyncIterator[Parts]:
             network=network,
             files=files,
             process=ProcessStep(spawner),
-            users=Ranges(start=crc32(str(config.state_dir).encode())),
+            users=UidAllocator(start=crc32(str(config.state_dir).encode())),
             seccomp=SeccompCache(config.state_dir / "seccomp"),
             nameserver=config.gateway if config.has_discovery else "",
             proxy_env=proxy_variables(os.environ, has_credentials=config.shares_proxy_credentials),
@@ -335,7 +335,7 @@ async def settle(settings: Config) -> Config:
     config = settings_of.with_host_ip(settings)
     await mesh.ensure(config, read_nodes(config))
     async with open_links() as links:
-        chosen = await subnet.at_start(links, config.bridge, config.subnet, config.subnet_file)
+        chosen = await subnet.select_at_startup(links, config.bridge, config.subnet, config.subnet_file)
     return msgspec.structs.replace(config, subnet=str(chosen))
 
 

@@ -10,14 +10,14 @@ from collections.abc import Callable, Collection, Iterable
 from ipaddress import IPv4Address, IPv4Network
 from itertools import chain, count
 
-from netns.errors import Exhausted, Taken
+from netns.errors import AlreadyAllocated, PoolExhausted
 
-_PRIVATE = tuple(map(IPv4Network, ("172.16.0.0/12", "10.0.0.0/8", "192.168.0.0/16", "198.18.0.0/15")))
+_PRIVATE_RANGES = tuple(map(IPv4Network, ("172.16.0.0/12", "10.0.0.0/8", "192.168.0.0/16", "198.18.0.0/15")))
 """Candidate ranges, starting with the one that VPNs use least. The last is reserved for benchmarking (RFC 2544)."""
 _PREFIX_LENGTH = 22
 
 
-def free_subnet(taken: Collection[IPv4Network], *, start: int) -> IPv4Network:
+def free_subnet(in_use: Collection[IPv4Network], *, start: int) -> IPv4Network:
     """Return a /22 subnet (1,021 jobs) that does not overlap any network in `in_use`.
 
     Completely unused private ranges are preferred, because a range that is partly in use often has more networks behind
@@ -26,16 +26,16 @@ def free_subnet(taken: Collection[IPv4Network], *, start: int) -> IPv4Network:
     Raises:
         PoolExhausted: No range has a free subnet.
     """
-    for block in sorted(_PRIVATE, key=lambda block: any(block.overlaps(network) for network in taken)):
-        near = [network for network in taken if network.overlaps(block)]
-        if any(block.subnet_of(network) for network in near):
+    for block in sorted(_PRIVATE_RANGES, key=lambda block: any(block.overlaps(network) for network in in_use)):
+        overlapping = [network for network in in_use if network.overlaps(block)]
+        if any(block.subnet_of(network) for network in overlapping):
             continue
         subnets = list(block.subnets(new_prefix=_PREFIX_LENGTH))
         for index in range(len(subnets)):
             subnet = subnets[(start + index) % len(subnets)]
-            if not any(subnet.overlaps(network) for network in near):
+            if not any(subnet.overlaps(network) for network in overlapping):
                 return subnet
-    raise Exhausted("every private address range is in use on this machine")
+    raise PoolExhausted("every private address range is in use on this machine")
 
 
 class AddressPool:
@@ -47,22 +47,22 @@ class AddressPool:
             raise ValueError(f"{subnet} is too small for a gateway and a job")
         self.subnet = subnet
         self.gateway = subnet[1]
-        self._taken: set[IPv4Address] = set()
+        self._allocated: set[IPv4Address] = set()
         self._last = 1 + start
 
-    def take_next(self) -> IPv4Address:
+    def allocate(self) -> IPv4Address:
         """Allocate the next free address, wrapping around. Raises `PoolExhausted` if there is none."""
         usable = self.subnet.num_addresses - 3
         for step in range(usable):
             index = 2 + (self._last - 1 + step) % usable
             address = self.subnet[index]
-            if address not in self._taken:
+            if address not in self._allocated:
                 self._last = index
-                self._taken.add(address)
+                self._allocated.add(address)
                 return address
-        raise Exhausted(f"no free address in {self.subnet}")
+        raise PoolExhausted(f"no free address in {self.subnet}")
 
-    def take(self, address: IPv4Address) -> None:
+    def reserve(self, address: IPv4Address) -> None:
         """Allocate a specific address.
 
         Raises:
@@ -71,13 +71,13 @@ class AddressPool:
         """
         if address not in self.subnet or address in (self.subnet[0], self.gateway, self.subnet[-1]):
             raise ValueError(f"{address} is not a job address of {self.subnet}")
-        if address in self._taken:
-            raise Taken(f"address {address} is already in use")
-        self._taken.add(address)
+        if address in self._allocated:
+            raise AlreadyAllocated(f"address {address} is already in use")
+        self._allocated.add(address)
 
-    def give_back(self, address: IPv4Address) -> None:
+    def release(self, address: IPv4Address) -> None:
         """Free an address. Does nothing if it is not allocated."""
-        self._taken.discard(address)
+        self._allocated.discard(address)
 
 
 class PortPool:
@@ -94,10 +94,10 @@ class PortPool:
         self._last = high
         self._owners: dict[int, str] = {}
         self._sharers: dict[int, set[str]] = {}
-        self._turns = count(1)
-        self._taken_in_turn: dict[int, int] = {}
+        self._sequence = count(1)
+        self._last_allocated: dict[int, int] = {}
 
-    def take_next(self, owner: str, *, is_free: Callable[[int], bool] = lambda _: True) -> int:
+    def allocate(self, owner: str, *, is_free: Callable[[int], bool] = lambda _: True) -> int:
         """Allocate the next port that has no owner and passes `is_free`, wrapping around.
 
         Raises:
@@ -108,22 +108,24 @@ class PortPool:
                 self._last = number
                 self._owners[number] = owner
                 return number
-        raise Exhausted(f"no free port from {self.low} to {self.high}")
+        raise PoolExhausted(f"no free port from {self.low} to {self.high}")
 
-    def take_from(self, numbers: Iterable[int], owner: str, *, is_free: Callable[[int], bool] = lambda _: True) -> int:
+    def allocate_from(
+        self, numbers: Iterable[int], owner: str, *, is_free: Callable[[int], bool] = lambda _: True
+    ) -> int:
         """Allocate the least recently allocated of `numbers` that has no owner and passes `is_free`.
 
         Raises:
             PoolExhausted: There is no such port.
         """
-        for number in sorted(numbers, key=lambda number: self._taken_in_turn.get(number, 0)):
+        for number in sorted(numbers, key=lambda number: self._last_allocated.get(number, 0)):
             if number not in self._owners and number not in self._sharers and is_free(number):
-                self._taken_in_turn[number] = next(self._turns)
+                self._last_allocated[number] = next(self._sequence)
                 self._owners[number] = owner
                 return number
-        raise Exhausted("no free port among those reserved for the job")
+        raise PoolExhausted("no free port among those reserved for the job")
 
-    def take(self, number: int, owner: str, *, is_shared: bool = False) -> bool:
+    def reserve(self, number: int, owner: str, *, is_shared: bool = False) -> bool:
         """Allocate a specific port, and return whether `owner` is its only owner.
 
         An owner may reserve the same port twice, once for each protocol.
@@ -136,7 +138,7 @@ class PortPool:
             raise ValueError(f"invalid port {number}")
         holders = {self._owners.get(number, owner), *(self._sharers.get(number, ()) if not is_shared else ())} - {owner}
         if holders:
-            raise Taken(f"port {number} is in use by {min(holders)}")
+            raise AlreadyAllocated(f"port {number} is in use by {min(holders)}")
         if self.low <= number <= self.high:  # continue from here, so that reuse is also delayed after a restart
             self._last = number
         if is_shared:
@@ -145,7 +147,7 @@ class PortPool:
             self._owners[number] = owner
         return self._sharers.get(number, {owner}) == {owner}
 
-    def give_back(self, owner: str) -> None:
+    def release(self, owner: str) -> None:
         """Free all ports of an owner. Does nothing for an unknown owner."""
         for number in [number for number, holder in self._owners.items() if holder == owner]:
             del self._owners[number]

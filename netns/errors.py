@@ -17,11 +17,11 @@ class KernelError(OSError):
         self.target = target
 
 
-class Exhausted(Exception):
+class PoolExhausted(Exception):
     """A pool has no free address or port."""
 
 
-class Taken(Exception):
+class AlreadyAllocated(Exception):
     """The requested address or port is in use."""
 
 

@@ -21,7 +21,7 @@ from netns.errors import KernelError
 from netns.nat import Transport
 from netns.syscalls import Nftables
 
-Flavour = Literal["nft", "legacy"]
+Variant = Literal["nft", "legacy"]
 _LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
 _TIMEOUT_S = 15.0
 _DROPS_ALL = re.compile(r'(?:counter |log (?:prefix "[^"]*" )?)*(?:drop|reject)(?: with .*)?')
@@ -45,7 +45,7 @@ class Firewalls:
         self._name = name
         self._bridge = bridge
         self._nft = Nftables(is_text=True)
-        self._refusals: dict[Flavour, str] = {}
+        self._errors: dict[Variant, str] = {}
 
     async def ensure(self) -> None:
         """Make iptables' built-in chains accept jobs' traffic, if they drop by default.
@@ -53,35 +53,35 @@ class Firewalls:
         If any other rule mentions the bridge, the operator is in control, and the tagged rules are removed. Errors from
         iptables are not raised. `find_problems` reports them.
         """
-        await self._change(lambda saved: _wanted(saved, self._name, self._bridge))
+        await self._change(lambda saved: _accept_rules(saved, self._name, self._bridge))
 
     async def remove(self) -> None:
         """Remove the tagged rules, if there are any."""
         await self._change(lambda _saved: [])
 
-    def obstacles(self, ports: Iterable[tuple[Transport, int]]) -> tuple[str, ...]:
+    def find_problems(self, ports: Iterable[tuple[Transport, int]]) -> tuple[str, ...]:
         """Describe the firewalls that drop jobs' traffic, or incoming traffic to these ports of the host.
 
         Each description ends with the command that fixes the problem.
         """
         chains = [chain for chain in _chains(self._nft.run("list ruleset")) if chain.drops]
-        found = [f"hostd cannot add its rules to iptables: {error}" for error in self._refusals.values()]
+        problems = [f"hostd cannot add its rules to iptables: {error}" for error in self._errors.values()]
         for table in dict.fromkeys(chain.table for chain in chains):
-            closed = [chain for chain in chains if chain.table == table]
-            if not _names(closed[0].table_text, self._bridge):
-                found.append(_on_jobs(closed, self._bridge))
-            for chain in closed:
+            dropping = [chain for chain in chains if chain.table == table]
+            if not _mentions(dropping[0].table_text, self._bridge):
+                problems.append(_describe_blocked_jobs(dropping, self._bridge))
+            for chain in dropping:
                 for protocol in ("tcp", "udp") if chain.hook == "input" else ():
                     numbers = {number for kind, number in ports if kind == protocol}
-                    if missing := numbers - _accepted(chain.table_text, protocol, numbers):
-                        found.append(_on_ports(chain, protocol, sorted(missing)))
-        return tuple(found)
+                    if missing := numbers - _accepted_ports(chain.table_text, protocol, numbers):
+                        problems.append(_describe_blocked_ports(chain, protocol, sorted(missing)))
+        return tuple(problems)
 
     def close(self) -> None:
         """Free the libnftables context. The rules stay in place."""
         self._nft.close()
 
-    def _flavours(self) -> Iterator[Flavour]:
+    def _variants(self) -> Iterator[Variant]:
         """Yield the iptables variants that have a filter table, without creating one as a side effect."""
         if "chain FORWARD {" in self._nft.run("list chains ip"):
             yield "nft"
@@ -91,20 +91,20 @@ class Firewalls:
         except OSError:
             return
 
-    async def _change(self, wanted_in: Callable[[str], list[str]]) -> None:
+    async def _change(self, desired_rules: Callable[[str], list[str]]) -> None:
         """Make the tagged rules match `desired_rules(saved table)`, in one transaction per iptables variant."""
-        self._refusals.clear()
-        for flavour in self._flavours():
+        self._errors.clear()
+        for variant in self._variants():
             try:
-                saved = await _run(f"iptables-{flavour}-save", "-t", "filter")
-                wanted, ours = wanted_in(saved), [rule for rule in _rules(saved) if _is_ours(rule, self._name)]
-                changes = [f"-D {rule}" for rule in ours if rule not in wanted]
-                changes += [f"-I {rule}" for rule in wanted if rule not in ours]
+                saved = await _run(f"iptables-{variant}-save", "-t", "filter")
+                desired, tagged = desired_rules(saved), [rule for rule in _rules(saved) if _is_tagged(rule, self._name)]
+                changes = [f"-D {rule}" for rule in tagged if rule not in desired]
+                changes += [f"-I {rule}" for rule in desired if rule not in tagged]
                 if changes:
                     lines = "\n".join(["*filter", *changes, "COMMIT", ""])
-                    await _run(f"iptables-{flavour}-restore", "--noflush", "--wait", "10", stdin=lines)
+                    await _run(f"iptables-{variant}-restore", "--noflush", "--wait", "10", stdin=lines)
             except KernelError as error:
-                self._refusals[flavour] = str(error)
+                self._errors[variant] = str(error)
 
 
 def _rules(saved: str) -> list[str]:
@@ -112,14 +112,14 @@ def _rules(saved: str) -> list[str]:
     return [line.removeprefix("-A ") for line in saved.splitlines() if line.startswith("-A ")]
 
 
-def _is_ours(rule: str, name: str) -> bool:
+def _is_tagged(rule: str, name: str) -> bool:
     return rule.startswith(("FORWARD ", "INPUT ")) and rule.endswith(f" -m comment --comment {name} -j ACCEPT")
 
 
-def _wanted(saved: str, name: str, bridge: str) -> list[str]:
+def _accept_rules(saved: str, name: str, bridge: str) -> list[str]:
     """Return the rules that must be added to a saved filter table for jobs' traffic to pass."""
     rules = _rules(saved)
-    if any(_names(rule, bridge) for rule in rules if not _is_ours(rule, name)):
+    if any(_mentions(rule, bridge) for rule in rules if not _is_tagged(rule, name)):
         return []
     return [
         f"{chain} {direction} {bridge} -m comment --comment {name} -j ACCEPT"
@@ -128,7 +128,7 @@ def _wanted(saved: str, name: str, bridge: str) -> list[str]:
     ]
 
 
-def _names(text: str, bridge: str) -> bool:
+def _mentions(text: str, bridge: str) -> bool:
     return re.search(rf'(?<![^\s"]){re.escape(bridge)}(?![^\s",])', text) is not None
 
 
@@ -142,40 +142,40 @@ def _chains(ruleset: str) -> Iterator[_Chain]:
                 yield _Chain(table, name, hook[1], drops, inside)
 
 
-def _accepted(text: str, protocol: str, numbers: Iterable[int]) -> set[int]:
+def _accepted_ports(text: str, protocol: str, numbers: Iterable[int]) -> set[int]:
     """Return those of the ports that an accept rule mentions."""
     named = re.findall(protocol + r" dport (?:\{ )?([\d, -]+).*\baccept", text)
     ranges = [part.strip().partition("-") for found in named for part in found.split(",")]
     return {number for number in numbers for low, _, high in ranges if int(low) <= number <= int(high or low)}
 
 
-def _on_jobs(closed: list[_Chain], bridge: str) -> str:
-    table = closed[0].table
+def _describe_blocked_jobs(dropping: list[_Chain], bridge: str) -> str:
+    table = dropping[0].table
     if table == "inet firewalld":
-        help_ = f"firewall-cmd --permanent --zone=trusted --add-interface={bridge} && firewall-cmd --reload"
+        fix = f"firewall-cmd --permanent --zone=trusted --add-interface={bridge} && firewall-cmd --reload"
     else:
         rules = [
             f"insert rule {table} {chain.name} {direction} {bridge} accept"
-            for chain in closed
+            for chain in dropping
             for direction in (("iifname", "oifname") if chain.hook == "forward" else ("iifname",))
         ]
-        help_ = f"nft '{'; '.join(rules)}'"
-    names = " and ".join(chain.name for chain in closed)
-    return f"table {table} ({names}) drops jobs' traffic; to allow it, run: {help_}"
+        fix = f"nft '{'; '.join(rules)}'"
+    names = " and ".join(chain.name for chain in dropping)
+    return f"table {table} ({names}) drops jobs' traffic; to allow it, run: {fix}"
 
 
-def _on_ports(chain: _Chain, protocol: str, numbers: list[int]) -> str:
+def _describe_blocked_ports(chain: _Chain, protocol: str, numbers: list[int]) -> str:
     ports = ",".join(map(str, numbers))
     if "chain ufw-user-input {" in chain.table_text:
-        help_ = f"ufw allow {ports}/{protocol}"
+        fix = f"ufw allow {ports}/{protocol}"
     elif chain.table == "inet firewalld":
         added = " ".join(f"--add-port={number}/{protocol}" for number in numbers)
-        help_ = f"firewall-cmd --permanent {added} && firewall-cmd --reload"
+        fix = f"firewall-cmd --permanent {added} && firewall-cmd --reload"
     elif chain.table == "ip filter" and chain.name == "INPUT":
-        help_ = f"iptables -I INPUT -p {protocol} -m multiport --dports {ports} -j ACCEPT"
+        fix = f"iptables -I INPUT -p {protocol} -m multiport --dports {ports} -j ACCEPT"
     else:
-        help_ = f"nft 'insert rule {chain.table} {chain.name} {protocol} dport {{ {ports} }} accept'"
-    return f"chain {chain.name} of table {chain.table} blocks {protocol} {ports}; to allow it, run: {help_}"
+        fix = f"nft 'insert rule {chain.table} {chain.name} {protocol} dport {{ {ports} }} accept'"
+    return f"chain {chain.name} of table {chain.table} blocks {protocol} {ports}; to allow it, run: {fix}"
 
 
 async def _run(*command: str, stdin: str = "") -> str:
@@ -187,7 +187,7 @@ async def _run(*command: str, stdin: str = "") -> str:
         raise KernelError(error.errno or EIO, "execve", command[0]) from error
     try:
         async with asyncio.timeout(_TIMEOUT_S):
-            said, complaint = await process.communicate(stdin.encode())
+            stdout, stderr = await process.communicate(stdin.encode())
     except TimeoutError as error:
         raise KernelError(ETIMEDOUT, command[0]) from error
     finally:
@@ -195,5 +195,5 @@ async def _run(*command: str, stdin: str = "") -> str:
             process.kill()
             await process.wait()
     if process.returncode:
-        raise KernelError(EIO, command[0], complaint.decode(errors="replace").strip())
-    return said.decode()
+        raise KernelError(EIO, command[0], stderr.decode(errors="replace").strip())
+    return stdout.decode()

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
-import os
 import socket
 import struct
 from collections.abc import AsyncIterator, Collection, Iterator
@@ -30,11 +29,10 @@ from pyroute2.netlink.rtnl.ndmsg import NTF_MASTER, NUD_NOARP, NUD_PERMANENT
 
 from netns.errors import KernelError
 from netns.syscalls import closing
-from pyroute2.netlink.nfnetlink.nfctsocket import AsyncNFCTSocket, NFCTAttrTuple
 
 INNER_NAME = "eth0"
 _SIOCGIFMTU, _IFREQ_MTU = 0x8921, struct.Struct("16si20x")
-_NETWORK_BITS_MIN = 8
+_MIN_PREFIX_LENGTH = 8
 _MAIN_TABLE = 254
 _GUEST_KINDS = ("bridge", "veth", "tun", "wireguard")
 """Device kinds that other software uses for containers, virtual machines and VPN clients."""
@@ -51,7 +49,7 @@ _JOB_PORT_OPTIONS = {
 
 
 @contextmanager
-def _refusals(request: str, target: str) -> Iterator[None]:
+def _kernel_errors(request: str, target: str) -> Iterator[None]:
     """Convert a `NetlinkError` to a `KernelError` that names the request and its target."""
     try:
         yield
@@ -59,7 +57,7 @@ def _refusals(request: str, target: str) -> Iterator[None]:
         raise KernelError(int(error.code), request, target) from error
 
 
-def index_of(name: str) -> int:
+def link_index(name: str) -> int:
     """Return a link's index, or 0 if the link does not exist."""
     try:
         return socket.if_nametoindex(name)
@@ -74,7 +72,7 @@ def device_mtu(name: str) -> int:
     return 0
 
 
-def mac_of(address: IPv4Address) -> str:
+def mac_address(address: IPv4Address) -> str:
     """Derive a MAC address from an IP address, so that reusing the address never leaves a stale neighbour entry."""
     return (b"\x02\x64" + address.packed).hex(":")
 
@@ -85,29 +83,29 @@ class Links:
     def __init__(self, route: Any, thread: ThreadPoolExecutor) -> None:
         self._route = route
         self._thread = thread
-        self._dumping = asyncio.Lock()
+        self._dump_lock = asyncio.Lock()
 
-    async def _dump(self, kind: str, **chosen: Any) -> list[Any]:
+    async def _dump(self, kind: str, **filters: Any) -> list[Any]:
         """Return all entries of a kind. Dumps are serialized, because a second one on a socket fails with EBUSY."""
-        async with self._dumping:
-            return [entry async for entry in await getattr(self._route, kind)("dump", **chosen)]
+        async with self._dump_lock:
+            return [entry async for entry in await getattr(self._route, kind)("dump", **filters)]
 
     async def ensure_bridge(self, name: str, gateway: IPv4Interface, mtu: int) -> None:
         """Create the bridge with its address, or update an existing bridge to match.
 
         IPv6 is disabled on the bridge, because the firewall has no rules for link-local addresses.
         """
-        with _refusals("RTM_NEWLINK", name):
-            if not index_of(name):
+        with _kernel_errors("RTM_NEWLINK", name):
+            if not link_index(name):
                 await self._route.link("add", ifname=name, kind="bridge", br_stp_state=0, br_mcast_snooping=0)
-            index = index_of(name)
+            index = link_index(name)
             _disable_ipv6(name)
             # Without a fixed MAC address, a bridge adopts the lowest one of its ports, and the jobs' neighbour entries
             # become stale.
-            if await self._mac(index) != mac_of(gateway.ip):  # setting it flushes all neighbour entries
-                await self._route.link("set", index=index, address=mac_of(gateway.ip))
+            if await self._mac(index) != mac_address(gateway.ip):  # setting it flushes all neighbour entries
+                await self._route.link("set", index=index, address=mac_address(gateway.ip))
             await self._route.link("set", index=index, mtu=mtu, state="up")
-        with _refusals("RTM_NEWADDR", f"{gateway} on {name}"):
+        with _kernel_errors("RTM_NEWADDR", f"{gateway} on {name}"):
             await self._route.addr("replace", index=index, address=str(gateway.ip), prefixlen=gateway.network.prefixlen)
             for stale in await self._addresses(index):
                 if stale != gateway:
@@ -119,47 +117,47 @@ class Links:
 
     async def _addresses(self, index: int = 0) -> list[IPv4Interface]:
         """Return the IPv4 addresses of a device, or of all devices if `index` is 0."""
-        chosen = {"index": index} if index else {}
-        found = await self._dump("addr", family=socket.AF_INET, **chosen)
+        filters = {"index": index} if index else {}
+        found = await self._dump("addr", family=socket.AF_INET, **filters)
         return [IPv4Interface(f"{entry.get('address')}/{entry['prefixlen']}") for entry in found]
 
-    async def network_of(self, device: str) -> IPv4Network | None:
+    async def device_network(self, device: str) -> IPv4Network | None:
         """Return the network of a device's first IPv4 address, or None if it has none."""
-        index = index_of(device)
+        index = link_index(device)
         found = await self._addresses(index) if index else []
         return found[0].network if found else None
 
-    async def networks(self, but: str) -> frozenset[IPv4Network]:
+    async def routed_networks(self, exclude_device: str) -> frozenset[IPv4Network]:
         """Return the networks that this host has routes to, including its own addresses.
 
         Routes through `exclude_device` are skipped. So are routes wider than /8, which act as default routes.
         """
-        index, found = index_of(but), set()
+        index, found = link_index(exclude_device), set()
         for route in await self._dump("route", family=socket.AF_INET):
-            if route["dst_len"] >= _NETWORK_BITS_MIN and route.get("oif") != index:
+            if route["dst_len"] >= _MIN_PREFIX_LENGTH and route.get("oif") != index:
                 found.add(IPv4Network(f"{route.get('dst')}/{route['dst_len']}"))
         return frozenset(found)
 
-    async def forget_udp_flows(self, number: int, but: IPv4Address | None = None) -> int:
+    async def flush_udp_flows(self, port: int, keep: IPv4Address | None = None) -> int:
         """Delete the conntrack entries of UDP flows to a port of this host, and return how many were deleted.
 
         Flows that are translated to `keep` stay. Without this, a client that keeps sending would stay mapped to a job
         that has exited. TCP needs no such cleanup, because its connections end with the job.
         """
-        own = {str(interface.ip) for interface in await self._addresses()}
-        forgotten = 0
-        async with AsyncNFCTSocket() as tracking:
-            with _refusals("IPCTNL_MSG_CT_GET", f"udp port {number}"):
-                wanted = NFCTAttrTuple(proto=socket.IPPROTO_UDP, dport=number)
-                flows = [flow async for flow in await tracking.dump(tuple_orig=wanted)]
+        local_addresses = {str(interface.ip) for interface in await self._addresses()}
+        deleted = 0
+        async with AsyncNFCTSocket() as conntrack:
+            with _kernel_errors("IPCTNL_MSG_CT_GET", f"udp port {port}"):
+                query = NFCTAttrTuple(proto=socket.IPPROTO_UDP, dport=port)
+                flows = [flow async for flow in await conntrack.dump(tuple_orig=query)]
             for flow in flows:
-                there = NFCTAttrTuple.from_netlink(socket.AF_INET, flow.get_attr("CTA_TUPLE_ORIG"))
-                back = NFCTAttrTuple.from_netlink(socket.AF_INET, flow.get_attr("CTA_TUPLE_REPLY"))
-                if there.dport == number and there.daddr in own and back.saddr != str(but):
+                original = NFCTAttrTuple.from_netlink(socket.AF_INET, flow.get_attr("CTA_TUPLE_ORIG"))
+                reply = NFCTAttrTuple.from_netlink(socket.AF_INET, flow.get_attr("CTA_TUPLE_REPLY"))
+                if original.dport == port and original.daddr in local_addresses and reply.saddr != str(keep):
                     with suppress(NetlinkError):  # the entry has already expired
-                        await tracking.entry("del", tuple_orig=there)
-                        forgotten += 1
-        return forgotten
+                        await conntrack.entry("del", tuple_orig=original)
+                        deleted += 1
+        return deleted
 
     async def connect(
         self, name: str, bridge: str, netns_fd: int, netlink_fd: int, address: IPv4Interface, mtu: int
@@ -182,15 +180,15 @@ class Links:
 
         await asyncio.shield(asyncio.get_running_loop().run_in_executor(self._thread, connect_in_thread))
 
-    async def ports(self, bridge: str) -> frozenset[str]:
+    async def bridge_ports(self, bridge: str) -> frozenset[str]:
         """Return the names of the bridge's ports. The result is empty if the bridge does not exist."""
-        if not (master := index_of(bridge)):
+        if not (master := link_index(bridge)):
             return frozenset()
         return frozenset(str(link.get("ifname")) for link in await self._dump("link") if link.get("master") == master)
 
     async def remove(self, name: str) -> None:
         """Delete a link if it exists. This is slow, because the kernel waits for an RCU grace period."""
-        if not (index := index_of(name)):
+        if not (index := link_index(name)):
             return
         try:
             await self._route.link("del", index=index)
@@ -252,16 +250,16 @@ def _add_veth(name: str, bridge: str, netns_fd: int, address: IPv4Address, mtu: 
 
     Static FDB and neighbour entries tie the MAC and IP addresses to this port, so no other job can claim them.
     """
-    if not (bridge_index := index_of(bridge)):
+    if not (bridge_index := link_index(bridge)):
         raise KernelError(ENODEV, "RTM_NEWLINK", f"{name} on {bridge}")
-    mac = mac_of(address)
+    mac = mac_address(address)
     peer = {"ifname": INNER_NAME, "address": mac, "mtu": mtu, "net_ns_fd": netns_fd}
     with IPRoute() as route:
-        with _refusals("RTM_NEWLINK", name):
+        with _kernel_errors("RTM_NEWLINK", name):
             route.link("add", ifname=name, kind="veth", peer=peer, mtu=mtu, master=bridge_index, state="up")
-            index = index_of(name)
+            index = link_index(name)
             route.brport("set", index=index, **_JOB_PORT_OPTIONS)
-        with _refusals("RTM_NEWNEIGH", f"{address} at {mac}"):
+        with _kernel_errors("RTM_NEWNEIGH", f"{address} at {mac}"):
             route.fdb("replace", ifindex=index, lladdr=mac, state=NUD_NOARP, flags=NTF_MASTER)
             route.neigh("replace", ifindex=bridge_index, dst=str(address), lladdr=mac, state=NUD_PERMANENT)
 
@@ -270,18 +268,18 @@ def _configure_namespace(netlink: socket.socket, address: IPv4Interface) -> None
     """Bring up `lo` and `eth0`, and add the address and the default route, in the namespace of `netlink`."""
     gateway = address.network[1]
     with IPRoute(use_socket=netlink) as route:
-        with _refusals("RTM_NEWLINK", INNER_NAME):
+        with _kernel_errors("RTM_NEWLINK", INNER_NAME):
             route.link("set", ifname="lo", state="up")
             route.link("set", ifname=INNER_NAME, state="up")
             index = route.link("get", ifname=INNER_NAME)[0]["index"]
-        with _refusals("RTM_NEWADDR", str(address)):
+        with _kernel_errors("RTM_NEWADDR", str(address)):
             route.addr("add", index=index, address=str(address.ip), prefixlen=address.network.prefixlen)
-        with _refusals("RTM_NEWROUTE", f"default via {gateway}"):
+        with _kernel_errors("RTM_NEWROUTE", f"default via {gateway}"):
             route.route("add", dst="default", gateway=str(gateway), oif=index)
 
 
 def _disable_ipv6(device: str) -> None:
     """Disable IPv6 on a device, if the kernel supports IPv6."""
-    switch = Path("/proc/sys/net/ipv6/conf") / device / "disable_ipv6"
-    if switch.exists():
-        switch.write_text("1")
+    sysctl = Path("/proc/sys/net/ipv6/conf") / device / "disable_ipv6"
+    if sysctl.exists():
+        sysctl.write_text("1")

@@ -15,7 +15,7 @@ from typing import Literal, Protocol
 Backend = Literal["nft", "legacy"]
 Transport = Literal["tcp", "udp"]
 
-METADATA = ("169.254.0.0/16", "168.63.129.16/32", "100.100.100.200/32")
+METADATA_NETWORKS = ("169.254.0.0/16", "168.63.129.16/32", "100.100.100.200/32")
 """Cloud metadata services (link-local for most clouds, then Azure and Alibaba). Blocked for jobs by default."""
 JOB_SOURCE_PORTS = range(16384, 32768)
 """The source ports of jobs' TCP and UDP traffic after NAT. Other nodes use them to distinguish a job from its host.
@@ -27,7 +27,7 @@ _NAME = re.compile(r"[a-z][a-z0-9_]{0,14}")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Publication:
+class PortMapping:
     """A published port: traffic to `port` on any address of the host is forwarded to `address:port`.
 
     `address` is None for a job on the host network. The port is then opened in the firewall without translation.
@@ -35,18 +35,18 @@ class Publication:
     """
 
     job_id: str
-    number: int
+    port: int
     protocol: Transport = "tcp"
     address: IPv4Address | None = None
     is_public: bool = False
 
     def __post_init__(self) -> None:
-        if not _JOB_ID.fullmatch(self.job_id) or not 1 <= self.number <= 65535:
-            raise ValueError(f"invalid port mapping: job {self.job_id!r}, port {self.number}")
+        if not _JOB_ID.fullmatch(self.job_id) or not 1 <= self.port <= 65535:
+            raise ValueError(f"invalid port mapping: job {self.job_id!r}, port {self.port}")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Client:
+class AddressPolicy:
     """Firewall rules that apply to one job's address.
 
     Attributes:
@@ -107,13 +107,13 @@ class Nat(Protocol):
     async def ensure_base(self) -> None:
         """Install or repair the base ruleset, preserving existing port mappings and members."""
 
-    async def publish(self, publications: Iterable[Publication]) -> None:
+    async def publish(self, mappings: Iterable[PortMapping]) -> None:
         """Add port mappings. Mappings that already exist are skipped."""
 
     async def unpublish(self, job_id: str) -> None:
         """Remove all port mappings of a job. Does nothing for an unknown job."""
 
-    async def publications(self) -> tuple[Publication, ...]:
+    async def mappings(self) -> tuple[PortMapping, ...]:
         """Read the current port mappings from the kernel."""
 
     async def set_members(self, addresses: Iterable[IPv4Address]) -> None:
@@ -122,7 +122,7 @@ class Nat(Protocol):
     async def members(self) -> frozenset[IPv4Address]:
         """Read the current members from the kernel."""
 
-    async def set_clients(self, clients: Iterable[Client]) -> None:
+    async def set_policies(self, policies: Iterable[AddressPolicy]) -> None:
         """Replace all per-address policies."""
 
     async def set_uplinks(self, devices: Iterable[str]) -> None:

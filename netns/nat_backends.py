@@ -20,13 +20,13 @@ def open_nat(config: NatConfig, backend: Literal["auto", "nft", "legacy"] = "aut
         NatUnavailable: The backend does not work, or the other backend has rules with the same name. Two active
             rulesets would translate every packet twice.
     """
-    chosen = backend if backend != "auto" else _probe()
+    chosen = backend if backend != "auto" else _detect_backend()
     try:
         if chosen == "legacy":
-            if nat_nft.is_live(config.name):
+            if nat_nft.is_active(config.name):
                 raise NatUnavailable(f"nftables table ip {config.name} is active: remove it, or set nat_backend to nft")
             return nat_legacy.LegacyNat(config)
-        if nat_legacy.is_live(config.name):
+        if nat_legacy.is_active(config.name):
             raise NatUnavailable(
                 f"legacy iptables chains {config.name.upper()}-* are active: remove them, or set nat_backend to legacy"
             )
@@ -35,14 +35,16 @@ def open_nat(config: NatConfig, backend: Literal["auto", "nft", "legacy"] = "aut
         raise NatUnavailable(f"NAT backend {chosen} does not work on this machine: {error}") from error
 
 
-def _probe() -> Backend:
-    return "legacy" if _iptables_flavour() == "legacy" and nat_legacy.is_installed() else "nft"
+def _detect_backend() -> Backend:
+    return "legacy" if _iptables_variant() == "legacy" and nat_legacy.is_installed() else "nft"
 
 
-def _iptables_flavour() -> str:
+def _iptables_variant() -> str:
     """Return the variant that `iptables --version` reports (`legacy` or `nf_tables`), or "" without iptables."""
     try:
-        said = subprocess.run(["iptables", "--version"], capture_output=True, text=True, timeout=10, check=False).stdout
+        version = subprocess.run(
+            ["iptables", "--version"], capture_output=True, text=True, timeout=10, check=False
+        ).stdout
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    return said.partition("(")[2].partition(")")[0]
+    return version.partition("(")[2].partition(")")[0]

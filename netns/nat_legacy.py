@@ -26,11 +26,11 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from netns.errors import KernelError
-from netns.nat import JOB_SOURCE_PORTS, METADATA, Backend, Client, NatConfig, Publication, Transport
+from netns.nat import JOB_SOURCE_PORTS, METADATA_NETWORKS, AddressPolicy, Backend, NatConfig, PortMapping, Transport
 
 _LOCK = Path("/run/xtables.lock")
 _LOCK_TIMEOUT_S = 10.0
-_COMMITS = 8
+_COMMIT_ATTEMPTS = 8
 _T = TypeVar("_T")
 
 
@@ -41,7 +41,7 @@ class Rule:
     target: str
     target_options: Mapping[str, str] = field(default_factory=dict)
     protocol: str = ""
-    number: int = 0
+    port: int = 0
     source: str = ""
     destination: str = ""
     in_interface: str = ""
@@ -56,7 +56,10 @@ _REPLIES = (
     Rule(matches=(("conntrack", "ctstate", "RELATED"),), target="ACCEPT"),
 )
 """Narrower than `_ESTABLISHED`: a removed member's open connections must end, so its packets are checked again."""
-_REFUSALS = (Rule(protocol="tcp", target="REJECT", target_options={"reject-with": "tcp-reset"}), Rule(target="REJECT"))
+_REJECT_RULES = (
+    Rule(protocol="tcp", target="REJECT", target_options={"reject-with": "tcp-reset"}),
+    Rule(target="REJECT"),
+)
 _TRANSLATED = (("conntrack", "ctstate", "DNAT"),)  # a virtual state, because python-iptables rejects `--ctstatus`
 _TO_LOCAL = (("addrtype", "dst-type", "LOCAL"),)
 
@@ -69,17 +72,17 @@ class LegacyNat:
     def __init__(self, config: NatConfig) -> None:
         self._config = config
         self._prefix = config.name.upper()
-        self._owner = ThreadPoolExecutor(max_workers=1, thread_name_prefix="iptables")
-        self._iptc = self._owner.submit(_import_iptc).result()
+        self._worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="iptables")
+        self._iptc = self._worker.submit(_import_iptc).result()
 
     async def ensure_base(self) -> None:
         """Rebuild the static chains and insert any missing jumps to them, preserving port mappings and members."""
         await self._change("filter", self._ensure(_filter_base(self._config)))
         await self._change("nat", self._ensure(_nat_base(self._config)))
 
-    async def publish(self, publications: Iterable[Publication]) -> None:
+    async def publish(self, mappings: Iterable[PortMapping]) -> None:
         """Append the rules for these port mappings. Filter rules are added before NAT rules."""
-        for table_name, rules in _rules_of(publications).items():
+        for table_name, rules in _rules_of(mappings).items():
             if rules:
                 await self._change(table_name, functools.partial(self._append, rules=rules))
 
@@ -88,26 +91,26 @@ class LegacyNat:
         await self._change("nat", lambda table: self._purge(table, ("PUBLISHED",), job_id))
         await self._change("filter", lambda table: self._purge(table, ("PUBLIC", "HOST-PORTS"), job_id))
 
-    async def publications(self) -> tuple[Publication, ...]:
+    async def mappings(self) -> tuple[PortMapping, ...]:
         """Reconstruct the port mappings from the rules."""
-        return await self._on_owner(self._list)
+        return await self._run_on_worker(self._read_mappings)
 
     async def set_members(self, addresses: Iterable[IPv4Address]) -> None:
         """Rebuild the members' chains in one commit."""
-        wanted = sorted(set(addresses))
-        rules = [("MEMBERS", Rule(source=f"{address}/32", target="ACCEPT")) for address in wanted]
+        members = sorted(set(addresses))
+        rules = [("MEMBERS", Rule(source=f"{address}/32", target="ACCEPT")) for address in members]
         for number in self._config.guarded_ports:
             closed = {"target": "REJECT", "target_options": {"reject-with": "tcp-reset"}}
             rules += [
-                ("PEERS", Rule(destination=f"{address}/32", protocol="tcp", number=number, **closed))  # type: ignore[arg-type]
-                for address in wanted
+                ("PEERS", Rule(destination=f"{address}/32", protocol="tcp", port=number, **closed))  # type: ignore[arg-type]
+                for address in members
             ]
-        for address in wanted:
+        for address in members:
             rules.append(("PEERS", Rule(destination=f"{address}/32", target="TO-PEER")))
             rules.append(("PEER-JOBS", Rule(source=f"{address}/32", target="REFUSE")))
-        await self._refill(("MEMBERS", "PEERS", "PEER-JOBS"), rules)
+        await self._replace_chains(("MEMBERS", "PEERS", "PEER-JOBS"), rules)
 
-    async def _refill(self, chains: Iterable[str], rules: list[tuple[str, Rule]]) -> None:
+    async def _replace_chains(self, chains: Iterable[str], rules: list[tuple[str, Rule]]) -> None:
         def change(table: Any) -> None:
             for name in chains:
                 table.flush_entries(self._chain(name))
@@ -122,24 +125,24 @@ class LegacyNat:
             rules = self._rules(self._table("filter"), "MEMBERS")
             return frozenset(IPv4Address(rule.src.partition("/")[0]) for rule in rules)
 
-        return await self._on_owner(read)
+        return await self._run_on_worker(read)
 
-    async def set_clients(self, clients: Iterable[Client]) -> None:
+    async def set_policies(self, policies: Iterable[AddressPolicy]) -> None:
         """Rebuild the chains that implement per-address policies in one commit."""
-        given = sorted(set(clients), key=lambda client: client.address)
+        ordered = sorted(set(policies), key=lambda policy: policy.address)
         rules = []
-        for client in given:
-            accept = Rule(source=f"{client.address}/32", target="ACCEPT")
-            rules += [("METADATA", accept)] * client.reads_metadata + [("STORE", accept)] * client.reaches_store
-            if client.mac:
-                sender = (("mac", "mac-source", client.mac),)
-                rules.append(("PINNED", Rule(source=f"!{client.address}/32", matches=sender, target="DROP")))
-        await self._refill(("METADATA", "STORE", "PINNED"), rules)
+        for policy in ordered:
+            accept = Rule(source=f"{policy.address}/32", target="ACCEPT")
+            rules += [("METADATA", accept)] * policy.reads_metadata + [("STORE", accept)] * policy.reaches_store
+            if policy.mac:
+                sender = (("mac", "mac-source", policy.mac),)
+                rules.append(("PINNED", Rule(source=f"!{policy.address}/32", matches=sender, target="DROP")))
+        await self._replace_chains(("METADATA", "STORE", "PINNED"), rules)
 
     async def set_uplinks(self, devices: Iterable[str]) -> None:
         """Rebuild the chain of uplinks in one commit."""
         rules = [("UPLINKS", Rule(in_interface=device, target="FROM-UPLINK")) for device in sorted(set(devices))]
-        await self._refill(("UPLINKS",), rules)
+        await self._replace_chains(("UPLINKS",), rules)
 
     async def remove_all(self) -> None:
         """Remove the node's chains, and the jumps to them, from both tables."""
@@ -148,7 +151,7 @@ class LegacyNat:
 
     def close(self) -> None:
         """Stop the worker thread. The rules stay in place."""
-        self._owner.shutdown()
+        self._worker.shutdown()
 
     # The methods from here to `_read_mappings` run on the worker thread.
 
@@ -168,7 +171,7 @@ class LegacyNat:
     def _append(self, table: Any, rules: Iterable[tuple[str, Rule]]) -> None:
         """Append rules to their chains. A tagged rule is skipped if one with the same tag and port exists."""
         for name, rule in rules:
-            if rule.comment and any(_is_same(present, rule) for present in self._rules(table, name)):
+            if rule.comment and any(_is_same(existing, rule) for existing in self._rules(table, name)):
                 continue
             self._iptc.Chain(table, self._chain(name)).append_rule(self._encode(rule, table))
 
@@ -181,9 +184,9 @@ class LegacyNat:
                     has_changed = True
         return has_changed
 
-    def _ensure(self, base: _Base) -> Callable[[Any], None]:
+    def _ensure(self, base: _BaseRuleset) -> Callable[[Any], None]:
         def change(table: Any) -> None:
-            for name in (*base.chains, *base.kept):
+            for name in (*base.chains, *base.dynamic_chains):
                 if not table.is_chain(self._chain(name)):
                     table.create_chain(self._chain(name))
             for name, rules in base.chains.items():
@@ -191,28 +194,28 @@ class LegacyNat:
                 self._append(table, ((name, rule) for rule in rules))
             for hook, rule in base.hooks:
                 chain = self._iptc.Chain(table, hook)
-                if not any(_target_of(present) == self._chain(rule.target) for present in chain.rules):
+                if not any(_target_of(existing) == self._chain(rule.target) for existing in chain.rules):
                     chain.insert_rule(self._encode(rule, table))
 
         return change
 
-    def _remove(self, table: Any, base: _Base) -> None:
-        ours = [self._chain(name) for name in (*base.chains, *base.kept)]
+    def _remove(self, table: Any, base: _BaseRuleset) -> None:
+        own_chains = [self._chain(name) for name in (*base.chains, *base.dynamic_chains)]
         for hook in {hook for hook, _ in base.hooks}:
             chain = self._iptc.Chain(table, hook)
             for rule in list(chain.rules):
-                if _target_of(rule) in ours:
+                if _target_of(rule) in own_chains:
                     chain.delete_rule(rule)
-        present = [name for name in ours if table.is_chain(name)]
-        for name in present:
+        existing = [name for name in own_chains if table.is_chain(name)]
+        for name in existing:
             table.flush_entries(name)
-        for name in present:
+        for name in existing:
             table.delete_chain(name)
 
     def _encode(self, rule: Rule, table: Any) -> Any:
-        made = self._iptc.Rule()
+        encoded = self._iptc.Rule()
         if rule.protocol:
-            made.protocol = rule.protocol
+            encoded.protocol = rule.protocol
         for attribute, value in (
             ("src", rule.source),
             ("dst", rule.destination),
@@ -220,89 +223,89 @@ class LegacyNat:
             ("out_interface", rule.out_interface),
         ):
             if value:
-                setattr(made, attribute, value)
-        if rule.number:
-            made.create_match(rule.protocol).set_parameter("dport", str(rule.number))
+                setattr(encoded, attribute, value)
+        if rule.port:
+            encoded.create_match(rule.protocol).set_parameter("dport", str(rule.port))
         for name, option, value in rule.matches:
-            made.create_match(name).set_parameter(option, value)
+            encoded.create_match(name).set_parameter(option, value)
         if rule.comment:
-            made.create_match("comment").set_parameter("comment", rule.comment)
-        is_ours = table.is_chain(self._chain(rule.target))
-        target = made.create_target(self._chain(rule.target) if is_ours else rule.target)
+            encoded.create_match("comment").set_parameter("comment", rule.comment)
+        is_own_chain = table.is_chain(self._chain(rule.target))
+        target = encoded.create_target(self._chain(rule.target) if is_own_chain else rule.target)
         for option, value in rule.target_options.items():
             target.set_parameter(option, value)
-        return made
+        return encoded
 
-    def _list(self) -> tuple[Publication, ...]:
+    def _read_mappings(self) -> tuple[PortMapping, ...]:
         filters = self._table("filter")
         public = {(_comment_of(rule), *_port_of(rule)) for rule in self._rules(filters, "PUBLIC")}
         found = [(rule, None) for rule in self._rules(filters, "HOST-PORTS")]
         translated = self._rules(self._table("nat"), "PUBLISHED")
         pairs = [*found, *((rule, IPv4Address(rule.target.to_destination)) for rule in translated)]
-        publications = []
+        mappings = []
         for rule, address in pairs:
             job_id, (protocol, number) = _comment_of(rule), _port_of(rule)
             is_public = (job_id, protocol, number) in public
-            publications.append(
-                Publication(job_id=job_id, protocol=protocol, number=number, address=address, is_public=is_public)
+            mappings.append(
+                PortMapping(job_id=job_id, protocol=protocol, port=number, address=address, is_public=is_public)
             )
-        return tuple(sorted(publications, key=lambda p: (p.job_id, p.protocol, p.number)))
+        return tuple(sorted(mappings, key=lambda p: (p.job_id, p.protocol, p.port)))
 
-    async def _on_owner(self, act: Callable[[], _T]) -> _T:
+    async def _run_on_worker(self, action: Callable[[], _T]) -> _T:
         def guarded() -> _T:
             try:
-                return act()
+                return action()
             except (self._iptc.IPTCError, self._iptc.xtables.XTablesError, ValueError) as error:
                 raise KernelError(EIO, "iptables", str(error)) from error
 
-        return await asyncio.get_running_loop().run_in_executor(self._owner, guarded)
+        return await asyncio.get_running_loop().run_in_executor(self._worker, guarded)
 
     async def _change(self, table_name: str, change: Callable[[Any], bool | None]) -> None:
         """Apply `change` to a table on the worker thread. If it returns False, nothing is committed."""
-        await self._on_owner(lambda: self._commit(table_name, change))
+        await self._run_on_worker(lambda: self._commit(table_name, change))
 
     def _commit(self, table_name: str, change: Callable[[Any], bool | None]) -> None:
         """Apply and commit a change under the xtables lock, retrying if the table was modified concurrently."""
         failure = ""
         with _xtables_lock():
-            for _ in range(_COMMITS):
+            for _ in range(_COMMIT_ATTEMPTS):
                 table = self._table(table_name)
                 if change(table) is False:
                     return
-                wanted = self._picture(table)
+                expected = self._rule_counts(table)
                 try:
                     table.commit()
                 except self._iptc.IPTCError as error:
                     failure = str(error)
                     continue
-                if self._picture(self._table(table_name)) != wanted:
+                if self._rule_counts(self._table(table_name)) != expected:
                     raise KernelError(EBADMSG, "iptables", f"table {table_name} differs from what was committed")
                 return
         raise KernelError(EAGAIN, "iptables", failure)
 
-    def _picture(self, table: Any) -> dict[str, int]:
+    def _rule_counts(self, table: Any) -> dict[str, int]:
         """Count the rules in each of the node's chains. A lost commit shows up as a different count."""
         names = [chain.name for chain in table.chains if chain.name.startswith(self._prefix + "-")]
         return {name: len(self._iptc.Chain(table, name).rules) for name in names}
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Base:
+class _BaseRuleset:
     """The base ruleset of one table.
 
     `chains` have fixed rules. `dynamic_chains` are filled at run time. `hooks` are the jumps from built-in chains.
     """
 
     chains: Mapping[str, tuple[Rule, ...]]
-    kept: tuple[str, ...]
+    dynamic_chains: tuple[str, ...]
     hooks: tuple[tuple[str, Rule], ...]
 
 
-def _nat_base(config: NatConfig) -> _Base:
+def _nat_base(config: NatConfig) -> _BaseRuleset:
     subnet, bridge = str(config.subnet), config.bridge
     masquerade = functools.partial(Rule, source=subnet, out_interface=f"!{bridge}", target="MASQUERADE")
     job_ports = {"to-ports": f"{JOB_SOURCE_PORTS[0]}-{JOB_SOURCE_PORTS[-1]}"}
-    return _Base(
+    return _BaseRuleset(
         chains={
             "EGRESS": (
                 masquerade(protocol="tcp", target_options=job_ports),
@@ -311,7 +314,7 @@ def _nat_base(config: NatConfig) -> _Base:
                 Rule(source=subnet, destination=subnet, out_interface=bridge, matches=_TRANSLATED, target="MASQUERADE"),
             )
         },
-        kept=("PUBLISHED",),
+        dynamic_chains=("PUBLISHED",),
         hooks=(
             ("PREROUTING", Rule(matches=_TO_LOCAL, target="PUBLISHED")),
             ("OUTPUT", Rule(destination="!127.0.0.0/8", matches=_TO_LOCAL, target="PUBLISHED")),
@@ -320,8 +323,8 @@ def _nat_base(config: NatConfig) -> _Base:
     )
 
 
-def _filter_base(config: NatConfig) -> _Base:
-    return _Base(
+def _filter_base(config: NatConfig) -> _BaseRuleset:
+    return _BaseRuleset(
         chains={
             "FORWARD": (
                 Rule(in_interface=config.bridge, target="FROM-JOBS"),
@@ -339,18 +342,18 @@ def _filter_base(config: NatConfig) -> _Base:
                 Rule(in_interface="!lo", target="HOST-PORTS"),
                 _from_job_ports("tcp"),
                 _from_job_ports("udp"),
-                *(Rule(in_interface="!lo", protocol="tcp", number=n, target="GUARD") for n in config.member_ports),
+                *(Rule(in_interface="!lo", protocol="tcp", port=n, target="GUARD") for n in config.member_ports),
             ),
-            "FROM-JOBS": _from_jobs(config, _too_many(config)),
+            "FROM-JOBS": _from_jobs(config, _flow_limit_rule(config)),
             "TO-PEER": (*(Rule(protocol=p, target="ACCEPT") for p in ("tcp", "udp", "icmp")), Rule(target="DROP")),
-            "REFUSE": _REFUSALS,
+            "REFUSE": _REJECT_RULES,
             "TO-JOBS": (
                 *_REPLIES,
                 Rule(matches=_TRANSLATED, target="PUBLIC"),
                 Rule(matches=_TRANSLATED, target="MEMBERS"),
                 Rule(target="DROP"),
             ),
-            "TO-HOST": _to_host(config, _too_many(config)),
+            "TO-HOST": _to_host(config, _flow_limit_rule(config)),
             "GUARD": (
                 *_REPLIES,
                 Rule(in_interface=config.bridge, target="ACCEPT"),
@@ -360,12 +363,22 @@ def _filter_base(config: NatConfig) -> _Base:
                 Rule(target="DROP"),
             ),
         },
-        kept=("PUBLIC", "MEMBERS", "HOST-PORTS", "METADATA", "PINNED", "STORE", "PEERS", "PEER-JOBS", "UPLINKS"),
+        dynamic_chains=(
+            "PUBLIC",
+            "MEMBERS",
+            "HOST-PORTS",
+            "METADATA",
+            "PINNED",
+            "STORE",
+            "PEERS",
+            "PEER-JOBS",
+            "UPLINKS",
+        ),
         hooks=(("FORWARD", Rule(target="FORWARD")), ("INPUT", Rule(target="INPUT"))),
     )
 
 
-def _too_many(config: NatConfig) -> Rule:
+def _flow_limit_rule(config: NatConfig) -> Rule:
     """Return the rule that drops packets from a source with too many flows. It must follow `_ESTABLISHED`."""
     return Rule(matches=(("connlimit", "connlimit-above", str(config.flows_max)),), target="DROP")
 
@@ -377,36 +390,36 @@ def _from_job_ports(protocol: Transport) -> Rule:
     return Rule(in_interface="!lo", protocol=protocol, matches=matches, target="PEER-JOBS")
 
 
-def _from_jobs(config: NatConfig, too_many: Rule) -> tuple[Rule, ...]:
+def _from_jobs(config: NatConfig, flow_limit: Rule) -> tuple[Rule, ...]:
     subnet, bridge = config.subnet, config.bridge
     return (
         Rule(matches=(("conntrack", "ctstate", "INVALID"),), target="DROP"),
         Rule(target="PINNED"),
         Rule(matches=_ESTABLISHED, target="ACCEPT"),
         Rule(source=f"!{subnet}", target="DROP"),
-        too_many,
+        flow_limit,
         Rule(out_interface=bridge, matches=_TRANSLATED, target="ACCEPT"),
         Rule(out_interface=bridge, target="DROP"),
-        *(Rule(destination=address, target=target) for address in METADATA for target in ("METADATA", "DROP")),
+        *(Rule(destination=address, target=target) for address in METADATA_NETWORKS for target in ("METADATA", "DROP")),
         Rule(target="PEERS"),
         *(Rule(destination=str(network), target="REFUSE") for network in config.blocked_networks),
         Rule(target="ACCEPT"),
     )
 
 
-def _to_host(config: NatConfig, too_many: Rule) -> tuple[Rule, ...]:
+def _to_host(config: NatConfig, flow_limit: Rule) -> tuple[Rule, ...]:
     gateway = f"{config.subnet[1]}/32"
     store: tuple[Rule, ...] = ()
     if config.store is not None:
         address, number = config.store
-        store = (Rule(protocol="tcp", number=number, destination=f"{address}/32", target="STORE"),)
+        store = (Rule(protocol="tcp", port=number, destination=f"{address}/32", target="STORE"),)
     return (
         Rule(target="PINNED"),
         Rule(matches=_ESTABLISHED, target="ACCEPT"),
         Rule(source=f"!{config.subnet}", target="DROP"),
-        too_many,
+        flow_limit,
         *(
-            Rule(protocol=protocol, number=number, destination=gateway, target="ACCEPT")
+            Rule(protocol=protocol, port=number, destination=gateway, target="ACCEPT")
             for number in config.gateway_ports
             for protocol in ("tcp", "udp")
         ),
@@ -417,11 +430,11 @@ def _to_host(config: NatConfig, too_many: Rule) -> tuple[Rule, ...]:
     )
 
 
-def _rules_of(publications: Iterable[Publication]) -> dict[str, list[tuple[str, Rule]]]:
+def _rules_of(mappings: Iterable[PortMapping]) -> dict[str, list[tuple[str, Rule]]]:
     """Return the (chain, rule) pairs for these port mappings by table, with the filter table first."""
     filters, nat = [], []
-    for p in publications:
-        rule = functools.partial(Rule, protocol=p.protocol, number=p.number, comment=p.job_id)
+    for p in mappings:
+        rule = functools.partial(Rule, protocol=p.protocol, port=p.port, comment=p.job_id)
         if p.is_public:
             filters.append(("PUBLIC", rule(target="ACCEPT")))
         if p.address is None:
@@ -436,8 +449,8 @@ def is_installed() -> bool:
     return importlib.util.find_spec("iptc") is not None
 
 
-def is_live(name: str) -> bool:
-    """Return whether legacy chains with this name exist. Avoids listing a table that is absent, which would create it."""
+def is_active(name: str) -> bool:
+    """Return whether legacy chains with this name exist, without creating the nat table as a side effect."""
     try:
         tables = Path("/proc/thread-self/net/ip_tables_names").read_text().split()
     except OSError:
@@ -462,11 +475,11 @@ def _import_iptc() -> Any:
         except ImportError as error:
             raise KernelError(EIO, "import", "iptc: install hostd[legacy]") from error
     if hasattr(iptc.xtables._lib_xtables, "xtables_strtoul_base"):
-        _know_longer_options(iptc.xtables)
+        _patch_option_lookup(iptc.xtables)
     return iptc
 
 
-def _know_longer_options(xtables: Any) -> None:
+def _patch_option_lookup(xtables: Any) -> None:
     """Patch python-iptables to work with iptables 1.8.11, which added `base` to `struct xt_option_entry`.
 
     The library walks a C array of these structs with the old size, so it finds only the first option of each match, and
@@ -475,20 +488,20 @@ def _know_longer_options(xtables: Any) -> None:
 
     Source: include/xtables.h; python-iptables issue 353.
     """
-    shorter, ctypes = xtables.xt_option_entry, xtables.ct
+    old_entry, ctypes = xtables.xt_option_entry, xtables.ct
 
-    class Longer(shorter):  # type: ignore[misc, valid-type]
+    class NewEntry(old_entry):  # type: ignore[misc, valid-type]
         _fields_ = [("base", ctypes.c_uint)]
 
-    def look_up(_: Any, entries: Any, name: bytes) -> Any:
-        for entry in ctypes.cast(entries, ctypes.POINTER(Longer)):
+    def option_lookup(_: Any, entries: Any, name: bytes) -> Any:
+        for entry in ctypes.cast(entries, ctypes.POINTER(NewEntry)):
             if not entry.name:
                 return None
             if entry.name == name:
-                return shorter.from_address(ctypes.addressof(entry))
+                return old_entry.from_address(ctypes.addressof(entry))
         return None
 
-    xtables.xtables._option_lookup = look_up
+    xtables.xtables._option_lookup = option_lookup
 
 
 @contextmanager
@@ -520,5 +533,5 @@ def _target_of(rule: Any) -> str:
     return str(rule.target.name) if rule.target else ""
 
 
-def _is_same(present: Any, wanted: Rule) -> bool:
-    return _comment_of(present) == wanted.comment and _port_of(present) == (wanted.protocol, wanted.number)
+def _is_same(existing: Any, rule: Rule) -> bool:
+    return _comment_of(existing) == rule.comment and _port_of(existing) == (rule.protocol, rule.port)

@@ -16,10 +16,10 @@ from ipaddress import IPv4Address
 from typing import Any
 
 from netns.errors import KernelError
-from netns.nat import JOB_SOURCE_PORTS, METADATA, Backend, Client, NatConfig, Publication, Transport
+from netns.nat import JOB_SOURCE_PORTS, METADATA_NETWORKS, AddressPolicy, Backend, NatConfig, PortMapping, Transport
 from netns.syscalls import Nftables
 
-_SKELETON = """
+_BASE_RULESET = """
 add table ip {name}
 add map ip {name} published {{ type inet_proto . inet_service : ipv4_addr; }}
 add set ip {name} host_ports {{ type inet_proto . inet_service; }}
@@ -114,163 +114,165 @@ class NftNat:
     def __init__(self, config: NatConfig) -> None:
         self._config = config
         self._nft = Nftables()
-        self._known: dict[str, tuple[Publication, ...]] = {}
+        self._by_job: dict[str, tuple[PortMapping, ...]] = {}
 
     async def ensure_base(self) -> None:
         """Rewrite the table's rules, preserving the elements of its sets."""
         name, store, guarded = self._config.name, self._config.store, self._config.guarded_ports
-        of_members = self._config.member_ports
-        skeleton = _SKELETON.format(
+        member_ports = self._config.member_ports
+        ruleset = _BASE_RULESET.format(
             name=name,
             store=_STORE.format(name=name, address=store[0], port=store[1]) if store else "",
             guard=_GUARD.format(name=name, ports=", ".join(map(str, guarded))) if guarded else "",
-            member_ports=_MEMBER_PORTS.format(name=name, ports=", ".join(map(str, of_members))) if of_members else "",
+            member_ports=_MEMBER_PORTS.format(name=name, ports=", ".join(map(str, member_ports)))
+            if member_ports
+            else "",
             blocked="\n".join(_BLOCKED.format(name=name, network=network) for network in self._config.blocked_networks),
             job_ports=f"{JOB_SOURCE_PORTS[0]}-{JOB_SOURCE_PORTS[-1]}",
             bridge=self._config.bridge,
             subnet=self._config.subnet,
             gateway=self._config.subnet[1],
-            metadata=", ".join(METADATA),
+            metadata=", ".join(METADATA_NETWORKS),
             gateway_ports=", ".join(map(str, self._config.gateway_ports)),
             flows_max=self._config.flows_max,
         )
         try:
-            self._nft.run(skeleton)
+            self._nft.run(ruleset)
         except KernelError as error:
             if error.errno not in (EEXIST, EINVAL):
                 raise
             # The existing table has incompatible set types. Replace it. The caller restores the mappings.
-            self._nft.run(self._removal() + skeleton)
-        await self._read_back()
+            self._nft.run(self._delete_table_commands() + ruleset)
+        await self._reload()
 
-    async def publish(self, publications: Iterable[Publication]) -> None:
+    async def publish(self, mappings: Iterable[PortMapping]) -> None:
         """Add port mappings in one transaction.
 
         A port on the host network can be shared, so its mapping passes to the latest job. Mapping a port that is
         already
         translated to another address fails with EEXIST.
         """
-        new = [p for p in publications if p not in self._known.get(p.job_id, ())]
+        new = [p for p in mappings if p not in self._by_job.get(p.job_id, ())]
         if not new:
             return
-        shared = {(p.protocol, p.number) for p in new if p.address is None}
-        known = [p for held in self._known.values() for p in held]
-        old = [p for p in known if p.address is None and (p.protocol, p.number) in shared]
-        commands = [command for p in old for command in self._elements("delete", p)]
-        self._nft.run("\n".join([*commands, *(command for p in new for command in self._elements("add", p))]))
-        for publication in old:
-            held = self._known[publication.job_id]
-            self._known[publication.job_id] = tuple(p for p in held if p != publication)
-        self._remember(new)
+        shared = {(p.protocol, p.port) for p in new if p.address is None}
+        known = [p for job_mappings in self._by_job.values() for p in job_mappings]
+        old = [p for p in known if p.address is None and (p.protocol, p.port) in shared]
+        commands = [command for p in old for command in self._element_commands("delete", p)]
+        self._nft.run("\n".join([*commands, *(command for p in new for command in self._element_commands("add", p))]))
+        for mapping in old:
+            job_mappings = self._by_job[mapping.job_id]
+            self._by_job[mapping.job_id] = tuple(p for p in job_mappings if p != mapping)
+        self._record(new)
 
     async def unpublish(self, job_id: str) -> None:
         """Delete a job's mappings. If another program changed the table, reload it and delete those that remain."""
         try:
-            self._delete(self._known.get(job_id, ()))
+            self._delete(self._by_job.get(job_id, ()))
         except KernelError as error:
             if error.errno != ENOENT:
                 raise
-            await self._read_back()
-            self._delete(self._known.get(job_id, ()))
-        self._known.pop(job_id, None)
+            await self._reload()
+            self._delete(self._by_job.get(job_id, ()))
+        self._by_job.pop(job_id, None)
 
-    def _delete(self, publications: Iterable[Publication]) -> None:
-        if commands := [command for p in publications for command in self._elements("delete", p)]:
+    def _delete(self, mappings: Iterable[PortMapping]) -> None:
+        if commands := [command for p in mappings for command in self._element_commands("delete", p)]:
             self._nft.run("\n".join(commands))
 
-    async def publications(self) -> tuple[Publication, ...]:
+    async def mappings(self) -> tuple[PortMapping, ...]:
         """Reconstruct the port mappings from the table's sets and maps."""
         public = {_key_of(element) for element in self._read("set", "public")}
-        leading = [(element, IPv4Address(address)) for element, address in self._read("map", "published")]
+        translated = [(element, IPv4Address(address)) for element, address in self._read("map", "published")]
         found = []
-        for element, address in [*leading, *((element, None) for element in self._read("set", "host_ports"))]:
+        for element, address in [*translated, *((element, None) for element in self._read("set", "host_ports"))]:
             protocol, number = _key_of(element)
             found.append(
-                Publication(
+                PortMapping(
                     job_id=element["elem"]["comment"],
                     protocol=protocol,
-                    number=number,
+                    port=number,
                     address=address,
                     is_public=(protocol, number) in public,
                 )
             )
-        return tuple(sorted(found, key=lambda p: (p.job_id, p.protocol, p.number)))
+        return tuple(sorted(found, key=lambda p: (p.job_id, p.protocol, p.port)))
 
     async def set_members(self, addresses: Iterable[IPv4Address]) -> None:
         """Replace the set of members in one transaction."""
-        self._refill({"members": [str(address) for address in sorted(set(addresses))]})
+        self._replace_sets({"members": [str(address) for address in sorted(set(addresses))]})
 
     async def members(self) -> frozenset[IPv4Address]:
         return frozenset(IPv4Address(element) for element in self._read("set", "members"))
 
-    async def set_clients(self, clients: Iterable[Client]) -> None:
+    async def set_policies(self, policies: Iterable[AddressPolicy]) -> None:
         """Replace the sets that implement per-address policies in one transaction."""
-        given = sorted(set(clients), key=lambda client: client.address)
-        pinned = [client for client in given if client.mac]
-        wanted = {
-            "metadata_readers": [str(client.address) for client in given if client.reads_metadata],
-            "store_clients": [str(client.address) for client in given if client.reaches_store],
-            "pinned_senders": [client.mac for client in pinned],
-            "pinned": [f"{client.mac} . {client.address}" for client in pinned],
+        ordered = sorted(set(policies), key=lambda policy: policy.address)
+        pinned = [policy for policy in ordered if policy.mac]
+        contents = {
+            "metadata_readers": [str(policy.address) for policy in ordered if policy.reads_metadata],
+            "store_clients": [str(policy.address) for policy in ordered if policy.reaches_store],
+            "pinned_senders": [policy.mac for policy in pinned],
+            "pinned": [f"{policy.mac} . {policy.address}" for policy in pinned],
         }
-        self._refill(wanted)
+        self._replace_sets(contents)
 
     async def set_uplinks(self, devices: Iterable[str]) -> None:
         """Replace the set of uplinks in one transaction."""
-        self._refill({"uplinks": [f'"{device}"' for device in sorted(set(devices))]})
+        self._replace_sets({"uplinks": [f'"{device}"' for device in sorted(set(devices))]})
 
-    def _refill(self, wanted: dict[str, list[str]]) -> None:
-        commands = [f"flush set ip {self._config.name} {name}" for name in wanted]
-        for name, elements in wanted.items():
+    def _replace_sets(self, contents: dict[str, list[str]]) -> None:
+        commands = [f"flush set ip {self._config.name} {name}" for name in contents]
+        for name, elements in contents.items():
             if elements:
                 commands.append(f"add element ip {self._config.name} {name} {{ {', '.join(elements)} }}")
         self._nft.run("\n".join(commands))
 
     async def remove_all(self) -> None:
         """Delete the table."""
-        self._nft.run(self._removal())
-        self._known.clear()
+        self._nft.run(self._delete_table_commands())
+        self._by_job.clear()
 
     def close(self) -> None:
         """Free the libnftables context. The rules stay in place."""
         self._nft.close()
 
-    def _removal(self) -> str:
+    def _delete_table_commands(self) -> str:
         # Add the table first, so that deleting it cannot fail. Older versions of nft lack `destroy`.
         return f"add table ip {self._config.name}\ndelete table ip {self._config.name}\n"
 
-    def _elements(self, verb: str, publication: Publication) -> list[str]:
+    def _element_commands(self, verb: str, mapping: PortMapping) -> list[str]:
         table = f"{verb} element ip {self._config.name}"
-        key = f"{publication.protocol} . {publication.number}"
-        marked = f'{key} comment "{publication.job_id}"' if verb == "add" else key
-        if publication.address is None:
-            commands = [f"{table} host_ports {{ {marked} }}"]
+        key = f"{mapping.protocol} . {mapping.port}"
+        tagged = f'{key} comment "{mapping.job_id}"' if verb == "add" else key
+        if mapping.address is None:
+            commands = [f"{table} host_ports {{ {tagged} }}"]
         else:
-            value = f" : {publication.address}" if verb == "add" else ""
-            commands = [f"{table} published {{ {marked}{value} }}"]
-        if publication.is_public:
-            commands.append(f"{table} public {{ {marked} }}")
+            value = f" : {mapping.address}" if verb == "add" else ""
+            commands = [f"{table} published {{ {tagged}{value} }}"]
+        if mapping.is_public:
+            commands.append(f"{table} public {{ {tagged} }}")
         return commands
 
     def _read(self, kind: str, name: str) -> list[Any]:
         try:
-            listed = self._nft.run(f"list {kind} ip {self._config.name} {name}")
+            listing = self._nft.run(f"list {kind} ip {self._config.name} {name}")
         except KernelError as error:
             if error.errno == ENOENT:
                 return []
             raise
-        return [element for found in _objects(listed, kind) for element in found.get("elem", [])]
+        return [element for found in _objects(listing, kind) for element in found.get("elem", [])]
 
-    async def _read_back(self) -> None:
-        self._known.clear()
-        self._remember(await self.publications())
+    async def _reload(self) -> None:
+        self._by_job.clear()
+        self._record(await self.mappings())
 
-    def _remember(self, publications: Iterable[Publication]) -> None:
-        for publication in publications:
-            self._known[publication.job_id] = (*self._known.get(publication.job_id, ()), publication)
+    def _record(self, mappings: Iterable[PortMapping]) -> None:
+        for mapping in mappings:
+            self._by_job[mapping.job_id] = (*self._by_job.get(mapping.job_id, ()), mapping)
 
 
-def is_live(name: str) -> bool:
+def is_active(name: str) -> bool:
     """Return whether the table `ip <name>` exists. Returns False if nftables is unavailable."""
     try:
         nft = Nftables()
@@ -284,9 +286,9 @@ def is_live(name: str) -> bool:
         nft.close()
 
 
-def _objects(listed: str, kind: str) -> list[dict[str, Any]]:
+def _objects(listing: str, kind: str) -> list[dict[str, Any]]:
     """Return the objects of one kind from libnftables' JSON."""
-    return [entry[kind] for entry in json.loads(listed or '{"nftables": []}')["nftables"] if kind in entry]
+    return [entry[kind] for entry in json.loads(listing or '{"nftables": []}')["nftables"] if kind in entry]
 
 
 def _key_of(element: Any) -> tuple[Transport, int]:

@@ -42,8 +42,8 @@ async def redirect(netns_fd: int, redirects: Redirects) -> None:
     for (protocol, number), target in redirects.items():
         rules += f"add rule ip job redirects {protocol} dport {number} redirect to :{target}\n"
     command = ("nsenter", f"--net=/proc/self/fd/{netns_fd}", "nft", rules)
-    nft = await asyncio.create_subprocess_exec(*command, stderr=subprocess.PIPE, pass_fds=[netns_fd])
+    process = await asyncio.create_subprocess_exec(*command, stderr=subprocess.PIPE, pass_fds=[netns_fd])
     async with asyncio.timeout(TIMEOUT_S):
-        _, complaint = await nft.communicate()
-    if nft.returncode:
-        raise KernelError(EIO, "nft", complaint.decode("utf-8", "replace").strip())
+        _, stderr = await process.communicate()
+    if process.returncode:
+        raise KernelError(EIO, "nft", stderr.decode("utf-8", "replace").strip())

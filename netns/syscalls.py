@@ -87,7 +87,7 @@ _LOOP_CONFIG = struct.Struct("=II52xI240x")  # struct loop_config: only fd, bloc
 _FIFREEZE, _FITHAW = 0xC0045877, 0xC0045878
 _PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 0xC040FF0B, 1 << 3  # _IOWR(0xFF, 11, 64 bytes)
 
-_NUMBERS = {
+_SYSCALL_NUMBERS = {
     "capset": (126, 91),
     "chdir": (80, 49),
     "clone3": (435, 435),
@@ -145,18 +145,18 @@ _NUMBERS = {
 # that another thread could have changed.
 _libc = ctypes.PyDLL(None, use_errno=True)
 # CDLL releases the GIL, for calls that may wait for a disk. Never use it in a child of the spawner.
-_libc_waiting = ctypes.CDLL(None, use_errno=True)
+_libc_nogil = ctypes.CDLL(None, use_errno=True)
 _long, _int, _ulong, _text = ctypes.c_long, ctypes.c_int, ctypes.c_ulong, ctypes.c_char_p
-_libc.syscall.restype = _libc_waiting.syscall.restype = _long
+_libc.syscall.restype = _libc_nogil.syscall.restype = _long
 _libc.mmap.restype = ctypes.c_ssize_t
 _libc.mount.argtypes = (_text, _text, _text, _ulong, ctypes.c_char_p)
 _libc.umount2.argtypes = (_text, _int)
 _libc.prctl.argtypes = (_int, _ulong, _ulong, _ulong, _ulong)
 
 
-def _check(result: int, syscall: str, target: str | int = "") -> int:
+def _check(result: int, name: str, target: str | int = "") -> int:
     if result < 0:
-        raise KernelError(ctypes.get_errno(), syscall, target if isinstance(target, str) else hex(target))
+        raise KernelError(ctypes.get_errno(), name, target if isinstance(target, str) else hex(target))
     return result
 
 
@@ -205,20 +205,20 @@ def pidfd_exit_status(pidfd: int) -> int | None:
         fcntl.ioctl(pidfd, _PIDFD_GET_INFO, info)
     except OSError:
         return None
-    (told,) = struct.unpack_from("Q", info)
-    return int(struct.unpack_from("i", info, 60)[0]) if told & _PIDFD_INFO_EXIT else None
+    (mask,) = struct.unpack_from("Q", info)
+    return int(struct.unpack_from("i", info, 60)[0]) if mask & _PIDFD_INFO_EXIT else None
 
 
 @functools.cache
-def numbers() -> dict[str, int]:
+def syscall_numbers() -> dict[str, int]:
     """Return this machine's syscall numbers by name. Raises `KernelError` on an unsupported architecture."""
     machine = os.uname().machine
     if machine not in ("x86_64", "aarch64"):
         raise KernelError(errno.ENOSYS, "syscall", machine)
-    return {name: both[machine == "aarch64"] for name, both in _NUMBERS.items()}
+    return {name: numbers[machine == "aarch64"] for name, numbers in _SYSCALL_NUMBERS.items()}
 
 
-def call(number: int, *arguments: int) -> int:
+def syscall(number: int, *arguments: int) -> int:
     """Make a system call by number. Returns the kernel's result, which is a negative errno on failure."""
     result = int(_libc.syscall(_long(number), *(_long(argument) for argument in arguments)))
     return -ctypes.get_errno() if result == -1 else result
@@ -255,8 +255,8 @@ def setns(fd: int, kind: int) -> None:
 
 def mount(source: str | None, target: str, fstype: str | None, flags: int, data: str | None = None) -> None:
     """Mount, bind, move, remount or change propagation."""
-    done = _libc.mount(_encode(source), _encode(target), _encode(fstype), flags, _encode(data))
-    _check(done, "mount", target)
+    result = _libc.mount(_encode(source), _encode(target), _encode(fstype), flags, _encode(data))
+    _check(result, "mount", target)
 
 
 def umount2(target: str, flags: int) -> None:
@@ -269,16 +269,18 @@ def fsmount(fstype: str, options: Iterable[tuple[str, str | None]], attributes: 
 
     `options` are (key, value) pairs, with a value of None for a flag. Source: fsopen(2), fsconfig(2), fsmount(2).
     """
-    opened = _libc.syscall(_long(_SYS_FSOPEN), _encode(fstype), _long(FSOPEN_CLOEXEC))
-    with closing(_check(opened, "fsopen", fstype)) as fd:
+    context_fd = _libc.syscall(_long(_SYS_FSOPEN), _encode(fstype), _long(FSOPEN_CLOEXEC))
+    with closing(_check(context_fd, "fsopen", fstype)) as fd:
         for key, value in options:
             command = _FSCONFIG_SET_FLAG if value is None else _FSCONFIG_SET_STRING
-            done = _libc.syscall(_long(_SYS_FSCONFIG), _int(fd), _long(command), _encode(key), _encode(value), _long(0))
-            _check(done, "fsconfig", key)
-        done = _libc_waiting.syscall(_long(_SYS_FSCONFIG), _int(fd), _long(_FSCONFIG_CMD_CREATE), None, None, _long(0))
-        _check(done, "fsconfig", "CMD_CREATE")
-        done = _libc_waiting.syscall(_long(_SYS_FSMOUNT), _int(fd), _long(FSMOUNT_CLOEXEC), _long(attributes))
-        return _check(done, "fsmount")
+            result = _libc.syscall(
+                _long(_SYS_FSCONFIG), _int(fd), _long(command), _encode(key), _encode(value), _long(0)
+            )
+            _check(result, "fsconfig", key)
+        result = _libc_nogil.syscall(_long(_SYS_FSCONFIG), _int(fd), _long(_FSCONFIG_CMD_CREATE), None, None, _long(0))
+        _check(result, "fsconfig", "CMD_CREATE")
+        result = _libc_nogil.syscall(_long(_SYS_FSMOUNT), _int(fd), _long(FSMOUNT_CLOEXEC), _long(attributes))
+        return _check(result, "fsmount")
 
 
 def loop_get_free(control_fd: int) -> int:
@@ -331,7 +333,7 @@ def openat2(directory_fd: int, path: str, flags: int, mode: int = 0, resolve: in
 
 
 def prctl(option: int, argument: int = 0) -> int:
-    """Call prctl(2) with a single argument."""
+    """Run a process control operation that takes a single integer argument."""
     return _check(_libc.prctl(option, argument, 0, 0, 0), "prctl", option)
 
 
@@ -341,8 +343,8 @@ def rt_sigaction_default(number: int) -> None:
     An all-zero `struct kernel_sigaction` is SIG_DFL. Source: rt_sigaction(2), and signal(7) on signals 32 and 33.
     """
     action = ctypes.create_string_buffer(32)
-    call = _long(numbers()["rt_sigaction"])
-    _check(_libc.syscall(call, _long(number), action, None, _ulong(8)), "rt_sigaction", number)
+    syscall_number = _long(syscall_numbers()["rt_sigaction"])
+    _check(_libc.syscall(syscall_number, _long(number), action, None, _ulong(8)), "rt_sigaction", number)
 
 
 def capability_mask(names: Iterable[str]) -> int:
@@ -355,7 +357,7 @@ def capability_mask(names: Iterable[str]) -> int:
     return mask
 
 
-def capabilities_known() -> int:
+def supported_capabilities() -> int:
     """Return the bit mask of all capabilities that the running kernel supports."""
     number = 0
     with contextlib.suppress(KernelError):  # fails after the last capability
@@ -367,7 +369,7 @@ def capabilities_known() -> int:
 
 def capability_bounding_set() -> int:
     """Return the caller's capability bounding set as a bit mask."""
-    return sum(prctl(PR_CAPBSET_READ, number) << number for number in range(capabilities_known().bit_length()))
+    return sum(prctl(PR_CAPBSET_READ, number) << number for number in range(supported_capabilities().bit_length()))
 
 
 class Nftables:
@@ -405,9 +407,9 @@ class Nftables:
         """Run nft commands atomically and return their output. Raises `KernelError` on failure."""
         failed = self._library.nft_run_cmd_from_buffer(self._context, commands.encode())
         output: bytes = self._library.nft_ctx_get_output_buffer(self._context)
-        complaint: bytes = self._library.nft_ctx_get_error_buffer(self._context)
+        error_text: bytes = self._library.nft_ctx_get_error_buffer(self._context)
         if failed:
-            message = complaint.decode("utf-8", "replace").strip()
+            message = error_text.decode("utf-8", "replace").strip()
             raise KernelError(_errno_of(message), "nft", message or commands[:200])
         return output.decode()
 
@@ -418,9 +420,9 @@ class Nftables:
             self._context = None
 
 
-def _errno_of(complaint: str) -> int:
+def _errno_of(error_text: str) -> int:
     """Recover the errno from a libnftables error message, whose first line ends with the strerror text."""
-    first = complaint.partition("\n")[0]
+    first = error_text.partition("\n")[0]
     for number in (errno.EEXIST, errno.ENOENT, errno.EBUSY, errno.EPERM, errno.EOPNOTSUPP, errno.ENOMEM, errno.EINVAL):
         if first.endswith(os.strerror(number)):
             return number

@@ -14,25 +14,25 @@ from netns.errors import KernelError
 
 _ROOT = Path("/proc/sys/net")
 
-Wanted = Callable[[str], str]
+Transform = Callable[[str], str]
 """Computes a sysctl's desired value from its current value."""
 
 
-def to(value: str) -> Wanted:
+def set_to(value: str) -> Transform:
     """Return a transform that sets a fixed value."""
     return lambda _current: value
 
 
-def including(*ranges: range) -> Wanted:
+def with_port_ranges(*ranges: range) -> Transform:
     """Return a transform that adds `ranges` to a list of port ranges, unless the list already covers them.
 
     The kernel merges adjacent ranges when it prints the list, so comparing strings would not work.
     """
 
-    def extend(present: str) -> str:
-        listed = [(int(part.split("-")[0]), int(part.split("-")[-1])) for part in present.split(",") if part]
+    def extend(current: str) -> str:
+        listed = [(int(part.split("-")[0]), int(part.split("-")[-1])) for part in current.split(",") if part]
         missing = [r for r in ranges if not any(first <= r[0] and r[-1] <= last for first, last in listed)]
-        return ",".join(filter(None, (present, *(f"{r[0]}-{r[-1]}" for r in missing))))
+        return ",".join(filter(None, (current, *(f"{r[0]}-{r[-1]}" for r in missing))))
 
     return extend
 
@@ -53,44 +53,44 @@ def write(name: str, value: str) -> None:
         raise KernelError(error.errno or 0, "write", f"/proc/sys/net/{name}") from error
 
 
-def ensure(wanted: Mapping[str, Wanted], memory: Path) -> dict[str, str]:
+def ensure(transforms: Mapping[str, Transform], backup_file: Path) -> dict[str, str]:
     """Apply each transform to its sysctl and return the resulting values. Sysctls that do not exist are skipped.
 
     The original value of each changed sysctl is saved in `backup_file`.
     """
-    present = {name: value for name in wanted if (value := read(name)) is not None}
-    changes = {name: want for name, value in present.items() if (want := wanted[name](value)) != value}
+    current = {name: value for name in transforms if (value := read(name)) is not None}
+    changes = {name: desired for name, value in current.items() if (desired := transforms[name](value)) != value}
     if changes:
-        before = _recall(memory)
-        _remember(memory, {name: present[name] for name in changes} | before)
+        originals = _load_backup(backup_file)
+        _save_backup(backup_file, {name: current[name] for name in changes} | originals)
     for name, value in changes.items():
         write(name, value)
-    return present | {name: read(name) or value for name, value in changes.items()}
+    return current | {name: read(name) or value for name, value in changes.items()}
 
 
-def original(name: str, memory: Path) -> str | None:
+def original(name: str, backup_file: Path) -> str | None:
     """Return a sysctl's value before `ensure` first changed it, or its current value if `ensure` never did."""
-    return _recall(memory).get(name, read(name))
+    return _load_backup(backup_file).get(name, read(name))
 
 
-def restore(memory: Path) -> None:
+def restore(backup_file: Path) -> None:
     """Restore the values that `ensure` saved, if any, and delete the backup file."""
-    for name, value in _recall(memory).items():
+    for name, value in _load_backup(backup_file).items():
         if read(name) is not None:
             write(name, value)
-    memory.unlink(missing_ok=True)
+    backup_file.unlink(missing_ok=True)
 
 
-def _recall(memory: Path) -> dict[str, str]:
+def _load_backup(backup_file: Path) -> dict[str, str]:
     try:
-        found = json.loads(memory.read_text())
+        saved = json.loads(backup_file.read_text())
     except (FileNotFoundError, ValueError):
         return {}
-    return {str(name): str(value) for name, value in found.items()}
+    return {str(name): str(value) for name, value in saved.items()}
 
 
-def _remember(memory: Path, values: Mapping[str, str]) -> None:
-    memory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    beside = memory.with_name(memory.name + ".new")
-    beside.write_text(json.dumps(values))
-    beside.replace(memory)
+def _save_backup(backup_file: Path, values: Mapping[str, str]) -> None:
+    backup_file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    temporary = backup_file.with_name(backup_file.name + ".new")
+    temporary.write_text(json.dumps(values))
+    temporary.replace(backup_file)

@@ -55,7 +55,7 @@ async def node_report(parts: Parts) -> NodeReport:
         memory_bytes=memory.size_bytes,
         memory_available_bytes=memory.available_bytes,
         conditions=parts.conditions.current(),
-        obstacles=await parts.network.obstacles(),
+        obstacles=await parts.network.find_problems(),
         clock_offsets_s=parts.peers.clock_offsets_s() if parts.peers else {},
         store=store,
         store_error=store_error,

@@ -108,7 +108,7 @@ class Host:
             run_dir=str(config.run_dir),
             features=self._features(),
             sysctls=parts.network.sysctls(),
-            obstacles=await parts.network.obstacles(),
+            obstacles=await parts.network.find_problems(),
             conditions=self.conditions.current(),
         )
 

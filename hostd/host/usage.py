@@ -16,7 +16,7 @@ import msgspec
 from discovery.wire import clock
 from hostd.jobs.context import Parts
 from hostd.jobs.store import Record
-from hostd.runtime.cgroup.tree import Incidents, field, pressure_in, read
+from hostd.runtime.cgroup.tree import LimitEvents, read_file, read_pressure, stat_value
 from hostd.types import JobStats, NodeStats, Stats
 
 _SLICE_JOBS = 25
@@ -24,7 +24,7 @@ _TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
-async def measure(parts: Parts, met: Callable[[str], Incidents], *, has_pressure: bool) -> Stats:
+async def measure(parts: Parts, met: Callable[[str], LimitEvents], *, has_pressure: bool) -> Stats:
     """Measure the machine and its living jobs; the pressure of each job costs half as much again as all the rest."""
     links = link_bytes(read_all("/proc/self/net/dev"))
     found = []
@@ -36,7 +36,7 @@ async def measure(parts: Parts, met: Callable[[str], Incidents], *, has_pressure
 
 
 def _job(
-    parts: Parts, record: Record, met: Incidents, links: dict[str, tuple[int, int]], *, has_pressure: bool
+    parts: Parts, record: Record, met: LimitEvents, links: dict[str, tuple[int, int]], *, has_pressure: bool
 ) -> JobStats:
     spec = record.job.spec
     name = record.network.netns_name if record.network is not None else None
@@ -61,24 +61,24 @@ def _job(
 
 
 def _node(parts: Parts) -> NodeStats:
-    memory = read("/proc/meminfo").replace(":", " ").replace("kB", "")
+    memory = read_file("/proc/meminfo").replace(":", " ").replace("kB", "")
     disk = os.statvfs(parts.config.state_dir)
     hostd_memory, hostd_cpu_s = process(os.getpid())
     spawner_memory, spawner_cpu_s = process(parts.spawner.pid)
     return NodeStats(
         cpus=os.cpu_count() or 1,
-        cpu_s=busy_s(read("/proc/stat")),
-        memory_bytes=field(memory, "MemTotal") * 1024,
-        memory_available_bytes=field(memory, "MemAvailable") * 1024,
+        cpu_s=busy_s(read_file("/proc/stat")),
+        memory_bytes=stat_value(memory, "MemTotal") * 1024,
+        memory_available_bytes=stat_value(memory, "MemAvailable") * 1024,
         disk_bytes=disk.f_blocks * disk.f_frsize,
         disk_free_bytes=disk.f_bavail * disk.f_frsize,
-        networks_ready=parts.network.ready,
+        networks_ready=parts.network.pool_size,
         networks_wanted=parts.config.netns_pool,
         hostd_memory_bytes=hostd_memory,
         hostd_cpu_s=hostd_cpu_s,
         spawner_memory_bytes=spawner_memory,
         spawner_cpu_s=spawner_cpu_s,
-        pressure=pressure_in("/proc/pressure"),
+        pressure=read_pressure("/proc/pressure"),
     )
 
 
@@ -109,7 +109,7 @@ def busy_s(text: str) -> float:
 
 def process(pid: int) -> tuple[int, float]:
     """Return the resident bytes and the CPU time of a process; zeros when it is gone."""
-    words = read(f"/proc/{pid}/stat").rpartition(")")[2].split()
+    words = read_file(f"/proc/{pid}/stat").rpartition(")")[2].split()
     if len(words) < 22:
         return 0, 0.0
     return int(words[21]) * _PAGE_BYTES, (int(words[11]) + int(words[12])) * _TICK_S

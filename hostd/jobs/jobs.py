@@ -27,7 +27,7 @@ from hostd.jobs.execs import Execs
 from hostd.jobs.lifecycle import JobRun, undo
 from hostd.jobs.records import has_labels, lost
 from hostd.jobs.store import Record
-from hostd.runtime.cgroup.tree import Incidents
+from hostd.runtime.cgroup.tree import LimitEvents
 from hostd.runtime.network.manager import NetworkState
 from hostd.runtime.spawner.messages import Belongings, Child, Exited, Listing
 from hostd.types import ENDED, Job, JobSpec
@@ -374,10 +374,10 @@ class Jobs:
             for run in list(self._runs.values())[turn % LOOK_S :: LOOK_S]:
                 run.look_at_limits()
 
-    def met(self, job_id: str) -> Incidents:
+    def met(self, job_id: str) -> LimitEvents:
         """Return how often a job had met its limits when it was last looked at."""
         run = self._runs.get(job_id)
-        return Incidents() if run is None else run.met
+        return LimitEvents() if run is None else run.met
 
     async def forget_old(self, *, keep_count: int, keep_s: float) -> None:
         """Remove what `to_forget` says, with the logs; `hostd.host.gc` says when."""

@@ -24,7 +24,7 @@ from hostd.jobs.context import Parts
 from hostd.jobs.execs import Execs
 from hostd.jobs.health import CommandLook, PortWatch
 from hostd.logs.pump import Input, Output
-from hostd.runtime.cgroup.tree import Incidents
+from hostd.runtime.cgroup.tree import LimitEvents
 from hostd.runtime.launch import Launched, Launcher
 from hostd.runtime.network.manager import NetworkState
 from hostd.runtime.spawner.messages import Belongings, Exited, Spawned
@@ -69,7 +69,7 @@ class JobRun:
         self._exited: asyncio.Future[Exited] = asyncio.get_running_loop().create_future()
         self._error: ErrorBody | None = None
         self._recording: asyncio.Future[None] | None = None
-        self.met = Incidents()
+        self.met = LimitEvents()
         """How often it had met its limits when `look_at_limits` was last called."""
         self._is_disk_full = False
         self._up: dict[int, bool] = {}
@@ -85,7 +85,7 @@ class JobRun:
     def adopt(self, fds: Spawned, network: NetworkState, uid_base: int, *, is_waiting: bool) -> None:
         """Go on with a process that the spawner held while hostd was away."""
         self._network, self._uid_base = network, uid_base
-        self.met = self._parts.cgroups.incidents(self.spec.id)
+        self.met = self._parts.cgroups.limit_events(self.spec.id)
         self._launched, self._is_waiting, self._is_adopted = fds, is_waiting, True
         if self._job.is_up:
             for index, port in self._service_ports():
@@ -213,7 +213,7 @@ class JobRun:
             "pid": self._launched.pid,
             "host_ip": self._parts.config.host_ip,
             "ip": self._network.ip,
-            "ports": self._network.numbers,
+            "ports": self._network.host_ports,
         }
 
     async def _fail(self, error: ServiceError) -> None:
@@ -470,7 +470,7 @@ class JobRun:
 
         The program itself hears only that a fork or a write failed.
         """
-        met = self._parts.cgroups.incidents(self.spec.id)
+        met = self._parts.cgroups.limit_events(self.spec.id)
         kills = met.oom_kills - self.met.oom_kills
         if kills > 0:
             limit = f"for the memory limit of {self.spec.resources.memory_bytes // 2**20} MiB"

@@ -60,13 +60,13 @@ class Takeover:
             if is_exec(child.id):
                 continue
             if not child.job_id:
-                ranges.hold(child.id, child.uid_base)
+                ranges.reserve(child.id, child.uid_base)
             if child.id in records and child.state != "exited":
                 note = self._parts.launcher.noted(child.id)
                 device = "" if note is None else note.device
                 self._parts.files.adopt(records.get(child.id).job.spec, child.pid, device)
         for record in records.active():
-            ranges.hold(record.job.spec.id, record.uid_base)
+            ranges.reserve(record.job.spec.id, record.uid_base)
 
     def leftovers(self) -> Iterable[str]:
         """Return the ids that have something in the kernel or on disk and are no living job's."""
@@ -90,7 +90,7 @@ class Takeover:
     async def _revive_spawner(self) -> None:
         """Have a new spawner go on where the one that died left off. Raises `SpawnerUnavailable`."""
         spawner = self._parts.spawner
-        self._parts.network.forget_pool()
+        self._parts.network.discard_pool()
         log.warning("the spawner %d died; what it started lives on and gets a new one", spawner.pid)
         for pause_s in _REVIVE_PAUSES_S:
             await asyncio.sleep(pause_s)

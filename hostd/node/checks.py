@@ -13,7 +13,7 @@ from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from hostd.conditions import Conditions
 from hostd.config import Config
-from hostd.runtime.cgroup.tree import CgroupStep, Memory, field, read
+from hostd.runtime.cgroup.tree import CgroupStep, Memory, read_file, stat_value
 from hostd.types import MIB, Condition
 
 INTERVAL_S = 2.0
@@ -100,8 +100,8 @@ class Checks:
 
     def memory(self) -> Memory:
         """Return the memory of the machine, or of a cgroup above all jobs if less is available there."""
-        text = read("/proc/meminfo").replace(":", " ").replace("kB", "")
-        machine = Memory(field(text, "MemTotal") * 1024, field(text, "MemAvailable") * 1024)
+        text = read_file("/proc/meminfo").replace(":", " ").replace("kB", "")
+        machine = Memory(stat_value(text, "MemTotal") * 1024, stat_value(text, "MemAvailable") * 1024)
         limits = [each for each in self._cgroups.shared_memory_limits() if each.size_bytes < machine.size_bytes]
         return min([machine, *limits], key=lambda each: each.available_bytes)
 
@@ -114,7 +114,7 @@ class Checks:
             await asyncio.sleep(INTERVAL_S)
 
     def _check_memory(self) -> None:
-        stalled = re.search(r"^full avg10=([\d.]+)", read("/proc/pressure/memory"), re.MULTILINE)
+        stalled = re.search(r"^full avg10=([\d.]+)", read_file("/proc/pressure/memory"), re.MULTILINE)
         found = memory_condition(
             self._config.host_id,
             self.memory(),

@@ -21,9 +21,9 @@ from hostd.admission import STORE_FILES, capabilities_of, groups_of, user_of
 from hostd.errors import InvalidSpec, JobNotFound, LaunchFailed, SpawnerUnavailable
 from hostd.runtime.cgroup.tree import CgroupState, CgroupStep
 from hostd.runtime.network.manager import NetworkState, NetworkStep
-from hostd.runtime.security.idmap import Ranges
+from hostd.runtime.security.idmap import UidAllocator
 from hostd.runtime.security.seccomp import SeccompCache
-from hostd.runtime.security.seccomp_overrides import BINDS
+from hostd.runtime.security.seccomp_overrides import BIND_MOUNTS
 from hostd.runtime.spawner import adoption
 from hostd.runtime.spawner.adoption import Living
 from hostd.runtime.spawner.children import make_pipe
@@ -89,7 +89,7 @@ class Launched:
     """A running job (or one that waits before exec, if the spec asks for a terminal or stdin).
 
     `fds` are the caller's to close. `network` is what `NetworkStep.reconcile` wants back after a restart, `uid_base`
-    what `Ranges.hold` does.
+    what `UidAllocator.reserve` does.
     """
 
     fds: Spawned
@@ -107,7 +107,7 @@ class Launcher:
     files: FilesStep
     process: ProcessStep
     seccomp: SeccompCache
-    users: Ranges = field(default_factory=Ranges)
+    users: UidAllocator = field(default_factory=UidAllocator)
     grants: Granting = field(default_factory=NoStore)
     nameserver: str = ""
     proxy_env: Mapping[str, str] = field(default_factory=dict)
@@ -121,8 +121,8 @@ class Launcher:
             undo.push_async_callback(_try_to, "cgroup", spec.id, self.cgroups.undo)
             with _step("cgroup"):
                 cgroup = await self.cgroups.apply(spec.id, spec.resources)
-            undo.callback(self.users.give_back, spec.id)
-            uid_base = 0 if spec.user_namespace == "host" else self.users.take(spec.id)
+            undo.callback(self.users.release, spec.id)
+            uid_base = 0 if spec.user_namespace == "host" else self.users.allocate(spec.id)
             undo.push_async_callback(_try_to, "network", spec.id, self.network.undo)
             with _step("network"):
                 network = await self.network.apply(
@@ -131,7 +131,7 @@ class Launcher:
                     spec.has_host_network,
                     reaches_metadata=spec.reaches_metadata,
                     reaches_store=bool(spec.store_prefixes),
-                    has_power=not NETWORK_CAPABILITIES.isdisjoint(filtered_as),
+                    has_network_capabilities=not NETWORK_CAPABILITIES.isdisjoint(filtered_as),
                     uid_base=uid_base,
                 )
             undo.push_async_callback(_try_to, "grants", spec.id, self.grants.undo)
@@ -152,7 +152,7 @@ class Launcher:
                     self.cgroups.limit_disk(spec.id, spec.resources, device)
             undo.push_async_callback(_try_to, "process", spec.id, self.process.discard)
             with _step("process"):
-                env = environment(spec, network.numbers, self.proxy_env, self.grants.url)
+                env = environment(spec, network.host_ports, self.proxy_env, self.grants.url)
                 request = request_for(spec, cgroup, network, files, capabilities, seccomp_path, env, uid_base)
                 note = Note(network=network, uid_base=uid_base, device=files.device)
                 request = msgspec.structs.replace(request, note_path=self.files.note(spec.id, _NOTE.encode(note)))
@@ -251,7 +251,7 @@ class Launcher:
             )
         ]
         if failures[:2] == [None, None]:  # else something of it may live
-            self.users.give_back(job_id)
+            self.users.release(job_id)
         for failure in failures:
             if failure is not None:
                 raise failure
@@ -262,7 +262,7 @@ def _rights(spec: JobSpec) -> tuple[tuple[str, ...], tuple[str, ...]]:
     capabilities = capabilities_of(spec)
     if not spec.has_own_mounts or "SYS_ADMIN" in capabilities:
         return capabilities, capabilities
-    return (*capabilities, "SYS_ADMIN"), (*capabilities, BINDS)
+    return (*capabilities, "SYS_ADMIN"), (*capabilities, BIND_MOUNTS)
 
 
 @contextlib.contextmanager

@@ -40,7 +40,7 @@ def obstacles(lab: Lab) -> list[str]:
 def test_push_and_curl_from_outside(lab: Lab, app: Faulty, rules: str) -> None:
     found = obstacles(lab)
     if rules == "UFW":  # its operator decides who comes in
-        assert [text.partition("to let them in: ")[2] for text in found] == ["ufw allow 80,443,2222/tcp"]
+        assert [text.partition("to allow it, run: ")[2] for text in found] == ["ufw allow 80,443,2222/tcp"]
         allowed = "-p tcp -m multiport --dports 80,443,2222 -j ACCEPT"  # as that command does it
         lab.run("iptables-nft", "-A", "ufw-user-input", *allowed.split())
         found = obstacles(lab)

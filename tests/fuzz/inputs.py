@@ -68,9 +68,9 @@ class JobSpecs:
             msgspec.json.encode(error.message)
             return f"{error.code}:{error.detail.get('field', '')}"
         state = NetworkState(
-            netns_name="n", ip="100.100.0.2", numbers=tuple(55000 for _ in made.ports), ports=made.ports
+            netns_name="n", ip="100.100.0.2", host_ports=tuple(55000 for _ in made.ports), ports=made.ports
         )
-        env = launch.environment(made, state.numbers, {})
+        env = launch.environment(made, state.host_ports, {})
         capabilities = admission.capabilities_of(made)
         paths = [*(each.path for each in made.volumes), *(each.path for each in made.mounts)]
         binds = [mounts.Bind(source="/x", target=path, is_read_only=True) for path in paths]

@@ -131,7 +131,7 @@ def connect(*addresses: str) -> dict[str, str]:
 
 
 def connect6(*addresses: str) -> dict[str, str]:
-    """Try the link-local addresses that belong to our hardware addresses (`netns.links.mac_of`)."""
+    """Try the link-local addresses that belong to our hardware addresses (`netns.links.mac_address`)."""
 
     def act(address: str, port: int) -> None:
         a, b, c, d = (int(part) for part in address.split("."))

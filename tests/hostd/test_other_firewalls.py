@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -19,7 +19,7 @@ from netns.links import open_links
 from tests.netns import firewalls, topology
 
 pytestmark = pytest.mark.needs_root
-_PATIENCE_S = 2.0  # the first SYN can be lost while the bridge port comes up; it is resent after 1 s
+_CONNECT_TIMEOUT_S = 2.0  # the first SYN can be lost while the bridge port comes up; it is resent after 1 s
 
 
 @pytest.fixture
@@ -35,20 +35,20 @@ def backend(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-class Node:
+class FirewalledNode:
     """A node with two jobs, `one` and `two`. The first has the public port 55000."""
 
-    def __init__(self, step: NetworkStep, source: topology.Source, outside: topology.Outside) -> None:
-        self.step, self.source, self.outside = step, source, outside
+    def __init__(self, step: NetworkStep, spawner: topology.FakeSpawner, outside: topology.Outside) -> None:
+        self.step, self.spawner, self.outside = step, spawner, outside
 
     async def open(self) -> None:
         await self.step.prepare()
         await self.step.reconcile({})
         one = await self.step.apply("one", (Port(is_public=True),), False)
         two = await self.step.apply("two", (), False)
-        self.one, self.two = self.source.netns_of(one.netns_name), self.source.netns_of(two.netns_name)
+        self.one, self.two = self.spawner.netns_of(one.netns_name), self.spawner.netns_of(two.netns_name)
 
-    def what_fails(self) -> list[str]:
+    def failed_connections(self) -> list[str]:
         """Try each kind of connection that jobs need, and return the names of those that fail."""
         gateway = str(self.step._gateway.ip)
         with (
@@ -56,17 +56,17 @@ class Node:
             topology.serve(8080, self.outside.netns_fd),
             topology.serve(53, address=gateway),
         ):
-            tries: dict[str, Callable[[], socket.socket]] = {
-                "outside": lambda: topology.connect(topology.MEMBER, 8080, self.two, timeout_s=_PATIENCE_S),
-                "each other": lambda: topology.connect(topology.NODE, 55000, self.two, timeout_s=_PATIENCE_S),
-                "DNS": lambda: topology.connect(gateway, 53, self.two, timeout_s=_PATIENCE_S),
-                "from the host": lambda: topology.connect(topology.NODE, 55000, timeout_s=_PATIENCE_S),
+            attempts: dict[str, Callable[[], socket.socket]] = {
+                "outside": lambda: topology.connect(topology.MEMBER, 8080, self.two, timeout_s=_CONNECT_TIMEOUT_S),
+                "each other": lambda: topology.connect(topology.NODE, 55000, self.two, timeout_s=_CONNECT_TIMEOUT_S),
+                "DNS": lambda: topology.connect(gateway, 53, self.two, timeout_s=_CONNECT_TIMEOUT_S),
+                "from the host": lambda: topology.connect(topology.NODE, 55000, timeout_s=_CONNECT_TIMEOUT_S),
                 "from outside": lambda: self.outside.connect(
-                    topology.NODE, 55000, topology.STRANGER, timeout_s=_PATIENCE_S
+                    topology.NODE, 55000, topology.NON_MEMBER, timeout_s=_CONNECT_TIMEOUT_S
                 ),
             }
             failed = []
-            for name, connect in tries.items():
+            for name, connect in attempts.items():
                 try:
                     connect().close()
                 except OSError:
@@ -75,51 +75,50 @@ class Node:
 
 
 @asynccontextmanager
-async def a_node(backend: str, outside: topology.Outside, folder: Path) -> AsyncIterator[Node]:
+async def running_node(backend: str, outside: topology.Outside, directory: Path) -> AsyncIterator[FirewalledNode]:
     """Set up a node's network with an automatically chosen subnet, and tear it down afterwards."""
     async with open_links() as links:
-        chosen = await subnet.at_start(links, "tfw0", "", folder / "subnet")
-    config = topology.config(folder, "testfw", bridge="tfw0", subnet=str(chosen), nat_backend=backend, netns_pool=0)
-    source = topology.Source()
-    spawner: Any = source
-    node = Node(NetworkStep(config, spawner), source, outside)
+        chosen = await subnet.select_at_startup(links, "tfw0", "", directory / "subnet")
+    config = topology.config(directory, "testfw", bridge="tfw0", subnet=str(chosen), nat_backend=backend, netns_pool=0)
+    spawner = topology.FakeSpawner()
+    node = FirewalledNode(NetworkStep(config, cast(Any, spawner)), spawner, outside)
     try:
         await node.open()
         yield node
     finally:
         await node.step.teardown()
-        source.close()
+        spawner.close()
 
 
 def run(command: str) -> str:
     return subprocess.run(command, shell=True, check=True, capture_output=True, text=True).stdout
 
 
-@pytest.mark.parametrize("flavour", ["nft", "legacy"])
+@pytest.mark.parametrize("variant", ["nft", "legacy"])
 async def test_jobs_work_with_iptables_rules_of_other_tools(
-    backend: str, flavour: firewalls.Flavour, outside: topology.Outside, tmp_path: Path
+    backend: str, variant: firewalls.Variant, outside: topology.Outside, tmp_path: Path
 ) -> None:
-    async with a_node(backend, outside, tmp_path) as node:
+    async with running_node(backend, outside, tmp_path) as node:
         for rules in (firewalls.DOCKER, firewalls.UFW, firewalls.UFW_REJECT, firewalls.TAILSCALE):
-            firewalls.set_rules(rules, flavour)
+            firewalls.set_rules(rules, variant)
             await node.step.prepare()  # simulates the periodic repair
-            assert node.what_fails() == [], rules
-            assert await node.step.obstacles() == ()
-            run(f"iptables-{flavour} -F; iptables-{flavour} -X")  # keeps the policies, like a failed reload
+            assert node.failed_connections() == [], rules
+            assert await node.step.find_problems() == ()
+            run(f"iptables-{variant} -F; iptables-{variant} -X")  # keeps the policies, like a failed reload
             await node.step.prepare()
-            assert node.what_fails() == [], rules
-    assert "testfw" not in run(f"iptables-{flavour} -S").lower()
+            assert node.failed_connections() == [], rules
+    assert "testfw" not in run(f"iptables-{variant} -S").lower()
 
 
 async def test_operator_rules_that_mention_the_bridge_take_precedence(
     outside: topology.Outside, tmp_path: Path
 ) -> None:
     firewalls.set_rules(firewalls.DOCKER)
-    async with a_node("nft", outside, tmp_path) as node:
-        assert node.what_fails() == []
+    async with running_node("nft", outside, tmp_path) as node:
+        assert node.failed_connections() == []
         run("iptables-nft -I FORWARD -i tfw0 -p tcp --dport 443 -j ACCEPT")
         await node.step.prepare()
-        assert node.what_fails() == ["outside", "each other", "from outside"]
+        assert node.failed_connections() == ["outside", "each other", "from outside"]
 
 
 @pytest.mark.parametrize("rules", ["NFTABLES_CONF", "FIREWALLD"])
@@ -127,17 +126,17 @@ async def test_blocking_nftables_table_is_reported_with_a_fix(
     backend: str, rules: str, outside: topology.Outside, tmp_path: Path
 ) -> None:
     firewalls.set_rules(getattr(firewalls, rules))
-    async with a_node(backend, outside, tmp_path) as node:
-        assert "DNS" in node.what_fails()
-        (obstacle,) = await node.step.obstacles()
+    async with running_node(backend, outside, tmp_path) as node:
+        assert "DNS" in node.failed_connections()
+        (problem,) = await node.step.find_problems()
         if rules == "FIREWALLD":
-            assert obstacle.endswith(
+            assert problem.endswith(
                 "firewall-cmd --permanent --zone=trusted --add-interface=tfw0 && firewall-cmd --reload"
             )
             return
-        run(obstacle.partition("to allow it, run: ")[2])
-        assert node.what_fails() == []
-        assert await node.step.obstacles() == ()
+        run(problem.partition("to allow it, run: ")[2])
+        assert node.failed_connections() == []
+        assert await node.step.find_problems() == ()
 
 
 @pytest.mark.parametrize("rules", ["UFW", "NFTABLES_CONF", "FIREWALLD"])
@@ -145,11 +144,11 @@ async def test_blocked_host_ports_are_reported_with_a_fix(
     rules: str, outside: topology.Outside, tmp_path: Path
 ) -> None:
     firewalls.set_rules(getattr(firewalls, rules))
-    helps = {
+    fixes = {
         "UFW": "ufw allow 80,443/tcp",
         "NFTABLES_CONF": "nft 'insert rule inet filter input tcp dport { 443 } accept'",
         "FIREWALLD": "firewall-cmd --permanent --add-port=80/tcp --add-port=443/tcp && firewall-cmd --reload",
     }
-    async with a_node("nft", outside, tmp_path) as node:
+    async with running_node("nft", outside, tmp_path) as node:
         await node.step.apply("router", (Port(number=80, is_public=True), Port(number=443, is_public=True)), True)
-        assert (await node.step.obstacles())[-1].endswith(f"to allow it, run: {helps[rules]}")
+        assert (await node.step.find_problems())[-1].endswith(f"to allow it, run: {fixes[rules]}")

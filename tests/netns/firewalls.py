@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from typing import Literal
 
-Flavour = Literal["nft", "legacy"]
+Variant = Literal["nft", "legacy"]
 
 DOCKER = """*filter
 :FORWARD DROP [0:0]
@@ -68,7 +68,7 @@ TAILSCALE = """*filter
 -A ts-forward -o tailscale0 -j ACCEPT
 COMMIT
 """
-OWN_FILE = """
+NFTABLES_CONF = """
 table inet filter {
     chain input {
         type filter hook input priority filter; policy drop;
@@ -120,7 +120,7 @@ table inet firewalld {
 """
 
 
-def set_rules(rules: str, flavour: Flavour = "nft") -> None:
+def set_rules(rules: str, variant: Variant = "nft") -> None:
     """Load a ruleset into the calling thread's network namespace."""
-    command = [f"iptables-{flavour}-restore", "--noflush"] if rules.startswith("*") else ["nft", "-f", "-"]
+    command = [f"iptables-{variant}-restore", "--noflush"] if rules.startswith("*") else ["nft", "-f", "-"]
     subprocess.run(command, input=rules, text=True, check=True)

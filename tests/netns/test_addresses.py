@@ -1,3 +1,5 @@
+"""Tests for subnet selection and the address and port pools."""
+
 from __future__ import annotations
 
 from ipaddress import IPv4Address, IPv4Network
@@ -7,50 +9,50 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from netns.addresses import AddressPool, PortPool, free_subnet
-from netns.errors import Exhausted, Taken
+from netns.errors import AlreadyAllocated, PoolExhausted
 
 SMALL = IPv4Network("10.1.0.0/29")  # .1 is the gateway, and .2 to .6 are for jobs
 
 
 def test_gateway_network_and_broadcast_addresses_are_never_allocated() -> None:
     pool = AddressPool(SMALL)
-    given_out = {pool.take_next() for _ in range(5)}
-    assert given_out == {IPv4Address(f"10.1.0.{n}") for n in range(2, 7)}
-    with pytest.raises(Exhausted):
-        pool.take_next()
+    allocated = {pool.allocate() for _ in range(5)}
+    assert allocated == {IPv4Address(f"10.1.0.{n}") for n in range(2, 7)}
+    with pytest.raises(PoolExhausted):
+        pool.allocate()
     for address in ("10.1.0.0", "10.1.0.1", "10.1.0.7", "10.2.0.2"):
         with pytest.raises(ValueError):
-            pool.take(IPv4Address(address))
+            pool.reserve(IPv4Address(address))
 
 
 def test_released_address_is_reused_last() -> None:
     pool = AddressPool(SMALL)
-    first = pool.take_next()
-    pool.give_back(first)
-    pool.give_back(first)
-    assert [pool.take_next() for _ in range(5)][-1] == first
+    first = pool.allocate()
+    pool.release(first)
+    pool.release(first)
+    assert [pool.allocate() for _ in range(5)][-1] == first
 
 
 def test_address_cannot_be_reserved_twice() -> None:
     pool = AddressPool(SMALL)
-    pool.take(IPv4Address("10.1.0.3"))
-    with pytest.raises(Taken):
-        pool.take(IPv4Address("10.1.0.3"))
+    pool.reserve(IPv4Address("10.1.0.3"))
+    with pytest.raises(AlreadyAllocated):
+        pool.reserve(IPv4Address("10.1.0.3"))
 
 
 @given(st.lists(st.one_of(st.none(), st.integers(2, 6)), max_size=60))
-def test_address_is_never_allocated_twice(moves: list[int | None]) -> None:
+def test_address_is_never_allocated_twice(operations: list[int | None]) -> None:
     pool = AddressPool(SMALL)
-    held: set[IPv4Address] = set()
-    for move in moves:
-        if move is not None:
-            pool.give_back(IPv4Address(f"10.1.0.{move}"))
-            held.discard(IPv4Address(f"10.1.0.{move}"))
-        elif len(held) < 5:
-            address = pool.take_next()
-            assert address not in held
-            held.add(address)
-    assert pool._taken == held
+    allocated: set[IPv4Address] = set()
+    for operation in operations:
+        if operation is not None:
+            pool.release(IPv4Address(f"10.1.0.{operation}"))
+            allocated.discard(IPv4Address(f"10.1.0.{operation}"))
+        elif len(allocated) < 5:
+            address = pool.allocate()
+            assert address not in allocated
+            allocated.add(address)
+    assert pool._allocated == allocated
 
 
 def networks(*texts: str) -> list[IPv4Network]:
@@ -58,7 +60,7 @@ def networks(*texts: str) -> list[IPv4Network]:
 
 
 @pytest.mark.parametrize(
-    ("taken", "chosen"),
+    ("in_use", "expected"),
     [
         ((), "172.16.4.0/22"),
         (("172.17.0.0/16",), "10.0.4.0/22"),  # Docker's default network
@@ -68,16 +70,16 @@ def networks(*texts: str) -> list[IPv4Network]:
         (("172.16.0.0/12", "10.0.0.0/8", "192.168.0.0/16", "198.18.5.0/30"), "198.18.8.0/22"),
     ],
 )
-def test_free_subnet_prefers_unused_ranges(taken: tuple[str, ...], chosen: str) -> None:
-    assert free_subnet(networks(*taken), start=1) == IPv4Network(chosen)
+def test_free_subnet_prefers_unused_ranges(in_use: tuple[str, ...], expected: str) -> None:
+    assert free_subnet(networks(*in_use), start=1) == IPv4Network(expected)
 
 
 def test_free_subnet_finds_the_last_free_subnet_and_then_fails() -> None:
-    but_one = [*IPv4Network("198.18.0.0/15").address_exclude(IPv4Network("198.18.0.0/22"))]
-    everything = networks("172.16.0.0/12", "10.0.0.0/8", "192.168.0.0/16")
-    assert free_subnet([*everything, *but_one], start=9999) == IPv4Network("198.18.0.0/22")
-    with pytest.raises(Exhausted):
-        free_subnet([*everything, IPv4Network("198.18.0.0/15")], start=0)
+    all_but_one = [*IPv4Network("198.18.0.0/15").address_exclude(IPv4Network("198.18.0.0/22"))]
+    other_ranges = networks("172.16.0.0/12", "10.0.0.0/8", "192.168.0.0/16")
+    assert free_subnet([*other_ranges, *all_but_one], start=9999) == IPv4Network("198.18.0.0/22")
+    with pytest.raises(PoolExhausted):
+        free_subnet([*other_ranges, IPv4Network("198.18.0.0/15")], start=0)
 
 
 def test_too_small_subnet_is_rejected() -> None:
@@ -87,47 +89,47 @@ def test_too_small_subnet_is_rejected() -> None:
 
 def test_released_port_is_reused_last() -> None:
     pool = PortPool(55000, 55004)
-    assert [pool.take_next("a"), pool.take_next("b"), pool.take_next("a")] == [55000, 55001, 55002]
-    pool.give_back("a")
-    pool.give_back("a")
-    assert pool.take_next("c") == 55003
-    assert pool.take_next("d", is_free=lambda number: number != 55004) == 55000
-    pool.give_back("d")
+    assert [pool.allocate("a"), pool.allocate("b"), pool.allocate("a")] == [55000, 55001, 55002]
+    pool.release("a")
+    pool.release("a")
+    assert pool.allocate("c") == 55003
+    assert pool.allocate("d", is_free=lambda number: number != 55004) == 55000
+    pool.release("d")
     assert pool._owners == {55001: "b", 55003: "c"}
-    assert [pool.take_next("e") for _ in range(3)] == [55002, 55004, 55000]
+    assert [pool.allocate("e") for _ in range(3)] == [55002, 55004, 55000]
 
 
 def test_allocation_continues_after_reserved_ports() -> None:
     pool = PortPool(55000, 55004)
-    pool.take(55001, "a")
-    pool.take(55002, "b")
-    assert pool.take_next("c") == 55003
+    pool.reserve(55001, "a")
+    pool.reserve(55002, "b")
+    assert pool.allocate("c") == 55003
 
 
 def test_reserved_port_has_one_owner() -> None:
     pool = PortPool(55000, 55000)
-    pool.take(80, "router")
-    pool.take(80, "router")
-    with pytest.raises(Taken, match="router"):
-        pool.take(80, "other")
-    pool.take(55000, "other")
-    with pytest.raises(Exhausted):
-        pool.take_next("third")
+    pool.reserve(80, "router")
+    pool.reserve(80, "router")
+    with pytest.raises(AlreadyAllocated, match="router"):
+        pool.reserve(80, "other")
+    pool.reserve(55000, "other")
+    with pytest.raises(PoolExhausted):
+        pool.allocate("third")
     with pytest.raises(ValueError):
-        pool.take(0, "x")
+        pool.reserve(0, "x")
 
 
 def test_port_is_shared_only_if_all_owners_request_it() -> None:
     pool = PortPool(80, 90)
-    assert pool.take(80, "old", is_shared=True)
-    assert not pool.take(80, "new", is_shared=True)
-    with pytest.raises(Taken):
-        pool.take(80, "other")
-    assert pool.take_next("auto") == 81
-    with pytest.raises(Taken):
-        pool.take(81, "new", is_shared=True)
-    pool.give_back("old")
-    with pytest.raises(Taken):
-        pool.take(80, "other")
-    pool.give_back("new")
-    pool.take(80, "other")
+    assert pool.reserve(80, "old", is_shared=True)
+    assert not pool.reserve(80, "new", is_shared=True)
+    with pytest.raises(AlreadyAllocated):
+        pool.reserve(80, "other")
+    assert pool.allocate("auto") == 81
+    with pytest.raises(AlreadyAllocated):
+        pool.reserve(81, "new", is_shared=True)
+    pool.release("old")
+    with pytest.raises(AlreadyAllocated):
+        pool.reserve(80, "other")
+    pool.release("new")
+    pool.reserve(80, "other")

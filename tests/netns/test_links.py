@@ -18,7 +18,7 @@ import pytest
 
 from netns import sysctls
 from netns.errors import KernelError
-from netns.links import index_of, mac_of, open_links
+from netns.links import link_index, mac_address, open_links
 from tests.netns import namespaces, topology
 from tests.support.waiting import async_wait_until
 
@@ -34,7 +34,7 @@ def outside() -> Iterator[topology.Outside]:
         yield outside
 
 
-def shown(*arguments: str) -> Any:
+def ip_json(*arguments: str) -> Any:
     return json.loads(topology.ip("-j", "-d", *arguments))
 
 
@@ -43,15 +43,15 @@ async def test_ensure_bridge_is_idempotent_and_corrects_settings() -> None:
         await links.ensure_bridge("tbr0", IPv4Interface("10.9.9.1/24"), 1500)
         for _ in range(2):
             await links.ensure_bridge("tbr0", GATEWAY, 1400)
-        (link,) = shown("addr", "show", "dev", "tbr0")
+        (link,) = ip_json("addr", "show", "dev", "tbr0")
         assert link["mtu"] == 1400
         assert "UP" in link["flags"]
         assert [a["local"] for a in link["addr_info"] if a["family"] == "inet"] == ["100.100.0.1"]
-        if (off := sysctls.read("ipv6/conf/tbr0/disable_ipv6")) is not None:
-            assert off == "1"
+        if (disabled := sysctls.read("ipv6/conf/tbr0/disable_ipv6")) is not None:
+            assert disabled == "1"
         await links.remove("tbr0")
         await links.remove("tbr0")
-        assert not index_of("tbr0")
+        assert not link_index("tbr0")
 
 
 async def test_concurrent_dumps_all_succeed() -> None:
@@ -61,7 +61,9 @@ async def test_concurrent_dumps_all_succeed() -> None:
             await links.ensure_bridge(f"many{number}", IPv4Interface(f"10.9.{number}.1/24"), 1500)
         async with asyncio.TaskGroup() as group:
             tasks = [
-                group.create_task(dump) for _ in range(5) for dump in (links.ports("many0"), links.networks("many0"))
+                group.create_task(dump)
+                for _ in range(5)
+                for dump in (links.bridge_ports("many0"), links.routed_networks("many0"))
             ]
         assert {task.result() for task in tasks[::2]} == {frozenset()}
         assert len({task.result() for task in tasks[1::2]}) == 1
@@ -80,71 +82,75 @@ def empty_datagram(source: IPv4Address, to: IPv4Address) -> bytes:
 
 
 async def test_veth_port_is_isolated_and_is_deleted_with_its_namespace() -> None:
-    made = namespaces.create()
+    fds = namespaces.create()
     async with open_links() as links:
         await links.ensure_bridge("tbr0", GATEWAY, 1400)
-        await topology.attach(links, "tbr0-a", "tbr0", made, JOB)
-        (port,) = shown("link", "show", "dev", "tbr0-a")
+        await topology.attach(links, "tbr0-a", "tbr0", fds, JOB)
+        (port,) = ip_json("link", "show", "dev", "tbr0-a")
         assert port["linkinfo"]["info_slave_data"]["isolated"]
         assert port["linkinfo"]["info_slave_data"]["hairpin"]
         assert port["linkinfo"]["info_slave_data"]["locked"]
         assert not port["linkinfo"]["info_slave_data"]["learning"]
         assert not any(port["linkinfo"]["info_slave_data"][f"{kind}flood"] for kind in ("", "mcast_", "bcast_"))
-        assert await links.ports("tbr0") == {"tbr0-a"}
+        assert await links.bridge_ports("tbr0") == {"tbr0-a"}
         await links.ensure_bridge("tbr0", GATEWAY, 1400)
-        (neighbour,) = shown("neigh", "show", "dev", "tbr0")
-        assert (neighbour["dst"], neighbour["lladdr"], neighbour["state"]) == (str(JOB), mac_of(JOB), ["PERMANENT"])
-        assert shown("link", "show", "dev", "tbr0")[0]["address"] == mac_of(GATEWAY.ip)
-        with namespaces.inside(made.netns_fd):
-            (inner,) = shown("addr", "show", "dev", "eth0")
-            assert (inner["address"], inner["mtu"]) == (mac_of(JOB), 1400)
-            assert shown("route", "show", "default")[0]["gateway"] == "100.100.0.1"
-            assert "UP" in shown("link", "show", "dev", "lo")[0]["flags"]
-        for fd in made:
+        (neighbour,) = ip_json("neigh", "show", "dev", "tbr0")
+        assert (neighbour["dst"], neighbour["lladdr"], neighbour["state"]) == (
+            str(JOB),
+            mac_address(JOB),
+            ["PERMANENT"],
+        )
+        assert ip_json("link", "show", "dev", "tbr0")[0]["address"] == mac_address(GATEWAY.ip)
+        with namespaces.inside(fds.netns_fd):
+            (inner,) = ip_json("addr", "show", "dev", "eth0")
+            assert (inner["address"], inner["mtu"]) == (mac_address(JOB), 1400)
+            assert ip_json("route", "show", "default")[0]["gateway"] == "100.100.0.1"
+            assert "UP" in ip_json("link", "show", "dev", "lo")[0]["flags"]
+        for fd in fds:
             namespaces.close(fd)
-        await async_wait_until("the kernel deletes the veth", lambda: not index_of("tbr0-a"))
+        await async_wait_until("the kernel deletes the veth", lambda: not link_index("tbr0-a"))
 
 
 async def test_job_cannot_sniff_or_spoof_frames_of_another_job() -> None:
     a, b = namespaces.create(), namespaces.create()
-    there = {"a": JOB, "b": JOB + 1}
+    addresses = {"a": JOB, "b": JOB + 1}
     async with open_links() as links:
         await links.ensure_bridge("tbr0", GATEWAY, 1400)
-        for (name, address), made in zip(there.items(), (a, b), strict=True):
-            await topology.attach(links, f"tbr0-{name}", "tbr0", made, address)
+        for (name, address), fds in zip(addresses.items(), (a, b), strict=True):
+            await topology.attach(links, f"tbr0-{name}", "tbr0", fds, address)
         await async_wait_until(
             "both ports are up",
-            lambda: all(port["operstate"] == "UP" for port in shown("link", "show", "master", "tbr0")),
+            lambda: all(port["operstate"] == "UP" for port in ip_json("link", "show", "master", "tbr0")),
         )
         with namespaces.inside(a.netns_fd):
-            ears = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0800))
-            ears.bind(("eth0", 0))
-            ears.setsockopt(263, 1, struct.pack("iHH8x", socket.if_nametoindex("eth0"), 1, 0))  # promiscuous
-        ears.settimeout(3)
+            sniffer = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0800))
+            sniffer.bind(("eth0", 0))
+            sniffer.setsockopt(263, 1, struct.pack("iHH8x", socket.if_nametoindex("eth0"), 1, 0))  # promiscuous
+        sniffer.settimeout(3)
 
-        def first_heard() -> str:
+        def first_sniffed() -> str:
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
-                for address in (there["b"], there["a"]):
+                for address in (addresses["b"], addresses["a"]):
                     sender.sendto(b"x", (str(address), 9))
             while True:
-                frame = ears.recv(2048)
+                frame = sniffer.recv(2048)
                 if frame[23] == 17:
                     return str(IPv4Address(frame[30:34]))
 
-        assert first_heard() == str(there["a"])
+        assert first_sniffed() == str(addresses["a"])
         with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0800)) as host:
             host.bind(("tbr0", 0))
             host.settimeout(3)
-            for claimed in (there["b"], there["a"]):  # only the second, genuine frame may arrive
-                macs = bytes.fromhex((mac_of(GATEWAY.ip) + mac_of(claimed)).replace(":", ""))
-                ears.send(macs + b"\x08\0" + empty_datagram(claimed, GATEWAY.ip))
+            for claimed in (addresses["b"], addresses["a"]):  # only the second, genuine frame may arrive
+                macs = bytes.fromhex((mac_address(GATEWAY.ip) + mac_address(claimed)).replace(":", ""))
+                sniffer.send(macs + b"\x08\0" + empty_datagram(claimed, GATEWAY.ip))
             frames = iter(lambda: host.recv(2048), b"")
-            assert next(frame for frame in frames if frame[23] == 17)[26:30] == there["a"].packed
+            assert next(frame for frame in frames if frame[23] == 17)[26:30] == addresses["a"].packed
         # Control: without these protections, the frame is visible.
-        bridge("fdb", "del", mac_of(there["b"]), "dev", "tbr0-b", "master")
+        bridge("fdb", "del", mac_address(addresses["b"]), "dev", "tbr0-b", "master")
         bridge("link", "set", "dev", "tbr0-a", "flood", "on")
-        assert first_heard() == str(there["b"])
-        ears.close()
+        assert first_sniffed() == str(addresses["b"])
+        sniffer.close()
     for fd in (*a, *b):
         namespaces.close(fd)
 
@@ -164,7 +170,7 @@ async def test_errors_name_the_link_or_route() -> None:
         with pytest.raises(KernelError, match="default via"):
             await topology.attach(links, "tbr0-c", "tbr0", unroutable, JOB + 2)
         await topology.attach(links, "tbr0-b", "tbr0", last, JOB + 1)  # earlier errors do not affect later calls
-        assert await links.ports("tbr0") == {"tbr0-a", "tbr0-b", "tbr0-c"}
+        assert await links.bridge_ports("tbr0") == {"tbr0-a", "tbr0-b", "tbr0-c"}
     for fd in (*first, *unroutable, *last):
         namespaces.close(fd)
 
@@ -190,30 +196,30 @@ async def test_egress_mtu_follows_the_default_route() -> None:
 
 
 def test_sysctls_are_backed_up_and_restored(tmp_path: Path) -> None:
-    memory = tmp_path / "run" / "network.json"
+    backup_file = tmp_path / "run" / "network.json"
     before = sysctls.read("ipv4/ip_forward"), sysctls.read("ipv4/ip_local_reserved_ports")
     sysctls.write("ipv4/ip_local_reserved_ports", "8080")
-    wanted = {
-        "ipv4/ip_forward": sysctls.to("1"),
-        "ipv4/ip_local_reserved_ports": sysctls.including(range(55000, 57000), range(57000, 65536)),
-        "ipv4/no_such_sysctl": sysctls.to("1"),
+    transforms = {
+        "ipv4/ip_forward": sysctls.set_to("1"),
+        "ipv4/ip_local_reserved_ports": sysctls.with_port_ranges(range(55000, 57000), range(57000, 65536)),
+        "ipv4/no_such_sysctl": sysctls.set_to("1"),
     }
     for _ in range(2):
-        in_force = sysctls.ensure(wanted, memory)
-        assert in_force == {"ipv4/ip_forward": "1", "ipv4/ip_local_reserved_ports": "8080,55000-65535"}
-        assert sysctls.ensure({}, memory) == {}
-    sysctls.restore(memory)
-    sysctls.restore(memory)
+        values = sysctls.ensure(transforms, backup_file)
+        assert values == {"ipv4/ip_forward": "1", "ipv4/ip_local_reserved_ports": "8080,55000-65535"}
+        assert sysctls.ensure({}, backup_file) == {}
+    sysctls.restore(backup_file)
+    sysctls.restore(backup_file)
     assert (sysctls.read("ipv4/ip_forward"), sysctls.read("ipv4/ip_local_reserved_ports")) == (before[0], "8080")
-    assert not memory.exists()
+    assert not backup_file.exists()
 
 
 def test_namespace_helpers_identify_namespaces() -> None:
-    made = namespaces.create()
+    fds = namespaces.create()
     own = namespaces.current()
-    assert namespaces.identity(made.netns_fd) != namespaces.identity(own)
-    with namespaces.inside(made.netns_fd):
+    assert namespaces.identity(fds.netns_fd) != namespaces.identity(own)
+    with namespaces.inside(fds.netns_fd):
         inner = namespaces.current()
-    assert namespaces.identity(inner) == namespaces.identity(made.netns_fd)
-    for fd in (*made, own, inner):
+    assert namespaces.identity(inner) == namespaces.identity(fds.netns_fd)
+    for fd in (*fds, own, inner):
         namespaces.close(fd)

@@ -16,8 +16,8 @@ import pytest
 
 from netns import nat_legacy, sysctls
 from netns.errors import KernelError, NatUnavailable
-from netns.links import mac_of, open_links
-from netns.nat import METADATA, Backend, Client, Nat, NatConfig, Publication
+from netns.links import mac_address, open_links
+from netns.nat import METADATA_NETWORKS, AddressPolicy, Backend, Nat, NatConfig, PortMapping
 from netns.nat_backends import open_nat
 from tests.netns import namespaces, topology
 from tests.support.waiting import SLOWNESS
@@ -43,9 +43,9 @@ def outside() -> Iterator[topology.Outside]:
 
 @pytest.fixture
 def nat(outside: topology.Outside, backend: Backend) -> Iterator[Nat]:
-    opened = open_nat(CONFIG, backend)
-    yield opened
-    opened.close()
+    nat = open_nat(CONFIG, backend)
+    yield nat
+    nat.close()
 
 
 def run(command: str) -> None:
@@ -97,14 +97,14 @@ async def jobs(nat: Nat) -> AsyncIterator[Jobs]:
     jobs.close()
 
 
-def published(job_id: str, number: int, *, is_public: bool = False, host: int = 2) -> Publication:
-    return Publication(job_id=job_id, number=number, address=IPv4Address(f"100.100.0.{host}"), is_public=is_public)
+def port_mapping(job_id: str, number: int, *, is_public: bool = False, host: int = 2) -> PortMapping:
+    return PortMapping(job_id=job_id, port=number, address=IPv4Address(f"100.100.0.{host}"), is_public=is_public)
 
 
 async def test_remove_all_leaves_no_rules(nat: Nat) -> None:
     before = rules()
     await nat.ensure_base()
-    await nat.publish([published("job-a", 55000, is_public=True)])
+    await nat.publish([port_mapping("job-a", 55000, is_public=True)])
     await nat.set_members([IPv4Address(topology.MEMBER)])
     assert rules() != before
     await nat.remove_all()
@@ -113,39 +113,39 @@ async def test_remove_all_leaves_no_rules(nat: Nat) -> None:
 
 
 async def test_mappings_can_be_read_back_and_survive_ensure_base(nat: Nat) -> None:
-    wanted = (
-        published("job-a", 55000),
-        published("job-a", 55001, is_public=True),
-        Publication(job_id="job-b", number=53, protocol="udp", address=IPv4Address("100.100.0.3")),
-        Publication(job_id="router", number=80, is_public=True),
+    mappings = (
+        port_mapping("job-a", 55000),
+        port_mapping("job-a", 55001, is_public=True),
+        PortMapping(job_id="job-b", port=53, protocol="udp", address=IPv4Address("100.100.0.3")),
+        PortMapping(job_id="router", port=80, is_public=True),
     )
     await nat.ensure_base()
-    await nat.publish(wanted)
-    await nat.publish(wanted[:1])
+    await nat.publish(mappings)
+    await nat.publish(mappings[:1])
     await nat.set_members([IPv4Address(topology.MEMBER)])
     first = rules()
     await nat.ensure_base()
     assert rules() == first
-    assert await nat.publications() == wanted
+    assert await nat.mappings() == mappings
     assert await nat.members() == {IPv4Address(topology.MEMBER)}
 
 
 async def test_unpublish_is_idempotent_and_affects_only_one_job(nat: Nat) -> None:
     await nat.ensure_base()
-    await nat.publish([published("job-a", 55000, is_public=True), published("job-b", 55001)])
+    await nat.publish([port_mapping("job-a", 55000, is_public=True), port_mapping("job-b", 55001)])
     await nat.unpublish("job-a")
     await nat.unpublish("job-a")
     await nat.unpublish("never-seen")
-    assert await nat.publications() == (published("job-b", 55001),)
+    assert await nat.mappings() == (port_mapping("job-b", 55001),)
 
 
 async def test_new_instance_can_unpublish_after_a_crash(nat: Nat, backend: Backend) -> None:
     await nat.ensure_base()
-    await nat.publish([published("job-a", 55000)])
+    await nat.publish([port_mapping("job-a", 55000)])
     successor = open_nat(CONFIG, backend)
     await successor.ensure_base()
     await successor.unpublish("job-a")
-    assert await nat.publications() == ()
+    assert await nat.mappings() == ()
     await nat.unpublish("job-a")
     successor.close()
 
@@ -177,42 +177,40 @@ async def test_port_cannot_be_mapped_to_two_addresses(nat: Nat, backend: Backend
     if backend == "legacy":
         pytest.skip("legacy rules have no unique keys; the port allocator prevents duplicates")
     await nat.ensure_base()
-    await nat.publish([published("job-a", 55000)])
-    with pytest.raises(KernelError) as refused:
-        await nat.publish([published("job-b", 55001, host=3), published("job-b", 55000, host=3)])
-    assert refused.value.errno == errno.EEXIST
-    assert await nat.publications() == (published("job-a", 55000),)
+    await nat.publish([port_mapping("job-a", 55000)])
+    with pytest.raises(KernelError) as caught:
+        await nat.publish([port_mapping("job-b", 55001, host=3), port_mapping("job-b", 55000, host=3)])
+    assert caught.value.errno == errno.EEXIST
+    assert await nat.mappings() == (port_mapping("job-a", 55000),)
 
 
 async def test_host_and_jobs_reach_a_published_port_on_the_host_address(nat: Nat, jobs: Jobs) -> None:
-    await nat.publish([published("job-a", 55000)])
+    await nat.publish([port_mapping("job-a", 55000)])
     with topology.serve(55000, jobs.netns_fd("a")) as listener:
         topology.connect(topology.NODE, 55000).close()
-        assert topology.peer_seen_by(listener) == topology.NODE
+        assert topology.accept_peer(listener) == topology.NODE
         topology.connect(topology.NODE, 55000, jobs.netns_fd("b")).close()
-        assert topology.peer_seen_by(listener) == GATEWAY
+        assert topology.accept_peer(listener) == GATEWAY
         topology.connect(topology.NODE, 55000, jobs.netns_fd("a")).close()
-        assert topology.peer_seen_by(listener) == GATEWAY
+        assert topology.accept_peer(listener) == GATEWAY
 
 
-async def test_non_members_reach_only_public_ports(
-    nat: Nat, jobs: Jobs, outside: topology.Outside
-) -> None:
-    await nat.publish([published("job-a", 55000), published("job-a", 55001, is_public=True)])
+async def test_non_members_reach_only_public_ports(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
+    await nat.publish([port_mapping("job-a", 55000), port_mapping("job-a", 55001, is_public=True)])
     with topology.serve(55000, jobs.netns_fd("a")) as internal, topology.serve(55001, jobs.netns_fd("a")) as public:
         outside.connect(topology.NODE, 55000, topology.MEMBER).close()
-        assert topology.peer_seen_by(internal) == topology.MEMBER
-        outside.connect(topology.NODE, 55001, topology.STRANGER).close()
-        assert topology.peer_seen_by(public) == topology.STRANGER
+        assert topology.accept_peer(internal) == topology.MEMBER
+        outside.connect(topology.NODE, 55001, topology.NON_MEMBER).close()
+        assert topology.accept_peer(public) == topology.NON_MEMBER
         with pytest.raises(TimeoutError):
-            outside.connect(topology.NODE, 55000, topology.STRANGER, timeout_s=0.5)
+            outside.connect(topology.NODE, 55000, topology.NON_MEMBER, timeout_s=0.5)
 
 
 @pytest.mark.parametrize("is_on_host", [False, True])
 async def test_removing_a_member_cuts_its_open_connections(
     nat: Nat, jobs: Jobs, outside: topology.Outside, is_on_host: bool
 ) -> None:
-    await nat.publish([Publication(job_id="job-a", number=55000) if is_on_host else published("job-a", 55000)])
+    await nat.publish([PortMapping(job_id="job-a", port=55000) if is_on_host else port_mapping("job-a", 55000)])
     with (
         topology.serve(55000, None if is_on_host else jobs.netns_fd("a")) as listener,
         outside.connect(topology.NODE, 55000, topology.MEMBER) as client,
@@ -231,22 +229,20 @@ async def test_removing_a_member_cuts_its_open_connections(
 async def test_host_network_ports_are_filtered_like_mapped_ports(
     nat: Nat, jobs: Jobs, outside: topology.Outside
 ) -> None:
-    await nat.publish(
-        [Publication(job_id="router", number=80, is_public=True), Publication(job_id="router", number=1936)]
-    )
+    await nat.publish([PortMapping(job_id="router", port=80, is_public=True), PortMapping(job_id="router", port=1936)])
     with topology.serve(80) as public, topology.serve(1936) as internal:
-        outside.connect(topology.NODE, 80, topology.STRANGER).close()
+        outside.connect(topology.NODE, 80, topology.NON_MEMBER).close()
         outside.connect(topology.NODE, 1936, topology.MEMBER).close()
         topology.connect(topology.NODE, 80, jobs.netns_fd("a")).close()
         topology.connect(topology.NODE, 1936).close()
         with pytest.raises(TimeoutError):
-            outside.connect(topology.NODE, 1936, topology.STRANGER, timeout_s=0.5)
-        assert topology.peer_seen_by(public) == topology.STRANGER
-        assert topology.peer_seen_by(internal) == topology.MEMBER
+            outside.connect(topology.NODE, 1936, topology.NON_MEMBER, timeout_s=0.5)
+        assert topology.accept_peer(public) == topology.NON_MEMBER
+        assert topology.accept_peer(internal) == topology.MEMBER
 
 
 async def test_job_cannot_reach_other_jobs_directly_or_unpublished_host_ports(nat: Nat, jobs: Jobs) -> None:
-    await nat.publish([published("job-a", 55000)])
+    await nat.publish([port_mapping("job-a", 55000)])
     with topology.serve(55000, jobs.netns_fd("a")), topology.serve(8080, jobs.netns_fd("a")), topology.serve(9999):
         for port in (55000, 8080):
             with pytest.raises(OSError):
@@ -266,52 +262,50 @@ async def test_outside_hosts_cannot_route_into_the_job_subnet(nat: Nat, jobs: Jo
 async def test_job_egress_is_masqueraded_and_gateway_dns_is_reachable(
     nat: Nat, jobs: Jobs, outside: topology.Outside
 ) -> None:
-    with topology.serve(7000, outside.netns_fd) as beyond:
+    with topology.serve(7000, outside.netns_fd) as remote:
         topology.connect(topology.MEMBER, 7000, jobs.netns_fd("a")).close()
-        assert topology.peer_seen_by(beyond) == topology.NODE
-    with topology.serve(53, address=GATEWAY, is_udp=True) as names:
+        assert topology.accept_peer(remote) == topology.NODE
+    with topology.serve(53, address=GATEWAY, is_udp=True) as dns:
         with namespaces.inside(jobs.netns_fd("a")):
             client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         with client:
             client.sendto(b"query", (GATEWAY, 53))
-            assert names.recvfrom(10)[0] == b"query"
+            assert dns.recvfrom(10)[0] == b"query"
 
 
 async def test_metadata_service_requires_permission(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
-    networks = [IPv4Network(network) for network in METADATA]
+    networks = [IPv4Network(network) for network in METADATA_NETWORKS]
     addresses = [str(network[-1]) for network in networks]
     with namespaces.inside(outside.netns_fd):
         for address in addresses:
             topology.ip("addr", "add", f"{address}/32", "dev", "out0")
-    reader = Client(address=IPv4Address("100.100.0.2"), reads_metadata=True)
+    reader = AddressPolicy(address=IPv4Address("100.100.0.2"), reads_metadata=True)
     with topology.serve(80, outside.netns_fd):
-        for clients in ([reader], []):
-            await nat.set_clients(clients)
+        for policies in ([reader], []):
+            await nat.set_policies(policies)
             await nat.ensure_base()  # must preserve the policies
             for address in addresses:
                 for name in "ab":
-                    if clients and name == "a":
+                    if policies and name == "a":
                         topology.connect(address, 80, jobs.netns_fd(name)).close()
                     else:
                         with pytest.raises(TimeoutError):
                             topology.connect(address, 80, jobs.netns_fd(name), timeout_s=0.3)
 
 
-async def test_store_requires_permission(
-    outside: topology.Outside, backend: Backend, jobs: Jobs
-) -> None:
+async def test_store_requires_permission(outside: topology.Outside, backend: Backend, jobs: Jobs) -> None:
     config = replace(CONFIG, store=(IPv4Address(GATEWAY), 1111))
     nat = open_nat(config, backend)
-    client = Client(address=IPv4Address("100.100.0.2"), reaches_store=True)
+    client = AddressPolicy(address=IPv4Address("100.100.0.2"), reaches_store=True)
     try:
         await nat.ensure_base()
         with topology.serve(1111), topology.serve(1112):
-            for clients in ([client], []):
-                await nat.set_clients(clients)
+            for policies in ([client], []):
+                await nat.set_policies(policies)
                 await nat.ensure_base()  # must preserve the policies
                 for name in "ab":
                     for address, port in ((GATEWAY, 1111), (topology.NODE, 1111), (GATEWAY, 1112)):
-                        if clients and name == "a" and (address, port) == (GATEWAY, 1111):
+                        if policies and name == "a" and (address, port) == (GATEWAY, 1111):
                             topology.connect(address, port, jobs.netns_fd(name)).close()
                         else:
                             with pytest.raises(ConnectionRefusedError):
@@ -333,7 +327,9 @@ async def test_gateway_is_reachable_only_from_jobs_and_the_host(
             outside.connect(GATEWAY, 53, topology.MEMBER, timeout_s=0.5)
 
 
-async def test_jobs_cannot_reach_guarded_ports_of_members(outside: topology.Outside, backend: Backend, jobs: Jobs) -> None:
+async def test_jobs_cannot_reach_guarded_ports_of_members(
+    outside: topology.Outside, backend: Backend, jobs: Jobs
+) -> None:
     nat = open_nat(replace(CONFIG, guarded_ports=(1111, 1113)), backend)
     try:
         await nat.ensure_base()
@@ -369,13 +365,13 @@ async def test_jobs_reach_only_the_published_ports_of_another_member(
         member = open_nat(replace(CONFIG, subnet=IPv4Network("100.100.1.0/24")), backend)
         await member.ensure_base()
         await member.set_members([IPv4Address(topology.NODE), IPv4Address(topology.MEMBER)])
-        await member.publish([Publication(job_id="router", number=80)])
+        await member.publish([PortMapping(job_id="router", port=80)])
         member.close()
     job = jobs.netns_fd("a")
     with topology.serve(80, outside.netns_fd), topology.serve(9999, outside.netns_fd):
         topology.connect(topology.MEMBER, 80, job).close()
         topology.connect(topology.MEMBER, 9999).close()  # the host itself
-        for address in (topology.MEMBER, topology.STRANGER):  # the member has both addresses
+        for address in (topology.MEMBER, topology.NON_MEMBER):  # the member has both addresses
             with pytest.raises(ConnectionRefusedError):
                 topology.connect(address, 9999, job)
     with topology.serve(9999, outside.netns_fd, is_udp=True) as listener, udp_socket(job) as client:
@@ -389,15 +385,15 @@ async def test_jobs_reach_only_the_published_ports_of_another_member(
 async def test_jobs_can_send_only_tcp_udp_and_icmp_to_members(outside: topology.Outside, jobs: Jobs) -> None:
     experimental = 253  # RFC 3692
     echo_request = bytes.fromhex("0800f7ff00000000")
-    for protocol, first_to_arrive in ((experimental, topology.STRANGER), (socket.IPPROTO_ICMP, topology.MEMBER)):
+    for protocol, first_to_arrive in ((experimental, topology.NON_MEMBER), (socket.IPPROTO_ICMP, topology.MEMBER)):
         with namespaces.inside(outside.netns_fd):
             listener = socket.socket(socket.AF_INET, socket.SOCK_RAW, protocol)
         with listener, namespaces.inside(jobs.netns_fd("a")):
             listener.settimeout(3.0)
             with socket.socket(socket.AF_INET, socket.SOCK_RAW, protocol) as sender:
                 sender.sendto(echo_request, (topology.MEMBER, 0))
-                if first_to_arrive == topology.STRANGER:
-                    sender.sendto(echo_request, (topology.STRANGER, 0))
+                if first_to_arrive == topology.NON_MEMBER:
+                    sender.sendto(echo_request, (topology.NON_MEMBER, 0))
             assert socket.inet_ntoa(listener.recv(100)[16:20]) == first_to_arrive
 
 
@@ -412,44 +408,42 @@ async def test_pinned_job_cannot_use_another_source_address(nat: Nat, jobs: Jobs
             client.sendto(source.encode(), (to, port))
 
     with (
-        topology.serve(7000, outside.netns_fd, is_udp=True) as beyond,
-        topology.serve(53, address=GATEWAY, is_udp=True) as names,
+        topology.serve(7000, outside.netns_fd, is_udp=True) as remote,
+        topology.serve(53, address=GATEWAY, is_udp=True) as dns,
     ):
         for is_pinned in (False, True):
-            await nat.set_clients([Client(address=own, mac=mac_of(own))] if is_pinned else [])
-            for listener, to, port in ((beyond, topology.MEMBER, 7000), (names, GATEWAY, 53)):
+            await nat.set_policies([AddressPolicy(address=own, mac=mac_address(own))] if is_pinned else [])
+            for listener, to, port in ((remote, topology.MEMBER, 7000), (dns, GATEWAY, 53)):
                 for source in (other, str(own)):
                     send(source, to, port)
-                heard = [listener.recv(20).decode() for _ in range(1 if is_pinned else 2)]
-                assert heard == ([str(own)] if is_pinned else [other, str(own)])
+                received = [listener.recv(20).decode() for _ in range(1 if is_pinned else 2)]
+                assert received == ([str(own)] if is_pinned else [other, str(own)])
 
 
-async def test_flow_limit_applies_per_job(
-    nat: Nat, jobs: Jobs, outside: topology.Outside
-) -> None:
-    held = []
-    with topology.serve(7000, outside.netns_fd) as beyond:
-        beyond.listen(128)
+async def test_flow_limit_applies_per_job(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
+    connections = []
+    with topology.serve(7000, outside.netns_fd) as remote:
+        remote.listen(128)
         for _ in range(CONFIG.flows_max):
-            held.append(topology.connect(topology.MEMBER, 7000, jobs.netns_fd("a")))
+            connections.append(topology.connect(topology.MEMBER, 7000, jobs.netns_fd("a")))
         with pytest.raises(TimeoutError):
             topology.connect(topology.MEMBER, 7000, jobs.netns_fd("a"), timeout_s=0.5)
         topology.connect(topology.MEMBER, 7000, jobs.netns_fd("b")).close()
-        for connection in held:
+        for connection in connections:
             connection.close()
 
 
 async def test_udp_port_can_be_published(nat: Nat, jobs: Jobs, outside: topology.Outside) -> None:
     await nat.publish(
-        [Publication(job_id="job-a", number=5353, protocol="udp", address=IPv4Address("100.100.0.2"), is_public=True)]
+        [PortMapping(job_id="job-a", port=5353, protocol="udp", address=IPv4Address("100.100.0.2"), is_public=True)]
     )
     with namespaces.inside(outside.netns_fd):
         client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     with client, topology.serve(5353, jobs.netns_fd("a"), is_udp=True) as listener:
         client.settimeout(3)
         client.sendto(b"ping", (topology.NODE, 5353))
-        question, peer = listener.recvfrom(10)
-        listener.sendto(question + b"-pong", peer)
+        request, peer = listener.recvfrom(10)
+        listener.sendto(request + b"-pong", peer)
         assert client.recvfrom(20) == (b"ping-pong", (topology.NODE, 5353))
 
 
@@ -460,11 +454,11 @@ async def test_legacy_backend_loses_no_rules_under_concurrent_changes(outside: t
     await nat.ensure_base()
     script = "for i in $(seq 40); do iptables-legacy -w -t nat -A INPUT -s 198.51.100.$i -j ACCEPT || exit 1; done"
     other = await asyncio.create_subprocess_exec("sh", "-c", script)
-    wanted = tuple(published("job-a", 55000 + index) for index in range(40))
-    for publication in wanted:
-        await nat.publish([publication])
+    mappings = tuple(port_mapping("job-a", 55000 + index) for index in range(40))
+    for mapping in mappings:
+        await nat.publish([mapping])
     assert await asyncio.wait_for(other.wait(), 30 * SLOWNESS) == 0
-    assert await nat.publications() == wanted
+    assert await nat.mappings() == mappings
     assert rules().count("198.51.100.") == 40
     nat.close()
 
@@ -474,18 +468,18 @@ def test_auto_backend_follows_the_iptables_variant(
 ) -> None:
     program = tmp_path / "iptables"
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
-    for flavour, expected in (("nf_tables", "nft"), ("legacy", "legacy")):
+    for variant, expected in (("nf_tables", "nft"), ("legacy", "legacy")):
         if expected == "legacy" and not nat_legacy.is_installed():
             continue
-        program.write_text(f"#!/bin/sh\necho 'iptables v1.8.9 ({flavour})'\n")
+        program.write_text(f"#!/bin/sh\necho 'iptables v1.8.9 ({variant})'\n")
         program.chmod(0o755)
-        opened = open_nat(CONFIG)
-        assert opened.backend == expected
-        opened.close()
+        nat = open_nat(CONFIG)
+        assert nat.backend == expected
+        nat.close()
 
 
 def test_values_that_could_inject_rules_are_rejected() -> None:
     with pytest.raises(ValueError):
-        Publication(job_id='x" } ; flush ruleset', number=1)
+        PortMapping(job_id='x" } ; flush ruleset', port=1)
     with pytest.raises(ValueError):
         NatConfig(name="a b", bridge="x", subnet=IPv4Network("10.0.0.0/24"))

@@ -21,11 +21,11 @@ from tests.support.waiting import SLOWNESS
 def in_child(code: str, *arguments: str) -> str:
     """Run code in a new interpreter and return its output. Namespaces that it creates end with it."""
     script = "import os, sys\nfrom netns import syscalls\n" + textwrap.dedent(code)
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", script, *arguments], capture_output=True, text=True, timeout=30 * SLOWNESS, check=False
     )
-    assert done.returncode == 0, done.stderr
-    return done.stdout.strip()
+    assert result.returncode == 0, result.stderr
+    return result.stdout.strip()
 
 
 def test_error_names_the_syscall_and_its_target() -> None:
@@ -79,16 +79,16 @@ def test_clone3_returns_a_pidfd_and_a_child_with_separate_memory() -> None:
 
 @pytest.mark.needs_root
 def test_clone3_child_is_pid_1_in_a_new_pid_namespace() -> None:
-    here, there = os.pipe()
+    read_fd, write_fd = os.pipe()
     pid, pidfd = syscalls.clone3(syscalls.CLONE_NEWPID, signal.SIGCHLD)
     if pid == 0:
-        os.write(there, str(os.getpid()).encode())
+        os.write(write_fd, str(os.getpid()).encode())
         os._exit(0)
-    os.close(there)
-    assert os.read(here, 10) == b"1"
+    os.close(write_fd)
+    assert os.read(read_fd, 10) == b"1"
     os.waitpid(pid, 0)
     os.close(pidfd)
-    os.close(here)
+    os.close(read_fd)
 
 
 def test_clone3_rejects_conflicting_flags() -> None:
@@ -99,7 +99,7 @@ def test_clone3_rejects_conflicting_flags() -> None:
 
 @pytest.mark.needs_root
 def test_unshare_and_setns_switch_network_namespaces() -> None:
-    found = in_child(
+    output = in_child(
         """
         home = os.open("/proc/self/ns/net", os.O_RDONLY)
         before = os.readlink("/proc/self/ns/net")
@@ -109,12 +109,12 @@ def test_unshare_and_setns_switch_network_namespaces() -> None:
         print(os.readlink("/proc/self/ns/net") == before)
         """
     )
-    assert found.split("\n") == ["True ['lo']", "True"]
+    assert output.split("\n") == ["True ['lo']", "True"]
 
 
 @pytest.mark.needs_root
 def test_mount_flags_take_effect(tmp_path: Path) -> None:
-    found = in_child(
+    output = in_child(
         """
         syscalls.unshare(syscalls.CLONE_NEWNS)
         syscalls.mount(None, "/", None, syscalls.MS_REC | syscalls.MS_PRIVATE)
@@ -127,7 +127,7 @@ def test_mount_flags_take_effect(tmp_path: Path) -> None:
         """,
         str(tmp_path),
     )
-    assert found == str(errno.EROFS)
+    assert output == str(errno.EROFS)
     assert stat.S_ISDIR(tmp_path.stat().st_mode)
 
 
@@ -154,11 +154,11 @@ def test_bounding_set_matches_proc_status() -> None:
 
 def test_only_the_syscalls_module_imports_ctypes() -> None:
     tree = Path(syscalls.__file__).parent.parent
-    rooms = ("netns", "rootfs", "discovery", "hostd", "router", "controller", "buildpack")
+    packages = ("netns", "rootfs", "discovery", "hostd", "router", "controller", "buildpack")
     users = [
         path
-        for room in rooms
-        for path in (tree / room).rglob("*.py")
+        for package in packages
+        for path in (tree / package).rglob("*.py")
         if any(line.strip().startswith(("import ctypes", "from ctypes")) for line in path.read_text().splitlines())
     ]
     assert users == [Path(syscalls.__file__)]

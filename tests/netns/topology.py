@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import socket
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
@@ -20,14 +19,20 @@ from netns import sysctls
 from netns.links import Links
 from tests.netns import namespaces
 
-NODE, MEMBER, STRANGER = "192.0.2.1", "192.0.2.2", "192.0.2.3"
+NODE, MEMBER, NON_MEMBER = "192.0.2.1", "192.0.2.2", "192.0.2.3"
 
 
-def config(folder: Path, name: str, **settings: object) -> Config:
+def config(directory: Path, name: str, **settings: object) -> Config:
     """Return the network settings of a node in this topology."""
-    own = {"nat_name": name, "bridge": "tnet0", "subnet": "100.100.0.0/24", "host_ip": NODE, "discovery_listen": ""}
-    made = load(own | settings, file=folder / "none")
-    return msgspec.structs.replace(made, state_dir=folder, run_dir=folder)
+    defaults = {
+        "nat_name": name,
+        "bridge": "tnet0",
+        "subnet": "100.100.0.0/24",
+        "host_ip": NODE,
+        "discovery_listen": "",
+    }
+    loaded = load(defaults | settings, file=directory / "none")
+    return msgspec.structs.replace(loaded, state_dir=directory, run_dir=directory)
 
 
 def ip(*arguments: str) -> str:
@@ -65,7 +70,7 @@ def node() -> Iterator[Outside]:
             with namespaces.inside(outside.netns_fd):
                 ip("link", "set", "lo", "up")
                 ip("addr", "add", f"{MEMBER}/24", "dev", "out0")
-                ip("addr", "add", f"{STRANGER}/24", "dev", "out0")
+                ip("addr", "add", f"{NON_MEMBER}/24", "dev", "out0")
                 ip("link", "set", "out0", "up")
             ip("route", "add", "default", "via", MEMBER)
             yield Outside(outside.netns_fd)
@@ -74,38 +79,38 @@ def node() -> Iterator[Outside]:
             os.close(fd)
 
 
-class _Held(NamedTuple):
+class _Listing(NamedTuple):
     netns: tuple[str, ...]
 
 
 @dataclass
-class Source:
+class FakeSpawner:
     """Creates namespaces like the spawner does, but in this process. `netns_of` gives tests access to them."""
 
-    held: dict[str, int] = field(default_factory=dict)
+    netns_fds: dict[str, int] = field(default_factory=dict)
     creations: int = 0
 
     async def create_netns(self, name: str, uid_base: int = 0) -> tuple[int, int]:
-        made = namespaces.create()
-        self.held[name] = os.dup(made.netns_fd)
+        fds = namespaces.create()
+        self.netns_fds[name] = os.dup(fds.netns_fd)
         self.creations += 1
-        return made
+        return fds
 
     async def drop_netns(self, name: str) -> None:
-        if (fd := self.held.pop(name, None)) is not None:
+        if (fd := self.netns_fds.pop(name, None)) is not None:
             os.close(fd)
 
-    async def listing(self) -> _Held:
-        return _Held(tuple(self.held))
+    async def listing(self) -> _Listing:
+        return _Listing(tuple(self.netns_fds))
 
     def netns_of(self, name: str | None) -> int:
         assert name is not None
-        return self.held[name]
+        return self.netns_fds[name]
 
     def close(self) -> None:
-        for fd in self.held.values():
+        for fd in self.netns_fds.values():
             os.close(fd)
-        self.held.clear()
+        self.netns_fds.clear()
 
 
 async def attach(links: Links, name: str, bridge: str, fds: namespaces.NamespaceFds, address: IPv4Address) -> None:
@@ -134,7 +139,7 @@ def connect(
         return socket.create_connection((address, port), timeout_s, source_address=(source, 0) if source else None)
 
 
-def peer_seen_by(listener: socket.socket) -> str:
+def accept_peer(listener: socket.socket) -> str:
     """Accept a connection and return its source address."""
     accepted, (address, _) = listener.accept()
     accepted.close()

@@ -18,7 +18,7 @@ from hostd.config import Config, kept_mesh
 from hostd.runtime.network import subnet
 from hostd.types import Node
 from netns.addresses import free_subnet
-from netns.links import device_mtu, index_of, open_links
+from netns.links import device_mtu, link_index, open_links
 from rootfs.oci.store import write_durably
 
 _KEEPALIVE_S = 25
@@ -29,7 +29,7 @@ _OVERHEAD_BYTES = 80
 
 def is_up(config: Config) -> bool:
     """Tell whether the device is there, or none is needed."""
-    return kept_mesh(config.state_dir) is None or bool(index_of(config.mesh_device))
+    return kept_mesh(config.state_dir) is None or bool(link_index(config.mesh_device))
 
 
 async def ensure(config: Config, nodes: Mapping[str, Node]) -> None:
@@ -64,7 +64,7 @@ async def set_route_mtu(device: str, address: str, mtu: int) -> None:
 
 
 async def _have_device(config: Config, address: IPv4Interface) -> None:
-    if not index_of(config.mesh_device):
+    if not link_index(config.mesh_device):
         file = config.run_dir / f"{config.mesh_device}.conf"
         file.write_text(f"[Interface]\nAddress = {address}\n")
         await _run("wg-quick", "up", str(file))
@@ -85,7 +85,7 @@ async def found(config: Config, nodes: Mapping[str, Node]) -> bool:
         )
     await public_key(config)
     async with open_links() as links:
-        chosen = free_subnet(await subnet.find_taken(links, ""), start=secrets.randbelow(2**14))
+        chosen = free_subnet(await subnet.networks_in_use(links, ""), start=secrets.randbelow(2**14))
     await _have_device(config, IPv4Interface(f"{chosen[1]}/{chosen.prefixlen}"))  # where it cannot be, nothing changes
     settle(config, chosen[1], chosen)
     return True

@@ -18,30 +18,30 @@ from netns.errors import KernelError
 
 
 @dataclass(frozen=True, kw_only=True)
-class Mounts:
+class CgroupMounts:
     """The cgroup mount points: v1 hierarchies by controller (several may share one), and the v2 root."""
 
     v1: Mapping[str, Path]
     v2: Path | None
 
 
-def find_mounts(mountinfo: Path = Path("/proc/self/mountinfo")) -> Mounts:
+def find_mounts(mountinfo: Path = Path("/proc/self/mountinfo")) -> CgroupMounts:
     """Read the cgroup mount points. If a controller is mounted more than once, the first mount is used."""
     v1: dict[str, Path] = {}
     v2: Path | None = None
     for line in mountinfo.read_text().splitlines():
         before, _, after = line.partition(" - ")
         kind, _, options = after.split(" ", 2)
-        place = Path(before.split()[4])
+        mount_point = Path(before.split()[4])
         if kind == "cgroup2" and v2 is None:
-            v2 = place
+            v2 = mount_point
         elif kind == "cgroup":
             for option in options.split(","):
-                v1.setdefault(option, place)
-    return Mounts(v1=v1, v2=v2)
+                v1.setdefault(option, mount_point)
+    return CgroupMounts(v1=v1, v2=v2)
 
 
-def open_cgroups(parent: str, mounts: Mounts | None = None, device: str = "") -> CgroupStep:
+def open_cgroups(parent: str, mounts: CgroupMounts | None = None, device: str = "") -> CgroupStep:
     """Use cgroup v2 if it has the memory and pids controllers, otherwise v1, otherwise v2 without those limits.
 
     `parent` names the cgroup that contains the jobs. `device` is the result of `find_disk` for the state directory.
@@ -49,13 +49,13 @@ def open_cgroups(parent: str, mounts: Mounts | None = None, device: str = "") ->
     Raises:
         KernelError: No cgroup hierarchy is mounted.
     """
-    found = mounts or find_mounts()
-    if found.v2 is not None and {"memory", "pids"} <= controllers(found.v2):
-        return CgroupV2(found.v2, parent, device)
-    if {"memory", "pids", "cpu"} & set(found.v1):
-        return CgroupV1(dict(found.v1), found.v2, parent, device)
-    if found.v2 is not None:
-        return CgroupV2(found.v2, parent, device)
+    available = mounts or find_mounts()
+    if available.v2 is not None and {"memory", "pids"} <= controllers(available.v2):
+        return CgroupV2(available.v2, parent, device)
+    if {"memory", "pids", "cpu"} & set(available.v1):
+        return CgroupV1(dict(available.v1), available.v2, parent, device)
+    if available.v2 is not None:
+        return CgroupV2(available.v2, parent, device)
     raise KernelError(ENODEV, "mount", "no cgroup hierarchy is mounted")
 
 
@@ -66,12 +66,12 @@ def find_disk(path: Path, sys: Path = Path("/sys/dev/block")) -> str:
     anonymous device number, in which case the mount's source device is used.
     """
     number = path.stat().st_dev
-    found = f"{os.major(number)}:{os.minor(number)}"
-    if not (sys / found).exists():
-        found = _source_device(found)
-    if not found or not (sys / found).exists():
+    device = f"{os.major(number)}:{os.minor(number)}"
+    if not (sys / device).exists():
+        device = _source_device(device)
+    if not device or not (sys / device).exists():
         return ""
-    entry = (sys / found).resolve()
+    entry = (sys / device).resolve()
     if (entry / "partition").exists():
         entry = entry.parent
     return (entry / "dev").read_text().strip()

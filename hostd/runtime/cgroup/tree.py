@@ -45,7 +45,7 @@ class CgroupState(msgspec.Struct, frozen=True, kw_only=True):
     view: dict[str, str] = {}
 
 
-class Incidents(msgspec.Struct, frozen=True, kw_only=True):
+class LimitEvents(msgspec.Struct, frozen=True, kw_only=True):
     """How often a job hit its limits. `is_host_oom` means that it was OOM-killed while below its own memory limit."""
 
     oom_kills: int = 0
@@ -66,41 +66,41 @@ class CgroupStep(ABC):
     version: int
     missing: tuple[str, ...]
     """Controllers or controller features that the machine lacks. Their limits are not enforced."""
-    _v2: str
+    _v2_prefix: str
     """The prefix that, followed by a job ID, is the job's v2 directory. A nonexistent path if v2 is not mounted."""
 
     def __init__(self, hierarchies: Iterable[Path], parent: str, flat: Path | None = None) -> None:
         if not _NAME.fullmatch(parent):
             raise ValueError(f"invalid cgroup parent {parent!r}")
-        every = tuple(dict.fromkeys(hierarchies))
-        self._flat, self._flat_begin = flat, f"{parent}~"
-        self._tops = tuple(hierarchy / parent for hierarchy in every if hierarchy != flat)
-        self._begins = tuple(self._begin(hierarchy, parent) for hierarchy in every)
-        self._has_tops = False
+        unique = tuple(dict.fromkeys(hierarchies))
+        self._flat, self._flat_prefix = flat, f"{parent}~"
+        self._parents = tuple(hierarchy / parent for hierarchy in unique if hierarchy != flat)
+        self._job_prefixes = tuple(self._job_prefix(hierarchy, parent) for hierarchy in unique)
+        self._has_parents = False
 
     async def apply(self, job_id: str, resources: Resources) -> CgroupState:
         """Create the job's cgroups and set its limits. On `KernelError`, the cgroups are removed again."""
-        made = self._names_of(job_id)
+        directories = self._directories(job_id)
         try:
-            if not self._has_tops or not self._make(made):
-                self._ensure_tops()
-                self._has_tops = True
-                for directory in made:
+            if not self._has_parents or not self._create(directories):
+                self._ensure_parents()
+                self._has_parents = True
+                for directory in directories:
                     mkdir(Path(directory))
-            for directory in made:
+            for directory in directories:
                 os.chmod(directory, 0o755)  # noqa: PTH101, S103 — the job must be able to read it, whatever the umask
-            self._limit(job_id, resources)
+            self._set_limits(job_id, resources)
         except BaseException:
             await self.undo(job_id)
             raise
         return CgroupState(procs=self.procs(job_id), view=self._view(job_id))
 
-    def _begin(self, hierarchy: Path, parent: str) -> str:
+    def _job_prefix(self, hierarchy: Path, parent: str) -> str:
         """Return the prefix that, followed by a job ID, is the job's directory in a hierarchy."""
-        return f"{hierarchy}/{self._flat_begin}" if hierarchy == self._flat else f"{hierarchy}/{parent}/"
+        return f"{hierarchy}/{self._flat_prefix}" if hierarchy == self._flat else f"{hierarchy}/{parent}/"
 
     @staticmethod
-    def _make(directories: Iterable[str]) -> bool:
+    def _create(directories: Iterable[str]) -> bool:
         """Create a job's cgroups. Returns False if a parent directory is missing."""
         try:
             for directory in directories:
@@ -114,7 +114,7 @@ class CgroupStep(ABC):
 
     def procs(self, job_id: str) -> tuple[str, ...]:
         """Return the files to which a process writes `0` to join the job's cgroups."""
-        return tuple(f"{directory}/cgroup.procs" for directory in self._names_of(job_id))
+        return tuple(f"{directory}/cgroup.procs" for directory in self._directories(job_id))
 
     async def undo(self, job_id: str) -> None:
         """Kill any remaining processes and remove the job's cgroups. Safe to call twice, or without `apply`.
@@ -122,9 +122,9 @@ class CgroupStep(ABC):
         Removal is tried first, because the kernel only removes empty cgroups. That avoids listing the processes in each
         hierarchy in the common case that the job has already exited.
         """
-        if left := [directory for directory in self._names_of(job_id) if not _is_removed(directory)]:
+        if remaining := [directory for directory in self._directories(job_id) if not _try_remove(directory)]:
             await self.kill(job_id)
-            for directory in left:
+            for directory in remaining:
                 await remove_tree(Path(directory))
 
     async def kill(self, job_id: str, timeout_s: float = 5.0) -> None:
@@ -141,7 +141,7 @@ class CgroupStep(ABC):
 
     async def freeze(self, job_id: str, timeout_s: float = 5.0) -> None:
         """Suspend all processes of the job until `thaw`. Raises `KernelError` on failure or timeout."""
-        if not any(Path(directory).exists() for directory in self._names_of(job_id)):  # the job just exited
+        if not any(Path(directory).exists() for directory in self._directories(job_id)):  # the job just exited
             return
         self._set_frozen(job_id, True)
         deadline = monotonic_s() + timeout_s
@@ -157,38 +157,38 @@ class CgroupStep(ABC):
             self._set_frozen(job_id, False)
 
     def _set_frozen(self, job_id: str, is_frozen: bool) -> None:
-        write(Path(f"{self._v2}{job_id}/cgroup.freeze"), str(int(is_frozen)))
+        write_file(Path(f"{self._v2_prefix}{job_id}/cgroup.freeze"), str(int(is_frozen)))
 
     def _is_frozen(self, job_id: str) -> bool:
-        return field(read(f"{self._v2}{job_id}/cgroup.events"), "frozen") == 1
+        return stat_value(read_file(f"{self._v2_prefix}{job_id}/cgroup.events"), "frozen") == 1
 
     def pids(self, job_id: str) -> tuple[int, ...]:
         """Return the job's process IDs in the host's PID namespace."""
-        found = {pid for directory in self._names_of(job_id) for pid in _pids_below(Path(directory))}
+        found = {pid for directory in self._directories(job_id) for pid in _pids_below(Path(directory))}
         return tuple(sorted(found))
 
     def list(self) -> tuple[str, ...]:
         """Return the IDs of all jobs that have a cgroup."""
-        found = {name for top in self._tops for name in _names(top)}
+        found = {name for parent in self._parents for name in _child_names(parent)}
         if self._flat is not None:
-            begin = self._flat_begin
-            found |= {name[len(begin) :] for name in _names(self._flat) if name.startswith(begin)}
+            prefix = self._flat_prefix
+            found |= {name[len(prefix) :] for name in _child_names(self._flat) if name.startswith(prefix)}
         return tuple(sorted(found))
 
     async def teardown(self) -> None:
         """Kill all remaining jobs and remove the parent cgroup."""
         for job_id in self.list():
             await self.undo(job_id)
-        for top in self._tops:
-            await remove_tree(top)
+        for parent in self._parents:
+            await remove_tree(parent)
 
-    def _names_of(self, job_id: str) -> tuple[str, ...]:
+    def _directories(self, job_id: str) -> tuple[str, ...]:
         name: JobId = parse_job_id(job_id)
-        return tuple(begin + name for begin in self._begins)
+        return tuple(prefix + name for prefix in self._job_prefixes)
 
-    def _ensure_tops(self) -> None:
-        for top in self._tops:
-            mkdir(top)
+    def _ensure_parents(self) -> None:
+        for parent in self._parents:
+            mkdir(parent)
 
     def _kill_each(self, job_id: str) -> None:
         for pid in self.pids(job_id):
@@ -210,9 +210,9 @@ class CgroupStep(ABC):
         """
         weight = self._weight_file(job_id)
         with suppress(KernelError):
-            write(weight.with_name("cpu.idle"), str(int(resources.is_batch)))
+            write_file(weight.with_name("cpu.idle"), str(int(resources.is_batch)))
             if not resources.is_batch:  # the kernel rejects a weight for an idle cgroup
-                write(weight, self.weight(resources.cpu_millis))
+                write_file(weight, self.weight(resources.cpu_millis))
 
     @abstractmethod
     def _weight_file(self, job_id: str) -> Path:
@@ -223,7 +223,7 @@ class CgroupStep(ABC):
         """Convert thousandths of a CPU to the value for the weight file."""
 
     @abstractmethod
-    def incidents(self, job_id: str) -> Incidents:
+    def limit_events(self, job_id: str) -> LimitEvents:
         """Return how often the job hit its limits."""
 
     @abstractmethod
@@ -239,14 +239,14 @@ class CgroupStep(ABC):
 
     def pressure(self, job_id: str) -> dict[str, Pressure]:
         """Return the job's pressure stall times for `cpu`, `memory` and `io`. Empty if cgroup v2 is not mounted."""
-        return pressure_in(f"{self._v2}{job_id}", ".pressure")
+        return read_pressure(f"{self._v2_prefix}{job_id}", ".pressure")
 
     @abstractmethod
     def unenforced(self, resources: Resources) -> tuple[str, ...]:
         """Describe the limits in `resources` that this machine cannot enforce."""
 
     @abstractmethod
-    def _limit(self, job_id: str, resources: Resources) -> None:
+    def _set_limits(self, job_id: str, resources: Resources) -> None:
         """Set all limits, including the I/O limits for the disk of the state directory."""
 
     @abstractmethod
@@ -270,7 +270,7 @@ def io_limits(resources: Resources) -> dict[str, int]:
     return {name: value for name, value in found.items() if value}
 
 
-def read(file: str) -> str:
+def read_file(file: str) -> str:
     """Return the first 16 KiB of a file, or "" if it cannot be read. Much faster than `Path.read_text`."""
     try:
         fd = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
@@ -284,22 +284,22 @@ def read(file: str) -> str:
         os.close(fd)
 
 
-def number(file: str) -> int:
+def read_int(file: str) -> int:
     """Return the integer in a file, or 0 if the file is missing."""
-    text = read(file)
+    text = read_file(file)
     return int(text) if text else 0
 
 
-def field(text: str, name: str) -> int:
+def stat_value(text: str, name: str) -> int:
     """Return the value for `name` from lines of the form `name value`, or 0 if there is no such line."""
     return int(f"\n{text}".partition(f"\n{name} ")[2].partition("\n")[0] or 0)
 
 
-def pressure_in(directory: str, suffix: str = "") -> dict[str, Pressure]:
+def read_pressure(directory: str, suffix: str = "") -> dict[str, Pressure]:
     """Read pressure stall information from `/proc/pressure`, or from a v2 cgroup with `suffix=".pressure"`."""
     found = {}
     for name in ("cpu", "memory", "io"):
-        some, _, full = read(f"{directory}/{name}{suffix}").partition("\n")
+        some, _, full = read_file(f"{directory}/{name}{suffix}").partition("\n")
         if some:
             found[name] = Pressure(some_s=_total_s(some), full_s=_total_s(full))
     return found
@@ -318,7 +318,7 @@ def mkdir(directory: Path) -> None:
         raise KernelError(error.errno or 0, "mkdir", str(directory)) from error
 
 
-def write(file: Path, value: str) -> None:
+def write_file(file: Path, value: str) -> None:
     """Write a value to a cgroup file. Raises a `KernelError` that names the file and the value."""
     try:
         with closing(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)) as fd:
@@ -327,7 +327,7 @@ def write(file: Path, value: str) -> None:
         raise KernelError(error.errno or 0, "write", f"{file} = {value}") from error
 
 
-def _names(directory: Path) -> tuple[str, ...]:
+def _child_names(directory: Path) -> tuple[str, ...]:
     """Return the names of a cgroup's children. Avoids Path objects, because there may be hundreds of children."""
     try:
         return tuple(entry.name for entry in os.scandir(directory) if entry.is_dir(follow_symlinks=False))
@@ -339,11 +339,11 @@ def _pids_below(directory: Path) -> Iterator[int]:
     """Yield the process IDs in a cgroup and its descendants, if it exists."""
     with suppress(FileNotFoundError, OSError):
         yield from (int(pid) for pid in (directory / "cgroup.procs").read_text().split())
-    for name in _names(directory):
+    for name in _child_names(directory):
         yield from _pids_below(directory / name)
 
 
-def _is_removed(directory: str) -> bool:
+def _try_remove(directory: str) -> bool:
     """Remove a cgroup if it is empty, and return whether it is gone."""
     try:
         os.rmdir(directory)  # noqa: PTH106 — avoids Path objects on the job exit path
@@ -359,7 +359,7 @@ async def remove_tree(directory: Path, timeout_s: float = 2.0) -> None:
 
     Retries on EBUSY, because the kernel releases a cgroup shortly after its last process has been killed.
     """
-    for name in _names(directory):
+    for name in _child_names(directory):
         await remove_tree(directory / name, timeout_s)
     deadline = monotonic_s() + timeout_s
     while True:

@@ -27,16 +27,16 @@ from cgroupspy.nodes import Node
 from hostd.runtime.cgroup.tree import (
     IO_WEIGHT_DEFAULT,
     CgroupStep,
-    Incidents,
+    LimitEvents,
     Memory,
-    field,
     io_limits,
     mkdir,
-    number,
     quota_us,
-    read,
+    read_file,
+    read_int,
     remove_tree,
-    write,
+    stat_value,
+    write_file,
 )
 from hostd.types import Resources, Usage
 from netns.errors import KernelError
@@ -61,12 +61,12 @@ class _BlkIO(BlkIOController):  # type: ignore[misc]
 
 
 _CONTROLLERS = {"memory": MemoryController, "cpu": CpuController, "pids": _Pids, "blkio": _BlkIO, "freezer": _Freezer}
-_NOWHERE = "/nonexistent/"
-_VISIBLE = ("memory", "cpu", "pids", "cpuacct")
-_LIMITING = ("memory", "cpu", "pids", "blkio")
+_MISSING_PATH = "/nonexistent/"
+_VISIBLE_CONTROLLERS = ("memory", "cpu", "pids", "cpuacct")
+_LIMIT_CONTROLLERS = ("memory", "cpu", "pids", "blkio")
 _UNLIMITED_BYTES = 2**62
 """Without a limit, memory.limit_in_bytes reads just below 2**63."""
-_CPUSET = ("cpuset.cpus", "cpuset.mems")
+_CPUSET_FILES = ("cpuset.cpus", "cpuset.mems")
 
 
 class CgroupV1(CgroupStep):
@@ -75,26 +75,26 @@ class CgroupV1(CgroupStep):
     version = 1
 
     def __init__(self, roots: dict[str, Path], unified: Path | None, parent: str, device: str = "") -> None:
-        self._roots = {name: roots[name] for name in (*_LIMITING, "cpuacct") if name in roots}
+        self._roots = {name: roots[name] for name in (*_LIMIT_CONTROLLERS, "cpuacct") if name in roots}
         self._device = device
-        beside = [unified] if unified is not None else []
-        self._v2 = f"{beside[0]}/{parent}/" if beside else _NOWHERE
-        if not beside:
+        v2_roots = [unified] if unified is not None else []
+        self._v2_prefix = f"{v2_roots[0]}/{parent}/" if v2_roots else _MISSING_PATH
+        if not v2_roots:
             self._roots |= {name: roots[name] for name in ("freezer",) if name in roots}
-        super().__init__([*self._roots.values(), *beside], parent, flat=self._roots.get("cpu"))
-        self._prefixes = {name: self._begin(root, parent) for name, root in self._roots.items()}
+        super().__init__([*self._roots.values(), *v2_roots], parent, flat=self._roots.get("cpu"))
+        self._prefixes = {name: self._job_prefix(root, parent) for name, root in self._roots.items()}
         self.missing = self._find_missing(roots)
         # No process can join a cpuset without CPUs, and inside a container the root cpuset may be empty.
-        has_cpuset = "cpuset" in roots and all(read(f"{roots['cpuset']}/{name}").strip() for name in _CPUSET)
+        has_cpuset = "cpuset" in roots and all(read_file(f"{roots['cpuset']}/{name}").strip() for name in _CPUSET_FILES)
         self._cpuset = roots["cpuset"] / parent if has_cpuset else None
 
-    def _ensure_tops(self) -> None:
-        super()._ensure_tops()
+    def _ensure_parents(self) -> None:
+        super()._ensure_parents()
         if self._cpuset is not None:
             mkdir(self._cpuset)
             self._cpuset.chmod(0o755)  # jobs must be able to read it, whatever the umask
-            for name in _CPUSET:
-                write(self._cpuset / name, read(str(self._cpuset.parent / name)))
+            for name in _CPUSET_FILES:
+                write_file(self._cpuset / name, read_file(str(self._cpuset.parent / name)))
 
     async def teardown(self) -> None:
         """Kill all remaining jobs, and remove the parent cgroups and the shared cpuset."""
@@ -108,7 +108,7 @@ class CgroupV1(CgroupStep):
         return (*super().procs(job_id), *shared)
 
     def _find_missing(self, roots: dict[str, Path]) -> tuple[str, ...]:
-        found = [name for name in _LIMITING if name not in roots]
+        found = [name for name in _LIMIT_CONTROLLERS if name not in roots]
         if "memory" in roots and not (roots["memory"] / "memory.memsw.limit_in_bytes").exists():
             found.append("memory.memsw (swap is avoided, not bounded)")
         if "blkio" in roots:
@@ -116,7 +116,7 @@ class CgroupV1(CgroupStep):
                 found.append("blkio device (no disk found under the state directory)")
             if not (roots["blkio"] / "blkio.throttle.read_bps_device").exists():
                 found.append("blkio.throttle")
-        if self._v2 == _NOWHERE and "cpuacct" not in roots:
+        if self._v2_prefix == _MISSING_PATH and "cpuacct" not in roots:
             found.append("cpuacct")
         return tuple(found)
 
@@ -129,7 +129,7 @@ class CgroupV1(CgroupStep):
 
     def _path(self, controller: str, job_id: str) -> str:
         """Return the job's directory with a trailing slash, or a nonexistent path if the controller is missing."""
-        return f"{self._prefixes.get(controller, _NOWHERE)}{job_id}/"
+        return f"{self._prefixes.get(controller, _MISSING_PATH)}{job_id}/"
 
     def _has(self, controller: str, job_id: str, name: str) -> bool:
         return controller in self._roots and Path(self._path(controller, job_id) + name).exists()
@@ -144,7 +144,7 @@ class CgroupV1(CgroupStep):
                 file = group.filepath(group.get_interface(name).filename).decode()
                 raise KernelError(error.errno or 0, "write", f"{file} = {value}") from error
 
-    def _limit(self, job_id: str, resources: Resources) -> None:
+    def _set_limits(self, job_id: str, resources: Resources) -> None:
         self._set("memory", job_id, "limit_in_bytes", resources.memory_bytes)
         if self._has("memory", job_id, "memory.memsw.limit_in_bytes"):
             self._set("memory", job_id, "memsw_limit_in_bytes", resources.memory_bytes + resources.swap_bytes)
@@ -171,10 +171,10 @@ class CgroupV1(CgroupStep):
             super()._set_frozen(job_id, is_frozen)
 
     def _is_frozen(self, job_id: str) -> bool:
-        return read(self._path("freezer", job_id) + "freezer.state") == "FROZEN\n" or super()._is_frozen(job_id)
+        return read_file(self._path("freezer", job_id) + "freezer.state") == "FROZEN\n" or super()._is_frozen(job_id)
 
     def _view(self, job_id: str) -> dict[str, str]:
-        found = {self._path(name, job_id).rstrip("/"): name for name in _VISIBLE if name in self._roots}
+        found = {self._path(name, job_id).rstrip("/"): name for name in _VISIBLE_CONTROLLERS if name in self._roots}
         if self._cpuset is not None:
             found[str(self._cpuset)] = "cpuset"
         return {name: directory for directory, name in found.items()}
@@ -194,25 +194,25 @@ class CgroupV1(CgroupStep):
         return tuple(found)
 
     def _is_bfq(self) -> bool:
-        return "blkio" in self._roots and "[bfq]" in read(f"/sys/dev/block/{self._device}/queue/scheduler")
+        return "blkio" in self._roots and "[bfq]" in read_file(f"/sys/dev/block/{self._device}/queue/scheduler")
 
     def _kill_once(self, job_id: str) -> None:
         with suppress(KernelError):
             self._set("pids", job_id, "max", 0)
         with suppress(FileNotFoundError):
-            Path(f"{self._v2}{job_id}/cgroup.kill").write_text("1")
+            Path(f"{self._v2_prefix}{job_id}/cgroup.kill").write_text("1")
         self._kill_each(job_id)
         if "freezer" in self._roots:
             self.thaw(job_id)  # on v1, frozen processes do not receive SIGKILL
 
-    def incidents(self, job_id: str) -> Incidents:
+    def limit_events(self, job_id: str) -> LimitEvents:
         """Read memory.oom_control, the peak memory usage and pids.events."""
         memory = self._path("memory", job_id)
-        kills = field(read(memory + "memory.oom_control"), "oom_kill")
-        return Incidents(
+        kills = stat_value(read_file(memory + "memory.oom_control"), "oom_kill")
+        return LimitEvents(
             oom_kills=kills,
-            is_host_oom=kills > 0 and not _was_full(memory),
-            forks_refused=field(read(self._path("pids", job_id) + "pids.events"), "max"),
+            is_host_oom=kills > 0 and not _reached_limit(memory),
+            forks_refused=stat_value(read_file(self._path("pids", job_id) + "pids.events"), "max"),
         )
 
     def shared_memory_limits(self) -> Iterator[Memory]:
@@ -220,24 +220,24 @@ class CgroupV1(CgroupStep):
         if "memory" not in self._roots:
             return
         for directory in (self._prefixes["memory"], f"{self._roots['memory']}/"):
-            limit = number(directory + "memory.limit_in_bytes")
+            limit = read_int(directory + "memory.limit_in_bytes")
             if 0 < limit < _UNLIMITED_BYTES:
-                stat = read(directory + "memory.stat")
-                cache = field(stat, "total_inactive_file") + field(stat, "total_active_file")
-                yield Memory(limit, max(0, limit - number(directory + "memory.usage_in_bytes") + cache))
+                stat = read_file(directory + "memory.stat")
+                cache = stat_value(stat, "total_inactive_file") + stat_value(stat, "total_active_file")
+                yield Memory(limit, max(0, limit - read_int(directory + "memory.usage_in_bytes") + cache))
 
     def usage(self, job_id: str, *, has_quota: bool = True) -> Usage:
         """Read the job's current resource usage. Each file takes about 10 µs."""
         memory, cpu, pids = (self._path(name, job_id) for name in ("memory", "cpu", "pids"))
         blkio = self._path("blkio", job_id)
-        used = number(memory + "memory.usage_in_bytes")
-        read_bytes, written_bytes = _io(read(blkio + "blkio.throttle.io_service_bytes"))
-        reads, writes = _io(read(blkio + "blkio.throttle.io_serviced"))
+        used = read_int(memory + "memory.usage_in_bytes")
+        read_bytes, written_bytes = _io_totals(read_file(blkio + "blkio.throttle.io_service_bytes"))
+        reads, writes = _io_totals(read_file(blkio + "blkio.throttle.io_serviced"))
         return Usage(
-            memory_bytes=max(0, used - field(read(memory + "memory.stat"), "total_inactive_file")),
+            memory_bytes=max(0, used - stat_value(read_file(memory + "memory.stat"), "total_inactive_file")),
             cpu_s=self._cpu_s(job_id),
-            cpu_throttled_s=field(read(cpu + "cpu.stat"), "throttled_time") / 1e9 if has_quota else 0.0,
-            pids=number(pids + "pids.current"),
+            cpu_throttled_s=stat_value(read_file(cpu + "cpu.stat"), "throttled_time") / 1e9 if has_quota else 0.0,
+            pids=read_int(pids + "pids.current"),
             io_read_bytes=read_bytes,
             io_write_bytes=written_bytes,
             io_read_ops=reads,
@@ -245,18 +245,18 @@ class CgroupV1(CgroupStep):
         )
 
     def _cpu_s(self, job_id: str) -> float:
-        if self._v2 != _NOWHERE:
-            return field(read(f"{self._v2}{job_id}/cpu.stat"), "usage_usec") / 1e6
-        return number(self._path("cpuacct", job_id) + "cpuacct.usage") / 1e9
+        if self._v2_prefix != _MISSING_PATH:
+            return stat_value(read_file(f"{self._v2_prefix}{job_id}/cpu.stat"), "usage_usec") / 1e6
+        return read_int(self._path("cpuacct", job_id) + "cpuacct.usage") / 1e9
 
 
-def _was_full(memory: str) -> bool:
+def _reached_limit(memory: str) -> bool:
     """Return whether peak usage came within 1/32 of the limit. memory.failcnt is always 0 on Linux 6.18."""
-    limit = number(memory + "memory.limit_in_bytes")
-    return number(memory + "memory.max_usage_in_bytes") >= limit - limit // 32
+    limit = read_int(memory + "memory.limit_in_bytes")
+    return read_int(memory + "memory.max_usage_in_bytes") >= limit - limit // 32
 
 
-def _io(text: str) -> tuple[int, int]:
+def _io_totals(text: str) -> tuple[int, int]:
     """Return the read and write totals of lines of the form `MAJOR:MINOR Read|Write NUMBER`."""
     read_total = written_total = 0
     for line in text.splitlines():

@@ -24,27 +24,27 @@ from discovery.wire.errors import Unavailable
 from hostd.config import Config
 from hostd.errors import HostFull
 from hostd.runtime.network import subnet
-from hostd.runtime.network.ports import Ports
+from hostd.runtime.network.ports import PortAllocator
 from hostd.runtime.spawner.client import Spawner
 from hostd.types import APP_PORTS, Port
 from netns import nat_legacy, nat_nft, sysctls
 from netns.addresses import AddressPool
-from netns.errors import Exhausted, KernelError
+from netns.errors import KernelError, PoolExhausted
 from netns.firewalls import Firewalls
-from netns.links import Links, device_mtu, mac_of, open_links
-from netns.nat import JOB_SOURCE_PORTS, Client, Nat, NatConfig, Publication
+from netns.links import Links, device_mtu, mac_address, open_links
+from netns.nat import JOB_SOURCE_PORTS, AddressPolicy, Nat, NatConfig, PortMapping
 from netns.nat_backends import open_nat
 from netns.redirect import Redirects, redirect
 
 _log = logging.getLogger(__name__)
 
-_COMPARE_INTERVAL_S = {"nft": 10.0, "legacy": 60.0}  # a repair pass takes 10 ms with nft and 100 ms with legacy
+_REPAIR_INTERVAL_S = {"nft": 10.0, "legacy": 60.0}  # a repair pass takes 10 ms with nft and 100 ms with legacy
 _SWEEP_INTERVAL_S = 60.0  # listing the links of 500 jobs takes 20 ms, and orphaned links only waste memory
-_VANISH_TIMEOUT_S = 2.0
+_VETH_DELETION_TIMEOUT_S = 2.0
 _DEFAULT_MTU = 1500
-_ROUTES = "tcp.routes"
+_ROUTES_JOB_ID = "tcp.routes"
 """The pseudo job ID that owns the ports of TCP routes. Real job IDs contain no dot."""
-_ENDED_MAX = 64
+_MAX_PENDING_DELETIONS = 64
 """How many namespaces may be queued for deletion. Beyond that, `undo` deletes the namespace itself."""
 
 
@@ -61,31 +61,33 @@ class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
 
     netns_name: str | None
     ip: str
-    numbers: tuple[int, ...]
+    host_ports: tuple[int, ...]
     ports: tuple[Port, ...] = ()
     reaches_metadata: bool = False
     is_pinned: bool = False
     reaches_store: bool = False
 
-    def client(self) -> Client | None:
+    def policy(self) -> AddressPolicy | None:
         """Return the firewall policy for this job's address, or None if the default rules apply."""
         if not self.netns_name or not (self.reaches_metadata or self.is_pinned or self.reaches_store):
             return None
         address = IPv4Address(self.ip)
-        mac = mac_of(address) if self.is_pinned else ""
-        return Client(address=address, reads_metadata=self.reaches_metadata, reaches_store=self.reaches_store, mac=mac)
+        mac = mac_address(address) if self.is_pinned else ""
+        return AddressPolicy(
+            address=address, reads_metadata=self.reaches_metadata, reaches_store=self.reaches_store, mac=mac
+        )
 
-    def publications(self, job_id: str) -> tuple[Publication, ...]:
+    def mappings(self, job_id: str) -> tuple[PortMapping, ...]:
         """Return the port mappings of this job."""
         address = IPv4Address(self.ip) if self.netns_name else None
         return tuple(
-            Publication(job_id=job_id, number=number, protocol=port.protocol, address=address, is_public=port.is_public)
-            for port, number in zip(self.ports, self.numbers, strict=True)
+            PortMapping(job_id=job_id, port=number, protocol=port.protocol, address=address, is_public=port.is_public)
+            for port, number in zip(self.ports, self.host_ports, strict=True)
         )
 
 
 @dataclass(frozen=True)
-class _Ready:
+class _Namespace:
     """A configured network namespace. Its veth on the host has the same name."""
 
     name: str
@@ -104,31 +106,31 @@ class NetworkStep:
         self._host_ip = IPv4Address(config.host_ip)
         self._link_prefix = f"{config.bridge[:6]}-"  # link names have at most 15 characters, and 8 are random
         self._addresses = AddressPool(self._subnet, start=secrets.randbelow(self._subnet.num_addresses))
-        self._ports = Ports(config.port_low, config.port_high)
+        self._ports = PortAllocator(config.port_low, config.port_high)
         self._jobs: dict[str, NetworkState] = {}
-        self._routed: list[Publication] = []
-        self._pool: deque[_Ready] = deque()
-        self._ended: deque[_Ready] = deque()
-        self._is_kept = False
-        self._keepers_lost = 0
-        self._is_low = asyncio.Event()
+        self._route_mappings: list[PortMapping] = []
+        self._pool: deque[_Namespace] = deque()
+        self._pending_deletion: deque[_Namespace] = deque()
+        self._is_running = False
+        self._spawner_deaths = 0
+        self._wakeup = asyncio.Event()
         self._members: frozenset[IPv4Address] = frozenset((self._host_ip, *members))
         self._mtu = 0
-        self._strangers: frozenset[str] = frozenset()
-        self._being_made: set[str] = set()
-        self._open = AsyncExitStack()
+        self._orphans: frozenset[str] = frozenset()
+        self._being_created: set[str] = set()
+        self._resources = AsyncExitStack()
         self._nat: Nat | None = None
         self._links: Links | None = None
         self._firewalls: Firewalls | None = None
-        self._obstacles: tuple[str, ...] = ()
+        self._logged_problems: tuple[str, ...] = ()
 
     @property
     def backend(self) -> str:
         """The NAT backend in use: `nft` or `legacy`."""
-        return self._opened[1].backend
+        return self._connections[1].backend
 
     @property
-    def _opened(self) -> tuple[Links, Nat]:
+    def _connections(self) -> tuple[Links, Nat]:
         if self._links is None or self._nat is None:
             raise Unavailable("the host's network is not up yet")
         return self._links, self._nat
@@ -144,12 +146,12 @@ class NetworkStep:
         """
         if self._nat is None:
             self._nat = open_nat(_nat_config(self._config), self._config.nat_backend)  # type: ignore[arg-type]
-            self._open.callback(self._nat.close)
+            self._resources.callback(self._nat.close)
         if self._firewalls is None:
             self._firewalls = Firewalls(self._config.nat_name, self._config.bridge)
-            self._open.callback(self._firewalls.close)
+            self._resources.callback(self._firewalls.close)
         if self._links is None:
-            self._links = await self._open.enter_async_context(open_links())
+            self._links = await self._resources.enter_async_context(open_links())
         if not self._mtu:  # packets to other nodes must also fit the MTU of the mesh device
             mtus = await self._links.egress_mtu(), device_mtu(self._config.mesh_device)
             self._mtu = min(filter(None, mtus), default=_DEFAULT_MTU)
@@ -157,183 +159,185 @@ class NetworkStep:
 
     async def _ensure(self) -> None:
         """Make the kernel's firewall rules, bridge and sysctls match the desired state."""
-        links, nat = self._opened
+        links, nat = self._connections
         await nat.ensure_base()
         if await nat.members() != self._members:
             await nat.set_members(self._members)
         await self._ensure_published(nat)
-        await self._set_clients(nat)
+        await self._set_policies(nat)
         await nat.set_uplinks(await self._uplinks(links))
         await links.ensure_bridge(self._config.bridge, self._gateway, self._mtu)
-        sysctls.ensure(_wanted_sysctls(self._config), _memory_of(self._config))
+        sysctls.ensure(_desired_sysctls(self._config), _sysctl_backup_file(self._config))
         assert self._firewalls is not None
         await self._firewalls.ensure()
 
     async def _uplinks(self, links: Links) -> frozenset[str]:
         """Return the devices from which the host must not route; none if it was a router before hostd started."""
-        if sysctls.original("ipv4/ip_forward", _memory_of(self._config)) != "0":
+        if sysctls.original("ipv4/ip_forward", _sysctl_backup_file(self._config)) != "0":
             return frozenset()
         addresses = (self._config.host_ip, self._config.outside_ip)
         return await links.uplinks(addresses, self._link_prefix) | {self._config.mesh_device}
 
-    async def _set_clients(self, nat: Nat) -> None:
-        await nat.set_clients(client for state in self._jobs.values() if (client := state.client()))
+    async def _set_policies(self, nat: Nat) -> None:
+        await nat.set_policies(policy for state in self._jobs.values() if (policy := state.policy()))
 
     async def _ensure_published(self, nat: Nat) -> None:
-        present = frozenset(await nat.publications())
-        if missing := [p for p in self._wanted() if p not in present]:
+        present = frozenset(await nat.mappings())
+        if missing := [p for p in self._desired_mappings() if p not in present]:
             _log.warning("restoring %d port mappings that are missing from the firewall", len(missing))
             await self._publish(missing)
 
-    async def _publish(self, publications: Iterable[Publication]) -> None:
+    async def _publish(self, mappings: Iterable[PortMapping]) -> None:
         """Add port mappings, and flush stale UDP flows so that existing clients follow the new mappings."""
-        links, nat = self._opened
-        new = tuple(publications)
+        links, nat = self._connections
+        new = tuple(mappings)
         await nat.publish(new)
-        for publication in new:
-            if publication.protocol == "udp" and publication.address is not None:
-                await links.forget_udp_flows(publication.number, but=publication.address)
+        for mapping in new:
+            if mapping.protocol == "udp" and mapping.address is not None:
+                await links.flush_udp_flows(mapping.port, keep=mapping.address)
 
-    def _wanted(self) -> list[Publication]:
+    def _desired_mappings(self) -> list[PortMapping]:
         """Return the desired port mappings. A shared port is mapped to the job that started last."""
-        every = (p for job_id, state in list(self._jobs.items()) for p in state.publications(job_id))
-        return list({(p.protocol, p.number): p for p in (*self._routed, *every)}.values())
+        job_mappings = (p for job_id, state in list(self._jobs.items()) for p in state.mappings(job_id))
+        return list({(p.protocol, p.port): p for p in (*self._route_mappings, *job_mappings)}.values())
 
     async def reconcile(self, known: Mapping[str, NetworkState]) -> None:
         """Adopt the `known` jobs after a restart, and remove port mappings and namespaces that belong to no job."""
-        _, nat = self._opened
+        _, nat = self._connections
         for job_id, state in known.items():
             self._adopt(job_id, state)
-        await self._set_clients(nat)
-        await self._unpublish_strangers()
+        await self._set_policies(nat)
+        await self._unpublish_orphans()
         await self._ensure_published(nat)
-        await self.obstacles()
-        asked = list(self._pool)  # namespaces created during the listing may be missing from it
-        held = [name for name in (await self.namespaces.listing()).netns if name.startswith(self._link_prefix)]
-        self._forget([ready for ready in asked if ready.name not in held and ready in self._pool])
-        for name in set(held) - self._names():
+        await self.find_problems()
+        pooled = list(self._pool)  # namespaces created during the listing may be missing from it
+        existing = [name for name in (await self.namespaces.listing()).netns if name.startswith(self._link_prefix)]
+        self._discard_from_pool(
+            [namespace for namespace in pooled if namespace.name not in existing and namespace in self._pool]
+        )
+        for name in set(existing) - self._names_in_use():
             await self.namespaces.drop_netns(name)
 
-    def forget_pool(self) -> None:
+    def discard_pool(self) -> None:
         """Empty the pool, because the spawner that held its namespaces died. `run` reconciles with the next one."""
-        self._keepers_lost += 1
-        self._forget(list(self._pool))
+        self._spawner_deaths += 1
+        self._discard_from_pool(list(self._pool))
 
-    def _forget(self, gone: Iterable[_Ready]) -> None:
-        for ready in gone:
-            self._pool.remove(ready)
-            self._addresses.give_back(ready.address)
-        self._is_low.set()
+    def _discard_from_pool(self, gone: Iterable[_Namespace]) -> None:
+        for namespace in gone:
+            self._pool.remove(namespace)
+            self._addresses.release(namespace.address)
+        self._wakeup.set()
 
-    async def _unpublish_strangers(self) -> None:
-        _, nat = self._opened
-        for job_id in {p.job_id for p in await nat.publications()} - {*self._jobs, _ROUTES}:
+    async def _unpublish_orphans(self) -> None:
+        _, nat = self._connections
+        for job_id in {p.job_id for p in await nat.mappings()} - {*self._jobs, _ROUTES_JOB_ID}:
             await nat.unpublish(job_id)
 
     def _adopt(self, job_id: str, state: NetworkState) -> None:
         if job_id in self._jobs:
             return
-        self._ports.adopt(job_id, state.ports, state.numbers)
+        self._ports.adopt(job_id, state.ports, state.host_ports)
         if state.netns_name:
-            self._addresses.take(IPv4Address(state.ip))
+            self._addresses.reserve(IPv4Address(state.ip))
             self._ports.bind(job_id, state.ports)
         self._jobs[job_id] = state
 
-    def _names(self) -> set[str]:
+    def _names_in_use(self) -> set[str]:
         """Return the names of all namespaces and veths that are in use, in the pool or being created."""
-        of_jobs = {state.netns_name for state in self._jobs.values() if state.netns_name}
-        return of_jobs | {ready.name for ready in self._pool} | self._being_made
+        job_names = {state.netns_name for state in self._jobs.values() if state.netns_name}
+        return job_names | {namespace.name for namespace in self._pool} | self._being_created
 
     async def run(self) -> None:
         """Refill the pool and repair the kernel's network state until cancelled."""
-        self._is_kept = True
+        self._is_running = True
         try:
-            await self._keep()
+            await self._maintain()
         finally:
-            self._is_kept = False
+            self._is_running = False
 
-    async def _keep(self) -> None:
-        interval_s = _COMPARE_INTERVAL_S[self.backend]
-        compared_at = swept_at = monotonic_s()
-        compared_after = self._keepers_lost
-        self._is_low.set()
+    async def _maintain(self) -> None:
+        interval_s = _REPAIR_INTERVAL_S[self.backend]
+        repaired_at = swept_at = monotonic_s()
+        reconciled_deaths = self._spawner_deaths
+        self._wakeup.set()
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(interval_s):
-                    await self._is_low.wait()
-            self._is_low.clear()
+                    await self._wakeup.wait()
+            self._wakeup.clear()
             try:
-                if (lost := self._keepers_lost) != compared_after:
+                if (deaths := self._spawner_deaths) != reconciled_deaths:
                     await self.reconcile({})
-                    compared_after = lost
-                await self._drop_ended()
-                await self._fill()
-                if monotonic_s() - compared_at >= interval_s:
-                    compared_at = monotonic_s()
+                    reconciled_deaths = deaths
+                await self._delete_pending()
+                await self._fill_pool()
+                if monotonic_s() - repaired_at >= interval_s:
+                    repaired_at = monotonic_s()
                     await self._ensure()
-                    await self._unpublish_strangers()
-                    if compared_at - swept_at >= _SWEEP_INTERVAL_S:
-                        swept_at = compared_at
+                    await self._unpublish_orphans()
+                    if repaired_at - swept_at >= _SWEEP_INTERVAL_S:
+                        swept_at = repaired_at
                         await self._sweep()
-                        await self.obstacles()
+                        await self.find_problems()
             except Exception:  # noqa: BLE001 — the next iteration retries
                 _log.exception("network maintenance failed; retrying in %s s", interval_s)
 
-    async def _drop_ended(self) -> None:
+    async def _delete_pending(self) -> None:
         """Delete the namespaces of exited jobs and free their addresses."""
-        while self._ended:
-            ended = self._ended.popleft()
+        while self._pending_deletion:
+            namespace = self._pending_deletion.popleft()
             try:
-                await self.namespaces.drop_netns(ended.name)
+                await self.namespaces.drop_netns(namespace.name)
             except BaseException:
-                self._ended.appendleft(ended)
+                self._pending_deletion.appendleft(namespace)
                 raise
-            self._addresses.give_back(ended.address)
+            self._addresses.release(namespace.address)
 
-    async def _fill(self) -> None:
+    async def _fill_pool(self) -> None:
         while len(self._pool) < self._config.netns_pool:
             try:
-                self._pool.append(await self._make())
+                self._pool.append(await self._create_namespace())
             except HostFull:  # no address is free; the pool is refilled when a job exits
                 return
 
     async def _sweep(self) -> None:
         """Remove veths that are orphaned in two consecutive sweeps. The kernel deletes veths with a delay."""
-        links, _ = self._opened
+        links, _ = self._connections
         named = {name for _, name in socket.if_nameindex() if name.startswith(self._link_prefix)}
-        strangers = named - self._names()
-        if strangers:  # checking bridge membership costs 0.5 ms of CPU time per link
-            strangers &= await links.ports(self._config.bridge)
-        for name in strangers & self._strangers:
+        orphans = named - self._names_in_use()
+        if orphans:  # checking bridge membership costs 0.5 ms of CPU time per link
+            orphans &= await links.bridge_ports(self._config.bridge)
+        for name in orphans & self._orphans:
             _log.warning("removing orphaned link %s", name)
             await links.remove(name)
-        self._strangers = frozenset(strangers)
+        self._orphans = frozenset(orphans)
 
-    async def _make(self, uid_base: int = 0, redirects: Redirects | None = None) -> _Ready:
+    async def _create_namespace(self, uid_base: int = 0, redirects: Redirects | None = None) -> _Namespace:
         """Create a namespace and connect it to the bridge. It is owned by the user namespace of `uid_base`."""
-        links, _ = self._opened
+        links, _ = self._connections
         try:
-            address = self._addresses.take_next()
-        except Exhausted:
-            await self._drop_ended()
+            address = self._addresses.allocate()
+        except PoolExhausted:
+            await self._delete_pending()
             try:
-                address = self._addresses.take_next()
-            except Exhausted as error:
+                address = self._addresses.allocate()
+            except PoolExhausted as error:
                 raise HostFull(str(error), hint="stop some jobs, or give the host a larger subnet") from error
-        ready = _Ready(self._link_prefix + secrets.token_hex(4), address)
-        self._being_made.add(ready.name)
+        namespace = _Namespace(self._link_prefix + secrets.token_hex(4), address)
+        self._being_created.add(namespace.name)
         try:
-            await self._connect(links, ready, uid_base, redirects)
+            await self._connect(links, namespace, uid_base, redirects)
         except BaseException:
-            self._addresses.give_back(address)
-            await self.namespaces.drop_netns(ready.name)
+            self._addresses.release(address)
+            await self.namespaces.drop_netns(namespace.name)
             raise
         finally:
-            self._being_made.discard(ready.name)
-        return ready
+            self._being_created.discard(namespace.name)
+        return namespace
 
-    async def _connect(self, links: Links, ready: _Ready, uid_base: int, redirects: Redirects | None) -> None:
-        netns_fd, netlink_fd = await self.namespaces.create_netns(ready.name, uid_base)
+    async def _connect(self, links: Links, namespace: _Namespace, uid_base: int, redirects: Redirects | None) -> None:
+        netns_fd, netlink_fd = await self.namespaces.create_netns(namespace.name, uid_base)
         try:
             if redirects:
                 await redirect(netns_fd, redirects)
@@ -341,8 +345,8 @@ class NetworkStep:
             os.close(netns_fd)
             os.close(netlink_fd)
             raise
-        address = IPv4Interface(f"{ready.address}/{self._subnet.prefixlen}")
-        await links.connect(ready.name, self._config.bridge, netns_fd, netlink_fd, address, self._mtu)
+        address = IPv4Interface(f"{namespace.address}/{self._subnet.prefixlen}")
+        await links.connect(namespace.name, self._config.bridge, netns_fd, netlink_fd, address, self._mtu)
 
     async def apply(
         self,
@@ -352,7 +356,7 @@ class NetworkStep:
         *,
         reaches_metadata: bool = False,
         reaches_store: bool = False,
-        has_power: bool = False,
+        has_network_capabilities: bool = False,
         uid_base: int = 0,
     ) -> NetworkState:
         """Give a job a network namespace, an address and its published ports.
@@ -365,126 +369,132 @@ class NetworkStep:
             HostFull: No address or port is free.
             KernelError: The kernel rejected a change.
         """
-        _, nat = self._opened
+        _, nat = self._connections
         if job_id in self._jobs:
             raise ValueError(f"job {job_id} already has a network")
         try:
-            numbers = self._ports.take(job_id, ports)
+            numbers = self._ports.allocate(job_id, ports)
             redirects = {(p.protocol, n): p.target for p, n in zip(ports, numbers, strict=True) if p.target}
-            ready = None if has_host_network else await self._take_ready(uid_base if has_power else 0, redirects)
+            namespace = (
+                None
+                if has_host_network
+                else await self._acquire_namespace(uid_base if has_network_capabilities else 0, redirects)
+            )
             state = NetworkState(
-                netns_name=ready.name if ready else None,
-                ip=str(ready.address if ready else self._host_ip),
-                numbers=numbers,
+                netns_name=namespace.name if namespace else None,
+                ip=str(namespace.address if namespace else self._host_ip),
+                host_ports=numbers,
                 ports=ports,
                 reaches_metadata=reaches_metadata,
                 reaches_store=reaches_store,
-                is_pinned=has_power,
+                is_pinned=has_network_capabilities,
             )
             self._jobs[job_id] = state
-            if ready is not None:
+            if namespace is not None:
                 self._ports.bind(job_id, ports)
-            if state.client() is not None:
-                await self._repaired(lambda: self._set_clients(nat))
-            await self._repaired(lambda: self._publish(state.publications(job_id)))
+            if state.policy() is not None:
+                await self._with_repair(lambda: self._set_policies(nat))
+            await self._with_repair(lambda: self._publish(state.mappings(job_id)))
         except BaseException:
             await self.undo(job_id)
             raise
         return state
 
-    async def _take_ready(self, uid_base: int, redirects: Redirects) -> _Ready:
+    async def _acquire_namespace(self, uid_base: int, redirects: Redirects) -> _Namespace:
         if uid_base or redirects:
-            return await self._make(uid_base, redirects)
-        self._is_low.set()
-        return self._pool.popleft() if self._pool else await self._make()
+            return await self._create_namespace(uid_base, redirects)
+        self._wakeup.set()
+        return self._pool.popleft() if self._pool else await self._create_namespace()
 
     async def undo(self, job_id: str) -> None:
         """Release a job's network resources. Safe to call twice, or without `apply`."""
-        links, nat = self._opened
+        links, nat = self._connections
         state = self._jobs.pop(job_id, None)
         async with AsyncExitStack() as undos:  # runs every callback in reverse order, even if one fails
-            undos.callback(self._ports.give_back, job_id)
+            undos.callback(self._ports.release, job_id)
             if state is not None and state.netns_name:
-                ended = _Ready(state.netns_name, IPv4Address(state.ip))
+                namespace = _Namespace(state.netns_name, IPv4Address(state.ip))
                 # Leave the deletion to `run`, so that the job's exit does not wait for the spawner.
-                if self._is_kept and len(self._ended) < _ENDED_MAX:
-                    undos.callback(self._ended.append, ended)
-                    undos.callback(self._is_low.set)
+                if self._is_running and len(self._pending_deletion) < _MAX_PENDING_DELETIONS:
+                    undos.callback(self._pending_deletion.append, namespace)
+                    undos.callback(self._wakeup.set)
                 else:
-                    undos.callback(self._addresses.give_back, ended.address)
-                    undos.push_async_callback(self.namespaces.drop_netns, ended.name)
-            for publication in state.publications(job_id) if state is not None else ():
-                if publication.protocol == "udp" and publication.address is not None:
-                    undos.push_async_callback(links.forget_udp_flows, publication.number)
-            if state is None or state.numbers:
-                undos.push_async_callback(self._repaired, lambda: nat.unpublish(job_id))
-            if state is not None and state.client() is not None:
-                undos.push_async_callback(self._repaired, lambda: self._set_clients(nat))
-            numbers = state.numbers if state is not None else ()
-            if heirs := [p for p in self._wanted() if p.number in numbers]:
-                undos.push_async_callback(self._publish, heirs)
+                    undos.callback(self._addresses.release, namespace.address)
+                    undos.push_async_callback(self.namespaces.drop_netns, namespace.name)
+            for mapping in state.mappings(job_id) if state is not None else ():
+                if mapping.protocol == "udp" and mapping.address is not None:
+                    undos.push_async_callback(links.flush_udp_flows, mapping.port)
+            if state is None or state.host_ports:
+                undos.push_async_callback(self._with_repair, lambda: nat.unpublish(job_id))
+            if state is not None and state.policy() is not None:
+                undos.push_async_callback(self._with_repair, lambda: self._set_policies(nat))
+            numbers = state.host_ports if state is not None else ()
+            if still_shared := [p for p in self._desired_mappings() if p.port in numbers]:
+                undos.push_async_callback(self._publish, still_shared)
 
     async def set_members(self, addresses: Iterable[IPv4Address]) -> None:
         """Open non-public ports to these hosts. This host is always included."""
-        _, nat = self._opened
+        _, nat = self._connections
         self._members = frozenset(addresses) | {self._host_ip}
-        await self._repaired(lambda: nat.set_members(self._members))
+        await self._with_repair(lambda: nat.set_members(self._members))
 
-    async def set_routed(self, numbers: Iterable[int]) -> None:
+    async def set_route_ports(self, numbers: Iterable[int]) -> None:
         """Publish the ports of TCP routes, so that jobs can reach them. The router's job spec does not list them."""
-        _, nat = self._opened
-        self._routed = [Publication(job_id=_ROUTES, number=number, address=None, is_public=True) for number in numbers]
+        _, nat = self._connections
+        self._route_mappings = [
+            PortMapping(job_id=_ROUTES_JOB_ID, port=number, address=None, is_public=True) for number in numbers
+        ]
 
         async def change() -> None:
-            if any(p.job_id == _ROUTES and p not in self._routed for p in await nat.publications()):
-                await nat.unpublish(_ROUTES)
-            await self._publish(p for p in self._wanted() if p.job_id == _ROUTES)
+            if any(p.job_id == _ROUTES_JOB_ID and p not in self._route_mappings for p in await nat.mappings()):
+                await nat.unpublish(_ROUTES_JOB_ID)
+            await self._publish(p for p in self._desired_mappings() if p.job_id == _ROUTES_JOB_ID)
 
-        await self._repaired(change)
+        await self._with_repair(change)
 
-    async def _repaired(self, act: Callable[[], Awaitable[None]]) -> None:
+    async def _with_repair(self, change: Callable[[], Awaitable[None]]) -> None:
         """Run `change`. If it fails, for example because a firewall reload flushed the rules, repair and retry once.
 
         Raises:
             KernelError: The retry also failed.
         """
         try:
-            await act()
+            await change()
         except KernelError as error:
             _log.warning("failed to change the firewall rules; restoring them and retrying: %s", error)
             await self._ensure()
-            await act()
+            await change()
 
     @property
-    def ready(self) -> int:
+    def pool_size(self) -> int:
         """The number of namespaces in the pool."""
         return len(self._pool)
 
     def sysctls(self) -> dict[str, str]:
         """Return the current values of the sysctls that the node depends on."""
-        found = {name: sysctls.read(name) for name in _wanted_sysctls(self._config)}
+        found = {name: sysctls.read(name) for name in _desired_sysctls(self._config)}
         return {name.replace("/", "."): value for name, value in found.items() if value is not None}
 
-    async def obstacles(self) -> tuple[str, ...]:
+    async def find_problems(self) -> tuple[str, ...]:
         """Describe subnet conflicts and firewalls that block jobs, with their fixes. New problems are also logged."""
-        links, _ = self._opened
+        links, _ = self._connections
         assert self._firewalls is not None
         await self._firewalls.ensure()
-        taken = await subnet.find_taken(links, self._config.bridge, self._members)
-        of_subnet = subnet.obstacle(self._subnet, self._config.subnet_file, taken)
-        ports = {(p.protocol, p.number) for p in self._wanted() if p.address is None and p.is_public}
-        found = tuple(filter(None, (of_subnet, *self._firewalls.obstacles(ports))))
-        for obstacle in found:
-            if obstacle not in self._obstacles:
-                _log.warning("%s", obstacle)
-        self._obstacles = found
-        return found
+        in_use = await subnet.networks_in_use(links, self._config.bridge, self._members)
+        subnet_problem = subnet.describe_problem(self._subnet, self._config.subnet_file, in_use)
+        ports = {(p.protocol, p.port) for p in self._desired_mappings() if p.address is None and p.is_public}
+        problems = tuple(filter(None, (subnet_problem, *self._firewalls.find_problems(ports))))
+        for problem in problems:
+            if problem not in self._logged_problems:
+                _log.warning("%s", problem)
+        self._logged_problems = problems
+        return problems
 
     async def close(self) -> None:
         """Close sockets and stop threads. The network stays configured for the next hostd process."""
         self._links = self._nat = self._firewalls = None
         self._ports.close()
-        await self._open.aclose()
+        await self._resources.aclose()
 
     async def teardown(self) -> None:
         """Remove the rules, namespaces and bridge, and restore the sysctls. Stop all jobs first."""
@@ -504,23 +514,23 @@ async def remove_leftovers(config: Config) -> None:
     This is idempotent and needs no spawner. It waits briefly for the kernel to delete the veths of dying namespaces,
     and then deletes the remaining ones.
     """
-    if nat_nft.is_live(config.nat_name):
+    if nat_nft.is_active(config.nat_name):
         with closing(nat_nft.NftNat(_nat_config(config))) as nft:
             await nft.remove_all()
-    if nat_legacy.is_live(config.nat_name):
+    if nat_legacy.is_active(config.nat_name):
         with closing(nat_legacy.LegacyNat(_nat_config(config))) as legacy:
             await legacy.remove_all()
     with closing(Firewalls(config.nat_name, config.bridge)) as firewalls:
         await firewalls.remove()
     async with open_links() as links:
-        deadline = monotonic_s() + _VANISH_TIMEOUT_S
-        while await links.ports(config.bridge) and monotonic_s() < deadline:
+        deadline = monotonic_s() + _VETH_DELETION_TIMEOUT_S
+        while await links.bridge_ports(config.bridge) and monotonic_s() < deadline:
             await asyncio.sleep(0.02)
-        for name in await links.ports(config.bridge):
+        for name in await links.bridge_ports(config.bridge):
             await links.remove(name)
         await links.remove(config.bridge)
         await links.remove(config.mesh_device)
-    sysctls.restore(_memory_of(config))
+    sysctls.restore(_sysctl_backup_file(config))
 
 
 def _nat_config(config: Config) -> NatConfig:
@@ -536,12 +546,12 @@ def _nat_config(config: Config) -> NatConfig:
     )
 
 
-def _memory_of(config: Config) -> Path:
+def _sysctl_backup_file(config: Config) -> Path:
     """Return the file that holds the original sysctl values. It does not survive a reboot."""
     return config.run_dir / "network.json"
 
 
-def _wanted_sysctls(config: Config) -> dict[str, sysctls.Wanted]:
+def _desired_sysctls(config: Config) -> dict[str, sysctls.Transform]:
     """Return the sysctls that the node needs.
 
     - `ip_local_reserved_ports` prevents the host from using these ranges as source ports.
@@ -551,9 +561,9 @@ def _wanted_sysctls(config: Config) -> dict[str, sysctls.Wanted]:
     """
     automatic_ports = range(config.port_low, config.port_high + 1)
     return {
-        "ipv4/ip_forward": sysctls.to("1"),
-        "ipv4/ip_local_reserved_ports": sysctls.including(JOB_SOURCE_PORTS, automatic_ports, APP_PORTS),
-        "ipv4/tcp_migrate_req": sysctls.to("1"),
-        "netfilter/nf_conntrack_tcp_timeout_close_wait": sysctls.to("3600"),
-        "bridge/bridge-nf-call-iptables": sysctls.to("0"),
+        "ipv4/ip_forward": sysctls.set_to("1"),
+        "ipv4/ip_local_reserved_ports": sysctls.with_port_ranges(JOB_SOURCE_PORTS, automatic_ports, APP_PORTS),
+        "ipv4/tcp_migrate_req": sysctls.set_to("1"),
+        "netfilter/nf_conntrack_tcp_timeout_close_wait": sysctls.set_to("3600"),
+        "bridge/bridge-nf-call-iptables": sysctls.set_to("0"),
     }

@@ -11,17 +11,17 @@ from typing import Literal
 from hostd.errors import HostFull, PortTaken
 from hostd.types import Port
 from netns.addresses import PortPool
-from netns.errors import Exhausted, Taken
+from netns.errors import AlreadyAllocated, PoolExhausted
 
 
-class Ports:
+class PortAllocator:
     """The host ports of this node's jobs. Automatic ports come from `low` to `high`, inclusive."""
 
     def __init__(self, low: int, high: int) -> None:
         self._pool = PortPool(low, high)
         self._bound: dict[str, list[socket.socket]] = {}
 
-    def take(self, job_id: str, ports: tuple[Port, ...]) -> tuple[int, ...]:
+    def allocate(self, job_id: str, ports: tuple[Port, ...]) -> tuple[int, ...]:
         """Allocate a job's ports and return their numbers in the order of `ports`.
 
         Explicit ports are reserved first, so that an automatic port cannot collide with them.
@@ -32,15 +32,15 @@ class Ports:
         """
         for port in ports:
             if port.number:
-                self._take_asked(job_id, port)
-        return tuple(port.number or self._take_next(job_id, port) for port in ports)
+                self._reserve_explicit(job_id, port)
+        return tuple(port.number or self._allocate_automatic(job_id, port) for port in ports)
 
-    def _take_asked(self, job_id: str, port: Port) -> None:
+    def _reserve_explicit(self, job_id: str, port: Port) -> None:
         try:
-            is_alone = self._pool.take(port.number, job_id, is_shared=port.is_shared)
-        except Taken as error:
+            is_sole_owner = self._pool.reserve(port.number, job_id, is_shared=port.is_shared)
+        except AlreadyAllocated as error:
             raise PortTaken(f"port {port.number} is in use by another job", number=port.number) from error
-        if is_alone and not _is_free(port.number, port.protocol):
+        if is_sole_owner and not _is_free(port.number, port.protocol):
             raise PortTaken(
                 f"port {port.number} is in use by another process on this host",
                 hint=f"to find the process, run: ss -lnp 'sport = :{port.number}'",
@@ -64,13 +64,13 @@ class Ports:
         """Reserve the ports of a job that was already running when hostd started."""
         shared = {port.number for port in ports if port.is_shared}
         for number in numbers:
-            self._pool.take(number, job_id, is_shared=number in shared)
+            self._pool.reserve(number, job_id, is_shared=number in shared)
 
-    def give_back(self, job_id: str) -> None:
+    def release(self, job_id: str) -> None:
         """Free all ports of a job. Does nothing for an unknown job."""
         for bound in self._bound.pop(job_id, ()):
             bound.close()
-        self._pool.give_back(job_id)
+        self._pool.release(job_id)
 
     def close(self) -> None:
         """Close the bound sockets, so that the next hostd process can bind them."""
@@ -78,15 +78,15 @@ class Ports:
             bound.close()
         self._bound.clear()
 
-    def _take_next(self, job_id: str, port: Port) -> int:
+    def _allocate_automatic(self, job_id: str, port: Port) -> int:
         """Allocate the next port that neither a job nor a host process uses."""
         is_free = partial(_is_free, protocol=port.protocol)
         try:
             if port.ranges:
                 numbers = (number for first, last in port.ranges for number in range(first, last + 1))
-                return self._pool.take_from(numbers, job_id, is_free=is_free)
-            return self._pool.take_next(job_id, is_free=is_free)
-        except Exhausted as error:
+                return self._pool.allocate_from(numbers, job_id, is_free=is_free)
+            return self._pool.allocate(job_id, is_free=is_free)
+        except PoolExhausted as error:
             raise HostFull(str(error)) from error
 
 

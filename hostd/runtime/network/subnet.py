@@ -17,54 +17,54 @@ from pathlib import Path
 
 from discovery.wire.errors import Unavailable
 from netns.addresses import free_subnet
-from netns.errors import Exhausted
+from netns.errors import PoolExhausted
 from netns.links import Links
 from rootfs.oci.store import write_durably
 
 _log = logging.getLogger(__name__)
 
-CARRIERS = IPv4Network("100.64.0.0/10")
+CGNAT_RANGE = IPv4Network("100.64.0.0/10")
 _RESOLV_CONF = (Path("/etc/resolv.conf"), Path("/run/systemd/resolve/resolv.conf"))
 _NAME_SERVER = re.compile(r"^\s*nameserver\s+(\d+\.\d+\.\d+\.\d+)\s*$", re.MULTILINE)
 
 
-async def at_start(links: Links, bridge: str, wanted: str, memory: Path) -> IPv4Network:
+async def select_at_startup(links: Links, bridge: str, configured: str, subnet_file: Path) -> IPv4Network:
     """Return the bridge's subnet if the bridge exists, otherwise the configured subnet, otherwise a free one.
 
     Raises:
         Unavailable: No subnet is configured and no private range is free.
     """
-    if wanted:
-        memory.unlink(missing_ok=True)
-        chosen = IPv4Network(wanted)
+    if configured:
+        subnet_file.unlink(missing_ok=True)
+        chosen = IPv4Network(configured)
     else:
-        chosen = choose(memory, await find_taken(links, bridge))
-    living = await links.network_of(bridge)
-    if living and living != chosen:
-        _log.warning("jobs stay in subnet %s until `hostd down`, and then move to %s", living, chosen)
-    return living or chosen
+        chosen = choose(subnet_file, await networks_in_use(links, bridge))
+    current = await links.device_network(bridge)
+    if current and current != chosen:
+        _log.warning("jobs stay in subnet %s until `hostd down`, and then move to %s", current, chosen)
+    return current or chosen
 
 
-def obstacle(subnet: IPv4Network, memory: Path, taken: Mapping[IPv4Network, str]) -> str:
+def describe_problem(subnet: IPv4Network, subnet_file: Path, in_use: Mapping[IPv4Network, str]) -> str:
     """Describe the conflict of the jobs' current subnet and how to fix it. Returns "" if there is no conflict."""
-    if not (why := conflict(subnet, taken)):
+    if not (conflict := find_conflict(subnet, in_use)):
         return ""
-    problem = f"the job subnet {subnet} overlaps {why}"
-    if not memory.exists():
+    problem = f"the job subnet {subnet} overlaps {conflict}"
+    if not subnet_file.exists():
         return f"{problem}; remove or change the setting `subnet`, then run `hostd down` and `hostd up`"
     try:
-        replacement = choose(memory, taken)
+        replacement = choose(subnet_file, in_use)
     except Unavailable as error:
         return f"{problem}, and {error.message}; {error.hint}"
     return f"{problem}; run `hostd down` and `hostd up` to move to {replacement} (jobs restart, volumes are preserved)"
 
 
-async def find_taken(links: Links, bridge: str, members: Iterable[IPv4Address] = ()) -> dict[IPv4Network, str]:
+async def networks_in_use(links: Links, bridge: str, members: Iterable[IPv4Address] = ()) -> dict[IPv4Network, str]:
     """Return the networks that the job subnet must not overlap, each with a description."""
-    taken = {CARRIERS: "the range of carrier-grade NAT and Tailscale"}
-    taken |= {network: "a network of this host" for network in await links.networks(bridge)}
-    taken |= {IPv4Network(address): "another host of the cluster" for address in members}
-    return taken | {IPv4Network(address): "a name server of this host" for address in _name_servers()}
+    in_use = {CGNAT_RANGE: "the range of carrier-grade NAT and Tailscale"}
+    in_use |= {network: "a network of this host" for network in await links.routed_networks(bridge)}
+    in_use |= {IPv4Network(address): "another host of the cluster" for address in members}
+    return in_use | {IPv4Network(address): "a name server of this host" for address in _name_servers()}
 
 
 def _name_servers() -> set[str]:
@@ -72,24 +72,24 @@ def _name_servers() -> set[str]:
     return {address for path in _RESOLV_CONF if path.exists() for address in _NAME_SERVER.findall(path.read_text())}
 
 
-def conflict(subnet: IPv4Network, taken: Mapping[IPv4Network, str]) -> str:
+def find_conflict(subnet: IPv4Network, in_use: Mapping[IPv4Network, str]) -> str:
     """Describe the first network that overlaps `subnet`. Returns "" if there is none."""
-    return next((f"{network}, {label}" for network, label in taken.items() if network.overlaps(subnet)), "")
+    return next((f"{network}, {label}" for network, label in in_use.items() if network.overlaps(subnet)), "")
 
 
-def choose(memory: Path, taken: Mapping[IPv4Network, str]) -> IPv4Network:
+def choose(subnet_file: Path, in_use: Mapping[IPv4Network, str]) -> IPv4Network:
     """Return the saved subnet if it is still free. Otherwise choose a new one and save it.
 
     Raises:
         Unavailable: No private range is free.
     """
     with suppress(FileNotFoundError, ValueError):
-        kept = IPv4Network(memory.read_text().strip())
-        if not conflict(kept, taken):
-            return kept
+        saved = IPv4Network(subnet_file.read_text().strip())
+        if not find_conflict(saved, in_use):
+            return saved
     try:
-        chosen = free_subnet(taken, start=secrets.randbelow(2**14))
-    except Exhausted as error:
+        chosen = free_subnet(in_use, start=secrets.randbelow(2**14))
+    except PoolExhausted as error:
         raise Unavailable(str(error), hint="set `subnet` to a range that jobs can use") from error
-    write_durably(memory, f"{chosen}\n".encode())
+    write_durably(subnet_file, f"{chosen}\n".encode())
     return chosen

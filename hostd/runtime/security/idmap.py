@@ -8,11 +8,11 @@ from __future__ import annotations
 from hostd.admission import RANGE_IDS
 from hostd.errors import HostFull
 
-LOW, HIGH = 524288, 1879048191
-_COUNT = (HIGH + 1 - LOW) // RANGE_IDS
+FIRST_ID, LAST_ID = 524288, 1879048191
+_RANGE_COUNT = (LAST_ID + 1 - FIRST_ID) // RANGE_IDS
 
 
-class Ranges:
+class UidAllocator:
     """Tracks the ID range of each job. The first free range is preferred, as its user namespace may already exist."""
 
     def __init__(self, start: int = 0) -> None:
@@ -20,23 +20,23 @@ class Ranges:
         self._start = start
         self._base_of: dict[str, int] = {}
 
-    def take(self, job_id: str) -> int:
+    def allocate(self, job_id: str) -> int:
         """Allocate a range, unless the job has one, and return its first ID. Raises `HostFull` if none is free."""
         if (base := self._base_of.get(job_id)) is not None:
             return base
-        taken = set(self._base_of.values())
-        for index in range(_COUNT):
-            base = LOW + (self._start + index) % _COUNT * RANGE_IDS
-            if base not in taken:
-                self.hold(job_id, base)
+        in_use = set(self._base_of.values())
+        for index in range(_RANGE_COUNT):
+            base = FIRST_ID + (self._start + index) % _RANGE_COUNT * RANGE_IDS
+            if base not in in_use:
+                self.reserve(job_id, base)
                 return base
         raise HostFull("all user ID ranges are in use", hint="stop some jobs")
 
-    def hold(self, job_id: str, base: int) -> None:
+    def reserve(self, job_id: str, base: int) -> None:
         """Record that a job already uses the range that starts at `base`. A `base` of 0 means that it has none."""
         if base:
             self._base_of[job_id] = base
 
-    def give_back(self, job_id: str) -> None:
+    def release(self, job_id: str) -> None:
         """Free the job's range, if it has one. All processes of the job must have exited."""
         self._base_of.pop(job_id, None)

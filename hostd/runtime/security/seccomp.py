@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 
 from discovery.wire.errors import Invalid, ServiceError, Unavailable, error_from_response
-from hostd.runtime.security.seccomp_overrides import DELTA, PREFIX
+from hostd.runtime.security.seccomp_overrides import FILTER_PREFIX, OVERRIDES
 from rootfs.oci.store import write_durably
 
 PROFILE_PATH = Path("/usr/share/containers/seccomp.json")
@@ -76,7 +76,7 @@ class SeccompCache:
     def __init__(self, directory: Path, profile: Path = PROFILE_PATH) -> None:
         self._directory = directory
         self._profile = profile
-        self._known: dict[frozenset[str], Path] = {}
+        self._paths: dict[frozenset[str], Path] = {}
 
     def path_for(self, capabilities: Iterable[str]) -> Path:
         """Return the path of the filter for a job with these capabilities.
@@ -87,12 +87,12 @@ class SeccompCache:
             Invalid: The profile is malformed or uses an unsupported feature.
             Unavailable: The profile or libseccomp is not installed.
         """
-        wanted = frozenset(capabilities)
-        if wanted not in self._known:
-            self._known[wanted] = self._stored(wanted)
-        return self._known[wanted]
+        key = frozenset(capabilities)
+        if key not in self._paths:
+            self._paths[key] = self._compile_if_missing(key)
+        return self._paths[key]
 
-    def _stored(self, capabilities: frozenset[str]) -> Path:
+    def _compile_if_missing(self, capabilities: frozenset[str]) -> Path:
         try:
             raw = self._profile.read_bytes()
         except FileNotFoundError as error:
@@ -101,22 +101,22 @@ class SeccompCache:
                 hint="install golang-github-containers-common",
             ) from error
         machine = os.uname()
-        facts = (_CACHE_VERSION, machine.machine, machine.release, " ".join(sorted(capabilities)))
-        name = hashlib.sha256(raw + "\n".join(facts).encode()).hexdigest()
+        inputs = (_CACHE_VERSION, machine.machine, machine.release, " ".join(sorted(capabilities)))
+        name = hashlib.sha256(raw + "\n".join(inputs).encode()).hexdigest()
         path = self._directory / f"{name}.bpf"
         if not path.exists():
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            write_durably(path, _compiled_apart(raw, capabilities))
+            write_durably(path, _compile_in_subprocess(raw, capabilities))
         return path
 
 
-def _compiled_apart(raw: bytes, capabilities: Iterable[str]) -> bytes:
+def _compile_in_subprocess(raw: bytes, capabilities: Iterable[str]) -> bytes:
     """Compile the profile in a subprocess. Loading libseccomp here would add 1.4 MiB to the daemon."""
     command = [sys.executable, "-P", "-m", "hostd.runtime.security.seccomp", *sorted(capabilities)]
-    done = subprocess.run(command, input=raw, capture_output=True, check=False)
-    if done.returncode:
-        raise error_from_response(500, done.stdout or done.stderr[-200:], "compiling the seccomp profile")
-    return done.stdout
+    result = subprocess.run(command, input=raw, capture_output=True, check=False)
+    if result.returncode:
+        raise error_from_response(500, result.stdout or result.stderr[-200:], "compiling the seccomp profile")
+    return result.stdout
 
 
 def main(capabilities: Sequence[str]) -> int:
@@ -149,19 +149,19 @@ def compile_profile(raw: bytes, capabilities: Iterable[str]) -> bytes:
     program = pyseccomp.SyscallFilter(defaction=default)
     program.set_attr(pyseccomp.Attr.CTL_OPTIMIZE, 2)  # a binary tree halves the load time and the run time
     for architecture in _sub_architectures(profile, machine):
-        program.add_arch(_named(pyseccomp.Arch, architecture.removeprefix("SCMP_ARCH_")))
+        program.add_arch(_constant(pyseccomp.Arch, architecture.removeprefix("SCMP_ARCH_")))
     granted = {f"CAP_{name}" for name in capabilities}
-    for rule in _tightened(profile.syscalls):
+    for rule in _with_overrides(profile.syscalls):
         action = _action(pyseccomp, rule.action, rule.errno_ret)
         if action != default and _applies(rule, granted, machine):
-            _add(pyseccomp, program, action, rule)
-    prefix = b"".join(struct.pack("=HBBI", *instruction) for instruction in PREFIX.get(machine, ()))
+            _add_rule(pyseccomp, program, action, rule)
+    prefix = b"".join(struct.pack("=HBBI", *instruction) for instruction in FILTER_PREFIX.get(machine, ()))
     return prefix + _export(program)
 
 
-def _tightened(rules: Sequence[_Rule]) -> list[_Rule]:
+def _with_overrides(rules: Sequence[_Rule]) -> list[_Rule]:
     """Replace the profile's rules with the overrides, for each syscall that both of them name."""
-    overrides = msgspec.convert(DELTA, tuple[_Rule, ...])
+    overrides = msgspec.convert(OVERRIDES, tuple[_Rule, ...])
     overridden = {name for rule in overrides for name in rule.names}
     in_profile = {name for rule in rules for name in rule.names}
     return [
@@ -180,30 +180,30 @@ def _sub_architectures(profile: _Profile, machine: str) -> tuple[str, ...]:
 def _applies(rule: _Rule, granted: set[str], machine: str) -> bool:
     """Evaluate a rule's `includes` and `excludes` the way containers/common does."""
     architecture = _GO_NAMES[machine]
-    wants, refuses = rule.includes, rule.excludes
-    if wants.min_kernel and _release() < _version(wants.min_kernel):
+    includes, excludes = rule.includes, rule.excludes
+    if includes.min_kernel and _kernel_version() < _parse_version(includes.min_kernel):
         return False
-    if refuses.min_kernel and _release() >= _version(refuses.min_kernel):
+    if excludes.min_kernel and _kernel_version() >= _parse_version(excludes.min_kernel):
         return False
-    if wants.arches and architecture not in wants.arches:
+    if includes.arches and architecture not in includes.arches:
         return False
-    if architecture in refuses.arches:
+    if architecture in excludes.arches:
         return False
-    return set(wants.caps) <= granted and not set(refuses.caps) & granted
+    return set(includes.caps) <= granted and not set(excludes.caps) & granted
 
 
-def _release() -> tuple[int, ...]:
-    return _version(".".join(os.uname().release.split("-")[0].split(".")[:2]))
+def _kernel_version() -> tuple[int, ...]:
+    return _parse_version(".".join(os.uname().release.split("-")[0].split(".")[:2]))
 
 
-def _version(text: str) -> tuple[int, ...]:
+def _parse_version(text: str) -> tuple[int, ...]:
     try:
         return tuple(int(part) for part in text.split("."))
     except ValueError as error:
         raise Invalid(f"seccomp: {text!r} is not a kernel version") from error
 
 
-def _add(pyseccomp: Any, program: Any, action: int, rule: _Rule) -> None:
+def _add_rule(pyseccomp: Any, program: Any, action: int, rule: _Rule) -> None:
     for name in rule.names:
         number = pyseccomp.resolve_syscall(pyseccomp.Arch.NATIVE, name)
         if number == _UNKNOWN:
@@ -216,7 +216,7 @@ def _add(pyseccomp: Any, program: Any, action: int, rule: _Rule) -> None:
 
 
 def _comparison(pyseccomp: Any, argument: _Argument) -> Any:
-    operator = _named(pyseccomp, argument.op.removeprefix("SCMP_CMP_"))
+    operator = _constant(pyseccomp, argument.op.removeprefix("SCMP_CMP_"))
     return pyseccomp.Arg(argument.index, operator, argument.value, argument.value_two)
 
 
@@ -236,12 +236,12 @@ def _action(pyseccomp: Any, name: str, errno_ret: int | None) -> int:
         number = errno.EPERM if errno_ret is None else errno_ret
         return int(getattr(pyseccomp, name.removeprefix("SCMP_ACT_"))(number))
     if name in ("SCMP_ACT_ALLOW", "SCMP_ACT_KILL", "SCMP_ACT_KILL_PROCESS", "SCMP_ACT_KILL_THREAD", "SCMP_ACT_LOG"):
-        return _named(pyseccomp, name.removeprefix("SCMP_ACT_"))
+        return _constant(pyseccomp, name.removeprefix("SCMP_ACT_"))
     raise Invalid(f"seccomp: unknown action {name!r}")
 
 
-def _named(holder: Any, name: str) -> int:
-    value = getattr(holder, name, None)
+def _constant(namespace: Any, name: str) -> int:
+    value = getattr(namespace, name, None)
     if not isinstance(value, int):
         raise Invalid(f"seccomp: unknown name {name!r}")
     return value

@@ -15,10 +15,10 @@ from __future__ import annotations
 from typing import Any
 
 _ADMIN = {"caps": ["CAP_SYS_ADMIN"]}
-BINDS = "BINDS"
+BIND_MOUNTS = "BIND_MOUNTS"
 """A pseudo-capability that replaces SYS_ADMIN in the filter of a job with `JobSpec.has_own_mounts`."""
-_BINDS = {"caps": [f"CAP_{BINDS}"]}
-_BEHIND_ADMIN = [
+_BIND_MOUNTS = {"caps": [f"CAP_{BIND_MOUNTS}"]}
+_ADMIN_SYSCALLS = [
     "unshare",
     "setns",
     "mount",
@@ -35,15 +35,21 @@ _BEHIND_ADMIN = [
 ]
 _NAMESPACE_FLAGS = (1 << 17, *(1 << bit for bit in range(25, 31)))  # CLONE_NEWNS, and CLONE_NEWCGROUP to CLONE_NEWNET
 _ALL_NAMESPACE_FLAGS = sum(_NAMESPACE_FLAGS)
-_NEW_MOUNTS_OR_NAME = 1 << 17 | 1 << 26
+_NEWNS_OR_NEWUTS = 1 << 17 | 1 << 26
 _REMOUNT, _BIND, _PROPAGATIONS = 1 << 5, 1 << 12, tuple(1 << bit for bit in range(17, 21))
-_PROPAGATION_ALONE = 0xFFFF0000 | _REMOUNT | _BIND
+_PROPAGATION_ONLY_MASK = 0xFFFF0000 | _REMOUNT | _BIND
 """Covers the upper 16 bits: if they hold the legacy magic number 0xC0ED, the kernel drops them and creates a mount."""
 _EPERM, _ENOSYS, _EAFNOSUPPORT = 1, 38, 97
-_INT = 0xFFFFFFFF
+_INT_MASK = 0xFFFFFFFF
 """The address family is an int. The kernel ignores the upper half of the register, so comparisons must ignore it."""
-_VSOCK = 40
-_FAMILY_RANGES = ((~31 & _INT, 0), (~7 & _INT, 32), (_INT, 41), (~1 & _INT, 42), (~3 & _INT, 44))
+_AF_VSOCK = 40
+_FAMILY_RANGES = (
+    (~31 & _INT_MASK, 0),
+    (~7 & _INT_MASK, 32),
+    (_INT_MASK, 41),
+    (~1 & _INT_MASK, 42),
+    (~3 & _INT_MASK, 44),
+)
 """(mask, value) pairs that match the families 0 to 47 except AF_VSOCK, which bypasses network namespaces."""
 
 
@@ -56,42 +62,45 @@ _AUDIT = [{"index": 0, "op": "SCMP_CMP_EQ", "value": 16}, {"index": 2, "op": "SC
 _MAY_AUDIT = {"caps": ["CAP_AUDIT_WRITE"]}
 
 
-def _allow(*names: str, **more: Any) -> dict[str, Any]:
-    return {"names": list(names), "action": "SCMP_ACT_ALLOW", **more}
+def _allow(*names: str, **fields: Any) -> dict[str, Any]:
+    return {"names": list(names), "action": "SCMP_ACT_ALLOW", **fields}
 
 
-def _refuse(*names: str, errno: int = _EPERM, **more: Any) -> dict[str, Any]:
-    return {"names": list(names), "action": "SCMP_ACT_ERRNO", "errnoRet": errno, **more}
+def _deny(*names: str, errno: int = _EPERM, **fields: Any) -> dict[str, Any]:
+    return {"names": list(names), "action": "SCMP_ACT_ERRNO", "errnoRet": errno, **fields}
 
 
-DELTA: list[dict[str, Any]] = [
-    _allow(*_BEHIND_ADMIN, "clone", "clone3", includes=_ADMIN),
-    _refuse(*_BEHIND_ADMIN, excludes={"caps": [*_ADMIN["caps"], *_BINDS["caps"]]}),
+OVERRIDES: list[dict[str, Any]] = [
+    _allow(*_ADMIN_SYSCALLS, "clone", "clone3", includes=_ADMIN),
+    _deny(*_ADMIN_SYSCALLS, excludes={"caps": [*_ADMIN["caps"], *_BIND_MOUNTS["caps"]]}),
     # Image builds may create bind mounts but not mount file systems. The remaining mount syscalls fail with ENOSYS (the
     # profile's default), so that mount(8) falls back to the allowed ones.
-    _allow("umount2", "pivot_root", includes=_BINDS),
-    _allow("unshare", args=[_masked(0, _INT & ~_NEW_MOUNTS_OR_NAME, 0)], includes=_BINDS),
-    _allow("mount", args=[_masked(3, _BIND, _BIND)], includes=_BINDS),
-    *(_allow("mount", args=[_masked(3, _PROPAGATION_ALONE, flag)], includes=_BINDS) for flag in _PROPAGATIONS),
+    _allow("umount2", "pivot_root", includes=_BIND_MOUNTS),
+    _allow("unshare", args=[_masked(0, _INT_MASK & ~_NEWNS_OR_NEWUTS, 0)], includes=_BIND_MOUNTS),
+    _allow("mount", args=[_masked(3, _BIND, _BIND)], includes=_BIND_MOUNTS),
+    *(
+        _allow("mount", args=[_masked(3, _PROPAGATION_ONLY_MASK, flag)], includes=_BIND_MOUNTS)
+        for flag in _PROPAGATIONS
+    ),
     # clone3 passes its flags in memory, which a filter cannot read. ENOSYS makes libc fall back to clone.
     _allow("clone", args=[_masked(0, _ALL_NAMESPACE_FLAGS, 0)], excludes=_ADMIN),
-    *(_refuse("clone", args=[_masked(0, flag, flag)], excludes=_ADMIN) for flag in _NAMESPACE_FLAGS),
-    _refuse("clone3", errno=_ENOSYS, excludes=_ADMIN),
+    *(_deny("clone", args=[_masked(0, flag, flag)], excludes=_ADMIN) for flag in _NAMESPACE_FLAGS),
+    _deny("clone3", errno=_ENOSYS, excludes=_ADMIN),
     # Keyrings are isolated only by user namespaces, so one job could see another job's keys.
-    _refuse("keyctl", "add_key", "request_key"),
+    _deny("keyctl", "add_key", "request_key"),
     _allow("syslog", includes={"caps": ["CAP_SYSLOG"]}),
-    _refuse("syslog", excludes={"caps": ["CAP_SYSLOG"]}),
+    _deny("syslog", excludes={"caps": ["CAP_SYSLOG"]}),
     _allow("reboot", includes={"caps": ["CAP_SYS_BOOT"]}),
-    _refuse("reboot", excludes={"caps": ["CAP_SYS_BOOT"]}),
+    _deny("reboot", excludes={"caps": ["CAP_SYS_BOOT"]}),
     *(_allow("socket", args=[_masked(0, *pair)], includes=_MAY_AUDIT) for pair in _FAMILY_RANGES),
     *(_allow("socket", args=[_masked(0, *pair), _NOT_AUDIT], excludes=_MAY_AUDIT) for pair in _FAMILY_RANGES),
-    _refuse("socket", errno=22, args=_AUDIT, excludes=_MAY_AUDIT),
-    _refuse("socket", errno=_EAFNOSUPPORT, args=[_masked(0, _INT, _VSOCK)]),
+    _deny("socket", errno=22, args=_AUDIT, excludes=_MAY_AUDIT),
+    _deny("socket", errno=_EAFNOSUPPORT, args=[_masked(0, _INT_MASK, _AF_VSOCK)]),
 ]
 
 # libseccomp cannot express this rule: allowing socket also allows i386's socketcall, which passes the address family in
 # memory. 32-bit programs have been able to call socket(2) directly since Linux 4.3.
-PREFIX = {
+FILTER_PREFIX = {
     "x86_64": (
         (0x20, 0, 0, 4),  # load the architecture
         (0x15, 0, 3, 0x40000003),  # i386?

@@ -72,7 +72,7 @@ class Parent:
         self._userns: dict[int, int] = {}
         self._own_netns = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
         self._bounding_set = syscalls.capability_bounding_set()
-        self._known_capabilities = syscalls.capabilities_known()
+        self._known_capabilities = syscalls.supported_capabilities()
         self._has_lowered_oom_score = _lower_oom_score()
         self._fenced: list[str] = []
         self._fence_at = 0.0

@@ -86,7 +86,7 @@ class Table:
         self.step = "start"
         self._base = base
         self.notes: list[Note] = [Note("exit", "exit_group", "")]
-        self._numbers = syscalls.numbers()
+        self._numbers = syscalls.syscall_numbers()
         self._words: list[int] = [self._numbers["exit_group"], FAILED_STATUS, 0, 0, 0, 0, 0, PENDING, 0, 0, base, 0, 0]
         self._data = bytearray(8)  # begins with a word of zeros
         self._known: dict[str | bytes, int] = {bytes(8): base + DATA_AT}

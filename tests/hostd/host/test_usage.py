@@ -16,7 +16,7 @@ import pytest
 from hostd.cli.stats import rates, screen, size
 from hostd.host import metrics
 from hostd.host.usage import busy_s, link_bytes, process
-from hostd.runtime.cgroup.tree import pressure_in
+from hostd.runtime.cgroup.tree import read_pressure
 from hostd.types import MIB, JobStats, NodeStats, Pressure, Stats, Usage
 from tests.support.waiting import wait_until
 from vagrant.lab.node import Node, up_node
@@ -102,7 +102,7 @@ def test_reading_proc() -> None:
 
 def test_the_machines_pressure_is_read_from_files_without_a_suffix(tmp_path: Path) -> None:
     (tmp_path / "io").write_text("some avg10=0.00 total=2500000\nfull avg10=0.00 total=1000000\n")
-    assert pressure_in(str(tmp_path)) == {"io": Pressure(some_s=2.5, full_s=1.0)}
+    assert read_pressure(str(tmp_path)) == {"io": Pressure(some_s=2.5, full_s=1.0)}
 
 
 # screens

@@ -89,7 +89,9 @@ def test_only_old_ended_jobs_beyond_the_newest_are_forgotten() -> None:
 
 @pytest.mark.parametrize(("stdout_fd", "lost"), [(-1, True), (10_000, False)])
 async def test_a_job_that_ends_as_it_is_found_again_has_its_lost_output_said(stdout_fd: int, lost: bool) -> None:
-    record = msgspec.structs.replace(a_record("a"), network=NetworkState(netns_name="n", ip="100.100.0.9", numbers=()))
+    record = msgspec.structs.replace(
+        a_record("a"), network=NetworkState(netns_name="n", ip="100.100.0.9", host_ports=())
+    )
     said: list[str] = []
 
     async def adopt(*_: object) -> Any:

@@ -37,7 +37,7 @@ async def reopened(store: Store) -> Store:
 async def test_records_and_facts_come_back_in_order(tmp_path: Path) -> None:
     store = Store(tmp_path / "state" / "hostd.db")
     await store.open()
-    state = NetworkState(netns_name="n", ip="100.100.0.2", numbers=(55000,), ports=(Port(),))
+    state = NetworkState(netns_name="n", ip="100.100.0.2", host_ports=(55000,), ports=(Port(),))
     records = [
         a_record("b", 1),
         Record(job=a_record("a").job, number=2, network=state, root="b", is_stop_asked=True),

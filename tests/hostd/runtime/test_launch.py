@@ -77,7 +77,7 @@ class FakeNetwork(FakeStep):
     async def apply(self, job_id: str, ports: tuple[Port, ...], has_host_network: bool, **_: object) -> NetworkState:
         self._recorder.note("network")
         numbers = tuple(55000 + index for index in range(len(ports)))
-        return NetworkState(netns_name=None if has_host_network else "n1", ip="100.100.0.5", numbers=numbers)
+        return NetworkState(netns_name=None if has_host_network else "n1", ip="100.100.0.5", host_ports=numbers)
 
 
 class FakeFiles(FakeStep):
@@ -135,7 +135,7 @@ UNDO_ALL = ["undo process", "undo cgroup", "undo files", "undo network"]
 async def test_every_step_in_order(launcher: Launcher, recorder: Recorder) -> None:
     launched = await launcher.launch(spec(ports=(Port(), Port())))
     assert recorder.told == ["cgroup", "network", "files", "note", "process"]
-    assert (launched.fds.pid, launched.is_waiting, launched.network.numbers) == (4711, False, (55000, 55001))
+    assert (launched.fds.pid, launched.is_waiting, launched.network.host_ports) == (4711, False, (55000, 55001))
 
 
 async def test_what_the_spawner_is_told(launcher: Launcher, recorder: Recorder) -> None:
@@ -318,7 +318,7 @@ async def test_a_real_job_serves_on_its_published_port_and_leaves_nothing(real: 
     launched = await real.launcher.launch(real.spec("web", "/usr/bin/python3", "-Ic", server, ports=(Port(),)))
     assert real.cgroups.pids("web") != ()
     assert await asyncio.to_thread(os.read, launched.fds.stdout_fd, 100) == b"up\n"
-    with socket.create_connection((topology.NODE, launched.network.numbers[0]), DEADLINE_S) as connection:
+    with socket.create_connection((topology.NODE, launched.network.host_ports[0]), DEADLINE_S) as connection:
         connection.settimeout(DEADLINE_S)
         assert connection.recv(100) == b"web"
     assert (await exit_of(real.spawner, "web")).status == 0
@@ -369,7 +369,7 @@ async def test_a_real_failure_leaves_nothing(real: Real) -> None:
     assert caught.value.detail["step"] == "process"
     assert (await real.spawner.listing()).children == ()
     again = await real.launcher.launch(real.spec("job", "echo", "fine", ports=(Port(),)))
-    assert again.network.numbers == (55001,)
+    assert again.network.host_ports == (55001,)
     assert await read_all(again.fds.stdout_fd) == "fine\n"
     os.close(again.fds.stderr_fd)
     await exit_of(real.spawner, "job")

@@ -17,7 +17,7 @@ def walk(table_fd: int) -> None:
     at = WORDS
     while True:
         number, first = words[at], words[at + 1]
-        result = first if number == NO_CALL else syscalls.call(number, *words[at + 1 : at + RESULT])
+        result = first if number == NO_CALL else syscalls.syscall(number, *words[at + 1 : at + RESULT])
         words[at + RESULT] = result
         if words[at + STORE]:
             words[(words[at + STORE] - BASE) // 8] = result

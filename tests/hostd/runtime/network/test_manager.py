@@ -1,3 +1,5 @@
+"""Tests for the network step, with real namespaces and both NAT backends."""
+
 from __future__ import annotations
 
 import asyncio
@@ -20,11 +22,10 @@ from hostd.errors import HostFull, PortTaken
 from hostd.runtime.network.manager import NetworkState, NetworkStep, remove_leftovers
 from hostd.types import Port
 from netns import nat_legacy, sysctls
-from netns.links import index_of
+from netns.links import link_index
 from router.haproxy.ports import Ports
 from tests.netns import namespaces, topology
 from tests.support.waiting import async_wait_until
-
 
 pytestmark = pytest.mark.needs_root
 
@@ -36,10 +37,10 @@ def outside() -> Iterator[topology.Outside]:
 
 
 @pytest.fixture
-def source(outside: topology.Outside) -> Iterator[topology.Source]:
-    source = topology.Source()
-    yield source
-    source.close()
+def spawner(outside: topology.Outside) -> Iterator[topology.FakeSpawner]:
+    spawner = topology.FakeSpawner()
+    yield spawner
+    spawner.close()
 
 
 @pytest.fixture(params=["nft", "legacy"])
@@ -49,7 +50,7 @@ def config(request: pytest.FixtureRequest, tmp_path: Path) -> Config:
     return topology.config(tmp_path, "testnet", nat_backend=request.param, netns_pool=2)
 
 
-def picture() -> dict[str, str]:
+def snapshot() -> dict[str, str]:
     """Return the links, rules and sysctls that a node could leave behind in its namespace."""
     legacy = ""
     for table in ("nat", "filter"):
@@ -66,32 +67,32 @@ def picture() -> dict[str, str]:
     }
 
 
-def step_of(config: Config, spawner: Any) -> NetworkStep:
+def create_step(config: Config, spawner: Any) -> NetworkStep:
     """Create the step with a fake spawner."""
     return NetworkStep(config, spawner)
 
 
 @pytest.fixture
-async def step(config: Config, source: topology.Source) -> AsyncIterator[NetworkStep]:
-    before = picture()
-    step = step_of(config, source)
+async def step(config: Config, spawner: topology.FakeSpawner) -> AsyncIterator[NetworkStep]:
+    before = snapshot()
+    step = create_step(config, spawner)
     await step.prepare()
     await step.reconcile({})
     yield step
     await step.teardown()
-    assert picture() == before
-    assert source.held == {}
+    assert snapshot() == before
+    assert spawner.netns_fds == {}
 
 
 async def test_published_port_is_reachable_until_undo(
-    step: NetworkStep, source: topology.Source, outside: topology.Outside
+    step: NetworkStep, spawner: topology.FakeSpawner, outside: topology.Outside
 ) -> None:
     state = await step.apply("web-1", (Port(), Port(is_public=True)), False)
-    assert state.numbers == (55000, 55001)
-    with topology.serve(55000, source.netns_of(state.netns_name)) as listener:
+    assert state.host_ports == (55000, 55001)
+    with topology.serve(55000, spawner.netns_of(state.netns_name)) as listener:
         topology.connect(topology.NODE, 55000).close()
         topology.connect(state.ip, 55000).close()
-        assert topology.peer_seen_by(listener) == topology.NODE
+        assert topology.accept_peer(listener) == topology.NODE
     await step.undo("web-1")
     await step.undo("web-1")
     await step.undo("never-applied")
@@ -100,36 +101,38 @@ async def test_published_port_is_reachable_until_undo(
 
 
 async def test_jobs_with_the_same_target_port_get_separate_non_public_ports(
-    step: NetworkStep, source: topology.Source, outside: topology.Outside
+    step: NetworkStep, spawner: topology.FakeSpawner, outside: topology.Outside
 ) -> None:
     for job_id in ("web-1", "web-2"):
         state = await step.apply(job_id, (Port(target=80),), False)
-        with topology.serve(80, source.netns_of(state.netns_name)) as listener:
-            topology.connect(topology.NODE, state.numbers[0]).close()
-            assert topology.peer_seen_by(listener) == topology.NODE
+        with topology.serve(80, spawner.netns_of(state.netns_name)) as listener:
+            topology.connect(topology.NODE, state.host_ports[0]).close()
+            assert topology.accept_peer(listener) == topology.NODE
             with pytest.raises(TimeoutError):
-                outside.connect(topology.NODE, state.numbers[0], topology.MEMBER, timeout_s=0.3)
+                outside.connect(topology.NODE, state.host_ports[0], topology.MEMBER, timeout_s=0.3)
     for job_id in ("web-1", "web-2"):
         await step.undo(job_id)
 
 
 async def test_route_ports_are_independent_of_the_router_job_ports(step: NetworkStep) -> None:
-    async def opened() -> set[int]:
-        return {mapping.number for mapping in await step._opened[1].publications()}
+    async def open_ports() -> set[int]:
+        return {mapping.port for mapping in await step._connections[1].mappings()}
 
-    await step.set_routed([2222, 3000, 3001])
+    await step.set_route_ports([2222, 3000, 3001])
     await step.apply("router", (Port(number=2222, is_public=True),), True)
     await step.reconcile({})
-    assert await opened() == {2222, 3000, 3001}
-    await step.set_routed([3001])
-    assert await opened() == {2222, 3001}
+    assert await open_ports() == {2222, 3000, 3001}
+    await step.set_route_ports([3001])
+    assert await open_ports() == {2222, 3001}
     await step.undo("router")
-    assert await opened() == {3001}
+    assert await open_ports() == {3001}
 
 
-async def test_members_reach_non_public_ports(step: NetworkStep, source: topology.Source, outside: topology.Outside) -> None:
+async def test_members_reach_non_public_ports(
+    step: NetworkStep, spawner: topology.FakeSpawner, outside: topology.Outside
+) -> None:
     state = await step.apply("web-1", (Port(),), False)
-    with topology.serve(55000, source.netns_of(state.netns_name)):
+    with topology.serve(55000, spawner.netns_of(state.netns_name)):
         with pytest.raises(TimeoutError):
             outside.connect(topology.NODE, 55000, topology.MEMBER, timeout_s=0.3)
         await step.set_members([IPv4Address(topology.MEMBER)])
@@ -138,13 +141,13 @@ async def test_members_reach_non_public_ports(step: NetworkStep, source: topolog
 
 async def test_port_used_by_a_job_or_host_process_is_refused(step: NetworkStep) -> None:
     await step.apply("router", (Port(number=80, is_public=True),), True)
-    with pytest.raises(PortTaken) as refused:
+    with pytest.raises(PortTaken) as caught:
         await step.apply("other", (Port(number=80),), False)
-    assert refused.value.detail == {"number": 80}
+    assert caught.value.detail == {"number": 80}
     with topology.serve(8080), pytest.raises(PortTaken):
         await step.apply("other", (Port(), Port(number=8080)), False)
     state = await step.apply("other", (Port(), Port(number=8080)), False)
-    assert state.numbers == (55000, 8080)
+    assert state.host_ports == (55000, 8080)
 
 
 async def test_tcp_route_cannot_bind_a_port_mapped_to_a_job(step: NetworkStep) -> None:
@@ -160,77 +163,77 @@ async def test_tcp_route_cannot_bind_a_port_mapped_to_a_job(step: NetworkStep) -
 
 async def test_automatic_port_skips_ports_of_host_processes(step: NetworkStep) -> None:
     with topology.serve(55000):
-        assert (await step.apply("web-1", (Port(),), False)).numbers == (55001,)
+        assert (await step.apply("web-1", (Port(),), False)).host_ports == (55001,)
     await step.undo("web-1")
-    assert (await step.apply("web-2", (Port(),), False)).numbers == (55002,)
+    assert (await step.apply("web-2", (Port(),), False)).host_ports == (55002,)
 
 
 async def test_host_network_job_gets_a_port_but_no_namespace(step: NetworkStep) -> None:
     state = await step.apply("router", (Port(is_public=True),), True)
-    assert (state.netns_name, state.ip, state.numbers) == (None, topology.NODE, (55000,))
+    assert (state.netns_name, state.ip, state.host_ports) == (None, topology.NODE, (55000,))
 
 
-async def test_the_pool_is_filled_in_the_background_and_used(step: NetworkStep, source: topology.Source) -> None:
+async def test_the_pool_is_filled_in_the_background_and_used(step: NetworkStep, spawner: topology.FakeSpawner) -> None:
     async with asyncio.TaskGroup() as group:
         running = group.create_task(step.run())
-        await async_wait_until("the pool is full", lambda: source.creations == 2)
-        ready = set(source.held)
+        await async_wait_until("the pool is full", lambda: spawner.creations == 2)
+        pooled = set(spawner.netns_fds)
         state = await step.apply("web-1", (), False)
-        assert state.netns_name in ready
-        await async_wait_until("the pool is refilled", lambda: source.creations == 3)
+        assert state.netns_name in pooled
+        await async_wait_until("the pool is refilled", lambda: spawner.creations == 3)
         running.cancel()
 
 
 async def test_namespace_pooled_during_reconcile_keeps_its_address(
-    step: NetworkStep, source: topology.Source, monkeypatch: pytest.MonkeyPatch
+    step: NetworkStep, spawner: topology.FakeSpawner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    listed = source.listing
+    original_listing = spawner.listing
 
     async def list_and_fill() -> object:
-        answer = await listed()
-        await step._fill()
-        return answer
+        listing = await original_listing()
+        await step._fill_pool()
+        return listing
 
-    monkeypatch.setattr(source, "listing", list_and_fill)
+    monkeypatch.setattr(spawner, "listing", list_and_fill)
     await step.reconcile({})
-    assert step.ready == len(source.held) == 2
-    assert {ready.address for ready in step._pool} <= step._addresses._taken
+    assert step.pool_size == len(spawner.netns_fds) == 2
+    assert {namespace.address for namespace in step._pool} <= step._addresses._allocated
 
 
 async def test_namespace_and_address_are_released_in_the_background_after_undo(
-    step: NetworkStep, source: topology.Source
+    step: NetworkStep, spawner: topology.FakeSpawner
 ) -> None:
     async with asyncio.TaskGroup() as group:
         running = group.create_task(step.run())
-        await async_wait_until("the pool is full", lambda: source.creations == 2)
+        await async_wait_until("the pool is full", lambda: spawner.creations == 2)
         state = await step.apply("web-1", (), False)
         address = IPv4Address(state.ip)
         await step.undo("web-1")
-        assert state.netns_name in source.held
-        assert address in step._addresses._taken
-        await async_wait_until("the address is released", lambda: address not in step._addresses._taken)
-        assert state.netns_name not in source.held
+        assert state.netns_name in spawner.netns_fds
+        assert address in step._addresses._allocated
+        await async_wait_until("the address is released", lambda: address not in step._addresses._allocated)
+        assert state.netns_name not in spawner.netns_fds
         running.cancel()
 
 
 async def test_restart_adopts_running_jobs_and_cleans_up_exited_ones(
-    config: Config, step: NetworkStep, source: topology.Source
+    config: Config, step: NetworkStep, spawner: topology.FakeSpawner
 ) -> None:
-    living = await step.apply("running", (Port(),), False)
+    running_state = await step.apply("running", (Port(),), False)
     await step.apply("dead", (Port(),), False)
-    with topology.serve(55000, source.netns_of(living.netns_name)) as listener:
+    with topology.serve(55000, spawner.netns_of(running_state.netns_name)) as listener:
         await step.close()
-        successor = step_of(config, source)
+        successor = create_step(config, spawner)
         await successor.prepare()
-        await successor.reconcile({"running": living})
+        await successor.reconcile({"running": running_state})
         topology.connect(topology.NODE, 55000).close()
-        assert topology.peer_seen_by(listener) == topology.NODE
-    assert set(source.held) == {living.netns_name}
+        assert topology.accept_peer(listener) == topology.NODE
+    assert set(spawner.netns_fds) == {running_state.netns_name}
     with pytest.raises(ConnectionRefusedError):
         topology.connect(topology.NODE, 55001)
     fresh = await successor.apply("fresh", (Port(),), False)
-    assert fresh.numbers == (55001,)
-    assert fresh.ip != living.ip
+    assert fresh.host_ports == (55001,)
+    assert fresh.ip != running_state.ip
     await successor.undo("running")
     await successor.close()
 
@@ -239,7 +242,7 @@ def run(command: str) -> None:
     subprocess.run(command.split(), check=True)
 
 
-async def test_flushed_rules_are_restored(config: Config, step: NetworkStep, source: topology.Source) -> None:
+async def test_flushed_rules_are_restored(config: Config, step: NetworkStep, spawner: topology.FakeSpawner) -> None:
     state = await step.apply("web-1", (Port(),), False)
     if step.backend == "nft":
         run("nft flush ruleset")
@@ -247,12 +250,12 @@ async def test_flushed_rules_are_restored(config: Config, step: NetworkStep, sou
         run("iptables-legacy -w -t nat -F")
     sysctls.write("ipv4/ip_forward", "0")
     await step.prepare()
-    with topology.serve(55000, source.netns_of(state.netns_name)):
+    with topology.serve(55000, spawner.netns_of(state.netns_name)):
         topology.connect(topology.NODE, 55000).close()
     assert step.sysctls()["ipv4.ip_forward"] == "1"
 
 
-async def test_apply_and_undo_survive_a_firewall_reload(step: NetworkStep, source: topology.Source) -> None:
+async def test_apply_and_undo_survive_a_firewall_reload(step: NetworkStep, spawner: topology.FakeSpawner) -> None:
     if step.backend != "nft":
         pytest.skip("flushed legacy chains raise no error; the periodic repair restores them")
 
@@ -261,7 +264,7 @@ async def test_apply_and_undo_survive_a_firewall_reload(step: NetworkStep, sourc
 
     reload()
     state = await step.apply("web-1", (Port(),), False)
-    with topology.serve(55000, source.netns_of(state.netns_name)):
+    with topology.serve(55000, spawner.netns_of(state.netns_name)):
         topology.connect(topology.NODE, 55000).close()
     reload()
     await step.set_members([IPv4Address("192.0.2.77")])
@@ -270,39 +273,39 @@ async def test_apply_and_undo_survive_a_firewall_reload(step: NetworkStep, sourc
 
 
 async def test_leftovers_of_a_killed_node_are_removed_by_name(
-    config: Config, source: topology.Source, outside: topology.Outside
+    config: Config, spawner: topology.FakeSpawner, outside: topology.Outside
 ) -> None:
-    before = picture()
-    killed = step_of(config, source)
+    before = snapshot()
+    killed = create_step(config, spawner)
     await killed.prepare()
     await killed.apply("web-1", (Port(is_public=True),), False)
     await killed.close()
     await remove_leftovers(config)
-    assert picture() == before
+    assert snapshot() == before
     await remove_leftovers(config)
 
 
 async def test_full_subnet_raises_host_full_until_an_address_is_released(
-    config: Config, source: topology.Source, outside: topology.Outside
+    config: Config, spawner: topology.FakeSpawner, outside: topology.Outside
 ) -> None:
-    small = step_of(msgspec.structs.replace(config, subnet="100.100.0.0/30"), source)
+    small = create_step(msgspec.structs.replace(config, subnet="100.100.0.0/30"), spawner)
     await small.prepare()
     await small.apply("only", (Port(),), False)
     with pytest.raises(HostFull):
         await small.apply("second", (Port(),), False)
     await small.undo("only")
-    assert (await small.apply("second", (Port(),), False)).numbers == (55002,)
+    assert (await small.apply("second", (Port(),), False)).host_ports == (55002,)
     await small.undo("second")
     await small.teardown()
 
 
-async def test_apply_before_prepare_raises_unavailable(config: Config, source: topology.Source) -> None:
+async def test_apply_before_prepare_raises_unavailable(config: Config, spawner: topology.FakeSpawner) -> None:
     with pytest.raises(Unavailable):
-        await step_of(config, source).apply("early", (), False)
+        await create_step(config, spawner).apply("early", (), False)
 
 
 async def test_active_udp_client_is_redirected_to_the_next_job(
-    step: NetworkStep, source: topology.Source, outside: topology.Outside
+    step: NetworkStep, spawner: topology.FakeSpawner, outside: topology.Outside
 ) -> None:
     port = Port(number=5353, protocol="udp", is_public=True)
     with namespaces.inside(outside.netns_fd):
@@ -311,31 +314,31 @@ async def test_active_udp_client_is_redirected_to_the_next_job(
         for job_id in ("first", "second"):
             client.sendto(b"no listener yet", (topology.NODE, 5353))
             state = await step.apply(job_id, (port,), False)
-            with topology.serve(5353, source.netns_of(state.netns_name), is_udp=True) as listener:
+            with topology.serve(5353, spawner.netns_of(state.netns_name), is_udp=True) as listener:
                 listener.settimeout(0.2)
 
-                def heard(listener: socket.socket = listener, sent: bytes = job_id.encode()) -> bool:
+                def is_received(listener: socket.socket = listener, sent: bytes = job_id.encode()) -> bool:
                     client.sendto(sent, (topology.NODE, 5353))  # the bridge port takes a moment to come up
                     with contextlib.suppress(TimeoutError):
                         return listener.recv(20) == sent
                     return False
 
-                await async_wait_until("the job receives a datagram", heard)
+                await async_wait_until("the job receives a datagram", is_received)
             await step.undo(job_id)
 
 
 async def test_bridge_netfilter_is_disabled_and_restored(
-    config: Config, source: topology.Source, outside: topology.Outside
+    config: Config, spawner: topology.FakeSpawner, outside: topology.Outside
 ) -> None:
     if sysctls.read("bridge/bridge-nf-call-iptables") is None:
         pytest.skip("needs br_netfilter")
     sysctls.write("bridge/bridge-nf-call-iptables", "1")
-    step = step_of(config, source)
+    step = create_step(config, spawner)
     await step.prepare()
     one, two = await step.apply("one", (Port(),), False), await step.apply("two", (Port(),), False)
-    with topology.serve(55000, source.netns_of(one.netns_name)):
+    with topology.serve(55000, spawner.netns_of(one.netns_name)):
         for caller in (one, two):
-            topology.connect(topology.NODE, 55000, source.netns_of(caller.netns_name)).close()
+            topology.connect(topology.NODE, 55000, spawner.netns_of(caller.netns_name)).close()
     await step.teardown()
     assert sysctls.read("bridge/bridge-nf-call-iptables") == "1"
 
@@ -343,7 +346,7 @@ async def test_bridge_netfilter_is_disabled_and_restored(
 async def test_network_state_round_trips_through_json(step: NetworkStep) -> None:
     state = await step.apply("web-1", (Port(service="web"),), False)
     assert msgspec.json.decode(msgspec.json.encode(state), type=NetworkState) == state
-    assert index_of(state.netns_name or "") > 0
+    assert link_index(state.netns_name or "") > 0
 
 
 async def test_shared_port_stays_open_during_handover(step: NetworkStep) -> None:
@@ -353,30 +356,30 @@ async def test_shared_port_stays_open_during_handover(step: NetworkStep) -> None
         await step.apply("new", port, True)
         with pytest.raises(PortTaken):
             await step.apply("other", (Port(number=8080),), True)
-        assert await published(step, 8080) >= {"new"}
+        assert await mapping_owners(step, 8080) >= {"new"}
         await step.undo("old")
-        assert await published(step, 8080) == {"new"}
+        assert await mapping_owners(step, 8080) == {"new"}
         await step.apply("failing", port, True)
         await step.undo("failing")
-        assert await published(step, 8080) == {"new"}
+        assert await mapping_owners(step, 8080) == {"new"}
     await step.undo("new")
-    assert await published(step, 8080) == set()
+    assert await mapping_owners(step, 8080) == set()
 
 
-async def published(step: NetworkStep, number: int) -> set[str]:
+async def mapping_owners(step: NetworkStep, number: int) -> set[str]:
     assert step._nat is not None
-    return {p.job_id for p in await step._nat.publications() if p.number == number}
+    return {p.job_id for p in await step._nat.mappings() if p.port == number}
 
 
 async def test_a_job_with_port_ranges_gets_no_port_outside_them(step: NetworkStep) -> None:
     ports = (Port(ranges=((57008, 57009), (57016, 57016))),)
-    assert (await step.apply("first", ports, False)).numbers == (57008,)
+    assert (await step.apply("first", ports, False)).host_ports == (57008,)
     await step.undo("first")
-    taken = [(await step.apply(f"web-{index}", ports, False)).numbers for index in range(3)]
+    taken = [(await step.apply(f"web-{index}", ports, False)).host_ports for index in range(3)]
     assert taken == [(57009,), (57016,), (57008,)]
     with pytest.raises(HostFull):
         await step.apply("one-too-many", ports, False)
-    assert (await step.apply("without-ranges", (Port(),), False)).numbers == (55000,)
+    assert (await step.apply("without-ranges", (Port(),), False)).host_ports == (55000,)
 
 
 @contextlib.contextmanager
@@ -401,7 +404,7 @@ def attached_network(device: str, prefix: str) -> Iterator[int]:
 
 
 @pytest.fixture
-def private(outside: topology.Outside) -> Iterator[int]:
+def private_netns(outside: topology.Outside) -> Iterator[int]:
     """A network behind the node, with a machine at 10.7.0.2. The outside routes to it through the node."""
     with namespaces.inside(outside.netns_fd):
         topology.ip("route", "add", "default", "via", topology.NODE)
@@ -411,34 +414,34 @@ def private(outside: topology.Outside) -> Iterator[int]:
 
 @pytest.mark.parametrize("was_router", [False, True])
 async def test_node_forwards_for_neighbours_only_if_it_was_a_router(
-    config: Config, source: topology.Source, outside: topology.Outside, private: int, was_router: bool
+    config: Config, spawner: topology.FakeSpawner, outside: topology.Outside, private_netns: int, was_router: bool
 ) -> None:
     sysctls.write("ipv4/ip_forward", str(int(was_router)))
-    with topology.serve(7000, private):
+    with topology.serve(7000, private_netns):
         for _ in range(2):  # after a restart, forwarding is already enabled
-            step = step_of(config, source)
+            step = create_step(config, spawner)
             await step.prepare()
             await step.close()
             with contextlib.nullcontext() if was_router else pytest.raises(TimeoutError):
-                outside.connect("10.7.0.2", 7000, topology.STRANGER, timeout_s=0.5).close()
+                outside.connect("10.7.0.2", 7000, topology.NON_MEMBER, timeout_s=0.5).close()
 
 
 async def test_containers_of_other_software_keep_their_egress_and_published_ports(
-    private: int, step: NetworkStep, outside: topology.Outside
+    private_netns: int, step: NetworkStep, outside: topology.Outside
 ) -> None:
     run("nft add table ip other")
     run("nft add chain ip other pre { type nat hook prerouting priority dstnat ; }")
     run("nft add rule ip other pre tcp dport 8080 dnat to 10.7.0.2:7000")
-    with topology.serve(7000, private), topology.serve(7000, outside.netns_fd):
-        topology.connect(topology.STRANGER, 7000, private).close()
-        outside.connect(topology.NODE, 8080, topology.STRANGER).close()
+    with topology.serve(7000, private_netns), topology.serve(7000, outside.netns_fd):
+        topology.connect(topology.NON_MEMBER, 7000, private_netns).close()
+        outside.connect(topology.NODE, 8080, topology.NON_MEMBER).close()
     run("nft delete table ip other")
 
 
 async def test_traffic_from_a_hotplugged_network_card_is_not_forwarded(
-    private: int, step: NetworkStep, outside: topology.Outside
+    private_netns: int, step: NetworkStep, outside: topology.Outside
 ) -> None:
-    with attached_network("wire0", "10.8.0") as neighbour, topology.serve(7000, private):
+    with attached_network("wire0", "10.8.0") as neighbour, topology.serve(7000, private_netns):
         topology.ip("addr", "flush", "dev", "wire0")
         topology.ip("link", "add", "card0", "up", "link", "wire0", "type", "macvlan")  # simulates a second card
         topology.ip("addr", "add", "10.8.0.1/24", "dev", "card0")
@@ -450,19 +453,19 @@ async def test_traffic_from_a_hotplugged_network_card_is_not_forwarded(
 
 
 async def test_blocked_networks_are_closed_to_jobs_except_for_members(
-    config: Config, source: topology.Source, outside: topology.Outside
+    config: Config, spawner: topology.FakeSpawner, outside: topology.Outside
 ) -> None:
-    step = step_of(msgspec.structs.replace(config, blocked_networks="192.0.2.0/24,192.0.0.0/16"), source)
+    step = create_step(msgspec.structs.replace(config, blocked_networks="192.0.2.0/24,192.0.0.0/16"), spawner)
     await step.prepare()
     await step.set_members([IPv4Address(topology.MEMBER)])
-    job = source.netns_of((await step.apply("web-1", (Port(is_public=True),), False)).netns_name)
+    job = spawner.netns_of((await step.apply("web-1", (Port(is_public=True),), False)).netns_name)
     with topology.serve(7000, outside.netns_fd), topology.serve(55000, job):
         topology.connect(topology.MEMBER, 7000, job).close()
         topology.connect(topology.NODE, 55000, job).close()
-        outside.connect(topology.NODE, 55000, topology.STRANGER).close()
-        topology.connect(topology.STRANGER, 7000).close()
+        outside.connect(topology.NODE, 55000, topology.NON_MEMBER).close()
+        topology.connect(topology.NON_MEMBER, 7000).close()
         with pytest.raises(ConnectionRefusedError):
-            topology.connect(topology.STRANGER, 7000, job)
+            topology.connect(topology.NON_MEMBER, 7000, job)
     await step.teardown()
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from hostd.admission import RANGE_IDS, check
 from hostd.errors import InvalidSpec
-from hostd.runtime.security.idmap import HIGH, LOW, Ranges
+from hostd.runtime.security.idmap import FIRST_ID, LAST_ID, UidAllocator
 from hostd.types import BindMount, JobSpec, Layer, Port, Resources, VolumeMount
 from tests.support.waiting import wait_until
 from vagrant.lab.node import Node, sh, up_node
@@ -56,35 +56,35 @@ def test_inotify_quota_is_separate_for_each_job_and_root() -> None:
         assert process.stdout is not None
         process.stdout.readline()
         for kind in ("uid_map", "gid_map"):
-            Path(f"/proc/{process.pid}/{kind}").write_text(f"0 0 1\n65536 {HIGH + 1} {2 * RANGE_IDS}")
+            Path(f"/proc/{process.pid}/{kind}").write_text(f"0 0 1\n65536 {LAST_ID + 1} {2 * RANGE_IDS}")
         counts, _ = process.communicate("\n", timeout=60)
     assert counts.split() == ["5", "5", "5"]
 
 
 def test_each_job_gets_a_distinct_range_within_the_container_ids() -> None:
-    ranges = Ranges(start=2**32 - 1)
-    bases = [ranges.take(f"job-{number}") for number in range(300)]
+    allocator = UidAllocator(start=2**32 - 1)
+    bases = [allocator.allocate(f"job-{number}") for number in range(300)]
     assert len(set(bases)) == 300
-    assert all(base % RANGE_IDS == 0 and LOW <= base and base + RANGE_IDS - 1 <= HIGH for base in bases)
+    assert all(base % RANGE_IDS == 0 and FIRST_ID <= base and base + RANGE_IDS - 1 <= LAST_ID for base in bases)
 
 
 def test_range_is_reused_only_after_release() -> None:
-    ranges = Ranges()
-    first = ranges.take("a")
-    assert ranges.take("a") == first
-    assert ranges.take("b") != first
-    ranges.give_back("a")
-    ranges.give_back("a")
-    assert ranges.take("c") == first
+    allocator = UidAllocator()
+    first = allocator.allocate("a")
+    assert allocator.allocate("a") == first
+    assert allocator.allocate("b") != first
+    allocator.release("a")
+    allocator.release("a")
+    assert allocator.allocate("c") == first
 
 
 def test_reserved_ranges_are_not_allocated() -> None:
-    ranges = Ranges()
-    ranges.hold("old", LOW)
-    ranges.hold("none", 0)
-    assert ranges.take("new") == LOW + RANGE_IDS
-    ranges.give_back("old")
-    assert ranges.take("newer") == LOW
+    allocator = UidAllocator()
+    allocator.reserve("old", FIRST_ID)
+    allocator.reserve("none", 0)
+    assert allocator.allocate("new") == FIRST_ID + RANGE_IDS
+    allocator.release("old")
+    assert allocator.allocate("newer") == FIRST_ID
 
 
 def test_user_outside_the_id_range_is_rejected() -> None:
@@ -97,17 +97,21 @@ def test_user_outside_the_id_range_is_rejected() -> None:
 
 
 @pytest.fixture(scope="module")
-def machine() -> Iterator[Node]:
+def node() -> Iterator[Node]:
     with up_node() as started:
         yield started
 
 
-def said(machine: Node, job_id: str, script: str, **fields: object) -> list[str]:
+def run_script(node: Node, job_id: str, script: str, **fields: object) -> list[str]:
     """Run a shell script in a job and return its output lines."""
-    machine.start(machine.spec(job_id, "/bin/sh", "-ec", script, image="system", **fields))
-    ended = machine.wait_ended(job_id)
-    assert ended.exit_status == 0, (machine.log(job_id), ended.error)
-    return machine.log(job_id)
+    node.start(node.spec(job_id, "/bin/sh", "-ec", script, image="system", **fields))
+    ended = node.wait_ended(job_id)
+    assert ended.exit_status == 0, (node.log(job_id), ended.error)
+    return node.log(job_id)
+
+
+def wait_for_pid(node: Node, job_id: str) -> int:
+    return wait_until(f"job {job_id} is running", lambda: node.job(job_id).pid)
 
 
 def uid_map(pid: int) -> list[int]:
@@ -119,85 +123,85 @@ def uid_map(pid: int) -> list[int]:
 class TestRealJobs:
     """Jobs on a real node."""
 
-    def test_job_with_api_access_has_a_user_namespace_and_can_connect(self, machine: Node) -> None:
-        place = str(machine.run_dir / "api")
+    def test_job_with_api_access_has_a_user_namespace_and_can_connect(self, node: Node) -> None:
+        api_dir = str(node.run_dir / "api")
         script = (
-            f"python3 -c \"import socket; s = socket.socket(socket.AF_UNIX); s.connect('{place}/hostd.sock'); "
+            f"python3 -c \"import socket; s = socket.socket(socket.AF_UNIX); s.connect('{api_dir}/hostd.sock'); "
             "s.send(b'GET /status HTTP/1.0\\r\\n\\r\\n'); print(s.recv(99).decode().split()[1])\"; "
             "cat /proc/self/uid_map"
         )
-        status, ids = said(machine, "granted", script, mounts=(BindMount(source=place, path=place),))
+        status, ids = run_script(node, "granted", script, mounts=(BindMount(source=api_dir, path=api_dir),))
         assert status == "200"
-        assert int(ids.split()[1]) >= LOW
+        assert int(ids.split()[1]) >= FIRST_ID
 
-    def test_jobs_map_root_to_distinct_unprivileged_ids(self, machine: Node) -> None:
+    def test_jobs_map_root_to_distinct_unprivileged_ids(self, node: Node) -> None:
         for job_id in ("one", "two"):
-            machine.start(machine.spec(job_id, "sleep", "600"))
-        pids = [wait_until("the job is running", lambda job_id=job_id: machine.job(job_id).pid) for job_id in ("one", "two")]  # type: ignore[misc]
+            node.start(node.spec(job_id, "sleep", "600"))
+        pids = [wait_for_pid(node, job_id) for job_id in ("one", "two")]
         maps = [uid_map(pid) for pid in pids]
-        assert all(first == 0 and LOW <= base and count == RANGE_IDS for first, base, count in maps)
+        assert all(first == 0 and FIRST_ID <= base and count == RANGE_IDS for first, base, count in maps)
         assert maps[0][1] != maps[1][1]
         assert Path(f"/proc/{pids[0]}").stat().st_uid == maps[0][1]
         for job_id in ("one", "two"):
-            machine.stop(job_id)
+            node.stop(job_id)
 
-    def test_user_namespace_is_owned_by_the_jobs_range(self, machine: Node) -> None:
-        machine.start(machine.spec("owner", "sleep", "600"))
-        pid = wait_until("the job is running", lambda: machine.job("owner").pid)
+    def test_user_namespace_is_owned_by_the_jobs_range(self, node: Node) -> None:
+        node.start(node.spec("owner", "sleep", "600"))
+        pid = wait_for_pid(node, "owner")
         with open(f"/proc/{pid}/ns/user") as namespace:
             (owner,) = struct.unpack("I", fcntl.ioctl(namespace, NS_GET_OWNER_UID, bytes(4)))
         assert owner == uid_map(pid)[1]
-        machine.stop("owner")
+        node.stop("owner")
 
-    def test_file_owners_are_the_same_inside_the_job_and_on_disk(self, machine: Node) -> None:
+    def test_file_owners_are_the_same_inside_the_job_and_on_disk(self, node: Node) -> None:
         script = (
             "stat -c %u:%g / /etc/passwd /etc/hosts /usr/bin/env; touch /new; chown 33:33 /new; stat -c %u:%g /new; "
             "echo more >> /etc/passwd; rm /etc/hosts; mkdir /data/dir; chown 7:8 /data/dir; touch /data/file"
         )
-        lines = said(machine, "files", script, volumes=(VolumeMount(name="owned", path="/data"),))
+        lines = run_script(node, "files", script, volumes=(VolumeMount(name="owned", path="/data"),))
         assert lines == ["0:0", "0:0", "0:0", "0:0", "33:33"]
-        on_disk = machine.state_dir / "volumes/owned"
+        on_disk = node.state_dir / "volumes/owned"
         assert [(path.stat().st_uid, path.stat().st_gid) for path in (on_disk / "dir", on_disk / "file")] == [
             (7, 8),
             (0, 0),
         ]
         again = "stat -c %u:%g /data/dir /data/file"
-        assert said(machine, "files-2", again, volumes=(VolumeMount(name="owned", path="/data"),)) == ["7:8", "0:0"]
+        assert run_script(node, "files-2", again, volumes=(VolumeMount(name="owned", path="/data"),)) == ["7:8", "0:0"]
 
-    def test_non_root_user_has_a_working_directory_terminal_and_streams(self, machine: Node) -> None:
+    def test_non_root_user_has_a_working_directory_terminal_and_streams(self, node: Node) -> None:
         script = "id -u; id -g; pwd; echo hello > /dev/stdout; touch /tmp/mine; stat -c %u:%g /tmp/mine"
-        lines = said(machine, "user", script, user="1000:1001", working_dir="/new/dir")
+        lines = run_script(node, "user", script, user="1000:1001", working_dir="/new/dir")
         assert lines == ["1000", "1001", "/new/dir", "hello", "1000:1001"]
         script = "tty; stat -c %u:%g $(tty); stat -c %u /dev/pts/ptmx"
-        lines = said(machine, "tty", script, user="1000", has_tty=True, attach_timeout_s=0.1)
+        lines = run_script(node, "tty", script, user="1000", has_tty=True, attach_timeout_s=0.1)
         assert [line.strip() for line in lines] == ["/dev/pts/0", "1000:5", "0"]
 
-    def test_job_can_set_file_capabilities(self, machine: Node) -> None:
+    def test_job_can_set_file_capabilities(self, node: Node) -> None:
         script = (
             'python3 -c "import os, struct; '
             "os.setxattr('/usr/bin/env', 'security.capability', struct.pack('<5I', 0x2000001, 1 << 10, 0, 0, 0))\"; "
             "python3 -c \"import os; print(len(os.getxattr('/usr/bin/env', 'security.capability')))\""
         )
-        assert said(machine, "filecaps", script)[0] in ("20", "24")
+        assert run_script(node, "filecaps", script)[0] in ("20", "24")
 
-    def test_program_with_an_unavailable_file_capability_starts(self, machine: Node) -> None:
+    def test_program_with_an_unavailable_file_capability_starts(self, node: Node) -> None:
         """Debian's ping is such a program: it has cap_net_raw with the effective bit."""
         script = (
             'cp /usr/bin/id /tmp/id; python3 -c "import os, struct; '
             "os.setxattr('/tmp/id', 'security.capability', struct.pack('<5I', 0x2000001, 1 << 13, 0, 0, 0))\"; "
             "/tmp/id -u"
         )
-        assert said(machine, "ping", script) == ["0"]
+        assert run_script(node, "ping", script) == ["0"]
 
-    def test_supplementary_groups_are_set(self, machine: Node) -> None:
-        assert said(machine, "groups", "id -G", user="1000:1001,7,9") == ["1001 7 9"]
-        assert said(machine, "no-groups", "id -G", user="1000:1001") == ["1001"]
+    def test_supplementary_groups_are_set(self, node: Node) -> None:
+        assert run_script(node, "groups", "id -G", user="1000:1001,7,9") == ["1001 7 9"]
+        assert run_script(node, "no-groups", "id -G", user="1000:1001") == ["1001"]
 
-    def test_non_root_user_can_bind_low_ports(self, machine: Node) -> None:
+    def test_non_root_user_can_bind_low_ports(self, node: Node) -> None:
         script = "python3 -c \"import socket; s = socket.socket(); s.bind(('', 80)); print(s.getsockname()[1])\""
-        assert said(machine, "low", script, user="1000") == ["80"]
+        assert run_script(node, "low", script, user="1000") == ["80"]
 
-    def test_job_sees_only_its_own_cgroup_read_only(self, machine: Node) -> None:
+    def test_job_sees_only_its_own_cgroup_read_only(self, node: Node) -> None:
         script = (
             "cat /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null || cat /sys/fs/cgroup/memory.max; "
             "cut -d: -f3 /proc/self/cgroup | sort -u; "
@@ -206,24 +210,24 @@ class TestRealJobs:
             "mkdir /sys/fs/cgroup/memory/x 2>/dev/null && echo created; true"
         )
         limit = 300 * 2**20
-        lines = said(machine, "cgroup", script, resources=Resources(memory_bytes=limit))
+        lines = run_script(node, "cgroup", script, resources=Resources(memory_bytes=limit))
         assert lines[:2] == [str(limit), "/"]
         assert 2 <= int(lines[2]) <= 8
         assert lines[3:] == []
 
-    def test_job_sees_all_controllers_that_the_jvm_needs(self, machine: Node) -> None:
+    def test_job_sees_all_controllers_that_the_jvm_needs(self, node: Node) -> None:
         """If one is missing, the JVM ignores the limits and takes a quarter of the machine's memory."""
-        if machine.status().cgroup_version != 1:
+        if node.status().cgroup_version != 1:
             pytest.skip("needs cgroup v1")
-        lines = said(machine, "jvm", "grep ' - cgroup ' /proc/self/mountinfo; cat /sys/fs/cgroup/cpuset/cpuset.cpus")
+        lines = run_script(node, "jvm", "grep ' - cgroup ' /proc/self/mountinfo; cat /sys/fs/cgroup/cpuset/cpuset.cpus")
         shown = {option for line in lines[:-1] for option in line.split()[-1].split(",")}
         assert {"memory", "cpu", "cpuacct", "cpuset"} <= shown
         assert lines[-1] == Path("/sys/fs/cgroup/cpuset/cpuset.cpus").read_text().strip()
 
-    def test_job_can_request_the_host_user_namespace(self, machine: Node) -> None:
-        assert said(machine, "named", "cat /proc/self/uid_map", user_namespace="host")[0].split()[2] == "4294967295"
+    def test_job_can_request_the_host_user_namespace(self, node: Node) -> None:
+        assert run_script(node, "named", "cat /proc/self/uid_map", user_namespace="host")[0].split()[2] == "4294967295"
 
-    def test_sys_admin_applies_only_to_the_jobs_namespaces(self, machine: Node) -> None:
+    def test_sys_admin_applies_only_to_the_jobs_namespaces(self, node: Node) -> None:
         script = (
             "mount -t tmpfs none /mnt && echo mounted; hostname other && hostname; "
             "umount /proc/sys 2>/dev/null && echo unmasked; "
@@ -231,12 +235,12 @@ class TestRealJobs:
             "mount -t proc proc /mnt 2>/dev/null && echo proc; "
             "mount -t sysfs sys /mnt 2>/dev/null && echo sysfs; true"
         )
-        lines = said(machine, "admin", script, capabilities_add=("SYS_ADMIN",))
+        lines = run_script(node, "admin", script, capabilities_add=("SYS_ADMIN",))
         assert lines == ["mounted", "other"]
 
-    def test_net_admin_cannot_take_over_another_jobs_address(self, machine: Node) -> None:
-        machine.start(machine.spec("victim", "sleep", "600"))
-        victim = wait_until("the job has an address", lambda: machine.job("victim").ip)
+    def test_net_admin_cannot_take_over_another_jobs_address(self, node: Node) -> None:
+        node.start(node.spec("victim", "sleep", "600"))
+        victim = wait_until("the job has an address", lambda: node.job("victim").ip)
         script = f"""
 import socket, struct, fcntl, time
 raw = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
@@ -256,27 +260,27 @@ except TimeoutError:
     print("timeout")
 """
 
-        def ask(job_id: str, *capabilities: str) -> list[str]:
+        def run_probe(job_id: str, *capabilities: str) -> list[str]:
             command = f"cat > /tmp/x.py <<'END'\n{script}\nEND\nexec python3 /tmp/x.py 2>&1"
-            machine.start(machine.spec(job_id, "/bin/sh", "-c", command, image="system", capabilities_add=capabilities))
-            machine.wait_ended(job_id)
-            return machine.log(job_id)
+            node.start(node.spec(job_id, "/bin/sh", "-c", command, image="system", capabilities_add=capabilities))
+            node.wait_ended(job_id)
+            return node.log(job_id)
 
-        assert ask("netadmin", "NET_ADMIN", "NET_RAW") == ["packets", "another address", "timeout"]
-        assert "PermissionError" in "".join(ask("no-netadmin"))
+        assert run_probe("netadmin", "NET_ADMIN", "NET_RAW") == ["packets", "another address", "timeout"]
+        assert "PermissionError" in "".join(run_probe("no-netadmin"))
         low = "import socket; s = socket.socket(); s.bind(('', 80)); print(s.getsockname()[1])"
-        ports = said(machine, "low-own", f'python3 -c "{low}"', user="1000", capabilities_add=("NET_ADMIN",))
+        ports = run_script(node, "low-own", f'python3 -c "{low}"', user="1000", capabilities_add=("NET_ADMIN",))
         assert ports == ["80"]
-        neighbours = sh(*machine.inside("ip", "neigh", "show", victim))
+        neighbours = sh(*node.inside("ip", "neigh", "show", victim))
         assert "PERMANENT" in neighbours
-        machine.stop("victim")
+        node.stop("victim")
 
-    def test_restarted_hostd_keeps_the_ranges_of_running_jobs(self, machine: Node) -> None:
-        machine.start(machine.spec("stays", "sleep", "600", ports=(Port(),)))
-        base = uid_map(wait_until("the job is running", lambda: machine.job("stays").pid))[1]
-        machine.kill_daemon()
-        machine.up()
-        machine.start(machine.spec("next", "sleep", "600"))
-        assert uid_map(wait_until("the job is running", lambda: machine.job("next").pid))[1] != base
+    def test_restarted_hostd_keeps_the_ranges_of_running_jobs(self, node: Node) -> None:
+        node.start(node.spec("stays", "sleep", "600", ports=(Port(),)))
+        base = uid_map(wait_for_pid(node, "stays"))[1]
+        node.kill_daemon()
+        node.up()
+        node.start(node.spec("next", "sleep", "600"))
+        assert uid_map(wait_for_pid(node, "next"))[1] != base
         for job_id in ("stays", "next"):
-            machine.stop(job_id)
+            node.stop(job_id)

@@ -15,7 +15,7 @@ import pytest
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.admission import DEFAULT_CAPABILITIES
 from hostd.runtime.security.seccomp import PROFILE_PATH, SeccompCache, compile_profile
-from hostd.runtime.security.seccomp_overrides import BINDS
+from hostd.runtime.security.seccomp_overrides import BIND_MOUNTS
 from tests.support.waiting import SLOWNESS
 
 ARCHITECTURE = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}[os.uname().machine]
@@ -45,33 +45,33 @@ SYSCALLS = {
 NUMBERS = {name: numbers[os.uname().machine == "aarch64"] for name, numbers in SYSCALLS.items()}
 ALLOW, EPERM, EINVAL, ENOSYS, EAFNOSUPPORT = 0x7FFF0000, 0x00050001, 0x00050016, 0x00050026, 0x00050061
 NAMESPACE_FLAGS = (0x20000, 0x2000000, 0x4000000, 0x8000000, 0x10000000, 0x20000000, 0x40000000)
-BEHIND_ADMIN = "unshare setns mount umount2 pivot_root fsopen move_mount open_tree mount_setattr".split()
+ADMIN_SYSCALLS = "unshare setns mount umount2 pivot_root fsopen move_mount open_tree mount_setattr".split()
 
 
-def judge(program: bytes, name: str, *arguments: int) -> int:
+def run_filter(program: bytes, name: str, *arguments: int) -> int:
     """Interpret the BPF filter for one native syscall, and return the seccomp action."""
-    return judge_number(program, ARCHITECTURE, NUMBERS[name], *arguments)
+    return run_filter_for_arch(program, ARCHITECTURE, NUMBERS[name], *arguments)
 
 
-def judge_number(program: bytes, architecture: int, number: int, *arguments: int) -> int:
+def run_filter_for_arch(program: bytes, architecture: int, number: int, *arguments: int) -> int:
     padded = (*arguments, 0, 0, 0, 0, 0, 0)[:6]
     data = struct.pack("=iIQ6Q", number, architecture, 0, *padded)
     code = list(struct.iter_unpack("=HBBI", program))
-    at = accumulator = 0
+    pc = accumulator = 0
     while True:
-        operation, if_true, if_false, value = code[at]
-        at += 1
+        operation, if_true, if_false, value = code[pc]
+        pc += 1
         if operation == 0x20:  # load a word
             (accumulator,) = struct.unpack_from("=I", data, value)
         elif operation == 0x05:  # jump
-            at += value
+            pc += value
         elif operation == 0x54:  # and
             accumulator &= value
         elif operation == 0x06:  # return
             return int(value)
         else:
             tests = {0x15: accumulator == value, 0x25: accumulator > value, 0x35: accumulator >= value}
-            at += if_true if tests[operation] else if_false
+            pc += if_true if tests[operation] else if_false
 
 
 @pytest.fixture(scope="module")
@@ -80,93 +80,102 @@ def program() -> bytes:
 
 
 def test_filter_follows_the_profile(program: bytes) -> None:
-    assert judge(program, "read") == ALLOW
-    assert judge(program, "kexec_load") == EPERM
-    assert judge(program, "bpf") == EPERM
-    assert judge(program, "chroot") == ALLOW
+    assert run_filter(program, "read") == ALLOW
+    assert run_filter(program, "kexec_load") == EPERM
+    assert run_filter(program, "bpf") == EPERM
+    assert run_filter(program, "chroot") == ALLOW
 
 
 def test_arguments_are_compared(program: bytes) -> None:
-    assert judge(program, "personality", 0) == ALLOW
-    assert judge(program, "personality", 0x0020000) == ALLOW
-    assert judge(program, "personality", 0x0040000) == ENOSYS
-    assert judge(program, "socket", 2, 1, 0) == ALLOW
-    assert judge(program, "socket", 16, 3, 9) == EINVAL  # audit
+    assert run_filter(program, "personality", 0) == ALLOW
+    assert run_filter(program, "personality", 0x0020000) == ALLOW
+    assert run_filter(program, "personality", 0x0040000) == ENOSYS
+    assert run_filter(program, "socket", 2, 1, 0) == ALLOW
+    assert run_filter(program, "socket", 16, 3, 9) == EINVAL  # audit
 
 
 def test_capabilities_change_what_is_allowed() -> None:
     program = compile_profile(PROFILE_PATH.read_bytes(), ["SYS_ADMIN", "AUDIT_WRITE"])
-    assert judge(program, "bpf") == ALLOW
-    assert judge(program, "chroot") == EPERM
-    assert judge(program, "socket", 16, 3, 9) == ALLOW
+    assert run_filter(program, "bpf") == ALLOW
+    assert run_filter(program, "chroot") == EPERM
+    assert run_filter(program, "socket", 16, 3, 9) == ALLOW
 
 
-@pytest.mark.parametrize("name", BEHIND_ADMIN)
+@pytest.mark.parametrize("name", ADMIN_SYSCALLS)
 def test_namespace_and_mount_syscalls_require_sys_admin(program: bytes, name: str) -> None:
-    assert judge(program, name, 0x10000000) == EPERM
-    assert judge(compile_profile(PROFILE_PATH.read_bytes(), ["SYS_ADMIN"]), name, 0x10000000) == ALLOW
+    assert run_filter(program, name, 0x10000000) == EPERM
+    assert run_filter(compile_profile(PROFILE_PATH.read_bytes(), ["SYS_ADMIN"]), name, 0x10000000) == ALLOW
 
 
 def test_clone_allows_processes_and_threads_but_not_namespaces(program: bytes) -> None:
     as_fork, as_thread, as_vfork = 0x1200011, 0x3D0F00, 0x4111
     for flags in (as_fork, as_thread, as_vfork):
-        assert judge(program, "clone", flags) == ALLOW
+        assert run_filter(program, "clone", flags) == ALLOW
         for flag in NAMESPACE_FLAGS:
-            assert judge(program, "clone", flags | flag) == EPERM
-    assert judge(program, "clone", 0x11 | 1 << 40 | 0x10000000) == EPERM  # the kernel ignores the upper half
-    assert judge(program, "clone3") == ENOSYS  # makes libc fall back to clone
+            assert run_filter(program, "clone", flags | flag) == EPERM
+    assert run_filter(program, "clone", 0x11 | 1 << 40 | 0x10000000) == EPERM  # the kernel ignores the upper half
+    assert run_filter(program, "clone3") == ENOSYS  # makes libc fall back to clone
     admin = compile_profile(PROFILE_PATH.read_bytes(), ["SYS_ADMIN"])
-    assert judge(admin, "clone", 0x10000011) == judge(admin, "clone3") == ALLOW
+    assert run_filter(admin, "clone", 0x10000011) == run_filter(admin, "clone3") == ALLOW
 
 
 def test_image_builds_may_create_only_bind_mounts() -> None:
-    program = compile_profile(PROFILE_PATH.read_bytes(), [*DEFAULT_CAPABILITIES, BINDS])
-    bind, again, recursive, private, magic = 0x1000, 0x20, 0x4000, 0x40000, 0xC0ED0000
-    for flags in (bind, bind | recursive | private, bind | again | 1, private, private | recursive, magic | bind):
-        assert judge(program, "mount", 0, 0, 0, flags) == ALLOW
-    for flags in (0, 1, again, again | private, magic, magic | recursive):
-        assert judge(program, "mount", 0, 0, 0, flags) == ENOSYS
-    new_mounts, new_name = 0x20000, 0x4000000
-    assert judge(program, "unshare", new_mounts | new_name) == judge(program, "umount2") == ALLOW
-    for flag in {*NAMESPACE_FLAGS} - {new_mounts, new_name}:
-        assert judge(program, "unshare", new_mounts | flag) == ENOSYS
-        assert judge(program, "clone", 0x11 | flag) == EPERM
+    program = compile_profile(PROFILE_PATH.read_bytes(), [*DEFAULT_CAPABILITIES, BIND_MOUNTS])
+    bind, remount, recursive, private, magic = 0x1000, 0x20, 0x4000, 0x40000, 0xC0ED0000
+    for flags in (bind, bind | recursive | private, bind | remount | 1, private, private | recursive, magic | bind):
+        assert run_filter(program, "mount", 0, 0, 0, flags) == ALLOW
+    for flags in (0, 1, remount, remount | private, magic, magic | recursive):
+        assert run_filter(program, "mount", 0, 0, 0, flags) == ENOSYS
+    newns, newuts = 0x20000, 0x4000000
+    assert run_filter(program, "unshare", newns | newuts) == run_filter(program, "umount2") == ALLOW
+    for flag in {*NAMESPACE_FLAGS} - {newns, newuts}:
+        assert run_filter(program, "unshare", newns | flag) == ENOSYS
+        assert run_filter(program, "clone", 0x11 | flag) == EPERM
     for name in ("setns", "fsopen", "move_mount", "open_tree", "mount_setattr"):
-        assert judge(program, name) == ENOSYS
-    assert judge(program, "bpf") == judge(program, "syslog", 3) == EPERM
+        assert run_filter(program, name) == ENOSYS
+    assert run_filter(program, "bpf") == run_filter(program, "syslog", 3) == EPERM
 
 
 def test_keyctl_syslog_and_reboot_are_denied(program: bytes) -> None:
     for name in ("keyctl", "syslog", "reboot"):
-        assert judge(program, name, 3) == EPERM
-    assert judge(compile_profile(PROFILE_PATH.read_bytes(), ["SYSLOG"]), "syslog", 3) == ALLOW
+        assert run_filter(program, name, 3) == EPERM
+    assert run_filter(compile_profile(PROFILE_PATH.read_bytes(), ["SYSLOG"]), "syslog", 3) == ALLOW
 
 
 def test_vsock_is_denied(program: bytes) -> None:
     for capabilities in (DEFAULT_CAPABILITIES, [*DEFAULT_CAPABILITIES, "AUDIT_WRITE"]):
         program = compile_profile(PROFILE_PATH.read_bytes(), capabilities)
-        assert judge(program, "socket", 40, 1, 0) == EAFNOSUPPORT
-        assert judge(program, "socket", 40 | 1 << 32, 1, 0) == EAFNOSUPPORT  # the kernel ignores the upper half
+        assert run_filter(program, "socket", 40, 1, 0) == EAFNOSUPPORT
+        assert run_filter(program, "socket", 40 | 1 << 32, 1, 0) == EAFNOSUPPORT  # the kernel ignores the upper half
         for family in {*range(48)} - {40}:
-            assert judge(program, "socket", family, 1, 0) == ALLOW
-            assert judge(program, "socket", family | 1 << 32, 1, 0) == ALLOW
-        assert judge(program, "socket", 48, 1, 0) == ENOSYS
+            assert run_filter(program, "socket", family, 1, 0) == ALLOW
+            assert run_filter(program, "socket", family | 1 << 32, 1, 0) == ALLOW
+        assert run_filter(program, "socket", 48, 1, 0) == ENOSYS
 
 
 @pytest.mark.skipif(os.uname().machine != "x86_64", reason="needs x86_64 for i386 syscalls")
 def test_overrides_also_apply_to_i386_syscalls(program: bytes) -> None:
     i386, socketcall, socket, clone, unshare = 0x40000003, 102, 359, 120, 310
-    assert judge_number(program, i386, socketcall, 1) == ENOSYS  # the filter cannot read its arguments
-    assert judge_number(program, i386, socket, 40, 1, 0) == EAFNOSUPPORT
-    assert judge_number(program, i386, socket, 2, 1, 0) == ALLOW
-    assert judge_number(program, i386, clone, 0x10000011) == judge_number(program, i386, unshare, 1 << 28) == EPERM
-    assert judge_number(program, i386, clone, 0x11) == ALLOW
+    assert run_filter_for_arch(program, i386, socketcall, 1) == ENOSYS  # the filter cannot read its arguments
+    assert run_filter_for_arch(program, i386, socket, 40, 1, 0) == EAFNOSUPPORT
+    assert run_filter_for_arch(program, i386, socket, 2, 1, 0) == ALLOW
+    assert (
+        run_filter_for_arch(program, i386, clone, 0x10000011)
+        == run_filter_for_arch(program, i386, unshare, 1 << 28)
+        == EPERM
+    )
+    assert run_filter_for_arch(program, i386, clone, 0x11) == ALLOW
 
 
 def test_overrides_do_not_allow_syscalls_that_the_profile_omits(tmp_path: Path) -> None:
     profile = {"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [{"names": ["read"], "action": "SCMP_ACT_ALLOW"}]}
     program = compile_profile(json.dumps(profile).encode(), ["SYS_ADMIN"])
-    assert judge(program, "clone", 17) == judge(program, "socket", 2, 1, 0) == judge(program, "mount") == EPERM
+    assert (
+        run_filter(program, "clone", 17)
+        == run_filter(program, "socket", 2, 1, 0)
+        == run_filter(program, "mount")
+        == EPERM
+    )
 
 
 def test_compilation_is_deterministic(program: bytes) -> None:
@@ -188,11 +197,11 @@ def test_changed_profile_is_recompiled(tmp_path: Path) -> None:
     rules: list[dict[str, Any]] = [{"names": ["read"], "action": "SCMP_ACT_ALLOW"}]
     profile.write_text(json.dumps({"defaultAction": "SCMP_ACT_ERRNO", "syscalls": rules}))
     first = SeccompCache(tmp_path / "s", profile).path_for(["SYS_ADMIN"])
-    assert judge(first.read_bytes(), "mount") == EPERM
+    assert run_filter(first.read_bytes(), "mount") == EPERM
     rules.append({"names": ["mount", "no_such_call_anywhere"], "action": "SCMP_ACT_ALLOW"})
     profile.write_text(json.dumps({"defaultAction": "SCMP_ACT_ERRNO", "syscalls": rules}))
     second = SeccompCache(tmp_path / "s", profile).path_for(["SYS_ADMIN"])
-    assert judge(second.read_bytes(), "mount") == ALLOW
+    assert run_filter(second.read_bytes(), "mount") == ALLOW
     assert first != second
 
 
@@ -235,12 +244,12 @@ def test_kernel_accepts_the_filter(tmp_path: Path) -> None:
     script = (
         "import ctypes, struct, sys; from netns import syscalls; syscalls.prctl(syscalls.PR_SET_NO_NEW_PRIVS, 1);"
         "program = ctypes.create_string_buffer(open(sys.argv[1], 'rb').read());"
-        "whole = ctypes.create_string_buffer(struct.pack('HP', len(program) // 8, ctypes.addressof(program)));"
+        "fprog = ctypes.create_string_buffer(struct.pack('HP', len(program) // 8, ctypes.addressof(program)));"
         "number = syscalls.syscall_numbers()['prctl'];"
-        "assert syscalls.syscall(number, syscalls.PR_SET_SECCOMP, 2, ctypes.addressof(whole), 0, 0) == 0;"
+        "assert syscalls.syscall(number, syscalls.PR_SET_SECCOMP, 2, ctypes.addressof(fprog), 0, 0) == 0;"
         "print([line.split()[1] for line in open('/proc/self/status') if line.startswith('Seccomp:')])"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", script, str(path)], capture_output=True, text=True, timeout=30 * SLOWNESS, check=True
     )
-    assert done.stdout.strip() == "['2']"
+    assert result.stdout.strip() == "['2']"

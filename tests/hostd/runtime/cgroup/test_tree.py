@@ -1,0 +1,246 @@
+"""Tests for the cgroup step on real cgroups, in each version that the machine offers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import tempfile
+import time
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+
+from hostd.runtime.cgroup.detect import CgroupMounts, find_disk, find_mounts, open_cgroups
+from hostd.runtime.cgroup.tree import CgroupState, CgroupStep
+from hostd.runtime.cgroup.v2 import CgroupV2
+from hostd.types import MIB, Resources
+from netns.errors import KernelError
+from tests.support.waiting import SLOWNESS, async_wait_until
+
+PARENT = f"hostd-test-{os.getpid()}"
+DISK = Path("/var/tmp")
+BOMB = "import os\nwhile True:\n    try: os.fork()\n    except OSError: pass\n"
+
+
+def directories_below(parent: str) -> list[Path]:
+    mounts = find_mounts()
+    roots = [*mounts.v1.values(), *([mounts.v2] if mounts.v2 else [])]
+    return sorted({path for root in roots for pattern in (parent, f"{parent}~*") for path in root.glob(pattern)})
+
+
+@pytest.fixture(params=["detected", "unified", "v1"])
+async def step(request: pytest.FixtureRequest) -> AsyncIterator[CgroupStep]:
+    """Yield a step for the detected version, for v2 with its remaining controllers, or for v1 without v2."""
+    mounts = find_mounts()
+    if request.param == "unified":
+        if mounts.v2 is None:
+            pytest.skip("needs a cgroup v2 mount")
+        step: CgroupStep = CgroupV2(mounts.v2, PARENT, find_disk(DISK))
+    elif request.param == "v1":
+        if not {"memory", "pids", "cpu", "freezer"} <= set(mounts.v1):
+            pytest.skip("needs cgroup v1")
+        step = open_cgroups(PARENT, CgroupMounts(v1=mounts.v1, v2=None), find_disk(DISK))
+    else:
+        step = open_cgroups(PARENT, device=find_disk(DISK))
+    yield step
+    await step.teardown()
+    assert directories_below(PARENT) == []
+
+
+def start_inside(state: CgroupState, script: str) -> subprocess.Popen[bytes]:
+    """Start a shell that joins the cgroups itself, like a job's first process."""
+    enter = "".join(f"echo 0 > {file}; " for file in state.procs)
+    return subprocess.Popen(["sh", "-c", f"{enter} echo; {script}"], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+
+
+def wait_until_inside(process: subprocess.Popen[bytes]) -> None:
+    assert process.stdout is not None
+    assert process.stdout.readline() == b"\n"
+
+
+@pytest.mark.needs_root
+async def test_apply_kill_undo_leave_nothing(step: CgroupStep) -> None:
+    state = await step.apply("job-1", Resources())
+    with start_inside(state, "sleep 60 & sleep 60") as process:
+        wait_until_inside(process)
+        assert process.pid in step.pids("job-1")
+        assert step.list() == ("job-1",)
+        waiting = asyncio.to_thread(process.wait, 20 * SLOWNESS)
+        await asyncio.gather(step.kill("job-1"), waiting)
+        assert step.pids("job-1") == ()
+    await step.undo("job-1")
+    await step.undo("job-1")
+    await step.undo("never-applied")
+    assert step.list() == ()
+
+
+@pytest.mark.needs_root
+async def test_a_fork_bomb_cannot_outrun_kill(step: CgroupStep) -> None:
+    if "pids" in step.missing:
+        pytest.skip("needs the pids controller to contain the fork bomb")
+    state = await step.apply("bomb", Resources(pids_max=100))
+    # A shell exits when a fork fails, so the fork bomb is written in Python.
+    with start_inside(state, f"trap '' TERM; exec /usr/bin/python3 -SIc '{BOMB}'") as process:
+        wait_until_inside(process)
+        await async_wait_until("the fork bomb has 50 processes", lambda: len(step.pids("bomb")) >= 50, 60)
+        await asyncio.gather(step.kill("bomb"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
+    assert step.pids("bomb") == ()
+    await step.undo("bomb")
+
+
+@pytest.mark.needs_root
+async def test_batch_job_yields_the_cpu_and_can_be_killed(step: CgroupStep) -> None:
+    if "cpu" in step.missing:
+        pytest.skip("needs the cpu controller")
+    core = min(os.sched_getaffinity(0))
+    burn, processes = f"exec taskset -c {core} sh -c 'while :; do :; done'", []
+    for job_id, resources in (("batch", Resources(is_batch=True, cpu_millis=4000)), ("service", Resources())):
+        processes.append(start_inside(await step.apply(job_id, resources), burn))
+        wait_until_inside(processes[-1])
+        step.set_priority(job_id, resources)
+    before = {job_id: step.usage(job_id).cpu_s for job_id in ("batch", "service")}
+    await async_wait_until(
+        "the service has used 0.5 s of CPU time", lambda: step.usage("service").cpu_s - before["service"] >= 0.5, 60
+    )
+    assert step.usage("batch").cpu_s - before["batch"] < 0.25
+    for job_id, process in zip(before, processes, strict=True):
+        with process:
+            await asyncio.gather(step.kill(job_id), asyncio.to_thread(process.wait, 20 * SLOWNESS))
+        await step.undo(job_id)
+
+
+@pytest.mark.needs_root
+async def test_undo_kills_remaining_processes(step: CgroupStep) -> None:
+    state = await step.apply("job-2", Resources())
+    with start_inside(state, "sleep 60") as process:
+        wait_until_inside(process)
+        await asyncio.gather(step.undo("job-2"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
+    assert step.list() == ()
+
+
+@pytest.mark.needs_root
+async def test_limits_are_enforced_and_usage_is_reported(step: CgroupStep) -> None:
+    if step.missing:
+        pytest.skip(f"needs the controllers {', '.join(step.missing)}")
+    resources = Resources(memory_bytes=16 * MIB, pids_max=8, cpu_quota_millis=500)
+    state = await step.apply("small", resources)
+    with start_inside(state, "sleep 1 & sleep 1 & head -c 64M /dev/zero | tail -c 64M > /dev/null") as process:
+        wait_until_inside(process)
+        await asyncio.to_thread(process.wait, 20)
+    assert step.limit_events("small").oom_kills >= 1
+    usage = step.usage("small")
+    assert 0 < usage.cpu_s < 10
+    assert usage.memory_bytes < 16 * MIB
+    with start_inside(state, "for i in 1 2 3 4 5 6 7 8 9 10; do sleep 20 & done; wait") as process:
+        wait_until_inside(process)
+        assert step.usage("small").pids <= 8
+        await asyncio.gather(step.kill("small"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
+    await step.undo("small")
+
+
+@pytest.mark.needs_root
+async def test_rejected_limit_names_the_file_and_leaves_no_cgroup(step: CgroupStep) -> None:
+    if step.missing:
+        pytest.skip(f"needs the controllers {', '.join(step.missing)}")
+    with pytest.raises(KernelError, match=r"pids\.max"):
+        await step.apply("wrong", Resources(pids_max=-5))
+    assert step.list() == ()
+
+
+@pytest.mark.needs_root
+async def test_cpu_quota_throttles(step: CgroupStep) -> None:
+    if "cpu" in step.missing:
+        pytest.skip("needs the cpu controller")
+    state = await step.apply("spin", Resources(cpu_quota_millis=200))
+    with start_inside(state, "while :; do :; done") as process:
+        wait_until_inside(process)
+        started_s, used = time.monotonic(), step.usage("spin").cpu_s
+        await async_wait_until("the job was throttled for 1 s", lambda: step.usage("spin").cpu_throttled_s >= 1.0, 60)
+        usage = step.usage("spin")
+        elapsed_s = time.monotonic() - started_s
+        await asyncio.gather(step.kill("spin"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
+    assert usage.cpu_s - used < elapsed_s * 0.2 + 0.1  # allow for one partial period
+    await step.undo("spin")
+
+
+@pytest.mark.needs_root
+async def test_io_limit_throttles_direct_io_and_usage_is_reported(step: CgroupStep, disk_file: Path) -> None:
+    if step.missing:
+        pytest.skip(f"needs the controllers {', '.join(step.missing)}")
+    limits = Resources(io_write_bytes_per_s=4 * MIB, io_read_bytes_per_s=8 * MIB)
+    state = await step.apply("disk", limits)
+    started_s = time.monotonic()
+    write = f"dd if=/dev/zero of={disk_file} bs=1M count=8 oflag=direct conv=notrunc"
+    with start_inside(state, write) as process:
+        assert await asyncio.to_thread(process.wait, 60) == 0
+    wrote_s = time.monotonic() - started_s
+    with start_inside(state, f"dd if={disk_file} of=/dev/null bs=1M count=8 iflag=direct") as process:
+        assert await asyncio.to_thread(process.wait, 60) == 0
+    read_s = time.monotonic() - started_s - wrote_s
+    assert wrote_s > 1.4
+    assert read_s > 0.7
+    usage = step.usage("disk")
+    assert usage.io_write_bytes >= 8 * MIB
+    assert usage.io_read_bytes >= 8 * MIB
+    assert usage.io_write_ops > 0
+    assert usage.io_read_ops > 0
+    await step.undo("disk")
+
+
+@pytest.fixture
+def disk_file() -> Iterator[Path]:
+    """A file of 8 MiB that is not on a tmpfs."""
+    handle, name = tempfile.mkstemp(prefix="hostd-test-", dir=DISK)
+    os.pwrite(handle, b"x" * 8 * MIB, 0)
+    os.fsync(handle)
+    os.close(handle)
+    yield Path(name)
+    Path(name).unlink()
+
+
+@pytest.mark.needs_root
+async def test_frozen_job_uses_no_cpu_until_thawed(step: CgroupStep) -> None:
+    state = await step.apply("frozen", Resources())
+    with start_inside(state, "while :; do :; done") as process:
+        wait_until_inside(process)
+        files = [Path(procs).with_name(name) for procs in state.procs for name in ("cgroup.freeze", "freezer.state")]
+        if any(file.exists() for file in files):
+            await step.freeze("frozen", 20 * SLOWNESS)
+            used = step.usage("frozen").cpu_s
+            await asyncio.sleep(0.1)
+            assert step.usage("frozen").cpu_s == used
+            step.thaw("frozen")
+            await async_wait_until("the job runs again", lambda: step.usage("frozen").cpu_s != used, 20)
+            await step.freeze("frozen", 20 * SLOWNESS)  # a frozen job can still be killed
+        else:
+            with pytest.raises(KernelError, match=r"cgroup\.freeze"):
+                await step.freeze("frozen")
+        await asyncio.gather(step.kill("frozen"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
+    await step.undo("frozen")
+
+
+@pytest.mark.needs_root
+async def test_limit_events_are_counted_while_the_job_runs(step: CgroupStep) -> None:
+    if {"memory", "pids"} & set(step.missing):
+        pytest.skip("needs the memory and pids controllers")
+    state = await step.apply("limited", Resources(memory_bytes=16 * MIB, pids_max=20))
+    script = f"head -c 64M /dev/zero | tail -c 64M >/dev/null; exec /usr/bin/python3 -SIc '{BOMB}'"
+    with start_inside(state, script) as process:
+        wait_until_inside(process)
+        await async_wait_until("a fork is refused", lambda: step.limit_events("limited").forks_refused)
+        events = step.limit_events("limited")
+        assert events.oom_kills >= 1
+        assert not events.is_host_oom
+        await asyncio.gather(step.kill("limited"), asyncio.to_thread(process.wait, 20 * SLOWNESS))
+    await step.undo("limited")
+
+
+async def test_job_id_cannot_escape_the_parent_cgroup(tmp_path: Path) -> None:
+    step = CgroupV2(tmp_path, "hostd")
+    for name in ("..", "a/b", "", "."):
+        with pytest.raises(Exception, match="job id"):
+            await step.undo(name)
+    with pytest.raises(ValueError):
+        CgroupV2(tmp_path, "..")

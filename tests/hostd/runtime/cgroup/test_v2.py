@@ -1,0 +1,109 @@
+"""Tests for the files of cgroup v2, on a fake hierarchy."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from hostd.runtime.cgroup.detect import CgroupMounts, open_cgroups
+from hostd.runtime.cgroup.tree import LimitEvents
+from hostd.runtime.cgroup.v2 import CgroupV2
+from hostd.types import MIB, Pressure, Resources, Usage
+
+
+def fake_v2(root: Path, controllers: str) -> Path:
+    root.mkdir()
+    (root / "cgroup.controllers").write_text(controllers)
+    (root / "cgroup.subtree_control").write_text("")
+    return root
+
+
+async def test_limits_are_written_to_the_v2_files(tmp_path: Path) -> None:
+    """Uses a fake hierarchy, because this machine's v2 mount may lack the controllers."""
+    root = fake_v2(tmp_path / "v2", "cpuset cpu io memory hugetlb pids")
+    parent = root / "hostd"
+    parent.mkdir()
+    (parent / "cgroup.subtree_control").write_text("")
+    step = open_cgroups("hostd", CgroupMounts(v1={}, v2=root), device="254:0")
+    assert step.version == 2
+    assert step.missing == ()
+    (parent / "j").mkdir()
+    for name in ("memory.swap.max", "io.weight"):
+        (parent / "j" / name).touch()  # optional files are written only if they exist
+    resources = Resources(
+        memory_bytes=MIB,
+        swap_bytes=2 * MIB,
+        cpu_millis=500,
+        cpu_quota_millis=250,
+        pids_max=7,
+        io_weight=200,
+        io_read_bytes_per_s=1000,
+        io_write_ops_per_s=50,
+    )
+    state = await step.apply("j", resources)
+    assert state.procs == (str(parent / "j/cgroup.procs"),)
+    written = {file.name: file.read_text() for file in (parent / "j").iterdir()}
+    assert written == {
+        "memory.max": str(MIB),
+        "memory.swap.max": str(2 * MIB),
+        "cpu.weight": "50",
+        "cpu.max": "25000 100000",
+        "pids.max": "7",
+        "io.weight": "200",
+        "io.max": "254:0 rbps=1000 wiops=50",
+    }
+
+
+def test_set_priority_sets_the_weight_or_marks_batch_jobs_idle(tmp_path: Path) -> None:
+    step = CgroupV2(fake_v2(tmp_path / "v2", "cpu"), "hostd")
+    job = tmp_path / "v2/hostd/j"
+    job.mkdir(parents=True)
+    weight, idle = job / "cpu.weight", job / "cpu.idle"
+    idle.write_text("1")
+    step.set_priority("j", Resources(cpu_millis=500))
+    assert weight.read_text() == "50"
+    assert idle.read_text() == "0"
+    weight.unlink()
+    step.set_priority("j", Resources(cpu_millis=500, is_batch=True))
+    assert idle.read_text() == "1"
+    assert not weight.exists()  # the kernel refuses a weight for an idle cgroup
+    step.set_priority("gone", Resources())
+
+
+async def test_usage_is_read_from_the_v2_files(tmp_path: Path) -> None:
+    """The file formats are those of Linux 6.1, which `make test-vm` runs."""
+    root = fake_v2(tmp_path / "v2", "cpu io memory pids")
+    job = root / "hostd" / "j"
+    job.mkdir(parents=True)
+    for name, text in {
+        "memory.current": "5000\n",
+        "memory.stat": "anon 100\nfile 900\ninactive_file 1000\nactive_file 1\n",
+        "memory.events": "low 0\nhigh 0\nmax 3\noom 0\noom_kill 2\noom_group_kill 0\n",
+        "cpu.stat": "usage_usec 1500000\nuser_usec 1\nnr_throttled 7\nthrottled_usec 250000\n",
+        "pids.current": "4\n",
+        "pids.events": "max 9\n",
+        "io.stat": "254:0 rbytes=10 wbytes=20 rios=1 wios=2 dbytes=0 dios=0\n254:16 rbytes=5 wbytes=5 rios=1 wios=1\n",
+        "io.pressure": "some avg10=0.00 avg60=0.00 avg300=0.00 total=2500000\nfull avg10=0.00 total=1000000\n",
+    }.items():
+        (job / name).write_text(text)
+    step = open_cgroups("hostd", CgroupMounts(v1={}, v2=root))
+    assert step.usage("j") == Usage(
+        memory_bytes=4000,
+        cpu_s=1.5,
+        cpu_throttled_s=0.25,
+        pids=4,
+        io_read_bytes=15,
+        io_write_bytes=25,
+        io_read_ops=2,
+        io_write_ops=3,
+    )
+    assert step.limit_events("j") == LimitEvents(oom_kills=2, is_host_oom=True, forks_refused=9)
+    assert step.pressure("j") == {"io": Pressure(some_s=2.5, full_s=1.0)}
+    assert step.usage("gone") == Usage()
+
+
+async def test_unenforceable_limits_are_reported(tmp_path: Path) -> None:
+    step = open_cgroups("hostd", CgroupMounts(v1={}, v2=fake_v2(tmp_path / "v2", "memory pids")))
+    assert set(step.missing) == {"cpu", "io"}
+    resources = Resources(io_weight=50, io_read_ops_per_s=10)
+    assert [text.split()[0] for text in step.unenforced(resources)] == ["io_weight", "io"]
+    assert step.unenforced(Resources()) == ()
