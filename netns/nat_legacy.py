@@ -60,7 +60,8 @@ _REJECT_RULES = (
     Rule(protocol="tcp", target="REJECT", target_options={"reject-with": "tcp-reset"}),
     Rule(target="REJECT"),
 )
-_TRANSLATED = (("conntrack", "ctstate", "DNAT"),)  # a virtual state, because python-iptables rejects `--ctstatus`
+# The virtual state DNAT replaces `--ctstatus`, which does not work through python-iptables.
+_TRANSLATED = (("conntrack", "ctstate", "DNAT"),)
 _TO_LOCAL = (("addrtype", "dst-type", "LOCAL"),)
 
 
@@ -99,12 +100,9 @@ class LegacyNat:
         """Rebuild the members' chains in one commit."""
         members = sorted(set(addresses))
         rules = [("MEMBERS", Rule(source=f"{address}/32", target="ACCEPT")) for address in members]
-        for number in self._config.guarded_ports:
-            closed = {"target": "REJECT", "target_options": {"reject-with": "tcp-reset"}}
-            rules += [
-                ("PEERS", Rule(destination=f"{address}/32", protocol="tcp", port=number, **closed))  # type: ignore[arg-type]
-                for address in members
-            ]
+        reset = functools.partial(Rule, protocol="tcp", target="REJECT", target_options={"reject-with": "tcp-reset"})
+        for port in self._config.guarded_ports:
+            rules += [("PEERS", reset(destination=f"{address}/32", port=port)) for address in members]
         for address in members:
             rules.append(("PEERS", Rule(destination=f"{address}/32", target="TO-PEER")))
             rules.append(("PEER-JOBS", Rule(source=f"{address}/32", target="REFUSE")))
@@ -119,7 +117,7 @@ class LegacyNat:
         await self._change("filter", change)
 
     async def members(self) -> frozenset[IPv4Address]:
-        """Read the members' chain."""
+        """Read the current members from the MEMBERS chain."""
 
         def read() -> frozenset[IPv4Address]:
             rules = self._rules(self._table("filter"), "MEMBERS")
@@ -249,7 +247,7 @@ class LegacyNat:
             mappings.append(
                 PortMapping(job_id=job_id, protocol=protocol, port=number, address=address, is_public=is_public)
             )
-        return tuple(sorted(mappings, key=lambda p: (p.job_id, p.protocol, p.port)))
+        return tuple(sorted(mappings, key=lambda mapping: (mapping.job_id, mapping.protocol, mapping.port)))
 
     async def _run_on_worker(self, action: Callable[[], _T]) -> _T:
         def guarded() -> _T:
@@ -345,7 +343,10 @@ def _filter_base(config: NatConfig) -> _BaseRuleset:
                 *(Rule(in_interface="!lo", protocol="tcp", port=n, target="GUARD") for n in config.member_ports),
             ),
             "FROM-JOBS": _from_jobs(config, _flow_limit_rule(config)),
-            "TO-PEER": (*(Rule(protocol=p, target="ACCEPT") for p in ("tcp", "udp", "icmp")), Rule(target="DROP")),
+            "TO-PEER": (
+                *(Rule(protocol=name, target="ACCEPT") for name in ("tcp", "udp", "icmp")),
+                Rule(target="DROP"),
+            ),
             "REFUSE": _REJECT_RULES,
             "TO-JOBS": (
                 *_REPLIES,
@@ -433,14 +434,14 @@ def _to_host(config: NatConfig, flow_limit: Rule) -> tuple[Rule, ...]:
 def _rules_of(mappings: Iterable[PortMapping]) -> dict[str, list[tuple[str, Rule]]]:
     """Return the (chain, rule) pairs for these port mappings by table, with the filter table first."""
     filters, nat = [], []
-    for p in mappings:
-        rule = functools.partial(Rule, protocol=p.protocol, port=p.port, comment=p.job_id)
-        if p.is_public:
+    for mapping in mappings:
+        rule = functools.partial(Rule, protocol=mapping.protocol, port=mapping.port, comment=mapping.job_id)
+        if mapping.is_public:
             filters.append(("PUBLIC", rule(target="ACCEPT")))
-        if p.address is None:
+        if mapping.address is None:
             filters.append(("HOST-PORTS", rule(target="GUARD")))
         else:
-            nat.append(("PUBLISHED", rule(target="DNAT", target_options={"to-destination": str(p.address)})))
+            nat.append(("PUBLISHED", rule(target="DNAT", target_options={"to-destination": str(mapping.address)})))
     return {"filter": filters, "nat": nat}
 
 
@@ -507,14 +508,14 @@ def _patch_option_lookup(xtables: Any) -> None:
 @contextmanager
 def _xtables_lock() -> Iterator[None]:
     """Hold the lock that `iptables -w` takes. This blocks, so call it only on the worker thread."""
-    deadline = time.monotonic() + _LOCK_TIMEOUT_S
+    deadline_s = time.monotonic() + _LOCK_TIMEOUT_S
     with _LOCK.open("a") as file:
         while True:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
             except BlockingIOError as error:
-                if time.monotonic() > deadline:
+                if time.monotonic() > deadline_s:
                     raise KernelError(EAGAIN, "flock", str(_LOCK)) from error
                 time.sleep(0.01)
         yield

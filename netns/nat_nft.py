@@ -152,17 +152,17 @@ class NftNat:
         already
         translated to another address fails with EEXIST.
         """
-        new = [p for p in mappings if p not in self._by_job.get(p.job_id, ())]
+        new = [m for m in mappings if m not in self._by_job.get(m.job_id, ())]
         if not new:
             return
-        shared = {(p.protocol, p.port) for p in new if p.address is None}
-        known = [p for job_mappings in self._by_job.values() for p in job_mappings]
-        old = [p for p in known if p.address is None and (p.protocol, p.port) in shared]
-        commands = [command for p in old for command in self._element_commands("delete", p)]
-        self._nft.run("\n".join([*commands, *(command for p in new for command in self._element_commands("add", p))]))
+        shared = {(m.protocol, m.port) for m in new if m.address is None}
+        known = [m for job_mappings in self._by_job.values() for m in job_mappings]
+        old = [m for m in known if m.address is None and (m.protocol, m.port) in shared]
+        commands = [command for m in old for command in self._element_commands("delete", m)]
+        self._nft.run("\n".join([*commands, *(command for m in new for command in self._element_commands("add", m))]))
         for mapping in old:
             job_mappings = self._by_job[mapping.job_id]
-            self._by_job[mapping.job_id] = tuple(p for p in job_mappings if p != mapping)
+            self._by_job[mapping.job_id] = tuple(m for m in job_mappings if m != mapping)
         self._record(new)
 
     async def unpublish(self, job_id: str) -> None:
@@ -177,7 +177,7 @@ class NftNat:
         self._by_job.pop(job_id, None)
 
     def _delete(self, mappings: Iterable[PortMapping]) -> None:
-        if commands := [command for p in mappings for command in self._element_commands("delete", p)]:
+        if commands := [command for m in mappings for command in self._element_commands("delete", m)]:
             self._nft.run("\n".join(commands))
 
     async def mappings(self) -> tuple[PortMapping, ...]:
@@ -196,7 +196,7 @@ class NftNat:
                     is_public=(protocol, number) in public,
                 )
             )
-        return tuple(sorted(found, key=lambda p: (p.job_id, p.protocol, p.port)))
+        return tuple(sorted(found, key=lambda m: (m.job_id, m.protocol, m.port)))
 
     async def set_members(self, addresses: Iterable[IPv4Address]) -> None:
         """Replace the set of members in one transaction."""

@@ -130,11 +130,11 @@ class CgroupStep(ABC):
     async def kill(self, job_id: str, timeout_s: float = 5.0) -> None:
         """Kill all processes of the job and wait until they are gone. Raises `KernelError` on timeout."""
         self.set_priority(job_id, Resources())  # exiting needs CPU time, which an idle cgroup may not get
-        deadline = monotonic_s() + timeout_s
+        deadline_s = monotonic_s() + timeout_s
         pause_s = 0.001
         while self.pids(job_id):
             self._kill_once(job_id)
-            if monotonic_s() > deadline:
+            if monotonic_s() > deadline_s:
                 raise KernelError(ETIMEDOUT, "kill", f"job {job_id}, processes {self.pids(job_id)[:10]}")
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * 2, 0.1)
@@ -144,9 +144,9 @@ class CgroupStep(ABC):
         if not any(Path(directory).exists() for directory in self._directories(job_id)):  # the job just exited
             return
         self._set_frozen(job_id, True)
-        deadline = monotonic_s() + timeout_s
+        deadline_s = monotonic_s() + timeout_s
         while not self._is_frozen(job_id):
-            if monotonic_s() > deadline:
+            if monotonic_s() > deadline_s:
                 self.thaw(job_id)
                 raise KernelError(ETIMEDOUT, "freeze", f"job {job_id}")
             await asyncio.sleep(0.002)
@@ -361,14 +361,14 @@ async def remove_tree(directory: Path, timeout_s: float = 2.0) -> None:
     """
     for name in _child_names(directory):
         await remove_tree(directory / name, timeout_s)
-    deadline = monotonic_s() + timeout_s
+    deadline_s = monotonic_s() + timeout_s
     while True:
         try:
             directory.rmdir()
         except FileNotFoundError:
             return
         except OSError as error:
-            if error.errno != EBUSY or monotonic_s() > deadline:
+            if error.errno != EBUSY or monotonic_s() > deadline_s:
                 raise KernelError(error.errno or 0, "rmdir", str(directory)) from error
             await asyncio.sleep(0.002)
         else:

@@ -172,7 +172,7 @@ class NetworkStep:
         await self._firewalls.ensure()
 
     async def _uplinks(self, links: Links) -> frozenset[str]:
-        """Return the devices from which the host must not route; none if it was a router before hostd started."""
+        """Return the devices from which the host must not forward, unless it was a router before hostd started."""
         if sysctls.original("ipv4/ip_forward", _sysctl_backup_file(self._config)) != "0":
             return frozenset()
         addresses = (self._config.host_ip, self._config.outside_ip)
@@ -183,7 +183,7 @@ class NetworkStep:
 
     async def _ensure_published(self, nat: Nat) -> None:
         present = frozenset(await nat.mappings())
-        if missing := [p for p in self._desired_mappings() if p not in present]:
+        if missing := [m for m in self._desired_mappings() if m not in present]:
             _log.warning("restoring %d port mappings that are missing from the firewall", len(missing))
             await self._publish(missing)
 
@@ -198,8 +198,8 @@ class NetworkStep:
 
     def _desired_mappings(self) -> list[PortMapping]:
         """Return the desired port mappings. A shared port is mapped to the job that started last."""
-        job_mappings = (p for job_id, state in list(self._jobs.items()) for p in state.mappings(job_id))
-        return list({(p.protocol, p.port): p for p in (*self._route_mappings, *job_mappings)}.values())
+        job_mappings = (m for job_id, state in list(self._jobs.items()) for m in state.mappings(job_id))
+        return list({(m.protocol, m.port): m for m in (*self._route_mappings, *job_mappings)}.values())
 
     async def reconcile(self, known: Mapping[str, NetworkState]) -> None:
         """Adopt the `known` jobs after a restart, and remove port mappings and namespaces that belong to no job."""
@@ -231,7 +231,7 @@ class NetworkStep:
 
     async def _unpublish_orphans(self) -> None:
         _, nat = self._connections
-        for job_id in {p.job_id for p in await nat.mappings()} - {*self._jobs, _ROUTES_JOB_ID}:
+        for job_id in {m.job_id for m in await nat.mappings()} - {*self._jobs, _ROUTES_JOB_ID}:
             await nat.unpublish(job_id)
 
     def _adopt(self, job_id: str, state: NetworkState) -> None:
@@ -375,11 +375,8 @@ class NetworkStep:
         try:
             numbers = self._ports.allocate(job_id, ports)
             redirects = {(p.protocol, n): p.target for p, n in zip(ports, numbers, strict=True) if p.target}
-            namespace = (
-                None
-                if has_host_network
-                else await self._acquire_namespace(uid_base if has_network_capabilities else 0, redirects)
-            )
+            owner_uid_base = uid_base if has_network_capabilities else 0
+            namespace = None if has_host_network else await self._acquire_namespace(owner_uid_base, redirects)
             state = NetworkState(
                 netns_name=namespace.name if namespace else None,
                 ip=str(namespace.address if namespace else self._host_ip),
@@ -429,7 +426,7 @@ class NetworkStep:
             if state is not None and state.policy() is not None:
                 undos.push_async_callback(self._with_repair, lambda: self._set_policies(nat))
             numbers = state.host_ports if state is not None else ()
-            if still_shared := [p for p in self._desired_mappings() if p.port in numbers]:
+            if still_shared := [m for m in self._desired_mappings() if m.port in numbers]:
                 undos.push_async_callback(self._publish, still_shared)
 
     async def set_members(self, addresses: Iterable[IPv4Address]) -> None:
@@ -446,9 +443,9 @@ class NetworkStep:
         ]
 
         async def change() -> None:
-            if any(p.job_id == _ROUTES_JOB_ID and p not in self._route_mappings for p in await nat.mappings()):
+            if any(m.job_id == _ROUTES_JOB_ID and m not in self._route_mappings for m in await nat.mappings()):
                 await nat.unpublish(_ROUTES_JOB_ID)
-            await self._publish(p for p in self._desired_mappings() if p.job_id == _ROUTES_JOB_ID)
+            await self._publish(m for m in self._desired_mappings() if m.job_id == _ROUTES_JOB_ID)
 
         await self._with_repair(change)
 
@@ -482,7 +479,7 @@ class NetworkStep:
         await self._firewalls.ensure()
         in_use = await subnet.networks_in_use(links, self._config.bridge, self._members)
         subnet_problem = subnet.describe_problem(self._subnet, self._config.subnet_file, in_use)
-        ports = {(p.protocol, p.port) for p in self._desired_mappings() if p.address is None and p.is_public}
+        ports = {(m.protocol, m.port) for m in self._desired_mappings() if m.address is None and m.is_public}
         problems = tuple(filter(None, (subnet_problem, *self._firewalls.find_problems(ports))))
         for problem in problems:
             if problem not in self._logged_problems:
@@ -523,8 +520,8 @@ async def remove_leftovers(config: Config) -> None:
     with closing(Firewalls(config.nat_name, config.bridge)) as firewalls:
         await firewalls.remove()
     async with open_links() as links:
-        deadline = monotonic_s() + _VETH_DELETION_TIMEOUT_S
-        while await links.bridge_ports(config.bridge) and monotonic_s() < deadline:
+        deadline_s = monotonic_s() + _VETH_DELETION_TIMEOUT_S
+        while await links.bridge_ports(config.bridge) and monotonic_s() < deadline_s:
             await asyncio.sleep(0.02)
         for name in await links.bridge_ports(config.bridge):
             await links.remove(name)
