@@ -47,7 +47,7 @@ def create(session: Session, arguments: Namespace) -> None:
             raise Conflict(f"the git remote {remote!r} exists ({present})", hint="-y replaces it, -r NAME uses another")
         if not output.is_asked(question, flag="-y"):
             raise Failed("nothing was created")
-    app = session.ask("POST", "/apps", App, NewApp(name=arguments.name))
+    app = session.request("POST", "/apps", App, NewApp(name=arguments.name))
     url = git.url_of(session.cluster.git_address, app.name)
     if remote:
         git.set_remote(remote, url)
@@ -59,7 +59,7 @@ def create(session: Session, arguments: Namespace) -> None:
 @command("apps", "flynn apps", has_json=True)
 def show_all(session: Session, arguments: Namespace) -> None:
     """List the apps: id and name."""
-    apps = session.ask("GET", "/apps", list[App])
+    apps = session.request("GET", "/apps", list[App])
     if arguments.is_json:
         output.print_json(apps)
     else:
@@ -77,10 +77,14 @@ def route_url(route: Route, git_address: str) -> str:
 @command("info", "flynn -a example info", has_json=True, needs_app=True)
 def info(session: Session, arguments: Namespace) -> None:
     """Show an app's addresses and state."""
-    app = session.ask("GET", session.path(), App)
-    routes = session.ask("GET", session.path("routes"), list[RouteStatus])
-    formations = session.ask("GET", session.path("formations"), list[Formation])
-    name = f"v{session.ask('GET', session.path('releases', app.release_id), Release).number}" if app.release_id else ""
+    app = session.request("GET", session.app_path(), App)
+    routes = session.request("GET", session.app_path("routes"), list[RouteStatus])
+    formations = session.request("GET", session.app_path("formations"), list[Formation])
+    name = (
+        f"v{session.request('GET', session.app_path('releases', app.release_id), Release).number}"
+        if app.release_id
+        else ""
+    )
     counts = next((f.processes for f in formations if f.release_id == app.release_id), {})
     git_url = git.url_of(session.cluster.git_address, app.name)
     urls = [route_url(route, session.cluster.git_address) for route in routes]
@@ -108,8 +112,8 @@ def delete(session: Session, arguments: Namespace) -> None:
 
     Its git repository, releases, routes, schedules, review apps, build cache and volumes go, and the git remote here.
     """
-    app = session.ask("GET", session.path(), App)
-    found = session.ask("GET", session.path("volumes"), list[AppVolume])
+    app = session.request("GET", session.app_path(), App)
+    found = session.request("GET", session.app_path("volumes"), list[AppVolume])
     volumes = ", ".join(volume.name for volume in found if volume.state != "new")
     if volumes and not arguments.with_volumes:
         raise AppHasVolumes(
@@ -117,12 +121,12 @@ def delete(session: Session, arguments: Namespace) -> None:
         )
     what = "its git repository, releases and routes" + (f", and the data of its volumes {volumes}" if volumes else "")
     with suppress(NotFound):  # an older controller
-        if reviews := session.ask("GET", session.path("reviews"), list[App]):
+        if reviews := session.request("GET", session.app_path("reviews"), list[App]):
             what += f", and its review apps {', '.join(each.name for each in reviews)}"
     if not arguments.is_yes and not output.is_asked(f"Delete {app.name} with {what}?", flag="-y"):
         raise Failed("nothing was deleted")
     query = {"volumes": ""} if arguments.with_volumes else None
-    gone = session.ask("DELETE", session.path(), AppDeleted, query=query)
+    gone = session.request("DELETE", session.app_path(), AppDeleted, query=query)
     if git.remotes().get(arguments.remote) == git.url_of(session.cluster.git_address, app.name):
         git.remove_remote(arguments.remote)
     count = f", volumes: {gone.volumes}" if gone.volumes else ""
@@ -136,10 +140,10 @@ def number_of(releases: list[Release], release_id: str) -> str:
 
 def current_release(session: Session) -> Release | None:
     """Return the app's current release, `None` before the first."""
-    app = session.ask("GET", session.path(), App)
+    app = session.request("GET", session.app_path(), App)
     if not app.release_id:
         return None
     try:
-        return session.ask("GET", session.path("releases", app.release_id), Release)
+        return session.request("GET", session.app_path("releases", app.release_id), Release)
     except NotFound:
         return None

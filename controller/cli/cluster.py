@@ -13,7 +13,7 @@ import msgspec
 
 from controller.cli import config, output, ssh
 from controller.cli.command import argument, command
-from controller.cli.session import ControllerCaller, Session, is_clear, refresh
+from controller.cli.session import Session, SyncControllerClient, is_clear, refresh
 from controller.types import ClusterInfo
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from discovery.wire.keepalive import enable_keepalive
@@ -67,20 +67,20 @@ def add(session: Session, arguments: Namespace) -> None:
         domain, key = arguments.git.rpartition(":")[0], arguments.domain
     if key == "-":  # what stands in a command line, every user of the machine can see
         key = sys.stdin.readline().strip()
-    cluster = make_cluster(arguments.name, domain, key, arguments.git or "", arguments.pin, arguments.address)
+    cluster = parse_cluster(arguments.name, domain, key, arguments.git or "", arguments.pin, arguments.address)
     cluster = msgspec.structs.replace(cluster, host_socket=arguments.host_socket)
     if is_clear(cluster):
         output.note("flynn: warning: http:// sends the key in clear; that is all right on this machine only")
-    changed = session.config.added(cluster, is_default=arguments.is_default, is_forced=arguments.is_forced)
-    cluster = _check(cluster, has_git=bool(arguments.git))
+    changed = session.config.with_cluster(cluster, is_default=arguments.is_default, is_forced=arguments.is_forced)
+    cluster = _verify(cluster, has_git=bool(arguments.git))
     changed = msgspec.structs.replace(changed, clusters=(*changed.clusters[:-1], cluster))
     config.save(changed)
     if cluster.url.startswith("https:"):
-        refresh(cluster, ControllerCaller(cluster, CHECK_TIMEOUT_S))
+        refresh(cluster, SyncControllerClient(cluster, CHECK_TIMEOUT_S))
     print(f"Cluster {cluster.name!r} added" + (" (default)" if changed.default == cluster.name else ""))
 
 
-def make_cluster(name: str, domain: str, key: str, git: str, pin: str, address: str) -> config.Cluster:
+def parse_cluster(name: str, domain: str, key: str, git: str, pin: str, address: str) -> config.ClusterProfile:
     """Make a cluster's record of what was typed. Raises `Invalid`."""
     is_url = "://" in domain
     parts = urlsplit(domain if is_url else f"https://{domain}")
@@ -97,7 +97,7 @@ def make_cluster(name: str, domain: str, key: str, git: str, pin: str, address: 
     if pin and not re.fullmatch(r"[A-Za-z0-9+/]{43}=", pin):
         raise Invalid(f"pin {pin!r} is not a pin", hint="44 characters of base64, as `hostd bootstrap` printed it")
     host = parts.hostname or "localhost"
-    return config.Cluster(
+    return config.ClusterProfile(
         name=name,
         url=domain.rstrip("/") if is_url else f"https://controller.{domain}",
         key=key,
@@ -107,11 +107,11 @@ def make_cluster(name: str, domain: str, key: str, git: str, pin: str, address: 
     )
 
 
-def _check(cluster: config.Cluster, *, has_git: bool) -> config.Cluster:
+def _verify(cluster: config.ClusterProfile, *, has_git: bool) -> config.ClusterProfile:
     """Ask the cluster who it is; one that is not up yet is remembered all the same."""
     try:
         with output.Waiting(cluster.url):
-            info = ControllerCaller(cluster, CHECK_TIMEOUT_S).request("GET", "/cluster", into=ClusterInfo)
+            info = SyncControllerClient(cluster, CHECK_TIMEOUT_S).request("GET", "/cluster", into=ClusterInfo)
     except Unavailable as error:
         output.note(f"flynn: warning: {error.message}; added unchecked")
         return cluster
@@ -132,7 +132,7 @@ def connect(session: Session, arguments: Namespace) -> None:
     You do not need to run this. flynn sets it as ssh's ProxyCommand for the cluster's git address.
     """
     cluster = session.config.find(arguments.name)
-    caller = ControllerCaller(msgspec.structs.replace(cluster, host_socket=""))
+    caller = SyncControllerClient(msgspec.structs.replace(cluster, host_socket=""))
     host, _, port = cluster.git_address.rpartition(":")
     try:
         caller.connect_to_router().close()  # a frozen node accepts connections, but fails the TLS handshake
@@ -158,7 +158,7 @@ def connect(session: Session, arguments: Namespace) -> None:
 )
 def remove(session: Session, arguments: Namespace) -> None:
     """Forget a cluster."""
-    remaining = session.config.removed(arguments.name)
+    remaining = session.config.without_cluster(arguments.name)
     config.save(remaining)
     ssh.install(remaining)
     print(f"Cluster {arguments.name!r} removed")

@@ -110,7 +110,7 @@ def _arguments(command: Command, last: str, session: Session) -> set[str]:
         case "completion":
             return {"bash", "zsh"}
         case "kill":
-            return _names(session, session.path("jobs"))
+            return _names(session, session.app_path("jobs"))
         case "scale":
             return {f"{kind}=" for kind in _release(session).processes}
         case "env get" | "env unset":
@@ -128,10 +128,10 @@ def _names(session: Session, path: str) -> set[str]:
 def _release(session: Session) -> Release:
     from controller.types import Release
 
-    return _ask(session, session.path("release"), Release)
+    return _ask(session, session.app_path("release"), Release)
 
 
 def _ask(session: Session, path: str, into: type[T]) -> T:
     """Ask quietly and briefly: somebody waits for the next letter."""
-    session.caller.timeout_s = ASK_TIMEOUT_S
-    return session.caller.request("GET", path, into=into)
+    session.client.timeout_s = ASK_TIMEOUT_S
+    return session.client.request("GET", path, into=into)

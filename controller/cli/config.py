@@ -26,7 +26,7 @@ from controller.cli.output import note
 from discovery.wire.errors import AlreadyExists, Invalid, NotFound
 
 
-class Cluster(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ClusterProfile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """One cluster, as `cluster add` wrote it."""
 
     name: str
@@ -40,13 +40,15 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     git_host_keys: tuple[str, ...] = ()
 
 
-class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename={"clusters": "cluster"}):
+class ClientConfig(
+    msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename={"clusters": "cluster"}
+):
     """All clusters; `default` names the one that is meant when none is given."""
 
     default: str = ""
-    clusters: tuple[Cluster, ...] = ()
+    clusters: tuple[ClusterProfile, ...] = ()
 
-    def find(self, name: str) -> Cluster:
+    def find(self, name: str) -> ClusterProfile:
         """Return a cluster by name; empty means the default, or the only one. Raises `NotFound`."""
         wanted = name or self.default or (self.clusters[0].name if len(self.clusters) == 1 else "")
         for cluster in self.clusters:
@@ -62,18 +64,18 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             raise NotFound("no default cluster is set", hint=f"flynn cluster default NAME; there are: {known}")
         raise NotFound(f"no cluster named {wanted!r}", hint=f"there are: {known}")
 
-    def added(self, cluster: Cluster, *, is_default: bool, is_forced: bool) -> Config:
+    def with_cluster(self, cluster: ClusterProfile, *, is_default: bool, is_forced: bool) -> ClientConfig:
         """Return the configuration with `cluster`; the first becomes the default. Raises `AlreadyExists`."""
         others = tuple(known for known in self.clusters if known.name != cluster.name)
         if len(others) < len(self.clusters) and not is_forced:
             raise AlreadyExists(f"a cluster named {cluster.name!r} exists already", hint="give -f to replace it")
         default = cluster.name if is_default or not others else self.default
-        return Config(default=default, clusters=(*others, cluster))
+        return ClientConfig(default=default, clusters=(*others, cluster))
 
-    def removed(self, name: str) -> Config:
+    def without_cluster(self, name: str) -> ClientConfig:
         """Return the configuration without a cluster; the only one left is the default. Raises `NotFound`."""
         self.find(name)
-        return Config(
+        return ClientConfig(
             default="" if self.default == name else self.default,
             clusters=tuple(cluster for cluster in self.clusters if cluster.name != name),
         )
@@ -84,15 +86,15 @@ def path() -> Path:
     return Path(os.environ.get("FLYNNRC") or Path.home() / ".flynnrc")
 
 
-def load() -> Config:
+def load() -> ClientConfig:
     """Read the configuration; a missing file is an empty one. Raises `Invalid`."""
     import tomllib
 
     file = path()
     try:
-        config = msgspec.convert(tomllib.loads(file.read_text()), Config)
+        config = msgspec.convert(tomllib.loads(file.read_text()), ClientConfig)
     except FileNotFoundError:
-        return Config()
+        return ClientConfig()
     except (tomllib.TOMLDecodeError, UnicodeDecodeError, msgspec.ValidationError) as error:
         raise Invalid(f"{file}: {error}", hint="fix or remove the file, then `flynn cluster add` again") from error
     except OSError as error:
@@ -102,7 +104,7 @@ def load() -> Config:
     return config
 
 
-def save(config: Config) -> None:
+def save(config: ClientConfig) -> None:
     """Write the configuration in one step, with mode 0600. Raises `Invalid` if the file cannot be written."""
     file = path().resolve()
     beside = file.with_name(f".{file.name}.{os.getpid()}")
@@ -118,7 +120,7 @@ def save(config: Config) -> None:
         raise Invalid(f"{file} cannot be written: {error.strerror}") from error
 
 
-def _toml(config: Config) -> str:
+def _toml(config: ClientConfig) -> str:
     # JSON strings are TOML basic strings but for DEL, which no name, key or address has.
     lines = [f"default = {json.dumps(config.default)}"]
     for cluster in config.clusters:

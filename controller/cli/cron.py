@@ -18,7 +18,7 @@ _NAME = argument("name", metavar="NAME", help="as `flynn cron` lists it")
 
 
 def _schedules(session: Session) -> list[Schedule]:
-    return session.ask("GET", session.path("schedules"), list[Schedule])
+    return session.request("GET", session.app_path("schedules"), list[Schedule])
 
 
 def _minute(at: float) -> str:
@@ -80,7 +80,7 @@ def add(session: Session, arguments: Namespace) -> None:
         time_zone=arguments.time_zone,
         timeout_s=arguments.timeout,
     )
-    schedule = session.ask("POST", session.path("schedules"), Schedule, new)
+    schedule = session.request("POST", session.app_path("schedules"), Schedule, new)
     print(f"Added {schedule.name}; its first run is at {_minute(schedule.due_at)}")
 
 
@@ -107,5 +107,5 @@ def _row(run: Run) -> tuple[str, ...]:
 @command("cron remove", "flynn cron remove tidy", _NAME, needs_app=True)
 def remove(session: Session, arguments: Namespace) -> None:
     """Remove a schedule and its history; a run that has started goes on."""
-    session.ask("DELETE", session.path("schedules", arguments.name))
+    session.request("DELETE", session.app_path("schedules", arguments.name))
     print(f"Removed {arguments.name}")

@@ -20,7 +20,7 @@ from discovery.wire import clock
 from discovery.wire.errors import Invalid, Unavailable
 
 AWAY_S = 30.0
-STREAM_SILENCE_S = 20.0
+STREAM_READ_TIMEOUT_S = 20.0
 """When to give up on a frozen controller and reconnect. A working one sends a keep-alive every 15 s."""
 
 
@@ -31,9 +31,9 @@ def deploy(session: Session, release: Release, base_id: str | UnsetType = UNSET)
     """
     started = clock.monotonic_s()
     new = NewDeployment(release_id=release.id, base_id=base_id)
-    deployment = session.ask("POST", session.path("deployments"), Deployment, new)
+    deployment = session.request("POST", session.app_path("deployments"), Deployment, new)
     if deployment.new_release_id != release.id:  # a rollback
-        release = session.ask("GET", session.path("releases", deployment.new_release_id), Release)
+        release = session.request("GET", session.app_path("releases", deployment.new_release_id), Release)
     error = _watch(session, deployment)
     if error is not None:
         raise Failed(
@@ -53,13 +53,13 @@ def next_release(current: Release | None, **changes: Any) -> NewRelease:
 
 def change(session: Session, current: Release | None, new: NewRelease) -> None:
     """Make a release and move the app to it from `current`. Before the first push it is kept for that."""
-    release = session.ask("POST", session.path("releases"), Release, new)
+    release = session.request("POST", session.app_path("releases"), Release, new)
     print(f"Created release v{release.number}", flush=True)
     base_id = current.id if current else ""
     if release.artifact_ids:
         deploy(session, release, base_id)
     else:
-        session.ask("PUT", session.path("release"), Release, ReleaseRef(release_id=release.id, base_id=base_id))
+        session.request("PUT", session.app_path("release"), Release, ReleaseRef(release_id=release.id, base_id=base_id))
 
 
 def _watch(session: Session, deployment: Deployment) -> str | None:
@@ -70,7 +70,7 @@ def _watch(session: Session, deployment: Deployment) -> str | None:
     with output.Waiting("the deployment") as waiting:
         while True:
             try:
-                for event in session.caller.events(path, DeploymentEvent, read_timeout_s=STREAM_SILENCE_S):
+                for event in session.client.events(path, DeploymentEvent, read_timeout_s=STREAM_READ_TIMEOUT_S):
                     give_up_at_s = math.inf
                     if event in printed:
                         continue
@@ -86,7 +86,7 @@ def _watch(session: Session, deployment: Deployment) -> str | None:
                         return None
                     if event.status == "failed":
                         return event.error or "no reason given"
-                final = session.caller.request("GET", f"/deployments/{deployment.id}", into=Deployment)
+                final = session.client.request("GET", f"/deployments/{deployment.id}", into=Deployment)
                 if final.status in ("complete", "failed"):
                     return None if final.status == "complete" else final.error or "no reason given"
             except Unavailable:
@@ -105,11 +105,11 @@ def event_line(event: DeploymentEvent) -> str:
 @command("deployment list", "flynn deployment", has_json=True, needs_app=True)
 def show_all(session: Session, arguments: Namespace) -> None:
     """List an app's deployments, newest first."""
-    deployments = session.ask("GET", session.path("deployments"), list[Deployment])
+    deployments = session.request("GET", session.app_path("deployments"), list[Deployment])
     if arguments.is_json:
         output.print_json(deployments)
         return
-    releases = session.ask("GET", session.path("releases"), list[Release]) if deployments else []
+    releases = session.request("GET", session.app_path("releases"), list[Release]) if deployments else []
     rows = [
         (
             one.id,
@@ -136,7 +136,7 @@ def show(session: Session, arguments: Namespace) -> None:
 
     if not arguments.id.strip("./"):
         raise Invalid(f"deployment id {arguments.id!r}", hint="as `flynn deployment list` shows it")
-    one = session.ask("GET", f"/deployments/{quote(arguments.id, safe='')}", Deployment)
+    one = session.request("GET", f"/deployments/{quote(arguments.id, safe='')}", Deployment)
     if arguments.is_json:
         output.print_json(one)
         return
@@ -158,9 +158,9 @@ def show(session: Session, arguments: Namespace) -> None:
 def timeout(session: Session, arguments: Namespace) -> None:
     """Show or set how long a deployment may wait for a job, in seconds."""
     if arguments.seconds is None:
-        app = session.ask("GET", session.path(), App)
+        app = session.request("GET", session.app_path(), App)
     elif 1 <= arguments.seconds <= types.DEPLOY_TIMEOUT_MAX_S:
-        app = session.ask("POST", session.path(), App, AppChange(deploy_timeout_s=arguments.seconds))
+        app = session.request("POST", session.app_path(), App, AppChange(deploy_timeout_s=arguments.seconds))
     else:
         raise Invalid(f"{arguments.seconds:g} is not a timeout", hint=f"1 to {types.DEPLOY_TIMEOUT_MAX_S:g} seconds")
     output.print_json({"timeout_s": app.deploy_timeout_s}) if arguments.is_json else print(f"{app.deploy_timeout_s:g}")

@@ -37,7 +37,7 @@ def ps(session: Session, arguments: Namespace) -> None:
     process types wait for a node, and why; which schedules have just failed or missed a run.
     """
     query = {"all": "1"} if arguments.is_all else {}
-    jobs = session.ask("GET", session.path("jobs"), list[ActualJob], query=query)
+    jobs = session.request("GET", session.app_path("jobs"), list[ActualJob], query=query)
     jobs = [job for job in jobs if arguments.type in (None, job.type or "run")]
     if arguments.is_json:
         output.print_json(jobs)
@@ -46,11 +46,11 @@ def ps(session: Session, arguments: Namespace) -> None:
     if arguments.is_quiet:
         print("".join(f"{job.id}\n" for job in jobs), end="")
         return
-    releases = session.ask("GET", session.path("releases"), list[Release]) if jobs else []
+    releases = session.request("GET", session.app_path("releases"), list[Release]) if jobs else []
     header = ["ID", "TYPE", "STATE", "CREATED", "RELEASE"]
     header += (["EXIT"] if arguments.is_all else []) + (["COMMAND"] if arguments.has_command else [])
     rows = [_row(job, releases, arguments) for job in jobs]
-    if jobs and session.ask("GET", "/cluster", ClusterInfo).host_count > 1:
+    if jobs and session.request("GET", "/cluster", ClusterInfo).host_count > 1:
         header, rows = [*header, "NODE"], [[*row, job.host_id] for row, job in zip(rows, jobs, strict=True)]
     output.table(header, rows)
     for kind, why in waiting(session).items():
@@ -62,7 +62,7 @@ def ps(session: Session, arguments: Namespace) -> None:
 def waiting(session: Session) -> dict[str, str]:
     """Return the process types whose jobs no node can take now, and why."""
     try:
-        return session.ask("GET", session.path("waiting"), dict[str, str])
+        return session.request("GET", session.app_path("waiting"), dict[str, str])
     except AppNotFound:
         raise
     except NotFound:  # an older controller
@@ -87,7 +87,7 @@ def _row(job: ActualJob, releases: list[Release], arguments: Namespace) -> list[
 def kill(session: Session, arguments: Namespace) -> None:
     """Stop jobs; the scheduler replaces those of the formation."""
     for job in arguments.jobs:
-        session.ask("DELETE", session.path("jobs", parse_job_id(job)))
+        session.request("DELETE", session.app_path("jobs", parse_job_id(job)))
         print(f"Job {job} killed")
 
 
@@ -112,7 +112,7 @@ def run(session: Session, arguments: Namespace) -> int:
     args = program_of(arguments)
     if not args:
         raise Invalid("no command is given", hint="such as: flynn run bash")
-    job = session.ask("POST", session.path("jobs"), ActualJob, new_job(session, args, arguments))
+    job = session.request("POST", session.app_path("jobs"), ActualJob, new_job(session, args, arguments))
     if arguments.is_detached:
         print(job.id)
         if sys.stderr.isatty():
@@ -123,8 +123,8 @@ def run(session: Session, arguments: Namespace) -> int:
     try:
         with output.Waiting(f"job {job.id}") as waiting:
             return terminal.attach(
-                session.caller,
-                session.path("jobs", job.id, "attach"),
+                session.client,
+                session.app_path("jobs", job.id, "attach"),
                 has_tty=_has_tty(arguments),
                 stdin=_stdin(),
                 on_open=waiting.stop,
@@ -134,14 +134,16 @@ def run(session: Session, arguments: Namespace) -> int:
         raise
     except ServiceError:
         with suppress(ServiceError):  # it is gone, or was never there
-            session.caller.request("DELETE", session.path("jobs", job.id))
+            session.client.request("DELETE", session.app_path("jobs", job.id))
         raise
 
 
 def new_job(session: Session, args: tuple[str, ...], arguments: Namespace) -> NewJob:
     """Say which job is wanted."""
     env = parse_assignments(arguments.env)
-    release = session.ask("GET", session.path("releases", arguments.release), Release).id if arguments.release else ""
+    release = (
+        session.request("GET", session.app_path("releases", arguments.release), Release).id if arguments.release else ""
+    )
     rows, columns = 24, 80
     if _has_tty(arguments):
         from discovery.wire import terminal

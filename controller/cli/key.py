@@ -22,12 +22,12 @@ _PUBLIC = re.compile(r"(?:ssh-|ecdsa-|sk-)[a-z0-9@.-]+ +AAAA[A-Za-z0-9+/=]+(?: .
 @command("key list", "flynn key list", has_json=True)
 def show(session: Session, arguments: Namespace) -> None:
     """List the SSH keys that may push."""
-    keys = session.ask("GET", "/keys", list[Key])
+    keys = session.request("GET", "/keys", list[Key])
     if arguments.is_json:
         output.print_json(keys)
         return
     has_limits = any(key.apps for key in keys)
-    names = {app.id: app.name for app in session.ask("GET", "/apps", list[App])} if has_limits else {}
+    names = {app.id: app.name for app in session.request("GET", "/apps", list[App])} if has_limits else {}
     output.table(
         ("FINGERPRINT", "COMMENT", "APPS", "ADDED"),
         [
@@ -68,7 +68,7 @@ def add(session: Session, arguments: Namespace) -> None:
     With --app the key can use these apps alone; without, all of them.
     """
     text = read_public_key(arguments.file)
-    key = session.ask("POST", "/keys", Key, NewKey(public_key=text, apps=tuple(arguments.apps)))
+    key = session.request("POST", "/keys", Key, NewKey(public_key=text, apps=tuple(arguments.apps)))
     print(f"Key {key.fingerprint} added" + (f" for {', '.join(arguments.apps)}" if arguments.apps else ""))
 
 
@@ -122,10 +122,10 @@ def _default_key() -> str:
 def remove(session: Session, arguments: Namespace) -> None:
     """Take a key's right to push away."""
     wanted = arguments.fingerprint.removeprefix("MD5:")
-    keys = session.ask("GET", "/keys", list[Key])
+    keys = session.request("GET", "/keys", list[Key])
     found = [key for key in keys if wanted in (key.fingerprint, key.sha256, key.comment)]
     if len(found) != 1:
         problem = f"{len(found)} keys match {wanted!r}" if found else f"no key {wanted!r}"
         raise NotFound(problem, hint="`flynn key list` shows the fingerprints")
-    session.ask("DELETE", f"/keys/{quote(found[0].fingerprint, safe='')}")
+    session.request("DELETE", f"/keys/{quote(found[0].fingerprint, safe='')}")
     print(f"Key {found[0].fingerprint} removed")

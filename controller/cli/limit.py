@@ -31,7 +31,7 @@ def parse_size(text: str) -> int:
     return int(found[1]) << 10 * " KMGT".index(found[2].upper() or " ")
 
 
-def size(count: int) -> str:
+def format_size(count: int) -> str:
     """Write a size as `parse_size` reads it."""
     power = next((power for power in (4, 3, 2, 1) if count and count % 1024**power == 0), 0)
     return f"{count // 1024**power}{' KMGT'[power].strip()}"
@@ -90,7 +90,7 @@ def show(session: Session, arguments: Namespace) -> None:
         page = f"{checks[0].host or ''}{checks[0].path} {checks[0].status or ''}" if checks[0].kind == "http" else ""
         patience_s = checks[0].start_timeout_s
         patience = f"{patience_s:g} s" if patience_s != HealthCheck().start_timeout_s else ""
-        sizes = [size(getattr(found, field)) for field in _SIZES.values()]
+        sizes = [format_size(getattr(found, field)) for field in _SIZES.values()]
         counts = [str(getattr(found, field)) for field in _COUNTS.values()]
         rows.append((kind, *sizes, cpu, *counts, f"{process.stop_grace_s:g} s", patience, page))
     output.table(("TYPE", *map(str.upper, _SIZES), "CPU", *map(str.upper, _COUNTS), "STOP", "PATIENCE", "CHECK"), rows)
@@ -125,7 +125,7 @@ def set_(session: Session, arguments: Namespace) -> None:
     for text in arguments.limits:
         name, _, value = text.partition("=")
         if name in _OF_CHECK and is_web(arguments.type) and not process.ports:  # before the first push
-            service = service_name(session.ask("GET", session.path(), App).name, arguments.type)
+            service = service_name(session.request("GET", session.app_path(), App).name, arguments.type)
             process = msgspec.structs.replace(process, ports=(Port(service=service),))
         process = limited(process, name, value)
     if process == before and current is not None:

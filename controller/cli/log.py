@@ -63,7 +63,7 @@ def log(session: Session, arguments: Namespace) -> None:
     heard = clock.monotonic_s()
     while True:
         try:
-            for line in session.caller.events(session.path("log"), LogLine, query):
+            for line in session.client.events(session.app_path("log"), LogLine, query):
                 heard = clock.monotonic_s()
                 if not line.job_id:  # a notice from the controller
                     output.note(line.text)

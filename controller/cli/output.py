@@ -17,7 +17,7 @@ from discovery.wire import clock
 from discovery.wire.errors import Invalid
 from discovery.wire.sanitize import write_unescaped
 
-QUIET_S = 2.0
+SPINNER_DELAY_S = 2.0
 FRAMES = "|/-\\"
 _UNITS = ((86400 * 365, "year"), (86400 * 30, "month"), (86400, "day"), (3600, "hour"), (60, "minute"), (1, "second"))
 
@@ -112,11 +112,11 @@ class Waiting:
 
     def _show(self) -> None:
         has_terminal = sys.stderr.isatty()
-        started, turn, next_s = clock.monotonic_s(), 0, QUIET_S
+        started, turn, next_s = clock.monotonic_s(), 0, SPINNER_DELAY_S
         while not self._stop.wait(0.1 if has_terminal else 0.25):
             now = clock.monotonic_s()
             with self._lock:
-                if now - self._quiet_since < QUIET_S:
+                if now - self._quiet_since < SPINNER_DELAY_S:
                     continue
                 if has_terminal:
                     turn += 1

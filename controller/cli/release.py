@@ -23,18 +23,18 @@ def _named(session: Session, text: str) -> Release:
     """Return the release with this id or `vN`. Raises `Invalid`, `NotFound`."""
     if not _RELEASE.fullmatch(text):
         raise Invalid(f"release {text!r}", hint="an id or vN, as `flynn release` lists them")
-    return session.ask("GET", session.path("releases", text), Release)
+    return session.request("GET", session.app_path("releases", text), Release)
 
 
 @command("release list", "flynn release", has_json=True, needs_app=True)
 def show_all(session: Session, arguments: Namespace) -> None:
     """List an app's releases, newest first."""
-    releases = session.ask("GET", session.path("releases"), list[Release])
+    releases = session.request("GET", session.app_path("releases"), list[Release])
     releases.sort(key=lambda release: -release.number)
     if arguments.is_json:
         output.print_json(releases)
         return
-    current = session.ask("GET", session.path(), App).release_id
+    current = session.request("GET", session.app_path(), App).release_id
     rows = [
         (
             f"v{one.number}",
@@ -109,7 +109,7 @@ def rollback(session: Session, arguments: Namespace) -> None:
 
 
 def _before(session: Session, current: Release | None) -> Release:
-    releases = session.ask("GET", session.path("releases"), list[Release])
+    releases = session.request("GET", session.app_path("releases"), list[Release])
     found = rollbacks.target(releases, current) if current else None
     if found is None:
         raise NotFound("there is no earlier release that served", hint="`flynn release` lists them")

@@ -16,8 +16,8 @@ def reset(session: Session, arguments: Namespace) -> None:
 
     Use it when the repository is lost, damaged or too large. The app keeps running, and the next push recreates it.
     """
-    app = session.ask("GET", session.path(), App)
+    app = session.request("GET", session.app_path(), App)
     if not arguments.is_yes and not output.is_asked(f"Empty the git repository of {app.name}?", flag="-y"):
         raise Failed("nothing was changed")
-    session.ask("DELETE", session.path("repository"))
+    session.request("DELETE", session.app_path("repository"))
     print(f"The repository of {app.name} is empty. To fill it again: git push flynn main")

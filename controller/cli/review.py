@@ -13,16 +13,16 @@ from controller.types import REVIEW_BRANCH, REVIEW_TEMPLATE, App, AppChange, Clu
 @command("review list", "flynn review", has_json=True, needs_app=True)
 def show(session: Session, arguments: Namespace) -> None:
     """List the app's review apps; every command works on them with -a NAME."""
-    apps = session.ask("GET", session.path("reviews"), list[App])
+    apps = session.request("GET", session.app_path("reviews"), list[App])
     if arguments.is_json:
         output.print_json(apps)
         return
-    cluster = session.ask("GET", "/cluster", ClusterInfo)
+    cluster = session.request("GET", "/cluster", ClusterInfo)
     rows = [
         (app.meta.get(REVIEW_BRANCH, ""), app.name, cluster.url_of(app), output.age(app.updated_at)) for app in apps
     ]
     output.table(("BRANCH", "APP", "URL", "CHANGED"), rows)
-    if REVIEW_TEMPLATE not in session.ask("GET", session.path(), App).meta:
+    if REVIEW_TEMPLATE not in session.request("GET", session.app_path(), App).meta:
         output.note("Pushes make no review apps; to have them: flynn review enable")
 
 
@@ -39,9 +39,11 @@ def enable(session: Session, arguments: Namespace) -> None:
     app's limits and empty volumes; of its variables only APP_BASE, BUILDPACK_URL and PORT. With --from, whoever may
     push to this app can read the variables of that one.
     """
-    template = session.ask("GET", f"/apps/{parse_app_name(arguments.template)}", App).id if arguments.template else ""
-    app = session.ask("GET", session.path(), App)
-    session.ask("POST", session.path(), App, AppChange(meta={**app.meta, REVIEW_TEMPLATE: template}))
+    template = (
+        session.request("GET", f"/apps/{parse_app_name(arguments.template)}", App).id if arguments.template else ""
+    )
+    app = session.request("GET", session.app_path(), App)
+    session.request("POST", session.app_path(), App, AppChange(meta={**app.meta, REVIEW_TEMPLATE: template}))
     print(f"Branches of {app.name} get review apps: git push flynn BRANCH")
     if template:
         output.note(
@@ -53,7 +55,7 @@ def enable(session: Session, arguments: Namespace) -> None:
 @command("review disable", "flynn review disable", needs_app=True)
 def disable(session: Session, _: Namespace) -> None:
     """Deploy no more branches; review apps that exist stay until `flynn -a NAME delete`."""
-    app = session.ask("GET", session.path(), App)
+    app = session.request("GET", session.app_path(), App)
     meta = {name: value for name, value in app.meta.items() if name != REVIEW_TEMPLATE}
-    session.ask("POST", session.path(), App, AppChange(meta=meta))
+    session.request("POST", session.app_path(), App, AppChange(meta=meta))
     print(f"Branches of {app.name} get no more review apps")

@@ -24,7 +24,7 @@ _ROUTE = argument("route", metavar="ROUTE", help="id, DOMAIN[/PATH] or tcp:PORT"
 @command("route list", "flynn route", has_json=True, needs_app=True)
 def show(session: Session, arguments: Namespace) -> None:
     """List an app's routes."""
-    routes = session.ask("GET", session.path("routes"), list[RouteStatus])
+    routes = session.request("GET", session.app_path("routes"), list[RouteStatus])
     if arguments.is_json:
         output.print_json([replace(route, private_key="") for route in routes])  # which is never printed
         return
@@ -71,7 +71,7 @@ def add_http(session: Session, arguments: Namespace) -> None:
         certificate=_read(arguments.cert),
         private_key=_read(arguments.key),
     )
-    route = session.ask("POST", session.path("routes"), Route, new)
+    route = session.request("POST", session.app_path("routes"), Route, new)
     print(f"Route {route_url(route, session.cluster.git_address)} added ({route.id})")
 
 
@@ -91,7 +91,7 @@ def add_tcp(session: Session, arguments: Namespace) -> None:
     if not 0 <= arguments.port <= 65535:
         raise Invalid(f"{arguments.port} is not a port", hint="1 to 65535, or none to have one chosen")
     new = NewRoute(kind="tcp", port=arguments.port, service=arguments.service)
-    route = session.ask("POST", session.path("routes"), Route, new)
+    route = session.request("POST", session.app_path("routes"), Route, new)
     print(f"Route tcp port {route.port} added ({route.id})")
 
 
@@ -129,7 +129,7 @@ def update(session: Session, arguments: Namespace) -> None:
     if change == RouteChange():
         raise Invalid("there is nothing to change", hint="flynn route update --help lists what can be")
     route = _find(session, arguments.route)
-    session.ask("POST", session.path("routes", route.id), Route, change)
+    session.request("POST", session.app_path("routes", route.id), Route, change)
     print(f"Route {_name(route)} updated")
 
 
@@ -137,14 +137,14 @@ def update(session: Session, arguments: Namespace) -> None:
 def remove(session: Session, arguments: Namespace) -> None:
     """Remove a route."""
     route = _find(session, arguments.route)
-    session.ask("DELETE", session.path("routes", route.id))
+    session.request("DELETE", session.app_path("routes", route.id))
     print(f"Route {_name(route)} removed")
 
 
 def _find(session: Session, name: str) -> RouteStatus:
     """Return the route with this id, or that routes this domain or port."""
     wanted = name.removesuffix("/")
-    routes = session.ask("GET", session.path("routes"), list[RouteStatus])
+    routes = session.request("GET", session.app_path("routes"), list[RouteStatus])
     found = [route for route in routes if wanted in _spellings(route)]
     if len(found) != 1:
         problem = f"{len(found)} routes match {wanted!r}" if found else f"no route {wanted!r}"

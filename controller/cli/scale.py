@@ -96,10 +96,10 @@ def scale(session: Session, arguments: Namespace) -> None:
     """
     wishes = parse_wishes(arguments.counts)
     if arguments.release:
-        release: Release | None = session.ask("GET", session.path("releases", arguments.release), Release)
+        release: Release | None = session.request("GET", session.app_path("releases", arguments.release), Release)
     else:
         release = _deployed(session, current_release(session), wishes)
-    formations = session.ask("GET", session.path("formations"), list[Formation])
+    formations = session.request("GET", session.app_path("formations"), list[Formation])
     present = next((each.processes for each in formations if release and each.release_id == release.id), {})
     types = release.processes if release else {}
     if not wishes:
@@ -108,7 +108,7 @@ def scale(session: Session, arguments: Namespace) -> None:
     wanted = {kind: wish.count for kind, wish in wishes.items()}
     seen: dict[str, str] = {job.id: job.state for job in _jobs(session)}
     body = Scale(processes=wanted, release_id=release.id if release and arguments.release else "")
-    formation = session.ask("PUT", session.path("scale"), Formation, body)
+    formation = session.request("PUT", session.app_path("scale"), Formation, body)
     changed = {kind: n for kind, n in wanted.items() if present.get(kind, 0) != n}
     if arguments.is_json:
         output.print_json(formation)
@@ -131,7 +131,7 @@ def _deployed(session: Session, current: Release | None, wishes: dict[str, Wish]
     }
     if processes == current.processes:
         return current
-    release = session.ask("POST", session.path("releases"), Release, next_release(current, processes=processes))
+    release = session.request("POST", session.app_path("releases"), Release, next_release(current, processes=processes))
     deploy(session, release, current.id)
     return release
 
@@ -149,7 +149,7 @@ def _show(types: Mapping[str, ProcessType], counts: dict[str, int], *, is_json: 
 
 
 def _jobs(session: Session) -> list[ActualJob]:
-    return session.caller.request("GET", session.path("jobs"), into=list[ActualJob], query={"all": "1"})
+    return session.client.request("GET", session.app_path("jobs"), into=list[ActualJob], query={"all": "1"})
 
 
 def _watch(

@@ -20,7 +20,7 @@ from urllib.parse import quote, urlsplit
 import msgspec
 
 from controller.cli import ssh
-from controller.cli.config import Cluster, Config, load, save
+from controller.cli.config import ClientConfig, ClusterProfile, load, save
 from controller.cli.output import Waiting
 from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unauthorized, Unavailable
@@ -34,7 +34,7 @@ HERE_TIMEOUT_S = 2.0
 """How long hostd and a controller on this machine may take to answer."""
 FAILOVER_S, SLOW_LINK_S = 2.0, 6.0
 """How long each node may take to connect, in the first and in the second round."""
-TRY_AGAIN_S = 5.0
+RETRY_TIMEOUT_S = 5.0
 """How long a controller that restarts is waited for."""
 _LOOPBACK = re.compile(r"127(\.\d{1,3}){3}|::1|localhost")
 _APP = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
@@ -48,11 +48,11 @@ class Session:
         self._cluster = cluster or os.environ.get("FLYNN_CLUSTER", "")
 
     @cached_property
-    def config(self) -> Config:
+    def config(self) -> ClientConfig:
         return load()
 
     @cached_property
-    def cluster(self) -> Cluster:
+    def cluster(self) -> ClusterProfile:
         """The cluster that is meant. Raises `NotFound`."""
         if not self._cluster and not self._app and self._remote:
             return self._remote[0]
@@ -72,7 +72,7 @@ class Session:
         return self._app
 
     @cached_property
-    def _remote(self) -> tuple[Cluster, str] | None:
+    def _remote(self) -> tuple[ClusterProfile, str] | None:
         from controller.cli import git
 
         wanted = self.config.find(self._cluster) if self._cluster else None
@@ -89,30 +89,32 @@ class Session:
         return None
 
     @cached_property
-    def caller(self) -> ControllerCaller:
-        return ControllerCaller(self.cluster)
+    def client(self) -> SyncControllerClient:
+        return SyncControllerClient(self.cluster)
 
     def refresh(self) -> None:
         """Store the cluster's current node addresses and host keys, if this command has reached it."""
-        if "caller" in vars(self) and self.caller.has_connected and self.cluster.url.startswith("https:"):
-            refresh(self.cluster, self.caller)
+        if "client" in vars(self) and self.client.has_connected and self.cluster.url.startswith("https:"):
+            refresh(self.cluster, self.client)
 
-    def path(self, *parts: str) -> str:
+    def app_path(self, *parts: str) -> str:
         """Return the path of something of the app: `path("jobs", id)` is `/apps/APP/jobs/ID`."""
         return "".join("/" + quote(part, safe="") for part in ("apps", self.app, *parts))
 
     @overload
-    def ask(self, method: str, path: str, into: type[T], body: Any = ..., query: dict[str, str] | None = ...) -> T: ...
+    def request(
+        self, method: str, path: str, into: type[T], body: Any = ..., query: dict[str, str] | None = ...
+    ) -> T: ...
 
     @overload
-    def ask(self, method: str, path: str, into: None = ..., body: Any = ..., query: dict[str, str] | None = ...) -> bytes: ...  # fmt: skip  # noqa: E501
+    def request(self, method: str, path: str, into: None = ..., body: Any = ..., query: dict[str, str] | None = ...) -> bytes: ...  # fmt: skip  # noqa: E501
 
-    def ask(
+    def request(
         self, method: str, path: str, into: Any = None, body: Any = None, query: dict[str, str] | None = None
     ) -> Any:
         """Ask the controller, and show that we wait. GET and PUT are repeated while it is away."""
-        caller = self.caller
-        deadline = clock.monotonic_s() + TRY_AGAIN_S
+        caller = self.client
+        deadline = clock.monotonic_s() + RETRY_TIMEOUT_S
         with Waiting("the controller"):
             while True:
                 try:
@@ -132,7 +134,7 @@ class _Endpoints(msgspec.Struct, frozen=True):
     git_host_keys: tuple[str, ...] = ()
 
 
-def refresh(cluster: Cluster, caller: ControllerCaller) -> None:
+def refresh(cluster: ClusterProfile, caller: SyncControllerClient) -> None:
     """Learn the node addresses and host keys, store them, and configure ssh. On failure the old ones stay."""
     with contextlib.suppress(ServiceError, msgspec.MsgspecError):
         told = caller.request("GET", "/cluster", into=_Endpoints, timeout_s=SLOW_LINK_S)
@@ -151,7 +153,7 @@ def refresh(cluster: Cluster, caller: ControllerCaller) -> None:
         ssh.install(known)
 
 
-def is_clear(cluster: Cluster) -> bool:
+def is_clear(cluster: ClusterProfile) -> bool:
     """Tell whether the key goes to the cluster in clear. Raises `Invalid` if it would leave this machine."""
     parts = urlsplit(cluster.url)
     if parts.scheme == "http" and not _LOOPBACK.fullmatch(cluster.address or parts.hostname or ""):
@@ -162,14 +164,14 @@ def is_clear(cluster: Cluster) -> bool:
     return parts.scheme == "http"
 
 
-class ControllerCaller(SyncHttpClient):
+class SyncControllerClient(SyncHttpClient):
     """Speaks to a cluster's controller; on the node where it runs directly, so that `flynn` needs no router there.
 
     On the direct way the controller is verified with the node's CA bundle, which is beside hostd's socket. That way is
     open to those who may ask hostd (root); everybody else goes through the router.
     """
 
-    def __init__(self, cluster: Cluster, timeout_s: float = 30.0) -> None:
+    def __init__(self, cluster: ClusterProfile, timeout_s: float = 30.0) -> None:
         is_clear(cluster)
         super().__init__(cluster.url, key=cluster.key, pin=cluster.pin, connect_to=cluster.address, timeout_s=timeout_s)
         self._host_socket = cluster.host_socket

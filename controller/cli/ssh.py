@@ -20,7 +20,7 @@ _GIT_ADDRESS = re.compile(r"\[?([A-Za-z0-9.:_-]+?)\]?:(\d{1,5})")
 _HEADER = "# Written by flynn. Changes are overwritten.\n"
 
 
-def install(known: config.Config) -> None:
+def install(known: config.ClientConfig) -> None:
     """Write the settings for every cluster whose host key is known. A failure is only a warning."""
     folder = Path.home() / ".ssh"
     settings, known_hosts, main = folder / "flynn_config", folder / "flynn_known_hosts", folder / "config"
@@ -39,7 +39,7 @@ def install(known: config.Config) -> None:
         note(f"flynn: warning: cannot configure ssh in {folder}, so `git push` will not fail over: {error}")
 
 
-def _section(cluster: config.Cluster, known_hosts: Path) -> str:
+def _section(cluster: config.ClusterProfile, known_hosts: Path) -> str:
     address = _GIT_ADDRESS.fullmatch(cluster.git_address)
     if address is None:
         return ""

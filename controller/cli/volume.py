@@ -11,7 +11,7 @@ from controller.cli import output
 from controller.cli.app import current_release
 from controller.cli.command import YES, Failed, argument, command
 from controller.cli.deployment import AWAY_S, change
-from controller.cli.limit import parse_size, process_of, size, with_processes
+from controller.cli.limit import format_size, parse_size, process_of, with_processes
 from controller.cli.session import Session
 from controller.types import AppVolume, MoveVolume, Release
 from discovery.wire import clock
@@ -34,7 +34,7 @@ def show(session: Session, arguments: Namespace) -> None:
             for mount in process.volumes:
                 name = _plain(release, mount)
                 where = ("every node", "") if process.is_global else _location(volumes.get(name))
-                rows.append((name, mount.path, kind, size(mount.size_bytes), *where))
+                rows.append((name, mount.path, kind, format_size(mount.size_bytes), *where))
     used = {row[0] for row in rows}
     rows += [(name, "", "none", "", *_location(volume)) for name, volume in volumes.items() if name not in used]
     output.table(("NAME", "PATH", "TYPE", "SIZE", "NODE", "STATE"), rows)
@@ -46,7 +46,7 @@ def show(session: Session, arguments: Namespace) -> None:
 
 
 def _volumes(session: Session) -> dict[str, AppVolume]:
-    return {each.name: each for each in session.ask("GET", session.path("volumes"), list[AppVolume])}
+    return {each.name: each for each in session.request("GET", session.app_path("volumes"), list[AppVolume])}
 
 
 def _location(volume: AppVolume | None) -> tuple[str, str]:
@@ -123,8 +123,8 @@ def move(session: Session, arguments: Namespace) -> None:
 
     The move continues if this command is interrupted. To cancel it, move the volume to the node that it is on.
     """
-    path = session.path("volumes", arguments.name, "node")
-    moving = [each.name for each in session.ask("PUT", path, list[AppVolume], MoveVolume(host_id=arguments.node))]
+    path = session.app_path("volumes", arguments.name, "node")
+    moving = [each.name for each in session.request("PUT", path, list[AppVolume], MoveVolume(host_id=arguments.node))]
     if not moving:
         print(f"Volume {arguments.name} stays on {arguments.node}")
         return
@@ -142,7 +142,7 @@ def _wait_for_moves(session: Session, names: list[str]) -> list[AppVolume]:
     with output.Waiting("the copy"):
         while True:
             try:
-                found = session.caller.request("GET", session.path("volumes"), into=list[AppVolume])
+                found = session.client.request("GET", session.app_path("volumes"), into=list[AppVolume])
                 volumes, heard_s = [each for each in found if each.name in names], clock.monotonic_s()
                 if not any(each.moving_to for each in volumes):
                     return volumes
@@ -162,7 +162,7 @@ def reset(session: Session, arguments: Namespace) -> None:
     question = f"Discard all data in volume {arguments.name} of {session.app}?"
     if not arguments.is_yes and not output.is_asked(question, flag="-y"):
         raise Failed("nothing was reset")
-    session.ask("POST", session.path("volumes", arguments.name, "reset"))
+    session.request("POST", session.app_path("volumes", arguments.name, "reset"))
     print(f"Volume {arguments.name} is reset; its processes start on an empty one")
 
 

@@ -29,7 +29,7 @@ now = current_release(session)
 volume = VolumeMount(name="data", path="/data", size_bytes=64 * MIB)
 web = msgspec.structs.replace(now.processes["web"], volumes=(volume,))
 new = NewRelease(artifact_ids=now.artifact_ids, processes={"web": web})
-deploy(session, session.ask("POST", session.path("releases"), Release, new))
+deploy(session, session.request("POST", session.app_path("releases"), Release, new))
 """
 INTERRUPTED = """
 hostd restore "$1" >log 2>&1 &

@@ -25,8 +25,8 @@ from controller.admin.bootstrap import ports
 from controller.admin.bootstrap.actions import HOST_PATIENCE_S, Inception
 from controller.admin.bootstrap.steps import AnyStep, DeployApp, Manifest, RunApp, filled, read_manifest
 from controller.cli import config
-from controller.cli.cluster import CHECK_TIMEOUT_S, GIT_PORT, make_cluster
-from controller.cli.session import ControllerCaller, refresh
+from controller.cli.cluster import CHECK_TIMEOUT_S, GIT_PORT, parse_cluster
+from controller.cli.session import SyncControllerClient, refresh
 from controller.errors import DomainFixed
 from discovery.wire import clock
 from discovery.wire.cli import CliCommand
@@ -112,10 +112,12 @@ def configure_cli(inception: Inception, host_socket: Path) -> None:
     """Add the cluster to the `flynn` command of whoever runs this. Raises `Invalid` if its file cannot be written."""
     cluster, key = inception.outputs["cluster"], inception.outputs["controller-key"]["value"]
     pin = inception.outputs["controller-cert"]["pin"]
-    known = make_cluster("default", cluster["domain"], key, f"{cluster['host_ip']}:{GIT_PORT}", pin, cluster["host_ip"])
+    known = parse_cluster(
+        "default", cluster["domain"], key, f"{cluster['host_ip']}:{GIT_PORT}", pin, cluster["host_ip"]
+    )
     known = msgspec.structs.replace(known, host_socket=str(host_socket))
-    config.save(config.load().added(known, is_default=True, is_forced=True))
-    refresh(known, ControllerCaller(known, CHECK_TIMEOUT_S))
+    config.save(config.load().with_cluster(known, is_default=True, is_forced=True))
+    refresh(known, SyncControllerClient(known, CHECK_TIMEOUT_S))
     print("Cluster 'default' added (default)")
 
 

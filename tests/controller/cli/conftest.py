@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from controller.cli.main import main
-from tests.controller.cli.fake import KEY, Controller, serving
+from tests.controller.cli.fake import KEY, FakeController, serving
 
 
 @dataclass(frozen=True)
-class Done:
+class CommandResult:
     """What a command left behind."""
 
     code: int
@@ -23,17 +23,17 @@ class Done:
     err: str
 
 
-class Shell:
+class FlynnRunner:
     """Types `flynn …` in this process: as fast as tests should be."""
 
     def __init__(self, capsys: pytest.CaptureFixture[str]) -> None:
         self.capsys = capsys
 
-    def __call__(self, *words: str) -> Done:
+    def __call__(self, *words: str) -> CommandResult:
         self.capsys.readouterr()
         code = main(list(words))
         captured = self.capsys.readouterr()
-        return Done(code, captured.out, captured.err)
+        return CommandResult(code, captured.out, captured.err)
 
     def ok(self, *words: str) -> str:
         done = self(*words)
@@ -42,12 +42,12 @@ class Shell:
 
 
 @pytest.fixture
-def controller() -> Controller:
-    return Controller()
+def controller() -> FakeController:
+    return FakeController()
 
 
 @pytest.fixture
-def url(controller: Controller) -> Iterator[str]:
+def url(controller: FakeController) -> Iterator[str]:
     with serving(controller) as address:
         yield address
 
@@ -64,13 +64,13 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.fixture
-def bare(home: Path, capsys: pytest.CaptureFixture[str]) -> Shell:
+def bare(home: Path, capsys: pytest.CaptureFixture[str]) -> FlynnRunner:
     """A shell that knows no cluster."""
-    return Shell(capsys)
+    return FlynnRunner(capsys)
 
 
 @pytest.fixture
-def flynn(bare: Shell, home: Path, url: str) -> Shell:
+def flynn(bare: FlynnRunner, home: Path, url: str) -> FlynnRunner:
     """A shell that knows the fake cluster."""
     (home / ".flynnrc").write_text(
         f'default = "default"\n\n[[cluster]]\nname = "default"\nurl = "{url}"\n'

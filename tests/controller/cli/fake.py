@@ -36,7 +36,7 @@ KEY = "bb1fbd27bdc88fc897f286ed3646d522"
 DOMAIN = "example.test"
 
 
-class Controller:
+class FakeController:
     """State and handlers. `trouble` names what should go wrong; `slow_s` delays every answer."""
 
     def __init__(self) -> None:
@@ -55,18 +55,18 @@ class Controller:
         self.new_jobs: list[t.NewJob] = []
         self.requests: list[str] = []
         self.frames: list[attach.Frame] = []
-        self.trouble: set[str] = set()
-        self.slow_s = 0.0
-        self.count = 0
+        self.faults: set[str] = set()
+        self.delay_s = 0.0
+        self.id_count = 0
 
-    def id(self, kind: str) -> str:
-        self.count += 1
-        return f"{kind}{self.count:04d}"
+    def new_id(self, kind: str) -> str:
+        self.id_count += 1
+        return f"{kind}{self.id_count:04d}"
 
     # what tests set up
 
     def add_app(self, name: str) -> t.App:
-        app = t.App(id=self.id("app"), name=name, created_at=clock.now_s())
+        app = t.App(id=self.new_id("app"), name=name, created_at=clock.now_s())
         self.apps[app.id] = app
         self.releases[app.id] = []
         self.scales[app.id] = {}
@@ -82,7 +82,7 @@ class Controller:
             },
         }
         release = t.Release(
-            id=self.id("release"),
+            id=self.new_id("release"),
             app_id=app.id,
             number=len(self.releases[app.id]) + 1,
             created_at=clock.now_s() - 300,
@@ -95,7 +95,7 @@ class Controller:
     def add_job(self, name: str, type: str = "web", state: t.JobState = "up", **fields: Any) -> t.ActualJob:
         app = self.find(name)
         job = t.ActualJob(
-            id=self.id("job"), app_id=app.id, release_id=app.release_id, type=type, host_id="host1", state=state,
+            id=self.new_id("job"), app_id=app.id, release_id=app.release_id, type=type, host_id="host1", state=state,
             created_at=clock.now_s() - 120, **fields,
         )  # fmt: skip
         self.jobs[job.id] = job
@@ -118,12 +118,12 @@ class Controller:
         return list(self.apps.values())
 
     async def create_app(self, call: serve.RequestContext) -> t.App:
-        name = call.body.name or self.id("made-up-")
+        name = call.body.name or self.new_id("made-up-")
         if any(app.name == name for app in self.apps.values()):
             raise AppExists(f"an app named {name!r} exists already")
         app = self.add_app(name)
         self.routes.append(
-            Route(id=self.id("r"), kind="http", service=f"{name}-web", owner=app.id, domain=f"{name}.{DOMAIN}")
+            Route(id=self.new_id("r"), kind="http", service=f"{name}-web", owner=app.id, domain=f"{name}.{DOMAIN}")
         )
         return app
 
@@ -152,7 +152,7 @@ class Controller:
     async def create_release(self, call: serve.RequestContext) -> t.Release:
         app = self.find(call.path["app"])
         release = t.Release(
-            id=self.id("release"), app_id=app.id, number=len(self.releases[app.id]) + 1, created_at=clock.now_s(),
+            id=self.new_id("release"), app_id=app.id, number=len(self.releases[app.id]) + 1, created_at=clock.now_s(),
             **{name: value for name, value in msgspec.structs.asdict(call.body).items() if name != "id"},
         )  # fmt: skip
         self.releases[app.id].append(release)
@@ -165,7 +165,7 @@ class Controller:
                 return release
         raise ReleaseNotFound(f"no release {wanted!r}")
 
-    async def current(self, call: serve.RequestContext) -> t.Release:
+    async def current_release(self, call: serve.RequestContext) -> t.Release:
         app = self.find(call.path["app"])
         if not app.release_id:
             raise NoRelease(f"{app.name} has no release yet", hint="git push flynn main")
@@ -174,14 +174,14 @@ class Controller:
     async def set_current(self, call: serve.RequestContext) -> t.Release:
         app = self.find(call.path["app"])
         self.apps[app.id] = msgspec.structs.replace(app, release_id=call.body.release_id)
-        return await self.current(call)
+        return await self.current_release(call)
 
     async def formations(self, call: serve.RequestContext) -> list[t.Formation]:
         app = self.find(call.path["app"])
         return [t.Formation(app_id=app.id, release_id=app.release_id, processes=self.scales[app.id])]
 
     async def scale(self, call: serve.RequestContext) -> t.Formation:
-        release = await self.current(call)
+        release = await self.current_release(call)
         for kind in call.body.processes:
             if kind not in release.processes:
                 raise UnknownProcessType(
@@ -192,8 +192,8 @@ class Controller:
         return t.Formation(app_id=release.app_id, release_id=release.id, processes=counts)
 
     async def list_jobs(self, call: serve.RequestContext) -> list[t.ActualJob]:
-        if "away" in self.trouble:
-            self.trouble.discard("away")
+        if "away" in self.faults:
+            self.faults.discard("away")
             raise Unavailable("the controller is starting")
         app = self.find(call.path["app"])
         self._schedule(app)
@@ -207,10 +207,10 @@ class Controller:
 
     def _schedule(self, app: t.App) -> None:
         """Move every job one state on and fill up to the wanted count: a scheduler that works when looked at."""
-        if "stuck" in self.trouble:
+        if "stuck" in self.faults:
             return
         steps: dict[str, t.JobState] = {"pending": "starting", "starting": "up", "stopping": "down"}
-        if "crash" in self.trouble:
+        if "crash" in self.faults:
             steps["starting"] = "crashed"
         for kind, wanted in self.scales[app.id].items():
             mine = [job for job in self.jobs.values() if job.app_id == app.id and job.type == kind]
@@ -263,11 +263,12 @@ class Controller:
 
     async def create_deployment(self, call: serve.RequestContext) -> t.Deployment:
         app = self.find(call.path["app"])
-        status: t.DeploymentStatus = "failed" if "deploy" in self.trouble else "complete"
+        status: t.DeploymentStatus = "failed" if "deploy" in self.faults else "complete"
         error = "web job0099 crashed with exit status 1" if status == "failed" else ""
         now = clock.now_s()
         deployment = t.Deployment(
-            id=self.id("deployment"), app_id=app.id, old_release_id=app.release_id, new_release_id=call.body.release_id,
+            id=self.new_id("deployment"), app_id=app.id, old_release_id=app.release_id,
+            new_release_id=call.body.release_id,
             status=status, timeout_s=120, error=error, created_at=now - 2.5, finished_at=now,
         )  # fmt: skip
         self.deployments.append(deployment)
@@ -286,11 +287,11 @@ class Controller:
 
         async def events() -> AsyncIterator[t.DeploymentEvent]:
             for index, state in enumerate(("starting", "up")):
-                if index == 1 and "cut" in self.trouble:
-                    self.trouble.discard("cut")
+                if index == 1 and "cut" in self.faults:
+                    self.faults.discard("cut")
                     raise Unavailable("the controller stops")
-                if index == 1 and "freeze" in self.trouble:
-                    self.trouble.discard("freeze")
+                if index == 1 and "freeze" in self.faults:
+                    self.faults.discard("freeze")
                     await asyncio.Event().wait()
                 yield t.DeploymentEvent(
                     deployment_id=deployment.id, status="running", at=1700000000.0 + index,
@@ -315,8 +316,8 @@ class Controller:
                 and call.query.get("job", line.job_id) == line.job_id
             ]
             for index, line in enumerate(wanted[-call.query_int("lines", 0) :]):
-                if index == 1 and "cut" in self.trouble:
-                    self.trouble.discard("cut")
+                if index == 1 and "cut" in self.faults:
+                    self.faults.discard("cut")
                     raise Unavailable("the controller stops")
                 yield line
 
@@ -338,7 +339,7 @@ class Controller:
         fields = msgspec.structs.asdict(new) | {"service": new.service or f"{app.name}-web", "port": new.port or 3000}
         if new.kind == "http":
             fields["port"] = 0
-        self.routes.append(Route(id=self.id("route"), owner=app.id, **fields))
+        self.routes.append(Route(id=self.new_id("route"), owner=app.id, **fields))
         return self.routes[-1]
 
     async def change_route(self, call: serve.RequestContext) -> Route:
@@ -383,11 +384,11 @@ class Controller:
         self.requests.append(
             f"{request.scope.get('method', 'GET')} {request.scope['path']}" + (f"?{query}" if query else "")
         )
-        await asyncio.sleep(self.slow_s)
+        await asyncio.sleep(self.delay_s)
         wanted = "Basic " + base64.b64encode(f":{KEY}".encode()).decode()
         if request.headers.get("Authorization") != wanted:
             raise Unauthorized("the key is wrong", hint="flynn cluster add")
-        if "bug" in self.trouble:
+        if "bug" in self.faults:
             raise RuntimeError("a bug")
         return "admin"
 
@@ -404,7 +405,7 @@ class Controller:
             ("GET", "/apps/{app}/releases", self.list_releases, None),
             ("POST", "/apps/{app}/releases", self.create_release, t.NewRelease),
             ("GET", "/apps/{app}/releases/{release}", self.get_release, None),
-            ("GET", "/apps/{app}/release", self.current, None),
+            ("GET", "/apps/{app}/release", self.current_release, None),
             ("PUT", "/apps/{app}/release", self.set_current, t.ReleaseRef),
             ("GET", "/apps/{app}/formations", self.formations, None),
             ("PUT", "/apps/{app}/scale", self.scale, t.Scale),
@@ -441,7 +442,7 @@ class Controller:
 
 
 @contextmanager
-def serving(controller: Controller) -> Iterator[str]:
+def serving(controller: FakeController) -> Iterator[str]:
     """Serve on a loopback port from a thread; yields the URL."""
     loop = asyncio.new_event_loop()
     ready, stop = threading.Event(), asyncio.Event()

@@ -7,30 +7,32 @@ import pytest
 
 from controller.cli import git
 from controller.types import AppVolume
-from tests.controller.cli.conftest import Shell
-from tests.controller.cli.fake import KEY, Controller
+from tests.controller.cli.conftest import FlynnRunner
+from tests.controller.cli.fake import KEY, FakeController
 
 URL = "ssh://git@git.example.test:2222/example.git"
 
 
-def test_create_makes_the_app_and_the_remote(flynn: Shell, controller: Controller, repository: Path) -> None:
+def test_create_makes_the_app_and_the_remote(flynn: FlynnRunner, controller: FakeController, repository: Path) -> None:
     assert flynn.ok("create", "example") == "Created example\n"
     assert git.remotes() == {"flynn": URL}
     assert [app.name for app in controller.apps.values()] == ["example"]
 
 
-def test_create_outside_a_repository_says_the_url(flynn: Shell) -> None:
+def test_create_outside_a_repository_says_the_url(flynn: FlynnRunner) -> None:
     done = flynn("create", "example")
     assert (done.code, done.out) == (0, "Created example\n")
     assert URL in done.err
 
 
-def test_create_without_a_name_prints_the_made_up_one(flynn: Shell, repository: Path) -> None:
+def test_create_without_a_name_prints_the_made_up_one(flynn: FlynnRunner, repository: Path) -> None:
     name = flynn.ok("create").split()[1]
     assert git.remotes()["flynn"] == git.url_of("git.example.test:2222", name)
 
 
-def test_create_does_not_touch_a_foreign_remote(flynn: Shell, controller: Controller, repository: Path) -> None:
+def test_create_does_not_touch_a_foreign_remote(
+    flynn: FlynnRunner, controller: FakeController, repository: Path
+) -> None:
     git.set_remote("flynn", "https://elsewhere.test/x")
     done = flynn("create", "example")
     assert done.code == 75
@@ -45,7 +47,7 @@ def test_create_does_not_touch_a_foreign_remote(flynn: Shell, controller: Contro
 
 
 @pytest.mark.parametrize("name", ["..", "A b", "a" * 200, "-x", "1x", "x-", "é", "a/b"])
-def test_impossible_names_never_reach_the_controller(flynn: Shell, controller: Controller, name: str) -> None:
+def test_impossible_names_never_reach_the_controller(flynn: FlynnRunner, controller: FakeController, name: str) -> None:
     done = flynn("create", "--", name)
     assert done.code == 64
     assert "is not allowed" in done.err
@@ -53,17 +55,17 @@ def test_impossible_names_never_reach_the_controller(flynn: Shell, controller: C
 
 
 @pytest.mark.parametrize("name", ["..", "A b", "a" * 200, "a/b", "%2e%2e", "x?y"])
-def test_an_app_flag_cannot_leave_its_path(flynn: Shell, controller: Controller, name: str) -> None:
+def test_an_app_flag_cannot_leave_its_path(flynn: FlynnRunner, controller: FakeController, name: str) -> None:
     assert flynn("-a", name, "ps").code == 64
     assert controller.requests == []
 
 
-def test_an_existing_name_is_told(flynn: Shell, controller: Controller) -> None:
+def test_an_existing_name_is_told(flynn: FlynnRunner, controller: FakeController) -> None:
     controller.add_app("example")
     assert flynn("create", "example").code == 73
 
 
-def test_apps_lists_id_and_name(flynn: Shell, controller: Controller) -> None:
+def test_apps_lists_id_and_name(flynn: FlynnRunner, controller: FakeController) -> None:
     controller.add_app("zebra")
     controller.add_app("ant")
     lines = [line.split() for line in flynn.ok("apps").splitlines()]
@@ -71,7 +73,7 @@ def test_apps_lists_id_and_name(flynn: Shell, controller: Controller) -> None:
     assert {app["name"] for app in json.loads(flynn.ok("apps", "--json"))} == {"ant", "zebra"}
 
 
-def test_info_shows_addresses_release_and_scale(flynn: Shell, controller: Controller) -> None:
+def test_info_shows_addresses_release_and_scale(flynn: FlynnRunner, controller: FakeController) -> None:
     flynn.ok("create", "example")
     assert "none yet" in flynn.ok("-a", "example", "info")
     controller.add_release("example")
@@ -88,7 +90,7 @@ def test_info_shows_addresses_release_and_scale(flynn: Shell, controller: Contro
     assert (facts["git_url"], facts["processes"]) == (URL, {"web": 3})
 
 
-def test_delete_removes_app_and_remote(flynn: Shell, controller: Controller, repository: Path) -> None:
+def test_delete_removes_app_and_remote(flynn: FlynnRunner, controller: FakeController, repository: Path) -> None:
     flynn.ok("create", "example")
     controller.add_release("example")
     assert flynn.ok("delete", "-y") == "Deleted example (releases: 1, routes: 1)\n"
@@ -96,7 +98,7 @@ def test_delete_removes_app_and_remote(flynn: Shell, controller: Controller, rep
     assert git.remotes() == {}
 
 
-def test_delete_takes_volumes_only_when_told_so(flynn: Shell, controller: Controller) -> None:
+def test_delete_takes_volumes_only_when_told_so(flynn: FlynnRunner, controller: FakeController) -> None:
     app = controller.add_app("example")
     controller.volumes[app.id] = [AppVolume(name="uploads", host_id="one")]
     refused = flynn("-a", "example", "delete", "-y")
@@ -108,7 +110,7 @@ def test_delete_takes_volumes_only_when_told_so(flynn: Shell, controller: Contro
     assert said == "Deleted example (releases: 0, routes: 0, volumes: 1)\n"
 
 
-def test_delete_asks_and_needs_somebody_to_answer(flynn: Shell, controller: Controller) -> None:
+def test_delete_asks_and_needs_somebody_to_answer(flynn: FlynnRunner, controller: FakeController) -> None:
     controller.add_app("example")
     done = flynn("-a", "example", "delete")
     assert done.code == 64
@@ -117,7 +119,7 @@ def test_delete_asks_and_needs_somebody_to_answer(flynn: Shell, controller: Cont
 
 
 def test_app_comes_from_flag_environment_or_remote(
-    flynn: Shell, controller: Controller, repository: Path, monkeypatch: pytest.MonkeyPatch
+    flynn: FlynnRunner, controller: FakeController, repository: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("flagged", "named", "pushed"):
         controller.add_app(name)
@@ -132,7 +134,9 @@ def test_app_comes_from_flag_environment_or_remote(
     assert "=== flagged" in flynn.ok("-a", "flagged", "info")
 
 
-def test_the_remotes_cluster_is_meant(flynn: Shell, controller: Controller, repository: Path, url: str) -> None:
+def test_the_remotes_cluster_is_meant(
+    flynn: FlynnRunner, controller: FakeController, repository: Path, url: str
+) -> None:
     controller.add_app("pushed")
     flynn.ok("cluster", "add", "-g", "other.test:2222", "other", "http://127.0.0.1:1", KEY)
     git.set_remote("production", git.url_of("git.example.test:2222", "pushed"))
@@ -141,12 +145,12 @@ def test_the_remotes_cluster_is_meant(flynn: Shell, controller: Controller, repo
     assert flynn("-c", "other", "info").code == 64
 
 
-def test_a_remote_of_no_known_cluster_is_no_app(flynn: Shell, repository: Path) -> None:
+def test_a_remote_of_no_known_cluster_is_no_app(flynn: FlynnRunner, repository: Path) -> None:
     git.set_remote("flynn", "ssh://git@unknown.test:2222/example.git")
     assert flynn("info").code == 64
 
 
-def test_an_unknown_app_is_told(flynn: Shell) -> None:
+def test_an_unknown_app_is_told(flynn: FlynnRunner) -> None:
     done = flynn("-a", "nosuch", "ps")
     assert (done.code, done.err) == (66, "flynn: no app 'nosuch'\n  hint: flynn apps\n")
 
@@ -166,7 +170,7 @@ def test_remotes_without_git_are_none(home: Path, monkeypatch: pytest.MonkeyPatc
 
 
 def test_an_impossible_remote_name_is_refused_before_anything_is_made(
-    flynn: Shell, controller: Controller, repository: Path
+    flynn: FlynnRunner, controller: FakeController, repository: Path
 ) -> None:
     done = flynn("create", "-r=--mirror=push", "example")
     assert done.code == 64

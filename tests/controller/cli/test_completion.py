@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.controller.cli.conftest import Shell
-from tests.controller.cli.fake import Controller
+from tests.controller.cli.conftest import FlynnRunner
+from tests.controller.cli.fake import FakeController
 
 
 @pytest.fixture
-def app(controller: Controller) -> str:
+def app(controller: FakeController) -> str:
     controller.add_app("example")
     controller.add_release("example", env={"COLOUR": "blue"})
     controller.add_job("example")
@@ -40,16 +40,16 @@ def app(controller: Controller) -> str:
         (["-a", "nosuch", "kill", ""], []),
     ],
 )
-def test_words(flynn: Shell, app: str, typed: list[str], offered: list[str]) -> None:
+def test_words(flynn: FlynnRunner, app: str, typed: list[str], offered: list[str]) -> None:
     assert flynn.ok("completion", "words", "--", *typed).split() == offered
 
 
-def test_without_a_cluster_nothing_is_offered_and_nothing_breaks(bare: Shell) -> None:
+def test_without_a_cluster_nothing_is_offered_and_nothing_breaks(bare: FlynnRunner) -> None:
     assert bare.ok("completion", "words", "--", "-a", "") == ""
     assert bare.ok("completion", "words", "--", "kill", "") == ""
 
 
-def test_bash_asks_us(flynn: Shell, app: str, home: Path) -> None:
+def test_bash_asks_us(flynn: FlynnRunner, app: str, home: Path) -> None:
     (home / "flynn").write_text(f'#!/bin/sh\nexec {sys.executable} -m controller.cli.main "$@"\n')
     (home / "flynn").chmod(0o755)
     ask = 'COMP_WORDS=(flynn -a example scale wo); COMP_CWORD=4; _flynn; echo "${COMPREPLY[@]}"'
@@ -65,5 +65,5 @@ def test_bash_asks_us(flynn: Shell, app: str, home: Path) -> None:
 
 
 @pytest.mark.skipif(shutil.which("zsh") is None, reason="zsh is not installed")
-def test_zsh_parses_the_script(bare: Shell) -> None:
+def test_zsh_parses_the_script(bare: FlynnRunner) -> None:
     subprocess.run(["zsh", "-n"], input=bare.ok("completion", "zsh"), text=True, check=True)

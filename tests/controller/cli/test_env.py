@@ -5,23 +5,23 @@ import json
 import pytest
 
 from controller.cli import deployment
-from tests.controller.cli.conftest import Shell
-from tests.controller.cli.fake import Controller
+from tests.controller.cli.conftest import FlynnRunner
+from tests.controller.cli.fake import FakeController
 
 
 @pytest.fixture
-def app(controller: Controller, monkeypatch: pytest.MonkeyPatch) -> str:
+def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
     controller.add_app("example")
     controller.add_release("example", env={"COLOUR": "blue", "A": "1"}, meta={"git": "abc"})
     monkeypatch.setenv("FLYNN_APP", "example")
     return "example"
 
 
-def current(controller: Controller) -> dict[str, str]:
+def current(controller: FakeController) -> dict[str, str]:
     return controller.releases[controller.find("example").id][-1].env
 
 
-def test_list_and_get(flynn: Shell, app: str) -> None:
+def test_list_and_get(flynn: FlynnRunner, app: str) -> None:
     assert flynn.ok("env") == "A=1\nCOLOUR=blue\n"
     assert json.loads(flynn.ok("env", "--json")) == {"A": "1", "COLOUR": "blue"}
     assert flynn.ok("env", "get", "COLOUR") == "blue\n"
@@ -29,7 +29,7 @@ def test_list_and_get(flynn: Shell, app: str) -> None:
     assert flynn("env", "get", "NOPE").code == 66
 
 
-def test_set_makes_a_release_and_deploys_it(flynn: Shell, controller: Controller, app: str) -> None:
+def test_set_makes_a_release_and_deploys_it(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     lines = flynn.ok("env", "set", "COLOUR=red=ish", "EMPTY=", "B=x y").splitlines()
     assert current(controller) == {"A": "1", "COLOUR": "red=ish", "EMPTY": "", "B": "x y"}
     assert lines[0] == "Created release v2"
@@ -43,13 +43,13 @@ def test_set_makes_a_release_and_deploys_it(flynn: Shell, controller: Controller
     )
 
 
-def test_unset(flynn: Shell, controller: Controller, app: str) -> None:
+def test_unset(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     flynn.ok("env", "unset", "A")
     assert current(controller) == {"COLOUR": "blue"}
     assert flynn("env", "unset", "NOPE").code == 66
 
 
-def test_of_one_process_type(flynn: Shell, controller: Controller, app: str) -> None:
+def test_of_one_process_type(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     flynn.ok("env", "set", "-t", "worker", "QUEUE=q")
     release = controller.releases[controller.find("example").id][-1]
     assert release.processes["worker"].env == {"QUEUE": "q"}
@@ -59,12 +59,12 @@ def test_of_one_process_type(flynn: Shell, controller: Controller, app: str) -> 
     assert (done.code, "web, worker" in done.err) == (66, True)
 
 
-def test_no_change_is_no_release(flynn: Shell, controller: Controller, app: str) -> None:
+def test_no_change_is_no_release(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     assert flynn.ok("env", "set", "A=1") == "nothing to change\n"
     assert len(controller.releases[controller.find("example").id]) == 1
 
 
-def test_before_the_first_push_it_is_kept_for_it(flynn: Shell, controller: Controller) -> None:
+def test_before_the_first_push_it_is_kept_for_it(flynn: FlynnRunner, controller: FakeController) -> None:
     controller.add_app("fresh")
     assert flynn.ok("-a", "fresh", "env") == ""
     assert flynn.ok("-a", "fresh", "env", "set", "X=1") == "Created release v1\n"
@@ -73,8 +73,8 @@ def test_before_the_first_push_it_is_kept_for_it(flynn: Shell, controller: Contr
     assert controller.deployments == []
 
 
-def test_a_failed_deployment_says_so_and_is_1(flynn: Shell, controller: Controller, app: str) -> None:
-    controller.trouble.add("deploy")
+def test_a_failed_deployment_says_so_and_is_1(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+    controller.faults.add("deploy")
     done = flynn("env", "set", "X=1")
     assert done.code == 1
     assert done.err.splitlines()[0] == "flynn: deploying v2 failed: web job0099 crashed with exit status 1"
@@ -83,21 +83,21 @@ def test_a_failed_deployment_says_so_and_is_1(flynn: Shell, controller: Controll
 
 
 def test_deployment_is_followed_after_the_controller_freezes(
-    flynn: Shell, controller: Controller, app: str, monkeypatch: pytest.MonkeyPatch
+    flynn: FlynnRunner, controller: FakeController, app: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(deployment, "STREAM_SILENCE_S", 0.5)
+    monkeypatch.setattr(deployment, "STREAM_READ_TIMEOUT_S", 0.5)
     monkeypatch.setattr(deployment, "AWAY_S", 0.2)  # the silence itself must not count against it
-    controller.trouble.add("freeze")
+    controller.faults.add("freeze")
     assert flynn.ok("env", "set", "X=1").splitlines()[-1].startswith("Deployed v2")
 
 
-def test_a_restart_of_the_controller_repeats_no_line(flynn: Shell, controller: Controller, app: str) -> None:
-    controller.trouble.add("cut")
+def test_a_restart_of_the_controller_repeats_no_line(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+    controller.faults.add("cut")
     lines = flynn.ok("env", "set", "X=1").splitlines()
     assert [line.split()[-1] for line in lines[1:-1]] == ["starting", "up"]
 
 
 @pytest.mark.parametrize("word", ["X", "=1", "1X=1", "A B=1", "A-B=1", "PORT=abc", "PORT=65536"])
-def test_nonsense_is_refused(flynn: Shell, controller: Controller, app: str, word: str) -> None:
+def test_nonsense_is_refused(flynn: FlynnRunner, controller: FakeController, app: str, word: str) -> None:
     assert flynn("env", "set", word).code == 64
     assert controller.requests == []

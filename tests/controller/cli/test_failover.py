@@ -19,7 +19,7 @@ import pytest
 from controller.admin.bootstrap import secrets
 from controller.cli import config
 from discovery.wire import clock
-from tests.controller.cli.conftest import Shell
+from tests.controller.cli.conftest import FlynnRunner
 
 FIRST, SECOND = "127.0.0.2", "127.0.0.3"
 
@@ -51,7 +51,7 @@ class Nodes:
             server.socket, self.port = context.wrap_socket(server.socket, server_side=True), server.server_port
             threading.Thread(target=server.serve_forever, args=(0.05,)).start()
 
-    def add(self, shell: Shell, git_port: int = 2222) -> None:
+    def add(self, shell: FlynnRunner, git_port: int = 2222) -> None:
         url, pin = f"https://controller.example.test:{self.port}", self.certificate["pin"]
         shell.ok("cluster", "add", "-f", "-p", pin, "-a", FIRST, "-g", f"{FIRST}:{git_port}", "lab", url, "k" * 16)
 
@@ -69,7 +69,7 @@ def nodes(home: Path) -> Iterator[Nodes]:
         server.server_close()
 
 
-def test_client_learns_a_new_node_and_fails_over_to_it(bare: Shell, nodes: Nodes) -> None:
+def test_client_learns_a_new_node_and_fails_over_to_it(bare: FlynnRunner, nodes: Nodes) -> None:
     nodes.add(bare)
     nodes.addresses.append(SECOND)
     bare.ok("apps")
@@ -80,14 +80,14 @@ def test_client_learns_a_new_node_and_fails_over_to_it(bare: Shell, nodes: Nodes
     assert config.load().find("lab").addresses == (SECOND, FIRST)
 
 
-def test_post_that_may_have_been_executed_is_not_repeated(bare: Shell, nodes: Nodes) -> None:
+def test_post_that_may_have_been_executed_is_not_repeated(bare: FlynnRunner, nodes: Nodes) -> None:
     nodes.addresses.append(SECOND)
     nodes.add(bare)
     assert bare("create", "site").code != 0
     assert nodes.posts == ["/apps"]
 
 
-def test_ssh_fails_over_and_trusts_the_current_host_key(bare: Shell, nodes: Nodes, home: Path) -> None:
+def test_ssh_fails_over_and_trusts_the_current_host_key(bare: FlynnRunner, nodes: Nodes, home: Path) -> None:
     class Open(asyncssh.SSHServer):
         def begin_auth(self, username: str) -> bool:
             return False

@@ -12,12 +12,12 @@ import msgspec
 import pytest
 
 from discovery.wire.attach import frames as attach
-from tests.controller.cli.conftest import Shell
-from tests.controller.cli.fake import Controller
+from tests.controller.cli.conftest import FlynnRunner
+from tests.controller.cli.fake import FakeController
 
 
 @pytest.fixture
-def app(controller: Controller, monkeypatch: pytest.MonkeyPatch) -> str:
+def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
     controller.add_app("example")
     controller.add_release("example")
     monkeypatch.setenv("FLYNN_APP", "example")
@@ -28,7 +28,7 @@ def flynn_process(*words: str) -> list[str]:
     return [sys.executable, "-m", "controller.cli.main", *words]
 
 
-def test_ps_is_a_table(flynn: Shell, controller: Controller, app: str) -> None:
+def test_ps_is_a_table(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     assert flynn.ok("ps") == "ID  TYPE  STATE  CREATED  RELEASE\n"
     controller.add_job(app)
     controller.add_job(app, "")
@@ -46,7 +46,7 @@ def test_ps_is_a_table(flynn: Shell, controller: Controller, app: str) -> None:
     assert flynn("ps", "--app", "nosuch").code == 66
 
 
-def test_ps_names_the_nodes_if_there_are_several(flynn: Shell, controller: Controller, app: str) -> None:
+def test_ps_names_the_nodes_if_there_are_several(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     first, second = controller.add_job(app), controller.add_job(app)
     controller.host_count = 2
     assert [line.split()[-1] for line in flynn.ok("ps").splitlines()] == ["NODE", first.host_id, first.host_id]
@@ -54,14 +54,14 @@ def test_ps_names_the_nodes_if_there_are_several(flynn: Shell, controller: Contr
     assert [line.split()[-1] for line in flynn.ok("ps").splitlines()] == ["NODE", first.host_id, "node-2"]
 
 
-def test_ps_says_why_jobs_wait(flynn: Shell, controller: Controller, app: str) -> None:
+def test_ps_says_why_jobs_wait(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     controller.waiting = {"web": "there is no node"}
     assert flynn.ok("ps").splitlines()[-1] == "web waits: there is no node"
     assert "waits" not in flynn.ok("ps", "-t", "worker")
     assert flynn.ok("ps", "-q") == ""
 
 
-def test_kill_stops_jobs(flynn: Shell, controller: Controller, app: str) -> None:
+def test_kill_stops_jobs(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     first, second = controller.add_job(app), controller.add_job(app)
     assert flynn.ok("kill", first.id, second.id) == f"Job {first.id} killed\nJob {second.id} killed\n"
     assert {job.state for job in controller.jobs.values()} == {"down"}
@@ -69,7 +69,7 @@ def test_kill_stops_jobs(flynn: Shell, controller: Controller, app: str) -> None
     assert flynn("kill", "../x").code == 64
 
 
-def test_run_gives_the_exit_code_and_both_streams(flynn: Shell, app: str) -> None:
+def test_run_gives_the_exit_code_and_both_streams(flynn: FlynnRunner, app: str) -> None:
     done = subprocess.run(
         flynn_process("run", "--", sys.executable, "-c", "import sys; print('out'); sys.stderr.write('err'); exit(42)"),
         capture_output=True, stdin=subprocess.DEVNULL, timeout=30, check=False,
@@ -77,7 +77,7 @@ def test_run_gives_the_exit_code_and_both_streams(flynn: Shell, app: str) -> Non
     assert (done.returncode, done.stdout, done.stderr) == (42, b"out\n", b"err")
 
 
-def test_run_pipes_stdin(flynn: Shell, controller: Controller, app: str) -> None:
+def test_run_pipes_stdin(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     done = subprocess.run(
         flynn_process("run", "-e", "A=b", "sh", "-c", "cat; exit 3"),
         input=b"hello",
@@ -90,7 +90,7 @@ def test_run_pipes_stdin(flynn: Shell, controller: Controller, app: str) -> None
     assert (new.args, new.env, new.has_tty, new.has_log) == (("sh", "-c", "cat; exit 3"), {"A": "b"}, False, False)
 
 
-def test_run_works_without_any_stdin(flynn: Shell, app: str) -> None:
+def test_run_works_without_any_stdin(flynn: FlynnRunner, app: str) -> None:
     done = subprocess.run(
         ["sh", "-c", 'exec "$@" <&-', "-", *flynn_process("run", "echo", "hi")],
         capture_output=True,
@@ -100,7 +100,7 @@ def test_run_works_without_any_stdin(flynn: Shell, app: str) -> None:
     assert (done.returncode, done.stdout) == (0, b"hi\n")
 
 
-def test_run_at_a_terminal_asks_for_one(flynn: Shell, controller: Controller, app: str) -> None:
+def test_run_at_a_terminal_asks_for_one(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     pid, main = pty.fork()
     if pid == 0:
         os.environ["TERM"] = "xterm-test"
@@ -121,18 +121,20 @@ def test_run_at_a_terminal_asks_for_one(flynn: Shell, controller: Controller, ap
     assert any(isinstance(frame, attach.Resize) for frame in controller.frames)
 
 
-def test_run_detached_prints_the_id(flynn: Shell, controller: Controller, app: str) -> None:
+def test_run_detached_prints_the_id(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     assert flynn.ok("run", "-d", "sleep", "1") == "job0003\n"
     assert (controller.new_jobs[0].is_detached, controller.new_jobs[0].has_log) == (True, True)
 
 
-def test_run_takes_the_options_of_the_command_for_the_command(flynn: Shell, controller: Controller, app: str) -> None:
+def test_run_takes_the_options_of_the_command_for_the_command(
+    flynn: FlynnRunner, controller: FakeController, app: str
+) -> None:
     flynn.ok("run", "-d", "-r", "v1", "ls", "-d", "--", "-x")
     assert controller.new_jobs[0].args == ("ls", "-d", "--", "-x")
     assert controller.new_jobs[0].release_id == "release0002"
 
 
 @pytest.mark.parametrize("words", [[], ["--"], ["-e", "nope", "x"], ["-e", "1=2", "x"]])
-def test_run_refuses_nonsense(flynn: Shell, controller: Controller, app: str, words: list[str]) -> None:
+def test_run_refuses_nonsense(flynn: FlynnRunner, controller: FakeController, app: str, words: list[str]) -> None:
     assert flynn("run", *words).code == 64
     assert controller.new_jobs == []

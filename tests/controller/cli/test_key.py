@@ -7,18 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from tests.controller.cli.conftest import Shell
-from tests.controller.cli.fake import Controller
+from tests.controller.cli.conftest import FlynnRunner
+from tests.controller.cli.fake import FakeController
 
 BLOB = base64.b64encode(b"\0\0\0\x0bssh-ed25519\0\0\0\x20" + bytes(range(32))).decode()
 PUBLIC = f"ssh-ed25519 {BLOB} me@home"
 
 
-def fingerprint(controller: Controller) -> str:
+def fingerprint(controller: FakeController) -> str:
     return controller.keys[-1].fingerprint
 
 
-def test_add_takes_the_default_key(flynn: Shell, controller: Controller, home: Path) -> None:
+def test_add_takes_the_default_key(flynn: FlynnRunner, controller: FakeController, home: Path) -> None:
     (home / ".ssh").mkdir()
     (home / ".ssh/id_rsa.pub").write_text("ssh-rsa AAAAB3 other\n")
     (home / ".ssh/id_ed25519.pub").write_text(PUBLIC + "\n")
@@ -27,7 +27,7 @@ def test_add_takes_the_default_key(flynn: Shell, controller: Controller, home: P
     assert controller.keys[0].comment == "me@home"
 
 
-def test_the_fingerprint_is_that_of_ssh_keygen(flynn: Shell, home: Path) -> None:
+def test_the_fingerprint_is_that_of_ssh_keygen(flynn: FlynnRunner, home: Path) -> None:
     (home / ".ssh").mkdir()
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(home / ".ssh/id_ed25519")], check=True)
     shown = subprocess.run(
@@ -40,7 +40,7 @@ def test_the_fingerprint_is_that_of_ssh_keygen(flynn: Shell, home: Path) -> None
 
 
 def test_add_takes_a_file_or_stdin(
-    flynn: Shell, controller: Controller, home: Path, monkeypatch: pytest.MonkeyPatch
+    flynn: FlynnRunner, controller: FakeController, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import io
 
@@ -52,13 +52,13 @@ def test_add_takes_a_file_or_stdin(
     assert controller.keys[0].public_key == f"ssh-ed25519 {BLOB}"
 
 
-def test_no_key_anywhere_says_how_to_make_one(flynn: Shell) -> None:
+def test_no_key_anywhere_says_how_to_make_one(flynn: FlynnRunner) -> None:
     done = flynn("key-add")
     assert done.code == 66
     assert "ssh-keygen" in done.err
 
 
-def test_a_private_key_is_never_sent(flynn: Shell, controller: Controller, home: Path) -> None:
+def test_a_private_key_is_never_sent(flynn: FlynnRunner, controller: FakeController, home: Path) -> None:
     (home / "id").write_text("-----BEGIN OPENSSH PRIVATE KEY-----\nabc\n")
     done = flynn("key", "add", "id")
     assert done.code == 64
@@ -66,20 +66,20 @@ def test_a_private_key_is_never_sent(flynn: Shell, controller: Controller, home:
     assert controller.requests == []
 
 
-def test_something_else_is_refused(flynn: Shell, home: Path) -> None:
+def test_something_else_is_refused(flynn: FlynnRunner, home: Path) -> None:
     (home / "x").write_text("hello\n")
     assert flynn("key", "add", "x").code == 64
     assert flynn("key", "add", "missing").code == 66
     assert flynn("key", "add", str(home)).code == 66
 
 
-def test_the_same_key_twice_is_told(flynn: Shell, home: Path) -> None:
+def test_the_same_key_twice_is_told(flynn: FlynnRunner, home: Path) -> None:
     (home / "k.pub").write_text(PUBLIC)
     flynn.ok("key", "add", "k.pub")
     assert flynn("key", "add", "k.pub").code == 73
 
 
-def test_a_key_is_held_to_apps_and_shown_with_them(flynn: Shell, controller: Controller, home: Path) -> None:
+def test_a_key_is_held_to_apps_and_shown_with_them(flynn: FlynnRunner, controller: FakeController, home: Path) -> None:
     (home / "k.pub").write_text(PUBLIC)
     ids = tuple(controller.add_app(name).id for name in ("one", "two", "three"))
     assert flynn.ok("key", "add", "k.pub", "--app", "one", "-a", "two").endswith(" added for one, two\n")
@@ -93,7 +93,7 @@ def test_a_key_is_held_to_apps_and_shown_with_them(flynn: Shell, controller: Con
     assert flynn("key", "add", "k.pub", "--app", "nosuch").code == 66
 
 
-def test_list_and_remove(flynn: Shell, controller: Controller, home: Path) -> None:
+def test_list_and_remove(flynn: FlynnRunner, controller: FakeController, home: Path) -> None:
     (home / "k.pub").write_text(PUBLIC)
     for name in ("fingerprint", "sha256", "comment"):
         flynn.ok("key", "add", "k.pub")

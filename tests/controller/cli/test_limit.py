@@ -7,32 +7,32 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.cli.limit import parse_size, size
+from controller.cli.limit import format_size, parse_size
 from controller.types import ProcessType, Release
 from hostd.types import MIB, HealthCheck, Port, Resources, VolumeMount
-from tests.controller.cli.conftest import Shell
-from tests.controller.cli.fake import Controller
+from tests.controller.cli.conftest import FlynnRunner
+from tests.controller.cli.fake import FakeController
 
 WEB = ProcessType(args=("start", "web"), ports=(Port(service="example-web"),))
 
 
 @pytest.fixture
-def before(controller: Controller, monkeypatch: pytest.MonkeyPatch) -> Release:
+def before(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> Release:
     controller.add_app("example")
     monkeypatch.setenv("FLYNN_APP", "example")
     return controller.add_release("example", processes={"web": WEB, "worker": ProcessType(args=("start", "worker"))})
 
 
-def now(controller: Controller, name: str = "example") -> Release:
+def now(controller: FakeController, name: str = "example") -> Release:
     return controller.releases[controller.find(name).id][-1]
 
 
 @given(st.integers(1, 999), st.sampled_from(["", "K", "M", "G", "T"]))
 def test_sizes_are_read_as_they_are_written(count: int, unit: str) -> None:
-    assert parse_size(size(parse_size(f"{count}{unit}"))) == parse_size(f"{count}{unit}")
+    assert parse_size(format_size(parse_size(f"{count}{unit}"))) == parse_size(f"{count}{unit}")
 
 
-def test_limits_change_one_type_only(flynn: Shell, controller: Controller, before: Release) -> None:
+def test_limits_change_one_type_only(flynn: FlynnRunner, controller: FakeController, before: Release) -> None:
     words = "memory=512M cpu=0.5 disk=2GiB shm=1g processes=7 files=9 stop=30 check=/health patience=300".split()
     flynn.ok("limit", "set", "web", *words)
     found = now(controller).processes
@@ -52,13 +52,15 @@ def test_limits_change_one_type_only(flynn: Shell, controller: Controller, befor
 @pytest.mark.parametrize(
     "word", ["memory", "memory=0", "memory=1.5G", "cpu=-1", "stop=x", "nosuch=1", "check=health", "patience=0"]
 )
-def test_what_is_no_limit_is_refused(flynn: Shell, controller: Controller, before: Release, word: str) -> None:
+def test_what_is_no_limit_is_refused(
+    flynn: FlynnRunner, controller: FakeController, before: Release, word: str
+) -> None:
     assert flynn("limit", "set", "web", word).code == 64
     assert now(controller) == before
 
 
 def test_a_volume_is_there_for_all_types_until_it_is_removed(
-    flynn: Shell, controller: Controller, before: Release
+    flynn: FlynnRunner, controller: FakeController, before: Release
 ) -> None:
     flynn.ok("volume", "add", "data:/data", "-s", "20G")
     mount = VolumeMount(name="data", path="/data", size_bytes=20480 * MIB)
@@ -70,7 +72,7 @@ def test_a_volume_is_there_for_all_types_until_it_is_removed(
     assert now(controller).processes == before.processes
 
 
-def test_before_the_first_push_both_are_kept_for_it(flynn: Shell, controller: Controller) -> None:
+def test_before_the_first_push_both_are_kept_for_it(flynn: FlynnRunner, controller: FakeController) -> None:
     controller.add_app("fresh")
     flynn.ok("-a", "fresh", "limit", "set", "web", "memory=2G")
     flynn.ok("-a", "fresh", "volume", "add", "data:/data")
@@ -81,7 +83,7 @@ def test_before_the_first_push_both_are_kept_for_it(flynn: Shell, controller: Co
     assert (now(controller, "fresh").processes, controller.deployments) == ({"web": wanted}, [])
 
 
-def test_a_slow_app_can_ask_for_patience_before_its_first_push(flynn: Shell, controller: Controller) -> None:
+def test_a_slow_app_can_ask_for_patience_before_its_first_push(flynn: FlynnRunner, controller: FakeController) -> None:
     controller.add_app("fresh")
     flynn.ok("-a", "fresh", "limit", "set", "web", "patience=300", "status=401", "check=/admin")
     check = HealthCheck(kind="http", path="/admin", status=401, start_timeout_s=300)
@@ -89,7 +91,7 @@ def test_a_slow_app_can_ask_for_patience_before_its_first_push(flynn: Shell, con
     assert flynn("-a", "fresh", "limit", "set", "worker", "check=/").code == 64
 
 
-def test_a_check_may_name_the_host_that_it_asks_for(flynn: Shell, controller: Controller) -> None:
+def test_a_check_may_name_the_host_that_it_asks_for(flynn: FlynnRunner, controller: FakeController) -> None:
     controller.add_app("fresh")
     flynn.ok("-a", "fresh", "limit", "set", "web", "check=shop.example/up")
     (port,) = now(controller, "fresh").processes["web"].ports

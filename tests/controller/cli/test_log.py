@@ -9,12 +9,12 @@ import sys
 import pytest
 
 from hostd.types import LogLine
-from tests.controller.cli.conftest import Shell
-from tests.controller.cli.fake import Controller
+from tests.controller.cli.conftest import FlynnRunner
+from tests.controller.cli.fake import FakeController
 
 
 @pytest.fixture
-def app(controller: Controller, monkeypatch: pytest.MonkeyPatch) -> str:
+def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
     controller.add_app("example")
     monkeypatch.setenv("FLYNN_APP", "example")
     controller.lines = [
@@ -28,7 +28,7 @@ def app(controller: Controller, monkeypatch: pytest.MonkeyPatch) -> str:
     return "example"
 
 
-def test_lines_say_when_and_who(flynn: Shell, app: str) -> None:
+def test_lines_say_when_and_who(flynn: FlynnRunner, app: str) -> None:
     assert flynn.ok("log").splitlines() == [
         "2023-11-14T22:13:20.500Z app[web.job1]: Listening on 55000",
         "2023-11-14T22:13:21.000Z app[web.job1]: a warning",
@@ -37,28 +37,28 @@ def test_lines_say_when_and_who(flynn: Shell, app: str) -> None:
     ]
 
 
-def test_filters(flynn: Shell, controller: Controller, app: str) -> None:
+def test_filters(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     assert flynn.ok("log", "-r", "-j", "job2") == "done\n"
     assert flynn.ok("log", "-r", "-t", "web", "-n", "1") == "stopped\n"
     assert "GET /apps/example/log?type=web&lines=1" in controller.requests
 
 
-def test_one_offs_are_the_type_run(flynn: Shell, app: str) -> None:
+def test_one_offs_are_the_type_run(flynn: FlynnRunner, app: str) -> None:
     assert flynn.ok("log", "-r", "-t", "run") == "done\n"
 
 
-def test_no_history_but_what_comes(flynn: Shell, controller: Controller, app: str) -> None:
+def test_no_history_but_what_comes(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     flynn.ok("log", "-f", "-n", "0")
     assert "GET /apps/example/log?lines=0&follow=1" in controller.requests
 
 
-def test_stderr_can_be_split_off(flynn: Shell, app: str) -> None:
+def test_stderr_can_be_split_off(flynn: FlynnRunner, app: str) -> None:
     done = flynn("log", "-r", "-s")
     assert done.err == "a warning\n"
     assert "warning" not in done.out
 
 
-def test_json_is_a_line_each(flynn: Shell, app: str) -> None:
+def test_json_is_a_line_each(flynn: FlynnRunner, app: str) -> None:
     assert [json.loads(line)["text"] for line in flynn.ok("log", "--json", "-n", "2").splitlines()] == [
         "done",
         "stopped",
@@ -66,25 +66,25 @@ def test_json_is_a_line_each(flynn: Shell, app: str) -> None:
 
 
 def test_following_survives_a_restart_without_loss_or_repetition(
-    flynn: Shell, controller: Controller, app: str
+    flynn: FlynnRunner, controller: FakeController, app: str
 ) -> None:
-    controller.trouble.add("cut")
+    controller.faults.add("cut")
     assert flynn.ok("log", "-f", "-r") == "Listening on 55000\na warning\ndone\nstopped\n"
     assert "GET /apps/example/log?lines=20&follow=1" in controller.requests
 
 
-def test_without_follow_a_break_is_an_error(flynn: Shell, controller: Controller, app: str) -> None:
-    controller.trouble.add("cut")
+def test_without_follow_a_break_is_an_error(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+    controller.faults.add("cut")
     assert flynn("log").code == 69
 
 
 @pytest.mark.parametrize("lines", ["-3", "x"])
-def test_nonsense_lines_are_refused(flynn: Shell, app: str, lines: str) -> None:
+def test_nonsense_lines_are_refused(flynn: FlynnRunner, app: str, lines: str) -> None:
     assert flynn("log", "-n", lines).code == 64
 
 
 def test_a_tenants_escape_sequences_reach_a_pipe_and_no_terminal(
-    flynn: Shell, controller: Controller, app: str
+    flynn: FlynnRunner, controller: FakeController, app: str
 ) -> None:
     text = "\x1b]0;title\x07\x1b[31mred\x1b[0m"
     controller.lines = [LogLine(job_id="job1", sequence=0, at=1, stream=1, text=text, labels={"type": "web"})]

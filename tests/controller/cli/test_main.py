@@ -10,15 +10,17 @@ import pytest
 
 from controller.cli import main as cli
 from controller.cli.command import Command
-from tests.controller.cli.conftest import Shell
-from tests.controller.cli.fake import Controller
+from tests.controller.cli.conftest import FlynnRunner
+from tests.controller.cli.fake import FakeController
 
 ALL: list[Command] = [command for noun in cli.NOUNS for command in cli.commands(noun)]
 FORBIDDEN = ("starlette", "uvicorn", "cryptography", "asyncssh", "asyncio", "wsproto", "pysyncobj", "pyroute2")
 
 
 @pytest.mark.parametrize("command", ALL, ids=lambda command: command.words)
-def test_every_help_has_its_sentence_an_example_that_parses_and_the_exit_codes(bare: Shell, command: Command) -> None:
+def test_every_help_has_its_sentence_an_example_that_parses_and_the_exit_codes(
+    bare: FlynnRunner, command: Command
+) -> None:
     import shlex
 
     text = bare.ok(*command.words.split(), "--help")
@@ -41,13 +43,13 @@ def test_reading_commands_take_json() -> None:
     assert reading <= {command.words for command in ALL if command.has_json}
 
 
-def test_overview_names_every_command(bare: Shell) -> None:
+def test_overview_names_every_command(bare: FlynnRunner) -> None:
     for words in ((), ("--help",), ("-h",), ("help",)):
         text = bare.ok(*words)
         assert all(f"\n  {noun} " in text for noun in cli.NOUNS)
 
 
-def test_group_help_lists_its_commands(bare: Shell) -> None:
+def test_group_help_lists_its_commands(bare: FlynnRunner) -> None:
     text = bare.ok("route", "--help")
     assert "flynn route add http" in text
     assert bare.ok("help", "route") == text
@@ -83,7 +85,7 @@ def test_the_articles_spellings_are_the_same_commands(spelled: str, meant: str) 
         (["route", "add", "http"], "DOMAIN"),
     ],
 )
-def test_wrong_usage_says_what_is_right(bare: Shell, words: list[str], message: str) -> None:
+def test_wrong_usage_says_what_is_right(bare: FlynnRunner, words: list[str], message: str) -> None:
     done = bare(*words)
     assert done.code == 64
     assert message in done.err
@@ -91,7 +93,7 @@ def test_wrong_usage_says_what_is_right(bare: Shell, words: list[str], message: 
     assert "\n  hint: " in done.err
 
 
-def test_a_bug_is_two_lines_and_no_traceback(bare: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bug_is_two_lines_and_no_traceback(bare: FlynnRunner, monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object) -> None:
         raise RuntimeError("boom")
 
@@ -102,33 +104,33 @@ def test_a_bug_is_two_lines_and_no_traceback(bare: Shell, monkeypatch: pytest.Mo
     assert len(done.err.splitlines()) == 2
 
 
-def test_an_internal_error_of_the_controller_is_told(flynn: Shell, controller: Controller) -> None:
-    controller.trouble.add("bug")
+def test_an_internal_error_of_the_controller_is_told(flynn: FlynnRunner, controller: FakeController) -> None:
+    controller.faults.add("bug")
     done = flynn("apps")
     assert (done.code, done.err.splitlines()[0]) == (70, "flynn: internal error")
 
 
-def test_no_cluster_says_what_to_paste(bare: Shell) -> None:
+def test_no_cluster_says_what_to_paste(bare: FlynnRunner) -> None:
     done = bare("apps")
     assert done.code == 66
     assert "flynn cluster add" in done.err
 
 
-def test_a_cluster_that_is_down_is_unavailable(bare: Shell, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("controller.cli.session.TRY_AGAIN_S", 0.0)
+def test_a_cluster_that_is_down_is_unavailable(bare: FlynnRunner, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("controller.cli.session.RETRY_TIMEOUT_S", 0.0)
     (home / ".flynnrc").write_text('[[cluster]]\nname = "x"\nurl = "http://127.0.0.1:1"\nkey = "k"\n')
     done = bare("apps")
     assert done.code == 69
     assert "cannot be reached" in done.err
 
 
-def test_version(bare: Shell) -> None:
+def test_version(bare: FlynnRunner) -> None:
     assert bare.ok("version").startswith("flynn ")
     assert bare.ok("--version") == bare.ok("version")
     assert '"version"' in bare.ok("version", "--json")
 
 
-def test_interrupt_is_130(flynn: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupt_is_130(flynn: FlynnRunner, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
@@ -136,7 +138,7 @@ def test_interrupt_is_130(flynn: Shell, monkeypatch: pytest.MonkeyPatch) -> None
     assert flynn("apps").code == 130
 
 
-def test_a_closed_pipe_is_quiet(flynn: Shell, controller: Controller) -> None:
+def test_a_closed_pipe_is_quiet(flynn: FlynnRunner, controller: FakeController) -> None:
     for number in range(10_000):  # far more than any pipe holds
         controller.add_app(f"app{number}")
     process = subprocess.Popen(
@@ -163,7 +165,7 @@ def test_a_closed_pipe_is_quiet(flynn: Shell, controller: Controller) -> None:
     ],
 )
 def test_odd_surroundings_are_two_lines_at_most(
-    flynn: Shell, controller: Controller, shell: str, code: int, message: str
+    flynn: FlynnRunner, controller: FakeController, shell: str, code: int, message: str
 ) -> None:
     controller.add_app("example")
     done = subprocess.run(
@@ -183,7 +185,9 @@ def test_commands_import_nothing_heavy() -> None:
 
 
 @pytest.mark.parametrize("words", [["version"], ["apps"], ["ps"], ["--help"]], ids=" ".join)
-def test_own_time_is_a_few_starts_of_python(flynn: Shell, controller: Controller, home: Path, words: list[str]) -> None:
+def test_own_time_is_a_few_starts_of_python(
+    flynn: FlynnRunner, controller: FakeController, home: Path, words: list[str]
+) -> None:
     """Beside an import of http.client in the same seconds, since machines differ; asyncio alone would be over it."""
     controller.add_app("example")
     controller.add_release("example")

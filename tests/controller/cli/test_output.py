@@ -7,8 +7,8 @@ import pytest
 
 from controller.cli import output
 from discovery.wire import clock
-from tests.controller.cli.conftest import Shell
-from tests.controller.cli.fake import Controller
+from tests.controller.cli.conftest import FlynnRunner
+from tests.controller.cli.fake import FakeController
 
 
 @pytest.mark.parametrize(
@@ -30,17 +30,17 @@ def test_table_is_aligned_without_trailing_blanks(capsys: pytest.CaptureFixture[
 
 
 def test_a_slow_answer_shows_a_sign_of_life(
-    flynn: Shell, controller: Controller, monkeypatch: pytest.MonkeyPatch
+    flynn: FlynnRunner, controller: FakeController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(output, "QUIET_S", 0.3)
-    controller.slow_s = 1.0
+    monkeypatch.setattr(output, "SPINNER_DELAY_S", 0.3)
+    controller.delay_s = 1.0
     done = flynn("apps")
     assert done.code == 0
     assert "... waiting for the controller (" in done.err
     assert done.out.startswith("ID")
 
 
-def test_a_quick_answer_shows_none(flynn: Shell) -> None:
+def test_a_quick_answer_shows_none(flynn: FlynnRunner) -> None:
     assert flynn("apps").err == ""
 
 
@@ -50,12 +50,12 @@ class Screen(io.StringIO):
 
 
 def test_on_a_terminal_it_is_a_spinner_that_goes_away(
-    flynn: Shell, controller: Controller, monkeypatch: pytest.MonkeyPatch
+    flynn: FlynnRunner, controller: FakeController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     screen = Screen()
     monkeypatch.setattr(sys, "stderr", screen)
-    monkeypatch.setattr(output, "QUIET_S", 0.2)
-    controller.slow_s = 0.8
+    monkeypatch.setattr(output, "SPINNER_DELAY_S", 0.2)
+    controller.delay_s = 0.8
     flynn.ok("apps")
     assert " waiting for the controller (" in screen.getvalue()
     assert screen.getvalue().endswith("\r\x1b[K")

@@ -15,12 +15,12 @@ from controller.daemon import Controller
 from controller.errors import ReleaseOutdated
 from controller.types import NewApp, NewDeployment, NewJob, ProcessType, Release, ReleaseRef, Scale
 from hostd.types import Resources, VolumeMount
-from tests.controller.cli.conftest import Done
+from tests.controller.cli.conftest import CommandResult
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import DOMAIN, KEY, Discovery, eventually, new_release, running_controller
 from tests.controller.fake_host import FakeHost
 
-Flynn = Callable[..., Awaitable[Done]]
+Flynn = Callable[..., Awaitable[CommandResult]]
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ async def running(discovery: Discovery, host: FakeHost) -> AsyncIterator[Control
 async def type_(running: Controller, home: Path) -> Flynn:
     """Types a command, while the controller answers from this process's loop."""
 
-    async def run(*words: str, code: int = 0, stdin: bytes = b"") -> Done:
+    async def run(*words: str, code: int = 0, stdin: bytes = b"") -> CommandResult:
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "controller.cli.main", *words, env={**os.environ, "FLYNN_APP": "example"},
             stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
@@ -41,7 +41,7 @@ async def type_(running: Controller, home: Path) -> Flynn:
         async with asyncio.timeout(60):
             out, err = await process.communicate(stdin)
         assert process.returncode == code, (words, out, err)
-        return Done(process.returncode, out.decode(), err.decode())
+        return CommandResult(process.returncode, out.decode(), err.decode())
 
     await run("cluster", "add", "default", f"http://127.0.0.1:{running.port}", KEY)
     return run

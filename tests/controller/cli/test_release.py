@@ -4,12 +4,12 @@ import json
 
 import pytest
 
-from tests.controller.cli.conftest import Shell
-from tests.controller.cli.fake import Controller
+from tests.controller.cli.conftest import FlynnRunner
+from tests.controller.cli.fake import FakeController
 
 
 @pytest.fixture
-def app(controller: Controller, monkeypatch: pytest.MonkeyPatch) -> str:
+def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
     controller.add_app("example")
     for number in range(3):
         controller.add_release("example", env={"N": str(number)}, outcome="served")
@@ -17,7 +17,7 @@ def app(controller: Controller, monkeypatch: pytest.MonkeyPatch) -> str:
     return "example"
 
 
-def test_list_is_newest_first(flynn: Shell, app: str) -> None:
+def test_list_is_newest_first(flynn: FlynnRunner, app: str) -> None:
     lines = flynn.ok("release").splitlines()
     assert lines[0].split() == ["VERSION", "ID", "CREATED", "COMMIT", "REASON", "OUTCOME"]
     assert [line.split()[0] for line in lines[1:]] == ["v3", "v2", "v1"]
@@ -25,7 +25,7 @@ def test_list_is_newest_first(flynn: Shell, app: str) -> None:
     assert [one["number"] for one in json.loads(flynn.ok("releases", "--json"))] == [3, 2, 1]
 
 
-def test_show(flynn: Shell, controller: Controller, app: str) -> None:
+def test_show(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     text = flynn.ok("release", "show")
     assert "Version:  v3" in text
     assert "Process:  web: start web" in text
@@ -36,7 +36,7 @@ def test_show(flynn: Shell, controller: Controller, app: str) -> None:
     assert flynn("-a", "fresh", "release", "show").code == 66
 
 
-def test_rollback_deploys_the_one_before(flynn: Shell, controller: Controller, app: str) -> None:
+def test_rollback_deploys_the_one_before(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     assert "Deployed v2" in flynn.ok("release", "rollback", "-y")
     assert "Deployed v1" in flynn.ok("release", "rollback")
     done = flynn("release", "rollback")
@@ -45,7 +45,7 @@ def test_rollback_deploys_the_one_before(flynn: Shell, controller: Controller, a
     assert flynn("release", "rollback", "v3").code == 75
 
 
-def test_deployments(flynn: Shell, app: str) -> None:
+def test_deployments(flynn: FlynnRunner, app: str) -> None:
     flynn.ok("release", "rollback")
     lines = flynn.ok("deployment").splitlines()
     assert lines[0].split() == ["ID", "STATUS", "FROM", "TO", "CREATED", "TOOK"]
@@ -57,7 +57,7 @@ def test_deployments(flynn: Shell, app: str) -> None:
     assert flynn("deployment", "show", "..").code == 64
 
 
-def test_deployment_timeout(flynn: Shell, app: str) -> None:
+def test_deployment_timeout(flynn: FlynnRunner, app: str) -> None:
     assert flynn.ok("deployment", "timeout") == "120\n"
     assert flynn.ok("deployment", "timeout", "180") == "180\n"
     assert json.loads(flynn.ok("deployment", "timeout", "--json")) == {"timeout_s": 180}

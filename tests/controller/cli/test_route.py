@@ -5,24 +5,24 @@ from pathlib import Path
 
 import pytest
 
-from tests.controller.cli.conftest import Shell
-from tests.controller.cli.fake import Controller
+from tests.controller.cli.conftest import FlynnRunner
+from tests.controller.cli.fake import FakeController
 
 
 @pytest.fixture
-def app(controller: Controller, monkeypatch: pytest.MonkeyPatch) -> str:
+def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
     controller.add_app("example")
     monkeypatch.setenv("FLYNN_APP", "example")
     return "example"
 
 
-def test_the_articles_line_adds_an_http_route(flynn: Shell, controller: Controller, app: str) -> None:
+def test_the_articles_line_adds_an_http_route(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     assert flynn.ok("route-add-http", "www.example.test") == "Route http://www.example.test added (route0002)\n"
     route = controller.routes[0]
     assert (route.domain, route.path, route.service) == ("www.example.test", "/", "example-web")
 
 
-def test_options_of_http(flynn: Shell, controller: Controller, app: str, home: Path) -> None:
+def test_options_of_http(flynn: FlynnRunner, controller: FakeController, app: str, home: Path) -> None:
     (home / "c.pem").write_text("CERT")
     (home / "k.pem").write_text("KEY")
     out = flynn.ok(
@@ -35,7 +35,7 @@ def test_options_of_http(flynn: Shell, controller: Controller, app: str, home: P
     assert "KEY" not in flynn.ok("route", "--json")
 
 
-def test_a_route_is_updated_in_its_place(flynn: Shell, controller: Controller, app: str, home: Path) -> None:
+def test_a_route_is_updated_in_its_place(flynn: FlynnRunner, controller: FakeController, app: str, home: Path) -> None:
     flynn.ok("route", "add", "http", "--sticky", "www.example.test")
     (home / "c.pem").write_text("CERT")
     (home / "k.pem").write_text("KEY")
@@ -52,7 +52,7 @@ def test_a_route_is_updated_in_its_place(flynn: Shell, controller: Controller, a
     assert flynn("route", "update", "no.example.test", "--sticky").code == 66
 
 
-def test_an_existing_route_is_told(flynn: Shell, app: str) -> None:
+def test_an_existing_route_is_told(flynn: FlynnRunner, app: str) -> None:
     flynn.ok("route", "add", "http", "www.example.test")
     done = flynn("route", "add", "http", "www.example.test")
     assert (done.code, done.err.splitlines()[0]) == (73, "flynn: a route for www.example.test exists already")
@@ -61,23 +61,23 @@ def test_an_existing_route_is_told(flynn: Shell, app: str) -> None:
 @pytest.mark.parametrize(
     "words", [["http://www.example.test"], [""], ["/x"], ["-c", "x", "d.test"], ["-k", "x", "d.test"]]
 )
-def test_nonsense_is_refused(flynn: Shell, controller: Controller, app: str, words: list[str]) -> None:
+def test_nonsense_is_refused(flynn: FlynnRunner, controller: FakeController, app: str, words: list[str]) -> None:
     assert flynn("route", "add", "http", *words).code == 64
     assert controller.requests == []
 
 
-def test_a_missing_certificate_file_is_told(flynn: Shell, app: str) -> None:
+def test_a_missing_certificate_file_is_told(flynn: FlynnRunner, app: str) -> None:
     assert flynn("route", "add", "http", "-c", "no", "-k", "no", "d.test").code == 66
 
 
-def test_tcp(flynn: Shell, controller: Controller, app: str) -> None:
+def test_tcp(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     assert flynn.ok("route", "add", "tcp", "-s", "example-db") == "Route tcp port 3000 added (route0002)\n"
     assert "TCP URL:  tcp://git.example.test:3000\n" in flynn.ok("info")
     assert flynn("route", "add", "tcp", "-p", "70000").code == 64
     assert flynn("route", "add", "tcp", "-p", "x").code == 64
 
 
-def test_list(flynn: Shell, controller: Controller, app: str) -> None:
+def test_list(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     flynn.ok("route", "add", "http", "www.example.test")
     flynn.ok("route", "add", "tcp", "-p", "3306", "-s", "db")
     controller.problems["route0003"] = "not served: port 3306: Address already in use"
@@ -91,12 +91,14 @@ def test_list(flynn: Shell, controller: Controller, app: str) -> None:
 
 
 @pytest.mark.parametrize("wanted", ["route0002", "http/route0002", "d.test/a", "d.test/a/", "http:d.test/a/"])
-def test_remove_by_id_or_by_what_it_routes(flynn: Shell, controller: Controller, app: str, wanted: str) -> None:
+def test_remove_by_id_or_by_what_it_routes(
+    flynn: FlynnRunner, controller: FakeController, app: str, wanted: str
+) -> None:
     flynn.ok("route", "add", "http", "d.test/a")
     flynn.ok("route", "add", "http", "d.test")
     assert flynn.ok("route", "remove", wanted) == "Route http:d.test/a/ removed\n"
     assert [route.path for route in controller.routes] == ["/"]
 
 
-def test_remove_of_no_route_is_told(flynn: Shell, app: str) -> None:
+def test_remove_of_no_route_is_told(flynn: FlynnRunner, app: str) -> None:
     assert flynn("route", "remove", "nosuch.test").code == 66
