@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 from discovery.daemon import Daemon
-from discovery.raft.membership.config import Cluster
+from discovery.raft.membership.config import RaftConfig
 from discovery.wire.http import server as serve
 
 
@@ -28,10 +28,10 @@ async def run(folder: Path, port: int, name: str, members: str) -> None:
             await asyncio.Event().wait()
 
 
-def cluster(folder: Path, name: str, members: str) -> Cluster:
+def cluster(folder: Path, name: str, members: str) -> RaftConfig:
     """Return what this member has to know of the others; their authority is in the folder above."""
     addresses = dict(each.split("=") for each in members.split(","))
-    return Cluster(addresses[name], addresses, folder.parent / "ca.pem", folder / "tls.pem", folder / "tls.pem")
+    return RaftConfig(addresses[name], addresses, folder.parent / "ca.pem", folder / "tls.pem", folder / "tls.pem")
 
 
 if __name__ == "__main__":

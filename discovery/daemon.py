@@ -29,16 +29,16 @@ from discovery.etcd.gateway import Gateway
 from discovery.etcd.maintenance import MaintenanceApi
 from discovery.proxy.agent import Agent
 from discovery.raft import offline
-from discovery.raft.compactor import trim_history
+from discovery.raft.compactor import run_compactor
 from discovery.raft.leases import Leases
 from discovery.raft.member import Member
-from discovery.raft.membership.config import TIMING, Cluster, Timing
-from discovery.raft.storage.frames import Damaged
-from discovery.raft.transport.messages import Change
+from discovery.raft.membership.config import TIMING, RaftConfig, Timing
+from discovery.raft.storage.frames import CorruptFile
+from discovery.raft.transport.messages import MembershipChange
 from discovery.registry.services import Directory, Services
-from discovery.store.codec import Unreadable
-from discovery.store.operations import Image
-from discovery.store.watches import Watches
+from discovery.store.codec import CodecError
+from discovery.store.operations import StateSnapshot
+from discovery.store.watches import WatchRegistry
 from discovery.types import StoreMember, StoreStatus
 from discovery.wire import config
 from discovery.wire import logging as wire_logging
@@ -80,16 +80,16 @@ class Daemon:
 
     member: Member
     leases: Leases
-    watches: Watches
+    watches: WatchRegistry
     directory: Directory
     services: Services
     gateway: Gateway
 
     @classmethod
-    def make(cls, state_dir: Path, member_id: str, cluster: Cluster | None = None, timing: Timing = TIMING) -> Daemon:
+    def make(cls, state_dir: Path, member_id: str, cluster: RaftConfig | None = None, timing: Timing = TIMING) -> Daemon:
         """Open the state and put the parts together."""
         member = Member(state_dir, member_id, cluster=cluster, timing=timing)
-        watches, directory = Watches(member.state), Directory(member.state)
+        watches, directory = WatchRegistry(member.state), Directory(member.state)
         member.on_applied(directory.on_applied)
         member.on_applied(watches.on_applied)
         member.on_reset(directory.on_reset)
@@ -120,7 +120,7 @@ class Daemon:
             revision=member.state.revision,
             compacted_revision=member.state.compacted,
             applied_index=seen.applied,
-            log_entries=len(member.core.journal.entries),
+            log_entries=len(member.core.wal.entries),
             disk_bytes=member.disk_bytes(),
             keys=member.state.key_count,
             history_events=member.state.history_events,
@@ -146,15 +146,15 @@ class Daemon:
             CounterMetricFamily("discovery_proposals_total", "Proposals made by this process.", member.proposals.count),
             GaugeMetricFamily("discovery_proposals_pending", "Proposals in flight.", len(member.proposals)),
             CounterMetricFamily("discovery_leader_changes_total", "Leader changes observed.", member.leader_changes),
-            *member.core.journal.sync_histogram.collect(),
+            *member.core.wal.sync_histogram.collect(),
         ]
 
     async def _change(self, verb: str, member_id: str, address: str, uuid: str) -> None:
-        await self.member.change(Change(verb, member_id, address, uuid))
+        await self.member.change_membership(MembershipChange(verb, member_id, address, uuid))
 
-    async def _image(self) -> tuple[Image, int, int]:
+    async def _image(self) -> tuple[StateSnapshot, int, int]:
         await self.member.catch_up()  # a snapshot is what certainly is, or none
-        return self.member.state.image(), self.member.index, self.member.term
+        return self.member.state.snapshot(), self.member.index, self.member.term
 
 
 def _parse_address(text: str) -> tuple[str, int]:
@@ -164,7 +164,7 @@ def _parse_address(text: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
-def _cluster(settings: dict[str, Any]) -> Cluster | None:
+def _cluster(settings: dict[str, Any]) -> RaftConfig | None:
     """Return what a member of a cluster is told, if this is one.
 
     Raises:
@@ -185,7 +185,7 @@ def _cluster(settings: dict[str, Any]) -> Cluster | None:
     _parse_address(address)
     if initial.setdefault(member_id, address) != address:
         raise Invalid(f"initial_members says that {member_id} is at {initial[member_id]}, raft_address {address}")
-    return Cluster(address, initial, Path(ca), Path(certificate), Path(key or certificate), settings["node_uuid"])
+    return RaftConfig(address, initial, Path(ca), Path(certificate), Path(key or certificate), settings["node_uuid"])
 
 
 def _listening(settings: dict[str, Any]) -> tls_listener.TlsListenerConfig | None:
@@ -211,7 +211,7 @@ async def run(settings: dict[str, Any]) -> None:
         loop.add_signal_handler(number, stop.set)
     if settings["members"]:
         return await _run_agent(settings, stop)
-    if said := offline.carry_out(Path(settings["state_dir"])):
+    if said := offline.apply_pending(Path(settings["state_dir"])):
         log.warning("%s", said)
     cluster = _cluster(settings)
     daemon = Daemon.make(Path(settings["state_dir"]), settings["member_id"] or settings["raft_address"], cluster)
@@ -223,7 +223,7 @@ async def run(settings: dict[str, Any]) -> None:
             with contextlib.suppress(TimeoutError):  # then the socket says what this member waits for
                 async with asyncio.timeout(None if cluster is None else _READY_S):
                     await daemon.member.wait_ready()
-            running.append(tasks.create_task(trim_history(daemon.member)))
+            running.append(tasks.create_task(run_compactor(daemon.member)))
             if settings["dns_address"]:
                 running.append(tasks.create_task(_serve_dns(daemon.directory, settings, daemon.is_ready)))
             async with AsyncExitStack() as listening:
@@ -234,7 +234,7 @@ async def run(settings: dict[str, Any]) -> None:
                 gc.freeze()
                 log.info("ready on %s", socket)
                 await stop.wait()
-                await daemon.member.hand_over()
+                await daemon.member.transfer_leadership()
             for task in running:
                 task.cancel()
     finally:
@@ -317,7 +317,7 @@ def _first(error: BaseException) -> BaseException:
 
 def _report(error: BaseException) -> int:
     """Say why the daemon ends; return its exit status."""
-    if isinstance(error, (Damaged, Unreadable)):
+    if isinstance(error, (CorruptFile, CodecError)):
         log.critical("the store's files cannot be used: %s", error)
         log.critical("a member of a cluster comes back from its peers after `python -m discovery.raft.rebuild`")
     elif isinstance(error, ServiceError):

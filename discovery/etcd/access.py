@@ -24,7 +24,7 @@ from discovery.store.operations import (
     DeleteRequest,
     PutRequest,
     RangeRequest,
-    Refused,
+    RequestRefused,
     TxnRequest,
     prefix_end,
 )
@@ -112,9 +112,9 @@ NO_ACCESS = Role("")
 _ROLES = {role.name: role for role in (CONTROLLER, HOST, READ_ONLY)}
 
 
-def permission_denied() -> Refused:
+def permission_denied() -> RequestRefused:
     """Return etcd's refusal of what somebody may not do."""
-    return Refused(PERMISSION_DENIED, "permission denied")
+    return RequestRefused(PERMISSION_DENIED, "permission denied")
 
 
 def role_of(certificate: roles.Certificate | None) -> Role:

@@ -21,8 +21,8 @@ from discovery.etcd.watchstream import EventLineCache, WatchStream
 from discovery.raft.replica import Replica
 from discovery.registry.services import Directory as ServiceDirectory
 from discovery.registry.services import Services, check_label
-from discovery.store.operations import INVALID_ARGUMENT, Refused
-from discovery.store.watches import Watches
+from discovery.store.operations import INVALID_ARGUMENT, RequestRefused
+from discovery.store.watches import WatchRegistry
 from discovery.types import Instance, LeaderChoice, Service, ServiceMeta
 from discovery.wire.errors import DeadlineExceeded, Forbidden, Invalid, NotFound, ServiceError
 from discovery.wire.http.server import (
@@ -47,7 +47,7 @@ _JSON = "application/json"
 class EtcdApi:
     """etcd's endpoints on HTTP."""
 
-    def __init__(self, gateway: Gateway, member: Replica, watches: Watches) -> None:
+    def __init__(self, gateway: Gateway, member: Replica, watches: WatchRegistry) -> None:
         self._gateway = gateway
         self._member = member
         self._watches = watches
@@ -71,7 +71,7 @@ class EtcdApi:
         try:
             raw = await read_body(call.raw)
         except Invalid:
-            return _refusal(Refused(INVALID_ARGUMENT, "request is too large"))
+            return _refusal(RequestRefused(INVALID_ARGUMENT, "request is too large"))
         except DeadlineExceeded as error:
             return _refusal(error)
         status, body = await self._gateway.handle(path, raw, request_role(call.raw))
@@ -93,7 +93,7 @@ class EtcdApi:
             self._member.check_ready()
             async with asyncio.timeout(BODY_TIMEOUT_S):
                 await stream.read_first(chunks, messages)
-        except (Refused, ServiceError) as error:
+        except (RequestRefused, ServiceError) as error:
             return _refusal(error)
         except TimeoutError:
             return _refusal(DeadlineExceeded(f"no message came within {BODY_TIMEOUT_S:g} s"))
@@ -229,6 +229,6 @@ def request_role(request: HTTPConnection) -> Role:
     return role_of(roles.peer_certificate(transport_of(request)))
 
 
-def _refusal(error: Refused | ServiceError) -> Response:
+def _refusal(error: RequestRefused | ServiceError) -> Response:
     status, body = encode_error(error)
     return Response(body, status, media_type=_JSON)

@@ -26,10 +26,10 @@ from discovery.etcd.tls_listener import client_urls
 from discovery.raft.leases import Leases
 from discovery.raft.membership.config import Peer
 from discovery.raft.replica import Replica
-from discovery.raft.transport.messages import Change
+from discovery.raft.transport.messages import MembershipChange
 from discovery.store import codec
 from discovery.store.operations import (
-    DEADLINE,
+    DEADLINE_EXCEEDED,
     FAILED_PRECONDITION,
     INTERNAL,
     INVALID_ARGUMENT,
@@ -40,11 +40,11 @@ from discovery.store.operations import (
     UNIMPLEMENTED,
     Compact,
     DeleteRequest,
-    Image,
+    StateSnapshot,
     Outcome,
     PutRequest,
     PutResult,
-    Refused,
+    RequestRefused,
     TxnRequest,
 )
 from discovery.wire.errors import AlreadyExists, Conflict, DeadlineExceeded, Invalid, NotFound, ServiceError
@@ -60,7 +60,7 @@ _PEER_URL = re.compile(r"https?://([^/\s@]+:\d+)/?")
 _ALONE = "hostd"
 _STATUS = {
     INVALID_ARGUMENT: 400,
-    DEADLINE: 504,
+    DEADLINE_EXCEEDED: 504,
     NOT_FOUND: 404,
     PERMISSION_DENIED: 403,
     FAILED_PRECONDITION: 412,
@@ -125,11 +125,11 @@ class Gateway:
             role = role.effective(self._member.state.value)
         try:
             return 200, await self.handlers[path](raw, role)
-        except (Refused, ServiceError) as error:
+        except (RequestRefused, ServiceError) as error:
             return encode_error(error)
         except Exception:
             log.exception("%s failed", path)
-            return encode_error(Refused(INTERNAL, "internal error"))
+            return encode_error(RequestRefused(INTERNAL, "internal error"))
 
     def header(self, revision: int | None = None) -> Json:
         """Return what stands at the head of every message of a stream; revision 0 is left out, as etcd does."""
@@ -210,8 +210,8 @@ class Gateway:
             for message in messages.take():
                 answers.append(await self._renew(shapes.decode(message, shapes.LeaseJson).ID))
             if messages.has_partial:
-                raise Refused(INVALID_ARGUMENT, "unexpected EOF")
-        except Refused:
+                raise RequestRefused(INVALID_ARGUMENT, "unexpected EOF")
+        except RequestRefused:
             if not answers:
                 raise
         return b"".join(answers)
@@ -285,28 +285,28 @@ class Gateway:
         request = shapes.decode(raw, shapes.MemberJson)
         matches = [_PEER_URL.fullmatch(url) for url in request.peerURLs]
         if not matches or matches[0] is None or not all(matches):
-            raise Refused(INVALID_ARGUMENT, "given member URLs are invalid")
+            raise RequestRefused(INVALID_ARGUMENT, "given member URLs are invalid")
         name = matches[0][1]
-        await self._change(Change("add", name, name))
+        await self._change(MembershipChange("add", name, name))
         if request.isLearner:
-            await self._change(Change("demote", name))
+            await self._change(MembershipChange("demote", name))
         added = next((peer for peer in self._member.status().members if peer.id == name), Peer(name, name))
         return self._answer({"member": self._shown(added)} | self._all_shown(), 0)
 
     async def _member_remove(self, raw: bytes, role: Role) -> bytes:
-        await self._change(Change("remove", self._named(raw, role).id))
+        await self._change(MembershipChange("remove", self._named(raw, role).id))
         return self._answer(self._all_shown(), 0)
 
     async def _member_promote(self, raw: bytes, role: Role) -> bytes:
         peer = self._named(raw, role)
         if peer.is_voter:
-            raise Refused(FAILED_PRECONDITION, "can only promote a learner member")
-        await self._change(Change("promote", peer.id))
+            raise RequestRefused(FAILED_PRECONDITION, "can only promote a learner member")
+        await self._change(MembershipChange("promote", peer.id))
         return self._answer(self._all_shown(), 0)
 
     async def _member_update(self, raw: bytes, role: Role) -> bytes:
         self._named(raw, role)
-        raise Refused(UNIMPLEMENTED, "a member with another address is another member: add it, remove this one")
+        raise RequestRefused(UNIMPLEMENTED, "a member with another address is another member: add it, remove this one")
 
     def _named(self, raw: bytes, role: Role) -> Peer:
         """Return the member that a request means. Raises `Refused`."""
@@ -315,17 +315,17 @@ class Gateway:
         for peer in self._member.status().members:
             if numeric_id(peer.id) == id:
                 return peer
-        raise Refused(NOT_FOUND, "member not found")
+        raise RequestRefused(NOT_FOUND, "member not found")
 
-    async def _change(self, change: Change) -> None:
+    async def _change(self, change: MembershipChange) -> None:
         try:
-            await self._member.change(change)
+            await self._member.change_membership(change)
         except AlreadyExists as error:
-            raise Refused(FAILED_PRECONDITION, "Peer URLs already exists") from error
+            raise RequestRefused(FAILED_PRECONDITION, "Peer URLs already exists") from error
         except NotFound as error:
-            raise Refused(NOT_FOUND, "member not found") from error
+            raise RequestRefused(NOT_FOUND, "member not found") from error
         except (Conflict, Invalid) as error:
-            raise Refused(FAILED_PRECONDITION, error.message) from error
+            raise RequestRefused(FAILED_PRECONDITION, error.message) from error
 
     async def _alarm(self, raw: bytes, role: Role) -> bytes:
         """There is nothing to raise or to clear: a full disk is noticed, and noticed to be over, by itself."""
@@ -338,7 +338,7 @@ class Gateway:
         """Say the checksum of the whole state: the same on members that have applied the same."""
         role.check_range(b"\x00", b"\x00")
         shapes.decode(raw, shapes.CompactJson)
-        revision, image = self._member.state.revision, self._member.state.image()
+        revision, image = self._member.state.revision, self._member.state.snapshot()
         return self._answer({"hash": await asyncio.to_thread(_checksum, image)}, revision)
 
     async def _defragment(self, _: bytes, role: Role) -> bytes:
@@ -351,19 +351,19 @@ class Gateway:
 
     async def _not_here(self, _: bytes, role: Role) -> bytes:
         role.check_operator()
-        raise Refused(UNIMPLEMENTED, "not supported")
+        raise RequestRefused(UNIMPLEMENTED, "not supported")
 
 
 def _refusing(code: int, message: str) -> Handler:
     async def refuse(_: bytes, __: Role) -> bytes:
-        raise Refused(code, message)
+        raise RequestRefused(code, message)
 
     return refuse
 
 
-def _checksum(image: Image) -> int:
+def _checksum(image: StateSnapshot) -> int:
     found = 0
-    for chunk in codec.encode_image(image):
+    for chunk in codec.encode_state(image):
         found = zlib.crc32(chunk, found)
     return found
 
@@ -373,12 +373,12 @@ def numeric_id(name: str) -> int:
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:8]) >> 1
 
 
-def encode_error(error: Refused | ServiceError) -> tuple[int, bytes]:
+def encode_error(error: RequestRefused | ServiceError) -> tuple[int, bytes]:
     """Return the HTTP status and the JSON of an error."""
-    if isinstance(error, Refused):
+    if isinstance(error, RequestRefused):
         code, message = error.code, error.message
     elif isinstance(error, DeadlineExceeded):
-        code, message = DEADLINE, f"etcdserver: request timed out: {error.message}"
+        code, message = DEADLINE_EXCEEDED, f"etcdserver: request timed out: {error.message}"
     else:
         code = UNAVAILABLE if error.retry else INTERNAL
         message = f"etcdserver: {error.message}"

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from discovery.store.operations import INVALID_ARGUMENT, Refused
+from discovery.store.operations import INVALID_ARGUMENT, RequestRefused
 
 MESSAGE_BYTES_MAX = 1024 * 1024
 _SPACE = b" \t\r\n"
@@ -44,14 +44,14 @@ class JsonSplitter:
             self._at = 0
             yield message
         if len(self._raw) > MESSAGE_BYTES_MAX:
-            raise Refused(INVALID_ARGUMENT, "request is too large")
+            raise RequestRefused(INVALID_ARGUMENT, "request is too large")
 
     def _find_end(self) -> int | None:
         """Look on from where the last look ended; return where the first object ends."""
         if not self._at:
             del self._raw[: len(self._raw) - len(self._raw.lstrip(_SPACE))]
             if self._raw and self._raw[:1] != b"{":
-                raise Refused(INVALID_ARGUMENT, f"request does not parse: it begins with {bytes(self._raw[:1])!r}")
+                raise RequestRefused(INVALID_ARGUMENT, f"request does not parse: it begins with {bytes(self._raw[:1])!r}")
         while found := (_INSIDE if self._is_text else _OUTSIDE).search(self._raw, self._at):
             self._at = found.end()
             mark = found[0]

@@ -12,7 +12,7 @@ from starlette.responses import Response
 from discovery.etcd.access import role_of
 from discovery.raft.storage import snapshot
 from discovery.store import codec
-from discovery.store.operations import Image
+from discovery.store.operations import StateSnapshot
 from discovery.types import StoreStatus
 from discovery.wire.errors import Forbidden, Invalid
 from discovery.wire.http.server import Endpoint, RequestContext, send_stream
@@ -32,7 +32,7 @@ class MaintenanceApi:
     def __init__(
         self,
         get_status: Callable[[], StoreStatus],
-        get_state: Callable[[], Awaitable[tuple[Image, int, int]]],
+        get_state: Callable[[], Awaitable[tuple[StateSnapshot, int, int]]],
         get_metrics: Callable[[], Iterable[Metric]],
         change_membership: Callable[[str, str, str, str], Awaitable[None]] | None = None,
     ) -> None:
@@ -71,7 +71,7 @@ class MaintenanceApi:
         """Stream the state in the store's checksummed snapshot file format."""
         _authorize(ctx, needs_operator=True)
         state, index, term = await self._get_state()
-        chunks = _iterate_in_thread(snapshot.written(index, term, codec.encode_image(state)))
+        chunks = _iterate_in_thread(snapshot.encode_file(index, term, codec.encode_state(state)))
         return await send_stream(ctx, chunks, "application/octet-stream", b"")
 
     async def _change_member(self, ctx: RequestContext) -> None:

@@ -20,14 +20,14 @@ from discovery.store.operations import (
     CompareTarget,
     DeleteRequest,
     DeleteResult,
-    Event,
+    KeyEvent,
     Outcome,
     PutRequest,
     PutResult,
     RangeRequest,
     RangeResult,
-    Record,
-    Refused,
+    KeyVersion,
+    RequestRefused,
     SortOrder,
     SortTarget,
     TxnRequest,
@@ -60,7 +60,7 @@ class RangeJson(msgspec.Struct, forbid_unknown_fields=True):
     def to_operation(self) -> RangeRequest:
         """Return the request as the state takes it."""
         if not self.key:
-            raise Refused(INVALID_ARGUMENT, "key is not provided")
+            raise RequestRefused(INVALID_ARGUMENT, "key is not provided")
         return RangeRequest(
             key=self.key,
             range_end=self.range_end,
@@ -137,9 +137,9 @@ class StepJson(msgspec.Struct, forbid_unknown_fields=True):
         steps = (self.request_range, self.request_put, self.request_delete_range, self.request_txn)
         given = [step for step in steps if step is not None]
         if not given:
-            raise Refused(INVALID_ARGUMENT, "key not found")
+            raise RequestRefused(INVALID_ARGUMENT, "key not found")
         if len(given) > 1:
-            raise Refused(INVALID_ARGUMENT, "an operation of a txn has exactly one request")
+            raise RequestRefused(INVALID_ARGUMENT, "an operation of a txn has exactly one request")
         return given[0].to_operation()
 
 
@@ -186,7 +186,7 @@ class WatchCreateJson(msgspec.Struct, forbid_unknown_fields=True):
     watch_id: Int64 = 0
     fragment: bool = False
 
-    def wants(self, event: Event) -> bool:
+    def wants(self, event: KeyEvent) -> bool:
         """Tell whether the filters let an event pass."""
         kind = "NODELETE" if event.record.version == 0 else "NOPUT"
         return all(_name(name, ("NOPUT", "NODELETE"), "filters") != kind for name in self.filters)
@@ -230,7 +230,7 @@ def decode(raw: bytes | bytearray, wanted: type[T]) -> T:
         try:
             return msgspec.convert(_fit(msgspec.json.decode(raw), wanted), wanted, strict=False)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            raise Refused(INVALID_ARGUMENT, f"request does not parse: {error}") from error
+            raise RequestRefused(INVALID_ARGUMENT, f"request does not parse: {error}") from error
 
 
 def _fit(value: Any, wanted: type[msgspec.Struct] | None) -> Any:
@@ -267,10 +267,10 @@ def _name(value: Enum, names: tuple[str, ...], field: str) -> Any:
         return names[value]
     if value in names:
         return value
-    raise Refused(INVALID_ARGUMENT, f"{field}: {value!r} is none of {', '.join(names)}")
+    raise RequestRefused(INVALID_ARGUMENT, f"{field}: {value!r} is none of {', '.join(names)}")
 
 
-def encode_kv(record: Record) -> Json:
+def encode_kv(record: KeyVersion) -> Json:
     """Write a key as etcd does."""
     shown: Json = {"key": record.key}
     for name, number in (
@@ -287,7 +287,7 @@ def encode_kv(record: Record) -> Json:
     return shown
 
 
-def encode_event(change: Event, *, has_previous: bool) -> Json:
+def encode_event(change: KeyEvent, *, has_previous: bool) -> Json:
     """Write a change as etcd does; a put is the default type and so goes unnamed."""
     shown: Json = {} if change.record.version else {"type": "DELETE"}
     shown["kv"] = encode_kv(change.record)
@@ -339,8 +339,8 @@ class _Transaction:
 
     def shown(self, result: TxnResult) -> Json:
         shown: Json = {"succeeded": True} if result.succeeded else {}
-        if result.answers:
-            shown["responses"] = [self._response(one) for one in result.answers]
+        if result.responses:
+            shown["responses"] = [self._response(one) for one in result.responses]
         return shown
 
     def _response(self, one: RangeResult | PutResult | DeleteResult | TxnResult) -> Json:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from discovery.raft.replica import Replica
-from discovery.store.operations import PutRequest, Refused
+from discovery.store.operations import PutRequest, RequestRefused
 from discovery.wire.errors import ServiceError, Unavailable
 from discovery.wire.http.server import Application, listen_tcp
 from discovery.wire.tls.contexts import reloading_server_context
@@ -79,7 +79,7 @@ async def publish_client_url(member: Replica, url: str) -> None:
     while client_urls(member, member.member_id) != [url]:
         try:
             await member.propose(PutRequest(key=key, value=url.encode()))
-        except (Refused, ServiceError) as error:
+        except (RequestRefused, ServiceError) as error:
             log.debug("this member's address is not written yet: %s", error)
             await asyncio.sleep(_RETRY_S)
 

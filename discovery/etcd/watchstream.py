@@ -18,9 +18,9 @@ from discovery.etcd import requests as shapes
 from discovery.etcd.access import Role
 from discovery.etcd.jsonstream import JsonSplitter
 from discovery.etcd.requests import Json
-from discovery.store.operations import INVALID_ARGUMENT, Event, Refused
+from discovery.store.operations import INVALID_ARGUMENT, KeyEvent, RequestRefused
 from discovery.store.state import State
-from discovery.store.watches import Watch, Watches
+from discovery.store.watches import Watch, WatchRegistry
 from discovery.wire import clock
 
 PROGRESS_INTERVAL_S = 60.0
@@ -42,10 +42,10 @@ class EventLineCache:
     """Lines about one change each, written once for all streams that tell it in the same words."""
 
     def __init__(self) -> None:
-        self._event: Event | None = None
+        self._event: KeyEvent | None = None
         self._written: dict[tuple[bytes, int, bool], bytes] = {}
 
-    def line(self, event: Event, id: int, header: Callable[[int | None], Json], *, has_previous: bool) -> bytes:
+    def line(self, event: KeyEvent, id: int, header: Callable[[int | None], Json], *, has_previous: bool) -> bytes:
         """Return the line about a change for a watch of this id."""
         if event is not self._event:
             self._event = event
@@ -63,7 +63,7 @@ class WatchStream:
 
     def __init__(
         self,
-        watches: Watches,
+        watches: WatchRegistry,
         state: State,
         role: Role,
         header: Callable[[int | None], Json],
@@ -91,13 +91,13 @@ class WatchStream:
             messages.feed(chunk)
             self._add(messages)
             if not chunk and not self._messages:
-                raise Refused(INVALID_ARGUMENT, "unexpected EOF")
+                raise RequestRefused(INVALID_ARGUMENT, "unexpected EOF")
         if self._messages[0] == shapes.WatchJson():
-            raise Refused(INVALID_ARGUMENT, "the first message of a watch is a create_request")
+            raise RequestRefused(INVALID_ARGUMENT, "the first message of a watch is a create_request")
 
     async def read(self, chunks: AsyncIterator[bytes], messages: JsonSplitter) -> None:
         """Take further messages until there are no more; one that makes no sense is the last."""
-        with suppress(Refused, ConnectionError):
+        with suppress(RequestRefused, ConnectionError):
             async for chunk in chunks:
                 messages.feed(chunk)
                 self._add(messages)
@@ -149,7 +149,7 @@ class WatchStream:
         key, end = wanted.key or b"\x00", wanted.range_end
         try:
             self._role.effective(self._state.value).check_range(key, end)
-        except Refused as refused:
+        except RequestRefused as refused:
             yield self._refused(refused.message)
             return
         if end not in (b"", b"\x00") and end <= key:
@@ -181,8 +181,8 @@ class WatchStream:
     def _changes(self) -> Iterator[Json | bytes]:
         for id, followed in list(self._followed.items()):
             try:
-                events = followed.watch.take()
-            except Refused:
+                events = followed.watch.next_batch()
+            except RequestRefused:
                 self._watches.remove(self._followed.pop(id).watch)
                 compacted = {"canceled": True, "compact_revision": str(self._state.compacted)}
                 yield self._header(0) | _id(id) | compacted
@@ -193,7 +193,7 @@ class WatchStream:
                 followed.told_s = clock.monotonic_s()
                 yield from self._shown(id, followed.wanted, events)
 
-    def _shown(self, id: int, wanted: shapes.WatchCreateJson, events: list[Event]) -> Iterator[Json | bytes]:
+    def _shown(self, id: int, wanted: shapes.WatchCreateJson, events: list[KeyEvent]) -> Iterator[Json | bytes]:
         if len(events) == 1:
             yield self._lines.line(events[0], id, self._header, has_previous=wanted.prev_kv)
             return
@@ -226,9 +226,9 @@ def _id(id: int) -> Json:
     return {"watch_id": str(id)} if id else {}
 
 
-def _fragments(events: list[Event]) -> Iterator[list[Event]]:
+def _fragments(events: list[KeyEvent]) -> Iterator[list[KeyEvent]]:
     """Cut a list into parts of about `FRAGMENT_BYTES`."""
-    part: list[Event] = []
+    part: list[KeyEvent] = []
     size = 0
     for event in events:
         grown = len(event.record.key) + len(event.record.value) + 100

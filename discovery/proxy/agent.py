@@ -21,8 +21,8 @@ from discovery.etcd.maintenance import MaintenanceApi
 from discovery.proxy.mirror import OWN_WRITES_S, Mirror
 from discovery.proxy.upstream import Upstream
 from discovery.registry.services import Directory, Services
-from discovery.store.operations import Image, RangeRequest
-from discovery.store.watches import Watches
+from discovery.store.operations import StateSnapshot, RangeRequest
+from discovery.store.watches import WatchRegistry
 from discovery.types import StoreStatus
 from discovery.wire.tls import identity as roles
 
@@ -74,7 +74,7 @@ class Agent:
 
     upstream: Upstream
     mirror: Mirror
-    watches: Watches
+    watches: WatchRegistry
     directory: Directory
     services: Services
     gateway: AgentGateway
@@ -84,7 +84,7 @@ class Agent:
         """Put the parts together."""
         upstream = Upstream(addresses, tls)
         mirror = Mirror(upstream, name)
-        watches, directory = Watches(mirror.state), Directory(mirror.state)
+        watches, directory = WatchRegistry(mirror.state), Directory(mirror.state)
         mirror.on_applied(directory.on_applied)
         mirror.on_applied(watches.on_applied)
         mirror.on_reset(directory.on_reset)
@@ -117,13 +117,13 @@ class Agent:
             is_connected=self.mirror.is_connected,
         )
 
-    async def _image(self) -> tuple[Image, int, int]:
+    async def _image(self) -> tuple[StateSnapshot, int, int]:
         """Return what lasts: leases, and keys that belong to one, are the members' business."""
         everything = RangeRequest(key=b"\0", range_end=b"\0")
         await self.mirror.catch_up()
         state = self.mirror.state
         lasting = [record for record in state.read(everything).records if not record.lease]
-        return Image(state.revision, state.revision + 1, [], lasting, []), state.revision, self.mirror.term
+        return StateSnapshot(state.revision, state.revision + 1, [], lasting, []), state.revision, self.mirror.term
 
     def _metrics(self) -> list[Metric]:
         mirror = self.mirror

@@ -18,8 +18,8 @@ from discovery.store.operations import (
     PutResult,
     RangeRequest,
     RangeResult,
-    Record,
-    Step,
+    KeyVersion,
+    TxnOp,
     TxnRequest,
     TxnResult,
 )
@@ -29,13 +29,13 @@ from discovery.wire.errors import Internal
 Json = dict[str, Any]
 
 
-def request(step: Step) -> tuple[str, Json]:
+def request(step: TxnOp) -> tuple[str, Json]:
     """Return the path and the JSON body of an operation."""
     verb, body = _written(step)
     return "/v3/kv/" + verb.replace("_", ""), body
 
 
-def result(step: Step, answer: Reply) -> RangeResult | PutResult | DeleteResult | TxnResult:
+def result(step: TxnOp, answer: Reply) -> RangeResult | PutResult | DeleteResult | TxnResult:
     """Return the result of an operation."""
     match step:
         case RangeRequest():
@@ -57,9 +57,9 @@ def range_result(answer: Reply) -> RangeResult:
     return RangeResult([record_of(kv) for kv in answer.kvs], answer.count, answer.more)
 
 
-def record_of(kv: Kv) -> Record:
+def record_of(kv: Kv) -> KeyVersion:
     """Return a key's record."""
-    return Record(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
+    return KeyVersion(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
 
 def _fields(body: msgspec.Struct) -> Json:
@@ -71,7 +71,7 @@ def _fields(body: msgspec.Struct) -> Json:
     }
 
 
-def _written(step: Step) -> tuple[str, Json]:
+def _written(step: TxnOp) -> tuple[str, Json]:
     """Return etcd's name of an operation, and its JSON."""
     match step:
         case RangeRequest():
@@ -85,7 +85,7 @@ def _written(step: Step) -> tuple[str, Json]:
             return "txn", {"compare": compare, "success": _branch(step.success), "failure": _branch(step.failure)}
 
 
-def _branch(steps: tuple[Step, ...]) -> list[Json]:
+def _branch(steps: tuple[TxnOp, ...]) -> list[Json]:
     return [{"request_" + verb: body} for verb, body in map(_written, steps)]
 
 

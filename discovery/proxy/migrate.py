@@ -16,7 +16,7 @@ from discovery.etcd import replies
 from discovery.proxy import encode
 from discovery.proxy.upstream import Upstream
 from discovery.raft import offline
-from discovery.store.operations import PutRequest, RangeRequest, Record, Refused, TxnRequest
+from discovery.store.operations import PutRequest, RangeRequest, KeyVersion, RequestRefused, TxnRequest
 from discovery.wire.errors import Conflict, Invalid, ServiceError
 from discovery.wire.tls.contexts import client_context
 
@@ -31,7 +31,7 @@ async def move(file: Path, upstream: Upstream) -> dict[str, int]:
         Conflict: etcd has keys already.
         ServiceError: the file cannot be read, or etcd fails; some keys may be there then.
     """
-    state = offline.read(file).state
+    state = offline.read_snapshot(file).state
     path, body = encode.request(RangeRequest(key=b"\0", range_end=b"\0", limit=1))
     if replies.decode(await upstream.ask(path, body, is_change=False), replies.Reply).kvs:
         raise Conflict("the etcd in the settings has keys already", hint="`etcdctl del --prefix ''` empties it")
@@ -42,8 +42,8 @@ async def move(file: Path, upstream: Upstream) -> dict[str, int]:
     return {"revision": state.revision, "keys": len(lasting)}
 
 
-def _batches(records: list[Record]) -> Iterator[list[Record]]:
-    batch: list[Record] = []
+def _batches(records: list[KeyVersion]) -> Iterator[list[KeyVersion]]:
+    batch: list[KeyVersion] = []
     size = 0
     for record in records:
         size += len(record.key) + len(record.value)
@@ -63,7 +63,7 @@ async def _run(file: str, urls: str, ca: str, certificate: str) -> int:
         finally:
             await upstream.close()
         return 0
-    except Refused as refused:
+    except RequestRefused as refused:
         return offline.fail(Invalid(refused.message))
     except OSError as error:
         return offline.fail(Invalid(f"store_ca, store_cert: {error}"))

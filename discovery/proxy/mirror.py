@@ -26,20 +26,20 @@ from discovery.proxy.upstream import Upstream
 from discovery.raft.compactor import BYTES_MAX, EVENTS_MAX
 from discovery.raft.listeners import Listeners
 from discovery.raft.membership.config import MemberStatus
-from discovery.raft.transport.messages import Change
+from discovery.raft.transport.messages import MembershipChange
 from discovery.store.operations import (
     OUT_OF_RANGE,
-    Body,
+    Operation,
     Compact,
     DeleteRequest,
-    Event,
-    Image,
+    KeyEvent,
+    StateSnapshot,
     Outcome,
     PutRequest,
     RangeRequest,
     RangeResult,
-    Record,
-    Refused,
+    KeyVersion,
+    RequestRefused,
     TxnRequest,
 )
 from discovery.store.state import State
@@ -77,7 +77,7 @@ class Mirror:
         """Whether the copy follows a member now."""
         self._ready = asyncio.Event()
         self._moved = asyncio.Event()
-        self.on_applied = Listeners[list[Event]]()
+        self.on_applied = Listeners[list[KeyEvent]]()
         """Notified of the changes of every revision."""
         self.on_reset = Listeners[int]()
         """Notified after a new snapshot, with the last revision before it."""
@@ -98,7 +98,7 @@ class Mirror:
         leads = self._upstream.address if self.is_connected else ""
         return MemberStatus(False, True, self.term, at, at, leads, leads)
 
-    async def change(self, change: Change) -> None:
+    async def change(self, change: MembershipChange) -> None:
         """Refuse: an agent changes no membership. Raises `Invalid`."""
         raise Invalid(f"an agent cannot {change.verb} members", hint="ask on the host of a member")
 
@@ -137,7 +137,7 @@ class Mirror:
         answer = replies.decode(await self._upstream.ask(path, body, is_change=False), Reply)
         return encode.range_result(answer)
 
-    async def propose(self, body: Body) -> Outcome:
+    async def propose(self, body: Operation) -> Outcome:
         """Have a member make a change; wait a moment until the copy has it. The outcome has no events.
 
         Raises:
@@ -180,7 +180,7 @@ class Mirror:
             except Lost as lost:
                 log.warning("a new snapshot is needed: %s", lost)
                 is_lost, pause_s = True, self._next_pause(pause_s)
-            except (ServiceError, Refused) as error:
+            except (ServiceError, RequestRefused) as error:
                 if self.is_connected or not self.failures:
                     log.warning("member %s cannot be followed: %s; trying the others", member, error)
                 pause_s = self._next_pause(pause_s)
@@ -234,18 +234,18 @@ class Mirror:
         for _, group in itertools.groupby(answer.events, key=lambda event: event.kv.mod_revision):
             self._apply([encode.record_of(event.kv) for event in group])
 
-    def _apply(self, records: list[Record]) -> None:
+    def _apply(self, records: list[KeyVersion]) -> None:
         if records[0].mod_revision <= self.state.revision:
             return  # a watch may begin with known changes
         try:
-            events = self.state.follow(records)
+            events = self.state.apply_mirrored(records)
         except ValueError as error:
             raise Lost(str(error)) from error
         self._tell(events)
         if self.state.history_events > EVENTS_MAX or self.state.history_bytes > BYTES_MAX:
-            self.state.apply(Compact(revision=self.state.revision_keeping(EVENTS_MAX // 2, BYTES_MAX // 2)))
+            self.state.apply(Compact(revision=self.state.compaction_revision(EVENTS_MAX // 2, BYTES_MAX // 2)))
 
-    def _tell(self, events: list[Event]) -> None:
+    def _tell(self, events: list[KeyEvent]) -> None:
         self.on_applied.notify(events)
         moved, self._moved = self._moved, asyncio.Event()
         moved.set()
@@ -259,7 +259,7 @@ class Mirror:
                 if await self.wait_revision(revision, LAG_S):
                     continue
                 reason: Exception = Unavailable(f"its watch is behind revision {revision}")
-            except (Lost, ServiceError, Refused) as error:
+            except (Lost, ServiceError, RequestRefused) as error:
                 reason = error
             scope.reschedule(asyncio.get_running_loop().time())
             return reason
@@ -291,7 +291,7 @@ class Mirror:
                 raise
             image, head = await self._snapshot(is_serializable=True)
         before = self.state.revision
-        self.state.become(State.from_image(image))
+        self.state.replace_with(State.from_snapshot(image))
         self._head = head
         self.resyncs += 1
         self._ready.set()
@@ -299,8 +299,8 @@ class Mirror:
         self._tell([])
         log.info("copied %d keys at revision %d from %s", len(image.base), image.revision, self._upstream.address)
 
-    async def _snapshot(self, *, is_serializable: bool) -> tuple[Image, Header]:
-        records: list[Record] = []
+    async def _snapshot(self, *, is_serializable: bool) -> tuple[StateSnapshot, Header]:
+        records: list[KeyVersion] = []
         head: Header | None = None
         key, limit = _EVERYTHING, PAGE_KEYS_FIRST
         while True:
@@ -309,7 +309,7 @@ class Mirror:
             try:
                 body["serializable"] = is_serializable or head is not None
                 raw = await self._upstream.ask_here(path, body, PAGE_S)
-            except Refused as refused:
+            except RequestRefused as refused:
                 if refused.code != OUT_OF_RANGE:
                     raise
                 raise Unavailable(f"the snapshot took too long: {refused.message}") from refused
@@ -318,6 +318,6 @@ class Mirror:
             records += [encode.record_of(kv) for kv in answer.kvs]
             if not answer.more:
                 # Deletions at the revision itself are not known, so it counts as compacted.
-                return Image(head.revision, head.revision + 1, [], records, []), head
+                return StateSnapshot(head.revision, head.revision + 1, [], records, []), head
             key = records[-1].key + b"\0"
             limit = min(max(limit * PAGE_BYTES // len(raw), 1), PAGE_KEYS_MAX, limit * 10)

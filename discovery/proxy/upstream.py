@@ -19,7 +19,7 @@ from typing import Any
 
 import msgspec
 
-from discovery.store.operations import DEADLINE, INTERNAL, UNAVAILABLE, Refused
+from discovery.store.operations import DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, RequestRefused
 from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, Internal, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient
@@ -125,8 +125,8 @@ class Upstream:
             error = msgspec.json.decode(raw, type=_Error)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             raise Internal(f"{caller.address}{path} answered {status}: {raw[:200]!r}") from None
-        if error.code == DEADLINE or (status >= 500 and _IN_DOUBT.search(error.message)):
+        if error.code == DEADLINE_EXCEEDED or (status >= 500 and _IN_DOUBT.search(error.message)):
             raise DeadlineExceeded(error.message, hint="the change may be done: read, then decide")
         if error.code == UNAVAILABLE:
             raise Unavailable(f"{caller.address}: {error.message}")
-        raise Refused(error.code, error.message.removeprefix("etcdserver: "))
+        raise RequestRefused(error.code, error.message.removeprefix("etcdserver: "))

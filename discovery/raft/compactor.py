@@ -1,4 +1,4 @@
-"""Keeps the store's history bounded: proposes a compaction when it has more changes than watchers need."""
+"""Bound the store's revision history by proposing compactions."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import logging
 
 from discovery.raft.member import Member
-from discovery.store.operations import Compact, Refused
+from discovery.store.operations import Compact, RequestRefused
 from discovery.wire.errors import ServiceError
 
 log = logging.getLogger(__name__)
@@ -16,16 +16,16 @@ EVENTS_MAX = 20_000
 BYTES_MAX = 64 * 1024 * 1024
 
 
-async def trim_history(member: Member, *, events_max: int = EVENTS_MAX, bytes_max: int = BYTES_MAX) -> None:
-    """Compact to half of the bounds whenever one is exceeded, until cancelled."""
+async def run_compactor(member: Member, *, events_max: int = EVENTS_MAX, bytes_max: int = BYTES_MAX) -> None:
+    """Compact the history to half of both limits whenever it exceeds either one. Runs until cancelled."""
     while True:
         state = member.state
-        is_long = state.history_events > events_max or state.history_bytes > bytes_max
-        if is_long and member.is_leader:
-            revision = state.revision_keeping(events_max // 2, bytes_max // 2)
+        exceeds_limit = state.history_events > events_max or state.history_bytes > bytes_max
+        if exceeds_limit and member.is_leader:
+            revision = state.compaction_revision(events_max // 2, bytes_max // 2)
             try:
                 await member.propose(Compact(revision=revision))
-                log.info("history before revision %d compacted", revision)
-            except (Refused, ServiceError) as error:
-                log.warning("history could not be compacted: %s", error)
+                log.info("compacted the history before revision %d", revision)
+            except (RequestRefused, ServiceError) as error:
+                log.warning("failed to compact the history: %s", error)
         await asyncio.sleep(CHECK_INTERVAL_S)

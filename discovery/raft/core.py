@@ -1,7 +1,18 @@
-"""One member's part in the consensus: it answers the others' messages, and feeds the followers while it leads.
+"""The Raft algorithm for one member: elections, log replication, membership changes and read indexes.
 
-`library` decides when to stand for election and what is committed. No I/O but the journal's: messages go to `post` (at
-once) or `outbox` (once what they promise is on disk), and `member.Member` is the only caller, from one task.
+Sources: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm" (the paper), and Ongaro,
+"Consensus: Bridging Theory and Practice" (the thesis).
+
+Terms used in this package:
+
+- A *voter* counts towards majorities. A *learner* receives the log but does not count.
+- A *quorum* is a majority of the voters in the latest membership in the log, committed or not.
+- An *incarnation* identifies one lifetime of a member's disk (see `membership.config`).
+- A *turn* is one iteration of the member's loop (see `member`).
+
+pysyncobj starts elections and advances the leader's commit index (see `pysyncobj_adapter`). `Core` does no I/O except
+through the WAL, and must be driven by a single task. Messages passed to `post` are sent immediately. Messages added to
+`outbox` acknowledge log entries, so the caller must sync the WAL before it sends them.
 """
 
 from __future__ import annotations
@@ -15,14 +26,14 @@ from discovery.raft.membership import config as membership
 from discovery.raft.membership.config import Membership, Timing
 from discovery.raft.progress import Progress
 from discovery.raft.pysyncobj_adapter import Consensus
-from discovery.raft.storage.wal import Journal
+from discovery.raft.storage.wal import WriteAheadLog
 from discovery.raft.transport import messages as peerwire
 from discovery.raft.transport.messages import (
-    Append,
-    AppendReply,
-    Chunk,
-    ChunkReply,
-    Raft,
+    AppendEntries,
+    AppendEntriesReply,
+    SnapshotChunk,
+    SnapshotChunkReply,
+    RaftMessage,
     TimeoutNow,
     VoteReply,
     VoteRequest,
@@ -32,90 +43,93 @@ from discovery.wire import clock
 log = logging.getLogger(__name__)
 
 REGULAR, NO_OP, MEMBERSHIP = 0, 1, 2
-"""What an entry of the log is, by its first byte."""
+"""Entry types, stored in the first byte of a log entry."""
 _IN_FLIGHT_BYTES_MAX = 4 * 1024 * 1024
-"""How much a follower is sent ahead of its confirmations."""
+"""Maximum size of the entries that have been sent to a follower but not acknowledged."""
 _COMMIT_DELAY_S = 0.002
-"""How long a new commit index waits for an entry to be sent with."""
-_APPLY_S, _APPLY_ENTRIES = 0.02, 16
-"""How long one turn applies, and how many entries it applies between two looks at the clock."""
-ReadAt = Callable[[int | None], None]
+"""How long the leader delays announcing a new commit index, in case it can be sent along with an entry."""
+_APPLY_BUDGET_S, _APPLY_BATCH_ENTRIES = 0.02, 16
+"""Time budget for applying entries in one turn, and the number of entries applied between clock checks."""
+ReadIndexCallback = Callable[[int | None], None]
 
 
-class Contradiction(Exception):
-    """A leader contradicts what is committed here: some member's disk has lost acknowledged entries."""
+class LogConflict(Exception):
+    """The leader contradicts a committed entry, which means that a member's disk has lost acknowledged data."""
 
 
 class Core(Consensus):
-    """One member, with its log and what it knows of the others."""
+    """The Raft state of one member: its log, its role and the progress of its peers."""
 
     membership: Membership | None
-    """The newest membership in the log; `None`: this member is alone, or has not joined yet."""
+    """The latest membership in the log, or `None` if this member is standalone or has not joined yet."""
 
     def __init__(
         self,
         member_id: str,
-        journal: Journal,
+        wal: WriteAheadLog,
         apply: Callable[[bytes, int], object],
-        post: Callable[[str, Raft], object],
+        post: Callable[[str, RaftMessage], object],
         timing: Timing,
         *,
         applied_index: int = 0,
         base: Membership | None = None,
         incarnation: int = 0,
     ) -> None:
-        super().__init__(member_id, journal, timing, post)
+        super().__init__(member_id, wal, timing, post)
         self.member_id = member_id
         self.incarnation = incarnation
-        self.journal = journal
-        self.outbox: list[tuple[str, Raft]] = []
+        self.wal = wal
+        self.outbox: list[tuple[str, RaftMessage]] = []
         self.proposals: list[bytes] = []
-        self.cause = "start"
+        self.leader_change_reason = "start"
         self.is_voter = True
-        self.is_hurried = self.is_handing_over = self.is_reluctant = False
+        self.is_commit_urgent = self.is_transferring_leadership = self.is_low_on_disk = False
         self._apply = apply
         self.post = post
         self._timing = timing
-        self._may_stand = self._is_taking_over = False
-        self._trial_term = 0
-        self._trial_votes: set[Progress] = set()
+        self._may_campaign = self._is_transfer_target = False
+        self._pre_vote_term = 0
+        self._pre_votes: set[Progress] = set()
         self._votes: set[Progress] = set()
-        self._heard_s = 0.0
+        self._leader_contact_s = 0.0
         self._leader_commit = math.inf
         self._incarnations: dict[str, int] = {}
-        self._others: dict[str, Progress] = {}
+        self._progress: dict[str, Progress] = {}
         self._connected: list[Progress] = []
         self._heartbeat_due_s = self._commit_due_s = 0.0
-        self._first_of_term = 0
+        self._term_start_index = 0
         self._round = 0
         self._round_index: int | None = None
         self._round_acks: set[Progress] = set()
-        self._round_reads: list[ReadAt] = []
-        self._reads: list[ReadAt] = []
-        # The journal begins with our snapshot, or with an empty entry of the library's: that counts as applied.
+        self._round_reads: list[ReadIndexCallback] = []
+        self._reads: list[ReadIndexCallback] = []
+        # The first entry of the log stands for the snapshot, or is an initial no-op. It counts as applied.
         self.applied = max(applied_index, 1)
         self._memberships = [] if base is None else [(0, base)]
-        for command, index, _ in journal.entries:
+        for command, index, _ in wal.entries:
             if command[0] == MEMBERSHIP and index > applied_index:
                 self._memberships.append((index, membership.decode(command[1:])))
         self.election_due_s = 0.0
-        self._adopt()
+        self._activate_membership()
 
     # State
 
     @property
     def last_index(self) -> int:
-        return self.journal.entries[-1][1]
+        return self.wal.entries[-1][1]
 
     @property
     def is_caught_up(self) -> bool:
-        """Return whether everything is applied that the leader has called committed."""
+        """Return whether this member has applied the log up to the leader's commit index."""
         return self.applied >= self._leader_commit
 
     @property
     def is_membership_settled(self) -> bool:
-        """Return whether the next change may begin: the last one, and an entry of this term, are committed."""
-        return self.is_leader and self.commit >= max(self._memberships[-1][0], self._first_of_term)
+        """Return whether this member is the leader and may start a membership change.
+
+        The previous change and an entry of the current term must both be committed.
+        """
+        return self.is_leader and self.commit >= max(self._memberships[-1][0], self._term_start_index)
 
     @property
     def is_sole_voter(self) -> bool:
@@ -123,90 +137,90 @@ class Core(Consensus):
 
     @property
     def needs_snapshot(self) -> set[str]:
-        """Return the followers that need entries which the log has no longer."""
-        return {each.id for each in self._connected if each.needs_snapshot}
+        """Return the followers that need entries which have been compacted away."""
+        return {peer.id for peer in self._connected if peer.needs_snapshot}
 
     def membership_at(self, index: int) -> Membership | None:
         """Return the membership as of a log index."""
-        return next((found for at, found in reversed(self._memberships) if at <= index), None)
+        return next((config for at, config in reversed(self._memberships) if at <= index), None)
 
     def term_at(self, index: int) -> int:
-        """Return the term of an entry that the log still has."""
-        return self.journal.entries[index - self.journal.entries[0][1]][2]
+        """Return the term of an entry. The entry must still be in the log."""
+        return self.wal.entries[index - self.wal.entries[0][1]][2]
 
     def next_step_s(self) -> float:
-        """Return when the next step is due, if no message comes before."""
+        """Return the monotonic time at which `step` is next due if no message arrives first."""
         if self.applied < self.commit:
             return 0.0
-        if self.is_leader and self._others:
+        if self.is_leader and self._progress:
             return min(self._heartbeat_due_s, self._commit_due_s or math.inf)
         if self.is_leader or not self.is_voter:
             return clock.monotonic_s() + 1.0
         return min(clock.monotonic_s() + 1.0, self.election_due_s)
 
-    def ready(self, behind_max: int) -> set[str]:
-        """Return the others that answer this leader, and lack at most `behind_max` committed entries."""
-        least = max(1, self.commit - behind_max)
-        return {other.id for other in self._connected if self._is_heard(other) and other.match >= least}
+    def ready_peers(self, max_lag_entries: int) -> set[str]:
+        """Return the responsive peers that lag at most `max_lag_entries` behind the commit index."""
+        min_match = max(1, self.commit - max_lag_entries)
+        return {peer.id for peer in self._connected if self._is_responsive(peer) and peer.match >= min_match}
 
-    def lost(self) -> set[str]:
-        """Return the others that this leader has not heard for so long that their votes may go to somebody else."""
+    def lost_peers(self) -> set[str]:
+        """Return the peers that have not responded to this leader for `Timing.lost_s`."""
         since_s = clock.monotonic_s() - self._timing.lost_s
-        return {id for id, other in self._others.items() if other.heard_s < since_s}
+        return {id for id, peer in self._progress.items() if peer.last_contact_s < since_s}
 
-    def has_majority(self, wanted: Membership) -> bool:
-        """Return whether enough of these voters answer this leader for it to go on leading."""
-        voters = [peer.id for peer in wanted.voters()]
-        heard = {other.id for other in self._others.values() if self._is_heard(other)} | {self.member_id}
-        return len(heard & set(voters)) > len(voters) / 2
+    def has_quorum(self, proposed: Membership) -> bool:
+        """Return whether a majority of the voters in `proposed` have recently responded to this leader."""
+        voters = [peer.id for peer in proposed.voters()]
+        responsive = {peer.id for peer in self._progress.values() if self._is_responsive(peer)} | {self.member_id}
+        return len(responsive & set(voters)) > len(voters) / 2
 
-    def _is_heard(self, other: Progress) -> bool:
-        return other.heard_s > clock.monotonic_s() - self._timing.election_s
+    def _is_responsive(self, peer: Progress) -> bool:
+        return peer.last_contact_s > clock.monotonic_s() - self._timing.election_s
 
-    def _is_majority(self, others: set[Progress]) -> bool:
-        """Return whether this member and the voters among `others` are a majority."""
-        return len(others & self.voters) + 1 > (len(self.voters) + 1) / 2
+    def _is_quorum(self, peers: set[Progress]) -> bool:
+        """Return whether this member and the voters in `peers` form a quorum."""
+        return len(peers & self.voters) + 1 > (len(self.voters) + 1) / 2
 
     # Turns
 
     def step(self) -> None:
-        """Do what is due: stand for election, commit, apply, append what was proposed, send what is new."""
+        """Run one step: campaign if due, commit, apply, append pending proposals and replicate."""
         commit = self.commit
-        self._take_second_vote_back()
-        if self.is_leader or self._gate_election():
+        self._revert_stalled_promotion()
+        if self.is_leader or self._may_start_election():
             self.tick()
         if self.applied < self.commit:
             self._apply_committed()
         if not self.is_leader:
             return
         self._leader_commit = self.commit
-        if not self.is_handing_over:
+        if not self.is_transferring_leadership:
             proposals, self.proposals = self.proposals, []
             for command in proposals:
-                self._add(command, self.last_index + 1, self.term)
-        self._go_on_reading()
+                self._append_entry(command, self.last_index + 1, self.term)
+        self._advance_reads()
         now = clock.monotonic_s()
-        if self.commit > commit and self._others:
+        if self.commit > commit and self._progress:
             self._commit_due_s = self._commit_due_s or now + _COMMIT_DELAY_S
         is_heartbeat_due = now >= self._heartbeat_due_s
-        is_commit_due = bool(self._commit_due_s) and (self.is_hurried or now >= self._commit_due_s)
-        is_commit_told = True
-        for other in self._connected:
-            self._feed(other, must=is_heartbeat_due or (is_commit_due and other.told_commit < self.commit))
-            is_commit_told &= other.told_commit == self.commit
+        is_commit_due = bool(self._commit_due_s) and (self.is_commit_urgent or now >= self._commit_due_s)
+        is_commit_sent = True
+        for peer in self._connected:
+            self._replicate(peer, force=is_heartbeat_due or (is_commit_due and peer.sent_commit < self.commit))
+            is_commit_sent &= peer.sent_commit == self.commit
         if is_heartbeat_due:
             self._heartbeat_due_s = now + self._timing.heartbeat_s
         if is_commit_due:
-            self.is_hurried = False
-        if is_commit_due or is_commit_told:
+            self.is_commit_urgent = False
+        if is_commit_due or is_commit_sent:
             self._commit_due_s = 0.0
 
     def _apply_committed(self) -> None:
-        """Apply for a moment, and continue in the next turn: a leader that is silent for long is deposed."""
-        until_s = clock.monotonic_s() + _APPLY_S
+        """Apply committed entries until the time budget is spent, so that a backlog cannot delay heartbeats."""
+        until_s = clock.monotonic_s() + _APPLY_BUDGET_S
         while self.applied < self.commit:
-            at = self.applied + 1 - self.journal.entries[0][1]
-            for command, index, _ in self.journal.entries[at : at + min(_APPLY_ENTRIES, self.commit - self.applied)]:
+            at = self.applied + 1 - self.wal.entries[0][1]
+            for command, index, _ in self.wal.entries[at : at + min(_APPLY_BATCH_ENTRIES, self.commit - self.applied)]:
                 if command[0] == REGULAR:
                     self._apply(command[1:], index)
                 elif command[0] not in (NO_OP, MEMBERSHIP):
@@ -217,73 +231,85 @@ class Core(Consensus):
 
     # Elections
 
-    def _gate_election(self) -> bool:
-        """Return whether the library may begin an election: only after this member has won a trial (pre-vote).
+    def _may_start_election(self) -> bool:
+        """Return whether pysyncobj may start an election now. Start a pre-vote if the election timer has expired.
 
-        Without it, a member that was cut off would raise its term, and depose a healthy leader on its return. The
-        library reads the clock again, so it must not be ticked otherwise: the time may have run out meanwhile.
+        A *pre-vote* (thesis §9.6) asks each voter whether it would vote for this member in the next term, and changes
+        no state on either side. A voter agrees only if this member's log is at least as up to date as its own, and it
+        has had no contact with a leader for an election timeout.
+
+        Invariant: a member starts an election only after a quorum has granted its pre-vote, or the leader has sent it
+        `TimeoutNow`, or it is the sole voter. A partitioned member therefore keeps its term, and cannot force a healthy
+        leader to step down when it reconnects.
+
+        A non-leader must call `tick` only if this returns true. pysyncobj reads the clock again, and would skip the
+        pre-vote if the timer expired between the two reads.
         """
         now = clock.monotonic_s()
         if self.election_due_s >= now:
             return False
         if self.is_sole_voter:
-            self.cause = "the only member with a vote"
-        if self.is_sole_voter or (self._may_stand and self.is_voter):
-            self._may_stand = self._is_taking_over = False
+            self.leader_change_reason = "sole voter"
+        if self.is_sole_voter or (self._may_campaign and self.is_voter):
+            self._may_campaign = self._is_transfer_target = False
             self._votes = set()
             return True
-        self._put_off_election()
+        self._reset_election_timer()
         if self.is_voter:
-            self._begin_trial(now)
+            self._start_pre_vote(now)
         return False
 
-    def _begin_trial(self, now: float) -> None:
+    def _start_pre_vote(self, now: float) -> None:
         if self.leader_id:
-            log.info("nothing from the leader %s for %.2f s", self.leader_id, now - self._heard_s)
-            self.follow("")
-        self.cause = f"the leader was silent for {now - self._heard_s:.2f} s" if self._heard_s else "the first election"
-        self._trial_term, self._trial_votes = self.term + 1, set()
-        for other in self.voters:
-            self.post(other.id, VoteRequest(self._trial_term, self.last_index, self.term_at(self.last_index), True))
+            log.info("no contact with leader %s for %.2f s", self.leader_id, now - self._leader_contact_s)
+            self.become_follower("")
+        self.leader_change_reason = f"no leader contact for {now - self._leader_contact_s:.2f} s" if self._leader_contact_s else "first election"
+        self._pre_vote_term, self._pre_votes = self.term + 1, set()
+        for peer in self.voters:
+            self.post(peer.id, VoteRequest(self._pre_vote_term, self.last_index, self.term_at(self.last_index), True))
 
-    def _put_off_election(self) -> None:
-        """Wait another election timeout; none if nobody else votes, and longer than others with a full disk."""
-        timeout_s = self._timing.election_s * (random.uniform(1, 2) + 2 * self.is_reluctant)  # noqa: S311 — not secret
+    def _reset_election_timer(self) -> None:
+        """Restart the randomized election timer.
+
+        The sole voter does not wait at all. A member that is low on disk space waits longer than the others, so that
+        one of them is elected instead.
+        """
+        timeout_s = self._timing.election_s * (random.uniform(1, 2) + 2 * self.is_low_on_disk)  # noqa: S311 — not secret
         self.election_due_s = 0.0 if self.is_sole_voter else clock.monotonic_s() + timeout_s
 
-    def _stand(self) -> None:
+    def _campaign(self) -> None:
         """Become a candidate in the next step."""
-        self._may_stand = True
+        self._may_campaign = True
         self.election_due_s = 0.0
 
     def lead(self) -> None:
-        """Become the leader; the first entry is on disk when this returns, because it may be committed at once."""
-        for other in self._others.values():
-            other.match, other.heard_s = 0, clock.monotonic_s()
-            self._begin_again(other)
-        self._first_of_term = self.last_index + 1
+        """Become the leader, and sync the term's first entry because the sole voter commits it immediately."""
+        for peer in self._progress.values():
+            peer.match, peer.last_contact_s = 0, clock.monotonic_s()
+            self._restart_replication(peer)
+        self._term_start_index = self.last_index + 1
         self._heartbeat_due_s = 0.0
         super().lead()
-        self.journal.sync_now()
+        self.wal.sync_now()
 
     def deposed(self) -> None:
-        """End all waiting reads: this member leads no longer."""
-        if not self._is_majority({other for other in self.voters if self._is_heard(other)}):
-            self.cause = "no majority answers"
-        self._put_off_election()
-        for other in self._others.values():
-            other.needs_snapshot = False
+        """Reset the leader's state and fail all pending reads."""
+        if not self._is_quorum({peer for peer in self.voters if self._is_responsive(peer)}):
+            self.leader_change_reason = "quorum lost"
+        self._reset_election_timer()
+        for peer in self._progress.values():
+            peer.needs_snapshot = False
         reads = [*self._round_reads, *self._reads]
         self._round_reads, self._reads, self._round_index = [], [], None
         for reply in reads:
             reply(None)
 
-    def hand_over(self) -> str:
-        """Ask a voter that has every entry to take over; return its id ("": there is none)."""
+    def transfer_leadership(self) -> str:
+        """Send `TimeoutNow` to a voter that has the whole log (thesis §3.10). Return its ID, or "" if there is none."""
         ready = [
-            other.id
-            for other in self.voters
-            if other.is_connected and other.match == self.last_index and self._is_heard(other)
+            peer.id
+            for peer in self.voters
+            if peer.is_connected and peer.match == self.last_index and self._is_responsive(peer)
         ]
         if not self.is_leader or not ready:
             return ""
@@ -292,229 +318,244 @@ class Core(Consensus):
 
     # Membership
 
-    def found(self, first: Membership) -> None:
-        """Found a cluster with this member's data; the membership is on disk when this returns."""
+    def bootstrap(self, initial: Membership) -> None:
+        """Create a cluster from this member's data. The initial membership is durable when this returns."""
         self.set_term(self.term + 1, self.member_id)
-        self._add(bytes((MEMBERSHIP,)) + membership.encode(first), self.last_index + 1, self.term)
-        self.journal.sync_now()
+        self._append_entry(bytes((MEMBERSHIP,)) + membership.encode(initial), self.last_index + 1, self.term)
+        self.wal.sync_now()
 
-    def propose_membership(self, wanted: Membership) -> int:
-        """Put the next membership into the log in the next step; return its index."""
-        assert self.is_membership_settled, "one change at a time"
-        assert not any(command[0] == MEMBERSHIP for command in self.proposals), "one change at a time"
-        self.proposals.append(bytes((MEMBERSHIP,)) + membership.encode(wanted))
+    def propose_membership(self, proposed: Membership) -> int:
+        """Queue a membership change for the next step, and return the log index that it will have."""
+        assert self.is_membership_settled, "the previous membership change is not committed"
+        assert not any(command[0] == MEMBERSHIP for command in self.proposals), "a membership change is already queued"
+        self.proposals.append(bytes((MEMBERSHIP,)) + membership.encode(proposed))
         return self.last_index + len(self.proposals)
 
-    def _take_second_vote_back(self) -> None:
-        """Be the only voter again if the second one falls silent before it has confirmed that it is one.
+    def _revert_stalled_promotion(self) -> None:
+        """Revert an uncommitted change from one voter to two if the new voter has stopped responding.
 
-        Otherwise a learner that dies in the very moment in which it gets its vote would stop the store until it is
-        back. The exception to "one change at a time" is safe if the change was proposed in this term: this member is
-        part of every majority before, between and after, so nothing is committed and nobody elected without it. An
-        older change is not taken back: its leader may have made another one since, which this member does not know.
+        A membership takes effect when it is appended. If the leader L promotes the learner F and F crashes before it
+        acknowledges that entry, the quorum is {L, F} and nothing can be committed until F returns, not even the
+        demotion of F. So L appends the previous membership again. This is the only exception to the rule that a change
+        must be committed before the next one starts (thesis §4.1).
+
+        That rule exists to ensure that any two quorums in use overlap. Here they overlap anyway. The voters are {L},
+        then {L, F}, then {L} again, and L belongs to every quorum of all three. No entry is committed and no leader is
+        elected without L.
+
+        The argument holds only if L proposed the promotion in its current term. If an earlier leader proposed it, that
+        leader may have appended a further change that L has not seen. The check `promotion index > commit >= first
+        index of this term` excludes that case.
         """
         if not self.is_leader or len(self.voters) != 1:
             return
-        if not self._memberships[-1][0] > self.commit >= self._first_of_term:
+        if not self._memberships[-1][0] > self.commit >= self._term_start_index:
             return
         former = self._memberships[-2][1]
         (second,) = self.voters
-        is_silent = second.heard_s < clock.monotonic_s() - self._timing.election_s / 2
-        if is_silent and [peer.id for peer in former.voters()] == [self.member_id]:
-            log.info("%s fell silent before it had its vote: this member is the only voter again", second.id)
-            self._add(bytes((MEMBERSHIP,)) + membership.encode(former), self.last_index + 1, self.term)
+        has_timed_out = second.last_contact_s < clock.monotonic_s() - self._timing.election_s / 2
+        if has_timed_out and [peer.id for peer in former.voters()] == [self.member_id]:
+            log.info("%s did not acknowledge its promotion; this member is the sole voter again", second.id)
+            self._append_entry(bytes((MEMBERSHIP,)) + membership.encode(former), self.last_index + 1, self.term)
 
-    def _add(self, command: bytes, index: int, term: int) -> None:
-        """Add an entry to the log; a membership counts from then on."""
-        self.journal.add(command, index, term)
+    def _append_entry(self, command: bytes, index: int, term: int) -> None:
+        """Append an entry to the log. A membership entry takes effect immediately."""
+        self.wal.append(command, index, term)
         if command[0] == MEMBERSHIP:
             self._memberships.append((index, membership.decode(command[1:])))
-            self._adopt()
+            self._activate_membership()
 
-    def _adopt(self) -> None:
-        """Follow the newest membership in the log; confirmations of other incarnations do not count."""
+    def _activate_membership(self) -> None:
+        """Switch to the latest membership in the log, discarding the progress of replaced incarnations."""
         current = self.membership = self._memberships[-1][1] if self._memberships else None
         peers = {peer.id: peer for peer in current.peers} if current else {}
         me = peers.pop(self.member_id, None)
-        is_alone = current is None and self.incarnation == 0
-        self.is_voter = is_alone or (me is not None and me.is_voter and me.incarnation == self.incarnation)
-        before, self._others = self._others, {}
+        is_standalone = current is None and self.incarnation == 0
+        self.is_voter = is_standalone or (me is not None and me.is_voter and me.incarnation == self.incarnation)
+        before, self._progress = self._progress, {}
         for id, peer in peers.items():
             known = before.get(id)
             if known is not None and known.incarnation == peer.incarnation:
-                self._others[id] = known
+                self._progress[id] = known
             elif peer.incarnation:
-                self._others[id] = Progress(id, peer.incarnation, self.last_index + 1, clock.monotonic_s())
-        self.voters = {other for id, other in self._others.items() if peers[id].is_voter}
+                self._progress[id] = Progress(id, peer.incarnation, self.last_index + 1, clock.monotonic_s())
+        self.voters = {peer for id, peer in self._progress.items() if peers[id].is_voter}
         if self.is_sole_voter and not self.is_leader:
             self.election_due_s = 0.0
-        self._connect()
+        self._update_connected()
 
     def connected(self, id: str, incarnation: int) -> None:
-        """Note that a member is connected, and its incarnation."""
+        """Record that a peer has connected with the given incarnation."""
         self._incarnations[id] = incarnation
-        self._connect()
+        self._update_connected()
 
     def disconnected(self, id: str) -> None:
-        """Note that a member is not connected: what it has not confirmed may be lost."""
+        """Record that a peer has disconnected. Unacknowledged messages to it may have been lost."""
         self._incarnations.pop(id, None)
-        self._connect()
+        self._update_connected()
 
-    def _connect(self) -> None:
-        for id, other in self._others.items():
-            was_connected, other.is_connected = other.is_connected, self._incarnations.get(id) == other.incarnation
-            if other.is_connected and not was_connected:
-                self._begin_again(other)
-        self._connected = [other for other in self._others.values() if other.is_connected]
+    def _update_connected(self) -> None:
+        for id, peer in self._progress.items():
+            was_connected, peer.is_connected = peer.is_connected, self._incarnations.get(id) == peer.incarnation
+            if peer.is_connected and not was_connected:
+                self._restart_replication(peer)
+        self._connected = [peer for peer in self._progress.values() if peer.is_connected]
 
-    def _begin_again(self, other: Progress) -> None:
-        other.needs_snapshot = False
-        other.probe(self.last_index + 1)
+    def _restart_replication(self, peer: Progress) -> None:
+        peer.needs_snapshot = False
+        peer.probe(self.last_index + 1)
 
     # Sending
 
-    def _feed(self, other: Progress, *, must: bool) -> None:
-        """Send a follower new entries if it keeps up; with `must`, at least a message without any."""
-        head, last = self.journal.entries[0][1], self.last_index
-        if not other.needs_snapshot and other.next <= head:
-            other.needs_snapshot = must = True
-            other.in_flight.clear()
-        if other.needs_snapshot:
-            if must:
-                self.post(other.id, Append(self.term, 0, 0, 0, []))
+    def _replicate(self, peer: Progress, *, force: bool) -> None:
+        """Send new entries to a follower, up to the in-flight limit. With `force`, send at least a heartbeat."""
+        head, last = self.wal.entries[0][1], self.last_index
+        if not peer.needs_snapshot and peer.next <= head:
+            peer.needs_snapshot = force = True
+            peer.in_flight.clear()
+        if peer.needs_snapshot:
+            if force:
+                self.post(peer.id, AppendEntries(self.term, 0, 0, 0, []))
             return
         while (
-            not other.is_probing
-            and other.next <= last
-            and sum(size for _, size in other.in_flight) < _IN_FLIGHT_BYTES_MAX
+            not peer.is_probing
+            and peer.next <= last
+            and sum(size for _, size in peer.in_flight) < _IN_FLIGHT_BYTES_MAX
         ):
-            entries, size = self.journal.batch_from(other.next, peerwire.APPEND_BYTES_MAX)
-            self._send_entries(other, entries)
-            other.next += len(entries)
-            other.in_flight.append((other.next - 1, size))
-            must = False
-        if must:
-            self._send_entries(other, [])
+            entries, size = self.wal.batch_from(peer.next, peerwire.APPEND_BYTES_MAX)
+            self._send_entries(peer, entries)
+            peer.next += len(entries)
+            peer.in_flight.append((peer.next - 1, size))
+            force = False
+        if force:
+            self._send_entries(peer, [])
 
-    def _send_entries(self, other: Progress, entries: list[tuple[int, bytes]]) -> None:
-        other.told_commit = self.commit
-        previous = other.next - 1
-        message = Append(self.term, previous, self.term_at(previous), self.commit, entries, self._round)
-        self.post(other.id, message)
+    def _send_entries(self, peer: Progress, entries: list[tuple[int, bytes]]) -> None:
+        peer.sent_commit = self.commit
+        previous = peer.next - 1
+        message = AppendEntries(self.term, previous, self.term_at(previous), self.commit, entries, self._round)
+        self.post(peer.id, message)
 
     # Receiving
 
-    def receive(self, id: str, incarnation: int, message: Raft) -> None:
-        """Take a message from a member of this cluster.
+    def receive(self, id: str, incarnation: int, message: RaftMessage) -> None:
+        """Handle a Raft message from a member of this cluster.
 
         Raises:
-            Contradiction: this member must not continue.
-            OSError: the disk fails.
+            LogConflict: the message contradicts committed state, so this member must stop.
+            OSError: the WAL could not be written.
         """
         match message:
-            case Append():
+            case AppendEntries():
                 self._on_append(id, message)
-            case AppendReply():
-                if other := self.counted(id, incarnation):
-                    self._on_append_reply(other, message)
+            case AppendEntriesReply():
+                if peer := self.progress_of(id, incarnation):
+                    self._on_append_reply(peer, message)
             case VoteRequest():
                 self._on_vote_request(id, incarnation, message)
             case VoteReply():
-                if other := self.counted(id, incarnation):
-                    self._on_vote_reply(other, message)
+                if peer := self.progress_of(id, incarnation):
+                    self._on_vote_reply(peer, message)
             case TimeoutNow():
                 if message.term == self.term and self.leader_id == id and self.is_voter:
-                    self.cause = f"{id} handed over"
-                    self._is_taking_over = True
-                    self._stand()
-            case Chunk() | ChunkReply():
-                raise AssertionError("snapshots are Member's")
+                    self.leader_change_reason = f"leadership transfer from {id}"
+                    self._is_transfer_target = True
+                    self._campaign()
+            case SnapshotChunk() | SnapshotChunkReply():
+                raise AssertionError("snapshot messages must be handled by Snapshotter")
 
-    def counted(self, id: str, incarnation: int) -> Progress | None:
-        """Return a sender's progress; `None`: its incarnation is not in the membership, and does not count."""
-        other = self._others.get(id)
-        return other if other is not None and other.incarnation == incarnation else None
+    def progress_of(self, id: str, incarnation: int) -> Progress | None:
+        """Return a sender's progress, or `None` if this incarnation of it is not in the membership."""
+        peer = self._progress.get(id)
+        return peer if peer is not None and peer.incarnation == incarnation else None
 
-    def see_term(self, term: int, sender: str) -> None:
-        """Follow a later term; this member neither leads nor stands any more."""
+    def observe_term(self, term: int, sender: str) -> None:
+        """Become a follower in `term` if it is higher than the current term (paper §5.1)."""
         if term > self.term:
-            self.cause = f"{sender} is in a later term"
+            self.leader_change_reason = f"{sender} has a higher term"
             self.set_term(term)
-            self.follow("")
+            self.become_follower("")
 
     def _on_vote_request(self, id: str, incarnation: int, message: VoteRequest) -> None:
-        """Vote once a term, and repeat the answer if asked again; from the library a lost answer is a lost vote."""
+        """Grant at most one vote per term (paper §5.2 and §5.4.1), or respond to a pre-vote.
+
+        Unlike pysyncobj, grant the vote again if the same candidate retries, because the first reply may have been
+        lost.
+        """
         known = self.membership.find(id) if self.membership else None
         if known is not None and known.incarnation != incarnation:
             return
-        own = (self.term_at(self.last_index), self.last_index)
-        is_current = (message.last_term, message.last_index) >= own
-        if message.is_trial:
-            is_silent = clock.monotonic_s() - self._heard_s >= self._timing.election_s and not self.is_leader
-            is_granted = message.term > self.term and is_current and is_silent
+        last_entry = (self.term_at(self.last_index), self.last_index)
+        is_up_to_date = (message.last_term, message.last_index) >= last_entry
+        if message.is_pre_vote:
+            has_timed_out = clock.monotonic_s() - self._leader_contact_s >= self._timing.election_s and not self.is_leader
+            is_granted = message.term > self.term and is_up_to_date and has_timed_out
             self.post(id, VoteReply(message.term if is_granted else self.term, is_granted, True))
             return
-        self.see_term(message.term, id)
-        voted = self.journal.vote
-        is_granted = message.term == self.term and not self.is_leader and is_current and voted in (None, id)
+        self.observe_term(message.term, id)
+        voted = self.wal.vote
+        is_granted = message.term == self.term and not self.is_leader and is_up_to_date and voted in (None, id)
         if is_granted:
             if voted is None:
                 self.set_term(self.term, id)
-            self._put_off_election()
+            self._reset_election_timer()
         self.post(id, VoteReply(self.term, is_granted))
 
-    def _on_vote_reply(self, other: Progress, message: VoteReply) -> None:
-        """Count each voter once; the library counts replies."""
+    def _on_vote_reply(self, peer: Progress, message: VoteReply) -> None:
+        """Count each voter once. pysyncobj counts replies, so it would count a duplicate as a second vote."""
         if not message.is_granted:
-            self.see_term(message.term, other.id)
-        elif message.is_trial:
-            self._trial_votes.add(other)
-            if message.term == self._trial_term == self.term + 1 and self._is_majority(self._trial_votes):
-                self._trial_term = 0
-                self._stand()
+            self.observe_term(message.term, peer.id)
+        elif message.is_pre_vote:
+            self._pre_votes.add(peer)
+            if message.term == self._pre_vote_term == self.term + 1 and self._is_quorum(self._pre_votes):
+                self._pre_vote_term = 0
+                self._campaign()
         elif self.is_candidate and message.term == self.term:
-            self._votes.add(other)
-            if self._is_majority(self._votes):
+            self._votes.add(peer)
+            if self._is_quorum(self._votes):
                 self.lead()
 
-    def _on_append(self, id: str, message: Append) -> None:
-        """Take entries; cut the log only where it contradicts the leader's, and never what is committed.
+    def _on_append(self, id: str, message: AppendEntries) -> None:
+        """Handle AppendEntries (paper §5.3), truncating the log only at an uncommitted entry that conflicts.
 
-        The library also cuts entries that agree, even applied ones, moves the commit index back, or forward beyond the
-        entries of this message, and answers without a term before anything is stored.
+        pysyncobj's handler is unsafe. It truncates matching entries, even applied ones. It can move the commit index
+        backwards, or past the entries in the message. It replies before the entries are durable, and without a term.
         """
         if message.term < self.term:
-            self.outbox.append((id, AppendReply(self.term, False, 0, message.round)))
+            self.outbox.append((id, AppendEntriesReply(self.term, False, 0, message.round)))
             return
-        self._heed(id, message)
-        matched = self._match(message)
+        self._accept_leader(id, message)
+        matched = self._merge_entries(message)
         self.commit = max(self.commit, min(message.commit, matched))
-        self.outbox.append((id, AppendReply(self.term, matched >= 0, abs(matched), message.round)))
+        self.outbox.append((id, AppendEntriesReply(self.term, matched >= 0, abs(matched), message.round)))
 
-    def _heed(self, id: str, message: Append) -> None:
+    def _accept_leader(self, id: str, message: AppendEntries) -> None:
         """Accept the sender as the leader of its term."""
-        self._heard_s = clock.monotonic_s()
+        self._leader_contact_s = clock.monotonic_s()
         if self.is_leader and message.term == self.term:
-            raise Contradiction(f"two leaders in term {self.term}: {self.member_id} and {id}")
+            raise LogConflict(f"two leaders in term {self.term}: {self.member_id} and {id}")
         if message.term > self.term:
-            self.cause = f"{id} was elected"
-            self._is_taking_over = False
+            self.leader_change_reason = f"{id} was elected"
+            self._is_transfer_target = False
             self.set_term(message.term)
-        if not self._is_taking_over:  # otherwise the leader that hands over would delay the election
-            self._put_off_election()
-            self._may_stand = False
-        self.follow(id)
+        if not self._is_transfer_target:  # Otherwise heartbeats from the outgoing leader would delay the election.
+            self._reset_election_timer()
+            self._may_campaign = False
+        self.become_follower(id)
         if message.prev_index:
             self._leader_commit = message.commit
 
-    def _match(self, message: Append) -> int:
-        """Make the log agree with the leader's; return up to where it does, or minus the index to try next."""
-        head, last, previous = self.journal.entries[0][1], self.last_index, message.prev_index
+    def _merge_entries(self, message: AppendEntries) -> int:
+        """Append the leader's entries if the log matches at `prev_index`.
+
+        Return the last index known to match. On a mismatch, return the negated index that the leader should try next.
+        """
+        head, last, previous = self.wal.entries[0][1], self.last_index, message.prev_index
         entries = message.entries
         if previous > last:
             return -(last + 1)
         if previous < head:
-            # what the snapshot holds is committed, so it agrees
+            # Entries in the snapshot are committed, so they match the leader's.
             entries = entries[head - previous :]
             if previous + len(message.entries) <= head:
                 return min(previous + len(message.entries), head)
@@ -529,75 +570,90 @@ class Core(Consensus):
             if index <= last:
                 if self.term_at(index) == term:
                     continue
-                self._cut(index)
+                self._truncate_log(index)
                 last = index - 1
-            self._add(command, index, term)
+            self._append_entry(command, index, term)
         return index
 
-    def _cut(self, index: int) -> None:
+    def _truncate_log(self, index: int) -> None:
         if index <= max(self.commit, self.applied):
-            raise Contradiction(f"entry {index} is committed here, and {self.leader_id} has a different one")
-        log.info("entries from %d on were never committed: the leader's replace them", index)
-        self.journal.cut(index)
+            raise LogConflict(f"entry {index} is committed on this member, but leader {self.leader_id} has a different one")
+        log.info("replacing uncommitted entries from index %d with those of the leader", index)
+        self.wal.truncate_from(index)
         if self._memberships and self._memberships[-1][0] >= index:
-            self._memberships = [(at, found) for at, found in self._memberships if at < index]
-            self._adopt()
+            self._memberships = [(at, config) for at, config in self._memberships if at < index]
+            self._activate_membership()
 
-    def _on_append_reply(self, other: Progress, message: AppendReply) -> None:
-        """Count confirmations of this term; the library's have no term, and a late one may confirm what is gone."""
-        self.see_term(message.term, other.id)
+    def _on_append_reply(self, peer: Progress, message: AppendEntriesReply) -> None:
+        """Update a follower's progress, ignoring replies from earlier terms.
+
+        pysyncobj's replies carry no term, so a delayed one could acknowledge an entry that has since been replaced.
+        """
+        self.observe_term(message.term, peer.id)
         if not self.is_leader or message.term < self.term:
             return
-        other.heard_s = clock.monotonic_s()
+        peer.last_contact_s = clock.monotonic_s()
         if self._round_index is not None and message.round == self._round:
-            self._round_acks.add(other)
+            self._round_acks.add(peer)
         if message.is_ok:
-            if not other.needs_snapshot:
-                other.confirmed(message.index)
+            if not peer.needs_snapshot:
+                peer.acknowledge(message.index)
             return
-        if message.index <= other.match:
-            log.error("%s lacks entry %d, which it had confirmed: its disk has lost it", other.id, message.index)
-            # what is committed stays so; otherwise it would be sent its last entry for ever
-            other.match = max(0, message.index - 1)
-        other.probe(max(other.match + 1, min(message.index, self.last_index + 1)))
-        self._feed(other, must=True)
+        if message.index <= peer.match:
+            log.error("%s has lost entry %d from its disk after acknowledging it", peer.id, message.index)
+            # Lower the match index, or the leader would retry the same entry forever. The commit index stays.
+            peer.match = max(0, message.index - 1)
+        peer.probe(max(peer.match + 1, min(message.index, self.last_index + 1)))
+        self._replicate(peer, force=True)
 
-    # Snapshots, which `Member` sends and receives
+    # Snapshots
 
-    def installed(self, index: int, base: Membership | None) -> None:
-        """Continue after a snapshot that has replaced the log (see `Journal.restart`)."""
+    def on_snapshot_installed(self, index: int, base: Membership | None) -> None:
+        """Reset the state after a snapshot has replaced the log (see `WriteAheadLog.reset`)."""
         self.applied = self.commit = index
         self._memberships = [(0, base)] if base is not None else []
-        self._adopt()
+        self._activate_membership()
 
-    def snapshot_confirmed(self, other: Progress, index: int) -> None:
-        """Note that a follower has the snapshot at `index`, and send it the entries after that."""
-        other.needs_snapshot = False
+    def on_snapshot_acknowledged(self, peer: Progress, index: int) -> None:
+        """Resume replication to a follower that has installed the snapshot at `index`."""
+        peer.needs_snapshot = False
         if self.is_leader:
-            other.next = index + 1
-            other.confirmed(index)
-            self._feed(other, must=True)
+            peer.next = index + 1
+            peer.acknowledge(index)
+            self._replicate(peer, force=True)
 
     # Reads
 
-    def ask_read_index(self, reply: ReadAt) -> None:
-        """Call `reply` with the log index that a read beginning now has to see; `None`: this member does not lead."""
+    def request_read_index(self, reply: ReadIndexCallback) -> None:
+        """Call `reply` with the read index for a read that starts now, or with `None` if this member is not the leader.
+
+        The *read index* (thesis §6.4) is an index such that a state machine that has applied it reflects every write
+        that completed before the read started. The leader's commit index qualifies under two conditions:
+
+        1. The leader has committed an entry of its own term. Until then its commit index may be lower than that of its
+        predecessor.
+        2. No newer leader existed when the read started. The leader proves this with a *round*: it sends heartbeats
+        with a new round number and waits until a quorum has echoed that number in the current term.
+
+        Invariant: a read is served only by a round that started after the read did. Reads that arrive during a round
+        therefore wait for the next one, which they all share. Safety does not depend on clocks.
+        """
         if not self.is_leader:
             reply(None)
         else:
             self._reads.append(reply)
 
-    def _go_on_reading(self) -> None:
-        """Confirm the lead once for all waiting reads, with a round of heartbeats sent after they began."""
-        if self._round_index is not None and self._is_majority(self._round_acks):
+    def _advance_reads(self) -> None:
+        """Complete the current round if a quorum has acknowledged it, and start the next one if reads are waiting."""
+        if self._round_index is not None and self._is_quorum(self._round_acks):
             index, reads = self._round_index, self._round_reads
             self._round_index, self._round_reads = None, []
             for reply in reads:
                 reply(index)
-        if self._round_index is None and self._reads and self.commit >= self._first_of_term:
+        if self._round_index is None and self._reads and self.commit >= self._term_start_index:
             self._round += 1
             self._round_index, self._round_reads, self._reads = self.commit, self._reads, []
             self._round_acks = set()
-            self._heartbeat_due_s = 0.0  # sends the round
+            self._heartbeat_due_s = 0.0  # Send the round's heartbeats in this step.
             if self.is_sole_voter:
-                self._go_on_reading()
+                self._advance_reads()

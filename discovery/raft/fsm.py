@@ -1,79 +1,79 @@
-"""The replicated state machine: takes the store from one committed command to the next, the same on every member."""
+"""The replicated state machine, which applies committed commands to the store deterministically."""
 
 from __future__ import annotations
 
 import logging
 
-from discovery.raft.dedup import Requests
+from discovery.raft.dedup import DedupWindow
 from discovery.raft.listeners import Listeners
 from discovery.raft.membership import config as membership
-from discovery.raft.storage.snapshot import Snapshot
+from discovery.raft.storage.snapshot import SnapshotFile
 from discovery.store import codec
-from discovery.store.operations import Event, LeaseGrant, Outcome, Refused
+from discovery.store.operations import KeyEvent, LeaseGrant, Outcome, RequestRefused
 from discovery.store.state import State
 from discovery.wire.errors import DeadlineExceeded, Internal, Unavailable
 
 log = logging.getLogger(__name__)
 
 
-class Machine:
-    """The state of a snapshot (`None`: an empty state), and the commands applied to it since.
+class StateMachine:
+    """The store's state: a snapshot (`None` for an empty store) plus the commands applied since.
 
     Raises:
-        Unreadable: the snapshot is of a version that this one cannot read.
+        CodecError: the snapshot was written by an incompatible version.
     """
 
-    def __init__(self, stored: Snapshot | None) -> None:
-        meta, image = codec.decode_snapshot(stored.chunks) if stored else (codec.Meta(b"", []), None)
-        self.place = (stored.index, stored.term) if stored else (0, 0)
-        """Index and term of the snapshot."""
+    def __init__(self, stored: SnapshotFile | None) -> None:
+        meta, state_snapshot = codec.decode_snapshot(stored.chunks) if stored else (codec.SnapshotMeta(b"", []), None)
+        self.position = (stored.index, stored.term) if stored else (0, 0)
+        """The index and term of the snapshot."""
         self.membership = membership.decode(meta.membership) if meta.membership else None
-        """The members as of the snapshot."""
-        self.state = State() if image is None else State.from_image(image)
-        self.requests = Requests(meta.requests)
-        self.on_applied = Listeners[list[Event]]()
-        """Notified of the changes of every command, before its proposer is answered."""
+        """The membership as of the snapshot."""
+        self.state = State() if state_snapshot is None else State.from_snapshot(state_snapshot)
+        self.dedup = DedupWindow(meta.command_ids)
+        self.on_applied = Listeners[list[KeyEvent]]()
+        """Notified with the events of each command, before its proposer receives the outcome."""
         self.on_reset = Listeners[int]()
-        """Notified when a snapshot has replaced the state, with the revision before it: changes were missed."""
+        """Notified with the previous revision when a snapshot replaces the state. Listeners have missed events."""
         self.on_grant = Listeners[LeaseGrant]()
-        """Notified of every lease that is made."""
+        """Notified when a lease is granted."""
 
     def apply(self, payload: bytes, index: int) -> tuple[int, Outcome | Exception]:
-        """Apply a committed command; return its id and its outcome, which may be an error but is never raised.
+        """Apply a committed command, and return its ID and its outcome. A command's error is returned, not raised.
 
         Raises:
-            Unreadable: a newer version wrote it; the member stops rather than go on without it.
+            CodecError: the command was written by a newer version. The member must stop rather than skip it.
         """
         command = codec.decode_command(payload)
-        if self.requests.is_done(command.id):
-            return command.id, answer_lost()
-        if self.requests.is_void(command.after, index):
+        if self.dedup.is_duplicate(command.id):
+            return command.id, result_lost_error()
+        if self.dedup.is_expired(command.proposer_index, index):
             return command.id, Unavailable(
                 "the change reached the log too late to be applied", hint="nothing was changed"
             )
-        self.requests.add(command.id, index)
+        self.dedup.add(command.id, index)
         try:
-            outcome = self.state.apply(command.body)
-        except Refused as refused:
+            outcome = self.state.apply(command.operation)
+        except RequestRefused as refused:
             return command.id, refused
         except Exception:
-            log.exception("a committed command could not be applied: %r", payload[:200])
-            hint = "the discovery daemon's log has the cause"
-            return command.id, Internal("the store could not apply this", hint=hint)
+            log.exception("failed to apply a committed command: %r", payload[:200])
+            hint = "see the discovery daemon's log"
+            return command.id, Internal("the store failed to apply the change", hint=hint)
         if outcome.events:
             self.on_applied.notify(outcome.events)
-        if isinstance(command.body, LeaseGrant):
-            self.on_grant.notify(command.body)
+        if isinstance(command.operation, LeaseGrant):
+            self.on_grant.notify(command.operation)
         return command.id, outcome
 
-    def become(self, other: Machine) -> None:
-        """Replace the state by that of a snapshot; `other` must not be used any more."""
-        before = self.state.revision
-        self.state.become(other.state)
-        self.requests = other.requests
-        self.on_reset.notify(before)
+    def restore(self, other: StateMachine) -> None:
+        """Take over the state of `other`, which was loaded from a snapshot and must not be used afterwards."""
+        previous_revision = self.state.revision
+        self.state.replace_with(other.state)
+        self.dedup = other.dedup
+        self.on_reset.notify(previous_revision)
 
 
-def answer_lost() -> DeadlineExceeded:
-    """Return the answer for a change that is done, but whose result a snapshot has replaced."""
-    return DeadlineExceeded("the change is done, but its result is not known any more", hint="read what is there")
+def result_lost_error() -> DeadlineExceeded:
+    """Return the error for a command that was applied, but whose result is no longer available."""
+    return DeadlineExceeded("the change was applied, but its result is no longer available", hint="read the current value")

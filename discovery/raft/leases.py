@@ -1,11 +1,13 @@
-"""The deadlines of leases, which only the leader's memory has, so that keep-alives never enter the log.
+"""Lease renewal and expiry.
 
-Which leases exist, and which keys they hold, is replicated state. A member that begins to lead gives every lease its
-full time again before it ends any; the others forward renewals to it. A renewal is answered once a majority has
-confirmed the leader, so that no other leader can end the lease sooner. An expired lease is ended by the leader that saw
-it expire, or not at all: the next leader does not take over what a deposed one had decided.
+Leases and their keys are replicated state. Their deadlines exist only in the leader's memory, so keepalives never enter
+the log. Followers forward keepalives to the leader.
 
-`api` and `services` are the callers; `run` ends what was not renewed.
+Invariant: a lease does not expire earlier than its TTL after an acknowledged keepalive. Three rules ensure this:
+
+1. A new leader resets every lease to its full TTL.
+2. A keepalive is acknowledged only after a quorum has confirmed the leader.
+3. The revocation of an expired lease is never resubmitted to a later leader.
 """
 
 from __future__ import annotations
@@ -18,87 +20,90 @@ import secrets
 
 from discovery.raft.member import Member
 from discovery.raft.membership.config import MemberStatus
-from discovery.raft.transport.messages import KeepAlive, TimeToLive
-from discovery.store.operations import NOT_FOUND, Lease, LeaseGrant, LeaseRevoke, Outcome, Refused
+from discovery.raft.transport.messages import RenewLeases, GetLeaseTtls
+from discovery.store.operations import NOT_FOUND, Lease, LeaseGrant, LeaseRevoke, Outcome, RequestRefused
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 
 log = logging.getLogger(__name__)
 
-_RETRY_S = 1.0
+_RETRY_DELAY_S = 1.0
 
 
 class Leases:
-    """Grants, renews and ends leases."""
+    """Grants, renews, revokes and expires leases."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
         self._deadlines: dict[int, float] = {}
-        self._ending: set[int] = set()
+        self._revoking: set[int] = set()
         self._changed = asyncio.Event()
         self._term = 0
         member.on_leader(self._leader_changed)
         member.on_grant(self._granted)
-        member.answer_with(KeepAlive, self._renew_all)
-        member.answer_with(TimeToLive, self._all_remaining_s)
+        member.set_lease_handler(RenewLeases, self._renew_all)
+        member.set_lease_handler(GetLeaseTtls, self._all_remaining_s)
 
     async def grant(self, ttl_s: int, id: int = 0) -> Lease:
-        """Make a lease; id 0: any.
+        """Create a lease. If `id` is 0, choose a random ID.
 
         Raises:
-            Refused: the id is taken, or the time is out of range.
+            RequestRefused: the ID is in use or the TTL is out of range.
         """
-        chosen = id or secrets.randbits(62) + 1
-        await self._member.propose(LeaseGrant(id=chosen, ttl_s=ttl_s))
-        return Lease(chosen, ttl_s)
+        lease_id = id or secrets.randbits(62) + 1
+        await self._member.propose(LeaseGrant(id=lease_id, ttl_s=ttl_s))
+        return Lease(lease_id, ttl_s)
 
     async def revoke(self, id: int) -> Outcome:
-        """End a lease now. Raises `Refused`."""
-        return await self._end(id, 0)
+        """Revoke a lease and delete its keys. Raises `RequestRefused` if it does not exist."""
+        return await self._revoke(id, 0)
 
-    async def _end(self, id: int, term: int) -> Outcome:
-        self._ending.add(id)  # from here on a renewal could not be kept
+    async def _revoke(self, id: int, term: int) -> Outcome:
+        self._revoking.add(id)  # Refuse keepalives from now on, because they could not be honoured.
         try:
-            outcome = await self._member.propose(LeaseRevoke(id=id), as_leader_in=term)
+            outcome = await self._member.propose(LeaseRevoke(id=id), leader_term=term)
         finally:
-            self._ending.discard(id)
+            self._revoking.discard(id)
         self._deadlines.pop(id, None)
         return outcome
 
     async def keep_alive(self, id: int) -> int:
-        """Renew a lease at the leader; return its time to live in seconds, 0 if it is gone.
+        """Renew a lease at the leader. Return its TTL in seconds, or 0 if it no longer exists.
 
         Raises:
-            Unavailable: no leader could be asked; the lease may have been renewed.
+            Unavailable: the leader did not respond. The lease may have been renewed.
         """
         if self._member.is_leader:
             return (await self._renew_all([id]))[0]
-        return (await self._member.ask_leader(KeepAlive([id])))[0]
+        return (await self._member.forward_to_leader(RenewLeases([id])))[0]
 
     async def remaining_s(self, ids: list[int]) -> list[int]:
-        """Return the whole seconds that each of these leases has left, -1 for one that is gone.
+        """Return the remaining TTL of each lease in whole seconds, or -1 for a lease that does not exist.
 
         Raises:
-            Unavailable: no leader could be asked.
+            Unavailable: the leader did not respond.
         """
         if self._member.is_leader:
             return await self._all_remaining_s(ids)
-        return await self._member.ask_leader(TimeToLive(ids))
+        return await self._member.forward_to_leader(GetLeaseTtls(ids))
 
     async def _renew_all(self, ids: list[int]) -> list[int]:
-        """Renew as the leader: at once, because confirming takes a moment, and again when the state is up to date."""
+        """Renew leases on the leader.
+
+        The first renewal prevents expiry while leadership is being confirmed. The second one uses the current state.
+        """
         for id in ids:
             self._renew(id)
-        await self._member.confirm_leading()
+        await self._member.confirm_leadership()
         return [self._renew(id) for id in ids]
 
     async def _all_remaining_s(self, ids: list[int]) -> list[int]:
-        await self._member.confirm_leading()
+        await self._member.confirm_leadership()
         return [self._remaining_s(id) for id in ids]
 
     def _renew(self, id: int) -> int:
         lease = self._member.state.lease(id)
-        if lease is None or id in self._ending:
+        if lease is None or id in self._revoking:
             return 0
         self._deadlines[id] = clock.monotonic_s() + lease.ttl_s
         return lease.ttl_s
@@ -116,7 +121,7 @@ class Leases:
             self._changed.set()
 
     def _leader_changed(self, status: MemberStatus) -> None:
-        """Give every lease its full time again when this member begins to lead."""
+        """Reset every lease to its full TTL when this member becomes the leader."""
         if not status.is_leader:
             self._term = 0
             self._deadlines.clear()
@@ -127,31 +132,31 @@ class Leases:
         self._changed.set()
 
     async def run(self) -> None:
-        """End leases that were not renewed, while this member leads; until cancelled."""
+        """Revoke expired leases while this member is the leader. Runs until cancelled."""
         await self._member.wait_ready()
         while True:
             self._changed.clear()
-            pause_s = await self._end_expired()
+            delay_s = await self._revoke_expired()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
+                async with asyncio.timeout(delay_s):
                     await self._changed.wait()
 
-    async def _end_expired(self) -> float | None:
-        """End what has expired; return how long nothing else can (`None`: there are no leases)."""
+    async def _revoke_expired(self) -> float | None:
+        """Revoke the expired leases. Return the seconds until the next check, or `None` if there are no leases."""
         now = clock.monotonic_s()
         for id in [id for id, deadline in self._deadlines.items() if deadline <= now]:
             if self._deadlines.get(id, math.inf) > now:
-                continue  # renewed while others were ended
+                continue  # It was renewed while another lease was being revoked.
             try:
-                await self._end(id, self._member.term)
+                await self._revoke(id, self._member.term)
                 log.info("lease %d expired", id)
-            except Refused as refused:
+            except RequestRefused as refused:
                 if refused.code != NOT_FOUND:
                     raise
                 self._deadlines.pop(id, None)
             except ServiceError as error:
-                log.warning("lease %d could not be ended yet: %s", id, error.message)
-                return _RETRY_S
+                log.warning("failed to revoke expired lease %d, will retry: %s", id, error.message)
+                return _RETRY_DELAY_S
         if not self._deadlines:
             return None
         return max(0.05, min(self._deadlines.values()) - clock.monotonic_s())

@@ -15,18 +15,18 @@ T = TypeVar("T")
 
 
 class Listeners(Generic[T]):
-    """Call it with a listener to add that; `notify` calls all of them."""
+    """The callbacks for one event. Call the instance with a callback to register it."""
 
     def __init__(self) -> None:
-        self._all: list[Callable[[T], object]] = []
+        self._listeners: list[Callable[[T], object]] = []
 
     def __call__(self, listener: Callable[[T], object], /) -> None:
-        self._all.append(listener)
+        self._listeners.append(listener)
 
-    def notify(self, what: T) -> None:
-        """Call all; the log says if one raises."""
-        for listener in self._all:
+    def notify(self, event: T) -> None:
+        """Call every listener. An exception is logged and does not affect the other listeners."""
+        for listener in self._listeners:
             try:
-                listener(what)
-            except Exception:  # the change is applied all the same, and the others have to know
-                log.exception("a listener failed")
+                listener(event)
+            except Exception:  # The event has already happened, so the remaining listeners must still run.
+                log.exception("event listener failed")

@@ -1,15 +1,15 @@
-"""One member of the replicated store.
+"""A member of the replicated store: the loop that connects the Raft core, the WAL and the transport.
 
-`core` decides who leads and what is committed; the member drives it, one turn after the other:
+Each iteration of the loop is called a *turn*:
 
-    messages that came → core (elections, commit, apply, append) → new entries to the followers
-    → sync of the log → confirmations → wait
+    handle received messages → step the core (elect, commit, apply, append) → send new entries to the followers
+    → sync the WAL → send acknowledgements → wait
 
-The order makes acknowledgements true: what a turn appends is synced before the next turn, which commits, applies and
-answers it, and a follower confirms after its own sync. Whatever is proposed or arrives meanwhile shares the next sync.
+This order guarantees that an acknowledged entry is durable. The leader syncs the entries that a turn appends before the
+next turn can commit them, and a follower acknowledges entries only after its own sync. Proposals and messages that
+arrive during a sync share the next one (group commit).
 
-Without a `Cluster` the member is alone and opens no port. The api, services, leases and DNS of this process are the
-callers.
+Without a `RaftConfig` the member is *standalone* and opens no port.
 """
 
 from __future__ import annotations
@@ -20,65 +20,66 @@ import logging
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from discovery.raft.core import Contradiction, Core
-from discovery.raft.fsm import Machine
+from discovery.raft.core import LogConflict, Core
+from discovery.raft.fsm import StateMachine
 from discovery.raft.listeners import Listeners
 from discovery.raft.membership import config as membership
-from discovery.raft.membership.bootstrap import Forming
-from discovery.raft.membership.config import TIMING, Cluster, Identity, MemberStatus, Timing
+from discovery.raft.membership.bootstrap import MembershipManager
+from discovery.raft.membership.config import TIMING, RaftConfig, Identity, MemberStatus, Timing
 from discovery.raft.proposals import Proposals, not_leader
-from discovery.raft.read_index import Reads
-from discovery.raft.snapshotter import Limits, Snapshots
+from discovery.raft.read_index import ReadIndexQueue
+from discovery.raft.snapshotter import SnapshotLimits, Snapshotter
 from discovery.raft.storage import snapshot, wal
-from discovery.raft.storage.disk import DISK, Disk, locked
-from discovery.raft.storage.frames import Damaged
-from discovery.raft.storage.wal import Journal
-from discovery.raft.timer import Alarm
-from discovery.raft.transport.connections import Batch, Credentials, Peers
+from discovery.raft.storage.disk import DISK, DiskIO, locked
+from discovery.raft.storage.frames import CorruptFile
+from discovery.raft.storage.wal import WriteAheadLog
+from discovery.raft.timer import DeadlineTimer
+from discovery.raft.transport.connections import WriteBatch, MemberCredentials, PeerTransport
 from discovery.raft.transport.messages import (
     VERSION,
-    Answer,
-    Ask,
-    Change,
-    Chunk,
-    ChunkReply,
-    Done,
+    RpcResult,
+    RpcRequest,
+    MembershipChange,
+    SnapshotChunk,
+    SnapshotChunkReply,
+    OkReply,
     Hello,
     Join,
-    KeepAlive,
+    RenewLeases,
     Message,
-    Nature,
-    Numbers,
+    ProbeReply,
+    LeaseTtls,
     Probe,
     Propose,
     ReadIndex,
-    Refusal,
-    Reply,
-    TimeToLive,
+    ErrorReply,
+    RpcResponse,
+    GetLeaseTtls,
 )
-from discovery.raft.transport.rpc import Questions
-from discovery.store.operations import Body, Outcome, RangeRequest, RangeResult
+from discovery.raft.transport.rpc import RpcClient
+from discovery.store.operations import Operation, Outcome, RangeRequest, RangeResult
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotLeader, ServiceError, Unavailable
 
 log = logging.getLogger(__name__)
 
-ANSWER_S = 8.0
-"""How long reads and changes wait for a majority: clients wait 10 s, and are to hear what is wrong."""
+REQUEST_TIMEOUT_S = 8.0
+"""How long a request waits for a quorum. This is below the clients' 10 s timeout, so that they receive the error."""
 COMPACT_ENTRIES = 20_000
 COMPACT_BYTES = 32 * 1024 * 1024
 KEEP_ENTRIES = 5_000
-"""How many entries a snapshot leaves in memory, for followers that are a little behind."""
-LeaderAnswer = Callable[[list[int]], Awaitable[list[int]]]
+"""Number of entries retained in memory after a snapshot, for followers that lag slightly."""
+LeaseHandler = Callable[[list[int]], Awaitable[list[int]]]
 
 
 class Member:
-    """The store in this process: read it, propose changes, listen to what is applied.
+    """The local member of the store. Serves reads, accepts proposals and reports applied changes.
 
     Raises:
-        Damaged: the files in `directory` are not what was written.
-        Unreadable: they are of a version that this one cannot read.
-        Conflict: another process has them open, or they belong to another member, or to a cluster (without `cluster`).
+        CorruptFile: a file in `directory` is corrupt or missing.
+        CodecError: the files were written by an incompatible version.
+        Conflict: `directory` is in use or belongs to another member, or it belongs to a cluster and `cluster` is
+            `None`.
     """
 
     def __init__(
@@ -86,8 +87,8 @@ class Member:
         directory: Path,
         member_id: str,
         *,
-        cluster: Cluster | None = None,
-        disk: Disk = DISK,
+        cluster: RaftConfig | None = None,
+        disk: DiskIO = DISK,
         timing: Timing = TIMING,
     ) -> None:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -97,20 +98,20 @@ class Member:
         self._cluster = cluster
         self._inbox: list[tuple[str, Hello, Message]] = []
         self._hellos: dict[str, Hello] = {}
-        self._between_turns: list[Callable[[], None]] = []
-        self._answerers: dict[type, LeaderAnswer] = {}
+        self._turn_callbacks: list[Callable[[], None]] = []
+        self._lease_handlers: dict[type, LeaseHandler] = {}
         self.on_leader = Listeners[MemberStatus]()
         """Notified when the leader changes, and when this member becomes ready."""
         self.leader_changes = 0
         self._applied_waiters: list[tuple[int, asyncio.Future[None]]] = []
-        self._seen_leader: tuple[int, str] = (0, "")
-        self._seen_membership: object = None
+        self._last_leader: tuple[int, str] = (0, "")
+        self._last_membership: object = None
         self._applied_membership: object = None
         self._wakeup = asyncio.Event()
-        self._alarm = Alarm(self.wake)
+        self._timer = DeadlineTimer(self.wake)
         self._ready = asyncio.Event()
         self._failure: str = ""
-        self.trouble = ""
+        self.not_ready_reason = ""
         self._tasks: asyncio.TaskGroup | None = None
         with contextlib.ExitStack() as files:
             files.enter_context(locked(directory))
@@ -118,24 +119,24 @@ class Member:
             self._files = files.pop_all()
 
     def _open(self, files: contextlib.ExitStack, timing: Timing) -> None:
-        """Read the files, and make the parts that depend on their contents."""
+        """Load the snapshot and the WAL, and create the components that depend on them."""
         directory, disk, cluster = self._directory, self._disk, self._cluster
-        machine = Machine(snapshot.load(directory, disk))
-        has_log = wal.is_there(directory, disk)
+        machine = StateMachine(snapshot.load(directory, disk))
+        has_log = wal.exists(directory, disk)
         if not has_log:
-            self._check_others_know(machine)
+            self._check_missing_wal(machine)
         self.identity = Identity(self.member_id, 0)
         if cluster:
             self.identity = membership.load_identity(directory, self.member_id, disk, has_log=has_log)
         if not has_log:
             wal.clear(directory, disk)
-        index, term = machine.place
-        self._journal = Journal(directory, snapshot_index=index, snapshot_term=term, disk=disk)
-        files.callback(self._journal.close)
+        index, term = machine.position
+        self._wal = WriteAheadLog(directory, snapshot_index=index, snapshot_term=term, disk=disk)
+        files.callback(self._wal.close)
         self.core = Core(
             self.member_id,
-            self._journal,
-            lambda payload, index: self.proposals.applied(payload, index),
+            self._wal,
+            lambda payload, index: self.proposals.apply(payload, index),
             self.post,
             timing,
             applied_index=index,
@@ -143,66 +144,67 @@ class Member:
             incarnation=self.identity.incarnation,
         )
         if cluster is None and self.core.membership is not None:
-            raise Conflict(f"{directory} belongs to a cluster", hint="give raft_address, initial_members and tls_*")
-        self._peers: Peers | None = None
+            raise Conflict(f"{directory} belongs to a cluster", hint="set raft_address, initial_members and tls_*")
+        self._transport: PeerTransport | None = None
         if cluster is not None:
-            self._peers = Peers(cluster.address, Credentials(cluster.ca, cluster.certificate, cluster.key), self)
-        self._batch = self._peers.batch if self._peers else Batch()
-        self.forming = Forming(self, cluster) if cluster else None
-        self.state, self.on_applied, self.on_reset, self.on_grant = (
-            machine.state, machine.on_applied, machine.on_reset, machine.on_grant,
-        )  # fmt: skip
-        self.questions = Questions(self.post)
-        self.proposals = Proposals(self.core, machine, self.questions, self.wake, directory, disk)
-        self._reads = Reads(self.core, self.questions, self.wake)
-        limits = Limits(COMPACT_ENTRIES, COMPACT_BYTES, KEEP_ENTRIES)
-        self.snapshots = Snapshots(self.core, machine, self.between_turns, directory, disk, limits)
-        files.callback(self.snapshots.close)
+            self._transport = PeerTransport(cluster.address, MemberCredentials(cluster.ca, cluster.certificate, cluster.key), self)
+        self._batch = self._transport.batch if self._transport else WriteBatch()
+        self.membership_manager = MembershipManager(self, cluster) if cluster else None
+        self.state = machine.state
+        self.on_applied = machine.on_applied
+        self.on_reset = machine.on_reset
+        self.on_grant = machine.on_grant
+        self.rpc = RpcClient(self.post)
+        self.proposals = Proposals(self.core, machine, self.rpc, self.wake, directory, disk)
+        self._reads = ReadIndexQueue(self.core, self.rpc, self.wake)
+        limits = SnapshotLimits(COMPACT_ENTRIES, COMPACT_BYTES, KEEP_ENTRIES)
+        self.snapshotter = Snapshotter(self.core, machine, self.between_turns, directory, disk, limits)
+        files.callback(self.snapshotter.close)
 
-    def _check_others_know(self, machine: Machine) -> None:
-        """Check that a directory without a log never had one, or that other members have what was in it.
+    def _check_missing_wal(self, machine: StateMachine) -> None:
+        """Check that a directory without a WAL is either new or can be recovered from other members.
 
         Raises:
-            Damaged: nobody else has it.
+            CorruptFile: the WAL was lost and there is no other member to recover it from.
         """
-        directory, disk, index = self._directory, self._disk, machine.place[0]
-        known = membership.read_identity(directory, disk) if disk.exists(directory / "identity") else None
-        was_in_cluster = machine.membership is not None or (known is not None and bool(known.cluster_id))
-        if self._cluster is not None and (was_in_cluster or known is not None):
+        directory, disk, index = self._directory, self._disk, machine.position[0]
+        identity = membership.read_identity(directory, disk) if disk.exists(directory / "identity") else None
+        was_in_cluster = machine.membership is not None or (identity is not None and bool(identity.cluster_id))
+        if self._cluster is not None and (was_in_cluster or identity is not None):
             return
-        if index or was_in_cluster or wal.was_there(directory, disk):
-            found = f"only {snapshot.path_of(directory, index)} is" if index else "nothing is"
-            raise Damaged(
-                f"the log in {directory} is gone, {found} left: `hostd discovery snapshot restore FILE"
-                " --discard-current` continues from a snapshot, `python -m discovery.raft.rebuild --even-alone` with an"
-                " empty store"
+        if index or was_in_cluster or wal.ever_existed(directory, disk):
+            remains = f"only {snapshot.path_of(directory, index)} remains" if index else "there is no snapshot"
+            raise CorruptFile(
+                f"the log in {directory} is missing and {remains}. To restore a snapshot, run `hostd discovery snapshot"
+                " restore FILE --discard-current`. To start with an empty store, run"
+                " `python -m discovery.raft.rebuild --force`."
             )
 
     # State
 
     @property
     def term(self) -> int:
-        """Return Raft's current term."""
+        """Return the current Raft term."""
         return self.core.term
 
     @property
     def index(self) -> int:
-        """Return the log index up to which the state is applied."""
+        """Return the index of the last applied entry."""
         return self.core.applied
 
     @property
     def is_leader(self) -> bool:
-        """Return whether this member leads and is ready."""
+        """Return whether this member is the leader and is ready."""
         return self._ready.is_set() and self.core.is_leader and not self._failure
 
     @property
     def cluster_id(self) -> int:
-        """Return the number of the cluster that this member is in or wants to join (0: none)."""
+        """Return the ID of the cluster that this member belongs to or is joining, or 0 if there is none."""
         current = self.core.membership
         return current.cluster_id if current else self.identity.cluster_id
 
     def status(self) -> MemberStatus:
-        """Return how this member sees the cluster."""
+        """Return this member's view of the cluster."""
         core, current = self.core, self.core.membership
         leader = current.find(core.leader_id) if current else None
         return MemberStatus(
@@ -217,33 +219,33 @@ class Member:
         )
 
     def disk_bytes(self) -> int:
-        """Return the size of the log and the snapshots."""
+        """Return the total size of the WAL and the snapshots."""
         return sum(path.stat().st_size for path in self._directory.iterdir() if path.is_file())
 
     # Readiness
 
-    def answer_with(self, question: type[KeepAlive | TimeToLive], answer: LeaderAnswer) -> None:
-        """Set who answers other members' questions about leases while this one leads."""
-        self._answerers[question] = answer
+    def set_lease_handler(self, request_type: type[RenewLeases | GetLeaseTtls], handler: LeaseHandler) -> None:
+        """Register the handler for a lease request that followers forward to the leader."""
+        self._lease_handlers[request_type] = handler
 
     async def wait_ready(self) -> None:
-        """Wait until this member can answer: the log is replayed, a leader known, and its commits are applied."""
+        """Wait until a leader is known and this member has applied the log up to that leader's commit index."""
         await self._ready.wait()
 
     def check_ready(self) -> None:
-        """Check that this member can answer, by itself or by asking the leader. Raises `Unavailable`."""
+        """Raise `Unavailable` unless this member is ready to serve requests."""
         if self._failure:
-            raise Unavailable(self._failure, hint="the daemon's log has the cause")
+            raise Unavailable(self._failure, hint="see the discovery daemon's log")
         if not self._ready.is_set():
-            raise Unavailable(self.trouble or "the store is starting", hint="try again in a moment")
+            raise Unavailable(self.not_ready_reason or "the store is starting", hint="try again in a moment")
 
     def _check_usable(self) -> None:
-        """Check that this member has not stopped; one that is alone has to be ready, too. Raises `Unavailable`."""
+        """Raise `Unavailable` if this member has stopped, or is standalone and not ready yet."""
         if self._failure or self._cluster is None:
             self.check_ready()
 
-    def _decides_alone(self) -> bool:
-        """Return whether nobody has to be asked what the newest state is: this member has the only vote, and has it."""
+    def _is_state_current(self) -> bool:
+        """Return whether the local state is known to be current without contacting another member."""
         core = self.core
         return self._cluster is None or (
             core.is_sole_voter and core.is_membership_settled and core.applied >= core.commit
@@ -252,37 +254,37 @@ class Member:
     # Reading and changing
 
     async def read(
-        self, request: RangeRequest, *, serializable: bool = False, timeout_s: float = ANSWER_S
+        self, request: RangeRequest, *, serializable: bool = False, timeout_s: float = REQUEST_TIMEOUT_S
     ) -> RangeResult:
-        """Read the newest state, or with `serializable` the state that this member has.
+        """Perform a linearizable read, or with `serializable` read the local state, which may be stale.
 
         Raises:
-            Refused: the revision is compacted, or still to come.
-            Unavailable: no majority confirmed the newest state.
+            RequestRefused: the revision is compacted or in the future.
+            Unavailable: no quorum confirmed the read in time.
         """
         self._check_usable()
         if not serializable:
             await self.catch_up(timeout_s)
         return self.state.read(request)
 
-    async def catch_up(self, timeout_s: float = ANSWER_S) -> None:
-        """Wait until everything is applied here that any member answered before this call.
+    async def catch_up(self, timeout_s: float = REQUEST_TIMEOUT_S) -> None:
+        """Wait until this member has applied every write that completed on any member before this call.
 
         Raises:
-            Unavailable: no leader with a majority was found in time.
+            Unavailable: no leader with a quorum was found in time.
         """
         self._check_usable()
-        if self._decides_alone():
+        if self._is_state_current():
             return
-        due_s = clock.monotonic_s() + timeout_s
+        deadline_s = clock.monotonic_s() + timeout_s
         try:
-            index = await self._reads.index(due_s)
+            index = await self._reads.index(deadline_s)
             if self.core.applied < index:
-                async with asyncio.timeout(due_s - clock.monotonic_s()):
+                async with asyncio.timeout(deadline_s - clock.monotonic_s()):
                     await self.wait_applied(index)
         except TimeoutError as error:
             self._check_usable()
-            raise Unavailable("no majority of the members confirmed a leader in time", hint="try again") from error
+            raise Unavailable("timed out waiting for a leader with a quorum", hint="try again") from error
 
     async def wait_applied(self, index: int) -> None:
         """Wait until the log is applied up to an index."""
@@ -293,66 +295,67 @@ class Member:
         self._applied_waiters.append((index, future))
         await future
 
-    async def confirm_leading(self, timeout_s: float = 5.0) -> None:
-        """Wait until a majority has confirmed that this member leads, and everything committed before is applied.
+    async def confirm_leadership(self, timeout_s: float = 5.0) -> None:
+        """Wait until a quorum has confirmed this member as the leader and all earlier commits are applied.
 
         Raises:
-            NotLeader, Unavailable: it does not lead, or no majority answers.
+            NotLeader: this member is not the leader.
+            Unavailable: no quorum responded in time.
         """
         self._check_usable()
-        if self._decides_alone():
+        if self._is_state_current():
             return
         confirmed: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
-        self.core.ask_read_index(lambda index: None if confirmed.done() else confirmed.set_result(index))
+        self.core.request_read_index(lambda index: None if confirmed.done() else confirmed.set_result(index))
         self.wake()
         try:
             async with asyncio.timeout(timeout_s):
                 index = await confirmed
                 if index is None:
-                    raise NotLeader("this member does not lead any more", hint="try again")
+                    raise NotLeader("this member is no longer the leader", hint="try again")
                 await self.wait_applied(index)
         except TimeoutError as error:
-            raise Unavailable("no majority of the members answers", hint="try again") from error
+            raise Unavailable("timed out waiting for a quorum of store members", hint="try again") from error
 
-    async def propose(self, body: Body, timeout_s: float = ANSWER_S, *, as_leader_in: int = 0) -> Outcome:
-        """Put a change into the log; return its result once it is committed and applied here.
+    async def propose(self, operation: Operation, timeout_s: float = REQUEST_TIMEOUT_S, *, leader_term: int = 0) -> Outcome:
+        """Replicate an operation, and return its outcome once it is committed and applied on this member.
 
-        With a term `as_leader_in`, the change is dropped unless this member leads in that term.
+        If `leader_term` is not 0, the operation is submitted only while this member is the leader in that term.
 
         Raises:
-            Refused: the store refuses it; nothing was changed.
-            Unavailable: no leader took it; nothing was changed.
-            DeadlineExceeded: it may or may not be done.
+            RequestRefused: the operation is invalid. Nothing was changed.
+            Unavailable: no leader accepted the operation. Nothing was changed.
+            DeadlineExceeded: the operation may or may not have been applied.
         """
         self._check_usable()
-        return await self.proposals.propose(body, timeout_s, as_leader_in)
+        return await self.proposals.propose(operation, timeout_s, leader_term)
 
     # Membership
 
-    async def change(self, change: Change, timeout_s: float = 10.0) -> None:
-        """Change the membership, here or at the leader. Raises `ServiceError`."""
-        if self.forming is None:
-            raise Conflict("this member is alone", hint="start it with raft_address, initial_members and tls_*")
-        await self.forming.change(change, timeout_s)
+    async def change_membership(self, change: MembershipChange, timeout_s: float = 10.0) -> None:
+        """Change the membership, forwarding the request to the leader if necessary. Raises `ServiceError`."""
+        if self.membership_manager is None:
+            raise Conflict("this member is standalone", hint="start it with raft_address, initial_members and tls_*")
+        await self.membership_manager.change(change, timeout_s)
 
-    async def hand_over(self, timeout_s: float = 2.0) -> None:
-        """Let another member lead, if one can: for an orderly stop."""
+    async def transfer_leadership(self, timeout_s: float = 2.0) -> None:
+        """Transfer leadership to another voter if possible. Returns without an error after `timeout_s`."""
         core, is_leader = self.core, self.core.is_leader
         if not is_leader or core.is_sole_voter:
             return
-        core.is_handing_over = True
+        core.is_transferring_leadership = True
         try:
             async with asyncio.timeout(timeout_s):
                 while core.is_leader:
-                    if chosen := core.hand_over():
-                        log.info("handing over to %s", chosen)
+                    if target := core.transfer_leadership():
+                        log.info("transferring leadership to %s", target)
                     await asyncio.sleep(0.1)
                 while not core.leader_id:
                     await asyncio.sleep(0.01)
         except TimeoutError:
-            log.info("no other member took over")
+            log.info("leadership transfer timed out")
         finally:
-            core.is_handing_over = False
+            core.is_transferring_leadership = False
             self.wake()
 
     # Running
@@ -361,28 +364,28 @@ class Member:
         """Run the member until cancelled.
 
         Raises:
-            OSError: the disk fails; the outcome of waiting proposals is unknown.
-            Contradiction: some member's disk has lost acknowledged entries.
-            Conflict: this member has data of another cluster.
-            Unavailable: its address is taken.
+            OSError: a disk operation failed. The outcome of pending proposals is unknown.
+            LogConflict: a member's disk has lost acknowledged entries.
+            Conflict: this member has data that does not belong to the cluster.
+            Unavailable: the Raft address cannot be bound.
         """
         try:
             async with asyncio.TaskGroup() as self._tasks:
-                if self._peers is not None and self.forming is not None:
-                    self._want_peers()
-                    self._tasks.create_task(self._peers.run())
-                    self._tasks.create_task(self.forming.run())
+                if self._transport is not None and self.membership_manager is not None:
+                    self._update_peers()
+                    self._tasks.create_task(self._transport.run())
+                    self._tasks.create_task(self.membership_manager.run())
                 while True:
                     await self._turn(self._tasks)
         except* OSError as group:
             error = group.exceptions[0]
-            self._failure = f"the disk failed: {error}"
-            log.critical("the log cannot be written, this member stops: %s", error)
+            self._failure = f"disk error: {error}"
+            log.critical("stopping because the log cannot be written: %s", error)
             raise error from None
-        except* (Contradiction, Conflict) as group:
+        except* (LogConflict, Conflict) as group:
             self._failure = str(group.exceptions[0])
             log.critical(
-                "this member stops: %s (`python -m discovery.raft.rebuild` copies its peers)",
+                "stopping: %s (run `python -m discovery.raft.rebuild` to recover this member from its peers)",
                 self._failure,
             )
             raise group.exceptions[0] from None
@@ -392,7 +395,7 @@ class Member:
     def _stopped(self) -> None:
         self._failure = self._failure or "this member has stopped"
         self._ready.clear()
-        self.snapshots.send_only_to(set())
+        self.snapshotter.retain_transfers(set())
         self.proposals.fail(self._failure)
         for _, future in self._applied_waiters:
             if not future.done():
@@ -400,68 +403,68 @@ class Member:
         self._reads.fail(Unavailable(self._failure))
 
     def save_identity(self) -> None:
-        """Store this member's identity, and send it to the others. Raises `OSError`."""
+        """Persist this member's identity and announce it to the peers. Raises `OSError`."""
         membership.save_identity(self._directory, self.identity, self._disk)
-        self._want_peers()
+        self._update_peers()
 
     def close(self) -> None:
-        """Close the files; call after `run` has ended."""
+        """Close the files. Call this only after `run` has ended."""
         self._files.close()
 
     async def _turn(self, tasks: asyncio.TaskGroup) -> None:
         self._wakeup.clear()
-        with self._batch:  # sent before the sync, so that the followers sync at the same time
-            waiting, self._between_turns = self._between_turns, []
-            for act in waiting:
-                act()
+        with self._batch:  # Send before the sync, so that the followers sync in parallel with the leader.
+            waiting, self._turn_callbacks = self._turn_callbacks, []
+            for callback in waiting:
+                callback()
             inbox, self._inbox = self._inbox, []
             for id, hello, message in inbox:
-                self._take(id, hello, message)
+                self._dispatch(id, hello, message)
             self.core.step()
             if self.core.is_leader:
-                self.snapshots.send()
-            self._settle()
-        was_dirty = self._journal.is_dirty
+                self.snapshotter.send()
+            self._after_step()
+        was_dirty = self._wal.is_dirty
         if was_dirty:
-            await self._journal.sync()
+            await self._wal.sync()
         if self.core.outbox:
-            self._send_confirmations()
+            self._send_acknowledgements()
         if was_dirty and self.core.is_leader and self.core.is_sole_voter:
             return
-        self.snapshots.take_if_due(tasks)
-        self._alarm.set(self.core.next_step_s())
+        self.snapshotter.take_if_due(tasks)
+        self._timer.set(self.core.next_step_s())
         await self._wakeup.wait()
 
-    def _send_confirmations(self) -> None:
+    def _send_acknowledgements(self) -> None:
         outbox, self.core.outbox = self.core.outbox, []
         with self._batch:
             for id, message in outbox:
                 self.post(id, message)
 
-    def between_turns(self, act: Callable[[], None]) -> None:
-        """Call `act` before the next turn, when nothing else uses the log."""
-        self._between_turns.append(act)
+    def between_turns(self, callback: Callable[[], None]) -> None:
+        """Schedule `callback` for the start of the next turn, when no WAL sync is in progress."""
+        self._turn_callbacks.append(callback)
         self._wakeup.set()
 
     def wake(self) -> None:
         """Start the next turn now."""
         self._wakeup.set()
 
-    def _settle(self) -> None:
-        """After a step: note a new leader or membership, and wake whoever waits for an index."""
+    def _after_step(self) -> None:
+        """React to a new leader or membership, and wake the tasks that wait for an applied index."""
         core = self.core
         if core.proposals and not core.is_leader:
-            core.proposals.clear()  # `_leader_changed` submits them again
+            core.proposals.clear()  # `_leader_changed` resubmits them.
         if not self._ready.is_set() and core.leader_id and core.is_caught_up:
             self._ready.set()
             self.on_leader.notify(self.status())
-        if (core.term, core.leader_id) != self._seen_leader:
+        if (core.term, core.leader_id) != self._last_leader:
             self._leader_changed()
-        if core.membership is not self._seen_membership:
-            self._seen_membership = core.membership
-            self._want_peers()
-            if self.forming is not None:
-                self.forming.wake()
+        if core.membership is not self._last_membership:
+            self._last_membership = core.membership
+            self._update_peers()
+            if self.membership_manager is not None:
+                self.membership_manager.wake()
         self._refuse_former_members()
         if self._applied_waiters:
             waiters, self._applied_waiters = self._applied_waiters, []
@@ -472,143 +475,141 @@ class Member:
                     future.set_result(None)
 
     def _refuse_former_members(self) -> None:
-        """Disconnect removed nodes once their removal is committed; until then one of them may still be elected."""
+        """Disconnect removed nodes. Wait until the removal is applied, because until then they can still be elected."""
         applied = self.core.membership_at(self.core.applied)
-        if applied is not self._applied_membership and applied is not None and self._peers is not None:
+        if applied is not self._applied_membership and applied is not None and self._transport is not None:
             self._applied_membership = applied
-            self._peers.refuse({peer.uuid for peer in applied.former})
+            self._transport.refuse({peer.uuid for peer in applied.former})
 
     def _leader_changed(self) -> None:
-        core, before = self.core, self._seen_leader[1]
-        self._seen_leader = (core.term, core.leader_id)
+        core, before = self.core, self._last_leader[1]
+        self._last_leader = (core.term, core.leader_id)
         if core.leader_id != before:
             self.leader_changes += 1
-            who = "this member" if core.is_leader else core.leader_id
-            log.info(
-                "%s leads now: term %d, revision %d (%s)" if core.leader_id else "%s leads: term %d, revision %d (%s)",
-                who or "nobody", core.term, self.state.revision, core.cause,
-            )  # fmt: skip
-        self.proposals.submit_again()
-        self._reads.again()
-        self.snapshots.send_only_to(core.needs_snapshot)
+            leader = "this member" if core.is_leader else core.leader_id
+            summary = f"{leader} is the leader" if leader else "no leader"
+            log.info("%s: term %d, revision %d (%s)", summary, core.term, self.state.revision, core.leader_change_reason)
+        self.proposals.resubmit_all()
+        self._reads.resend()
+        self.snapshotter.retain_transfers(core.needs_snapshot)
         self.on_leader.notify(self.status())
-        if self.forming is not None:
-            self.forming.wake()
+        if self.membership_manager is not None:
+            self.membership_manager.wake()
 
     # Messages
 
-    def own_hello(self) -> Hello:
+    def local_hello(self) -> Hello:
         """Return this member's `Hello`."""
         address, uuid = (self._cluster.address, self._cluster.uuid) if self._cluster else ("", "")
         return Hello(VERSION, self.cluster_id, self.identity.incarnation, address, uuid)
 
     def peer_connected(self, id: str, hello: Hello) -> None:
-        """Note that a member is connected."""
+        """Handle a new connection to a peer."""
         self._hellos[id] = hello
-        self._meet(id, hello)
+        self._register_peer(id, hello)
         if id == self.core.leader_id:
-            self.proposals.submit_again()
-            self._reads.again()
+            self.proposals.resubmit_all()
+            self._reads.resend()
         self.wake()
 
-    def _meet(self, id: str, hello: Hello) -> None:
+    def _register_peer(self, id: str, hello: Hello) -> None:
         if hello.cluster_id == self.cluster_id != 0:
             self.core.connected(id, hello.incarnation)
 
     def peer_disconnected(self, id: str) -> None:
-        """Note that a member is not connected: what was sent may be lost."""
+        """Handle a lost connection to a peer. Messages sent to it may not have arrived."""
         self._hellos.pop(id, None)
         self.core.disconnected(id)
-        self.snapshots.send_only_to(self.core.needs_snapshot)
-        self.questions.lost(id)
+        self.snapshotter.retain_transfers(self.core.needs_snapshot)
+        self.rpc.on_disconnected(id)
 
-    def peer_said(self, id: str, hello: Hello, message: Message) -> None:
-        """Keep a message for the next turn."""
+    def message_received(self, id: str, hello: Hello, message: Message) -> None:
+        """Queue a message for the next turn."""
         self._inbox.append((id, hello, message))
         self._wakeup.set()
 
     def post(self, id: str, message: Message) -> bool:
-        """Send a message; return whether it could be sent."""
-        return self._peers is not None and self._peers.send(id, message)
+        """Queue a message for a peer. Return false if the peer is disconnected or its send buffer is full."""
+        return self._transport is not None and self._transport.send(id, message)
 
-    def _want_peers(self) -> None:
-        if self._peers is None or self._cluster is None:
+    def _update_peers(self) -> None:
+        if self._transport is None or self._cluster is None:
             return
         current = self.core.membership
-        wanted = {peer.id: peer.address for peer in current.peers} if current else dict(self._cluster.initial)
-        wanted.pop(self.member_id, None)
-        self._peers.want(wanted)
-        self._peers.greet_again()
+        addresses = {peer.id: peer.address for peer in current.peers} if current else dict(self._cluster.initial)
+        addresses.pop(self.member_id, None)
+        self._transport.set_peers(addresses)
+        self._transport.resend_hello()
         for id, hello in self._hellos.items():
-            self._meet(id, hello)
+            self._register_peer(id, hello)
 
-    def _take(self, id: str, hello: Hello, message: Message) -> None:
+    def _dispatch(self, id: str, hello: Hello, message: Message) -> None:
         match message:
-            case Ask():
-                self._take_question(id, hello, message)
-            case Reply():
-                self.questions.replied(message)
+            case RpcRequest():
+                self._handle_request(id, hello, message)
+            case RpcResponse():
+                self.rpc.handle_response(message)
             case _ if not hello.cluster_id or hello.cluster_id != self.cluster_id:
-                log.debug("%s is of another cluster: ignored", id)
-            case Chunk():
-                self.snapshots.take_chunk(id, message, self._tasks)
-            case ChunkReply():
-                if other := self.core.counted(id, hello.incarnation):
-                    self.snapshots.confirmed(other, message)
+                log.debug("ignoring a message from %s, which is not in this cluster", id)
+            case SnapshotChunk():
+                self.snapshotter.handle_chunk(id, message, self._tasks)
+            case SnapshotChunkReply():
+                if progress := self.core.progress_of(id, hello.incarnation):
+                    self.snapshotter.handle_chunk_reply(progress, message)
             case _:
                 self.core.receive(id, hello.incarnation, message)  # type: ignore[arg-type]
 
-    async def ask_leader(self, question: KeepAlive | TimeToLive, timeout_s: float = 5.0) -> list[int]:
-        """Ask the leader about leases. Raises `Unavailable`."""
+    async def forward_to_leader(self, request: RenewLeases | GetLeaseTtls, timeout_s: float = 5.0) -> list[int]:
+        """Forward a lease request to the leader, and return one TTL in seconds per lease. Raises `Unavailable`."""
         self.check_ready()
         leader = self.core.leader_id
-        answer = await self.questions.ask_for(leader, question, timeout_s) if leader else None
-        if not isinstance(answer, Numbers):
-            reason = answer.message if isinstance(answer, Refusal) else "no answer"
-            raise Unavailable(f"the leader could not be asked: {reason}", hint="try again in a moment")
-        return answer.values
+        result = await self.rpc.call(leader, request, timeout_s) if leader else None
+        if not isinstance(result, LeaseTtls):
+            reason = result.message if isinstance(result, ErrorReply) else "no response"
+            raise Unavailable(f"the lease request to the leader failed: {reason}", hint="try again in a moment")
+        return result.values
 
     def _is_member(self, id: str, hello: Hello) -> bool:
-        """Return whether a peer may read, write and renew leases here.
+        """Return whether a peer is authorized to read, write and renew leases through this member.
 
-        Raft's own messages are not held to this: a member that lags must accept a leader that it has not heard of.
+        Raft messages are exempt, because a lagging member must accept a leader that is not yet in its membership.
         """
         current = self.core.membership
         return current is not None and hello.cluster_id in (0, current.cluster_id) and current.has_node(id, hello.uuid)
 
-    def _take_question(self, id: str, hello: Hello, ask: Ask) -> None:
-        def reply(answer: Answer) -> None:
-            self.post(id, Reply(ask.id, answer))
+    def _handle_request(self, id: str, hello: Hello, envelope: RpcRequest) -> None:
+        def reply(result: RpcResult) -> None:
+            self.post(id, RpcResponse(envelope.id, result))
 
-        question = ask.question
-        if not isinstance(question, Probe) and not self._is_member(id, hello):
-            reply(Refusal(Unavailable.code, f"{id} is not a member of the store of {self.member_id}"))
+        request = envelope.call
+        if not isinstance(request, Probe) and not self._is_member(id, hello):
+            reply(ErrorReply(Unavailable.code, f"{id} is not a member of the store of {self.member_id}"))
             return
-        match question:
+        match request:
             case Propose():
-                if refusal := self.proposals.take(question):
+                if refusal := self.proposals.accept_forwarded(request):
                     reply(refusal)
             case ReadIndex():
-                self.core.ask_read_index(
-                    lambda index: reply(not_leader(self.core.leader_id) if index is None else Done(index))
+                self.core.request_read_index(
+                    lambda index: reply(not_leader(self.core.leader_id) if index is None else OkReply(index))
                 )
-            case KeepAlive() | TimeToLive():
+            case RenewLeases() | GetLeaseTtls():
                 if self._tasks is not None:
-                    self._tasks.create_task(self._answer_about_leases(question, reply))
+                    self._tasks.create_task(self._handle_lease_request(request, reply))
             case Probe():
                 current = self.core.membership
                 has_data = self.core.last_index > 1
-                cluster_id, own = current.cluster_id if current else 0, self.identity
-                reply(Nature(cluster_id, own.incarnation, has_data, own.lost_cluster_id))
-            case Join() | Change():
-                if self._tasks is not None and self.forming is not None:
-                    self._tasks.create_task(self.forming.answer(id, hello.uuid, question, reply))
+                cluster_id, identity = current.cluster_id if current else 0, self.identity
+                reply(ProbeReply(cluster_id, identity.incarnation, has_data, identity.lost_cluster_id))
+            case Join() | MembershipChange():
+                if self._tasks is not None and self.membership_manager is not None:
+                    self._tasks.create_task(self.membership_manager.handle_request(id, hello.uuid, request, reply))
 
-    async def _answer_about_leases(self, question: KeepAlive | TimeToLive, reply: Callable[[Answer], None]) -> None:
-        answer = self._answerers.get(type(question))
+    async def _handle_lease_request(self, request: RenewLeases | GetLeaseTtls, reply: Callable[[RpcResult], None]) -> None:
+        handler = self._lease_handlers.get(type(request))
         try:
-            if answer is None or not self.is_leader:
-                raise NotLeader(f"{self.core.leader_id or 'nobody'} leads")
-            reply(Numbers(await answer(question.ids)))
+            if handler is None or not self.is_leader:
+                raise NotLeader(not_leader(self.core.leader_id).message)
+            reply(LeaseTtls(await handler(request.ids)))
         except ServiceError as error:
-            reply(Refusal(error.code, error.message))
+            reply(ErrorReply(error.code, error.message))

@@ -1,21 +1,22 @@
-"""Work on a store's files while no daemon has them open: restore a snapshot, force a new cluster.
+"""Offline recovery of a store: restore a snapshot, or force a new cluster.
 
-    D.draft           a store that is being written; worthless, and removed by the next attempt
-    D.next            a whole and synced store that is to replace D
-    D.before-N        a store that was replaced; we never remove it
-    D.force           a request that the member in D continue alone, as a new cluster
+These paths are siblings of the state directory D:
 
-A new store is written beside the old one, synced, and renamed to `D.next`. Whoever opens the store next (the daemon as
-it starts, or this program if none runs) sets the old one aside and puts the new one in its place. Each step is one
-rename, so after a crash there is the old store or the new one, and the next start continues.
+    D.draft       a store that is still being written; the next attempt deletes it
+    D.next        a complete, synced store that will replace D
+    D.before-N    a replaced store; never deleted automatically
+    D.force       a request to turn the member in D into a new single-member cluster
 
-The new store continues far ahead in revisions, and everything before is compacted. The revisions in between may have
-been given to changes that are lost now, and clients that saw those must not mistake later changes for them.
+A new store is written to `D.draft`, synced and renamed to `D.next`. The next process to open the store (the daemon, or
+this program if the daemon is stopped) moves D aside and renames `D.next` to D. Each step is a single rename, so a crash
+leaves either the old store or the new one, and the next start completes the swap.
 
-A member of a cluster becomes a new cluster with a new number, of which it is the only member. Former members cannot
-join before they were wiped, so two histories never mix. Forcing keeps every entry of the member's log, also those that
-it never knew to be committed, for they may have been acknowledged. What only the lost members had is lost.
-`hostd discovery` is the caller.
+The new store skips far ahead in revisions and has no history. Clients may have seen the skipped revisions on changes
+that are now lost, and must not confuse those with later changes.
+
+A cluster member becomes the only member of a cluster with a new ID. Former members cannot join until they are wiped, so
+two histories never mix. Forcing applies every entry in the member's log. This includes entries that it did not know to
+be committed, because they may have been acknowledged. Entries that only other members had are lost.
 """
 
 from __future__ import annotations
@@ -31,97 +32,99 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from discovery.raft.core import MEMBERSHIP, REGULAR
-from discovery.raft.fsm import Machine
+from discovery.raft.fsm import StateMachine
 from discovery.raft.membership import config as membership
 from discovery.raft.membership.config import Identity, Membership, Peer
 from discovery.raft.storage import snapshot
 from discovery.raft.storage import wal as journal
 from discovery.raft.storage.disk import DISK, locked
-from discovery.raft.storage.frames import Damaged
-from discovery.raft.storage.wal import Journal
+from discovery.raft.storage.frames import CorruptFile
+from discovery.raft.storage.wal import WriteAheadLog
 from discovery.store import codec
-from discovery.store.codec import Unreadable
-from discovery.store.operations import Image, RangeRequest
+from discovery.store.codec import CodecError
+from discovery.store.operations import StateSnapshot, RangeRequest
 from discovery.store.state import State
 from discovery.wire.errors import Conflict, Internal, Invalid, NotFound, ServiceError, Unauthorized
 
-AHEAD = 1_000_000_000
-"""How many revisions are skipped: more than can have been lost."""
+REVISION_BUMP = 1_000_000_000
+"""Number of revisions that a recovered store skips. It exceeds the number that can have been lost."""
 
 
-def beside(directory: Path, suffix: str) -> Path:
-    """Return a path beside a store's directory."""
+def sibling_path(directory: Path, suffix: str) -> Path:
+    """Return the path of `directory` with `suffix` appended to its name."""
     return directory.with_name(directory.name + suffix)
 
 
-def read(file: Path) -> Machine:
-    """Read a snapshot file, whole and checked.
+def read_snapshot(file: Path) -> StateMachine:
+    """Load and verify a snapshot file.
 
     Raises:
-        NotFound, Unauthorized, Invalid: it cannot be read, or is no snapshot.
+        NotFound: the file does not exist.
+        Unauthorized: the caller may not read it.
+        Invalid: it is unreadable, corrupt or not a snapshot.
     """
     try:
-        return Machine(snapshot.load_file(file))
+        return StateMachine(snapshot.load_file(file))
     except FileNotFoundError as error:
-        raise NotFound(f"there is no {file}") from error
+        raise NotFound(f"{file} does not exist") from error
     except PermissionError as error:
-        raise Unauthorized(f"{file} cannot be read", hint="try again with sudo") from error
+        raise Unauthorized(f"no permission to read {file}", hint="try again with sudo") from error
     except OSError as error:
         raise Invalid(f"{file}: {error.strerror}") from error
-    except (Damaged, Unreadable) as error:
+    except (CorruptFile, CodecError) as error:
         raise Invalid(
-            f"{error}", hint="the file is damaged or no snapshot: `hostd discovery snapshot save` writes them"
+            f"{error}", hint="use an intact file written by `hostd discovery snapshot save`"
         ) from error
 
 
-def prepare(file: Path, directory: Path, *, may_discard: bool, address: str = "") -> dict[str, int]:
-    """Write the store that a snapshot holds, so that the next start puts it in place of the present one.
+def stage_snapshot(file: Path, directory: Path, *, may_discard: bool, address: str = "") -> dict[str, int]:
+    """Stage a snapshot as the store that replaces `directory` on the next start, and return its summary.
 
-    A daemon may have the present one open. `address` is where other members reach this one.
+    The daemon may be running. `address` is this member's Raft address.
 
     Raises:
-        Conflict: there is a store already, and `may_discard` is not set.
+        Conflict: `directory` already holds a store and `may_discard` is not set.
     """
-    found = read(file)
+    machine = read_snapshot(file)
     if not may_discard and has_store(directory):
         raise Conflict(
             f"{directory} holds a store, which the snapshot would replace",
-            hint="--discard-current replaces it: what was written since the snapshot is lost to clients, and the old"
-            f" store is kept as {directory.name}.before-N",
+            hint="use --discard-current to replace it. Changes made since the snapshot are lost, and the old store is"
+            f" moved to {directory.name}.before-N",
         )
-    _write_next(directory, found.state, *found.place, [], address)
-    return contents(found.state)
+    _stage(directory, machine.state, *machine.position, [], address)
+    return summarize(machine.state)
 
 
-def contents(state: State) -> dict[str, int]:
-    """Return a store's figures, for the operator."""
+def summarize(state: State) -> dict[str, int]:
+    """Return a store's revision and its key and lease counts."""
     return {"revision": state.revision, "keys": state.key_count, "leases": state.lease_count}
 
 
-def _write_next(
-    directory: Path, state: State, index: int, term: int, requests: list[tuple[int, int]], address: str
+def _stage(
+    directory: Path, state: State, index: int, term: int, command_ids: list[tuple[int, int]], address: str
 ) -> None:
-    draft, ready = beside(directory, ".draft"), beside(directory, ".next")
-    for old in (draft, ready):
+    draft, staged = sibling_path(directory, ".draft"), sibling_path(directory, ".next")
+    for old in (draft, staged):
         shutil.rmtree(old, ignore_errors=True)
     draft.mkdir(mode=0o700, parents=True)
-    alone = b""
+    encoded_membership = b""
     if (directory / "identity").exists():
-        alone = _found(directory, draft, address)
-    snapshot.save(draft, index, term, codec.encode_snapshot(codec.Meta(alone, requests), _image(state)))
-    draft.rename(ready)
-    DISK.sync_directory(ready.parent)
+        encoded_membership = _bootstrap_cluster(directory, draft, address)
+    snapshot.save(draft, index, term, codec.encode_snapshot(codec.SnapshotMeta(encoded_membership, command_ids), _bumped_snapshot(state)))
+    draft.rename(staged)
+    DISK.sync_directory(staged.parent)
 
 
-def _image(state: State) -> Image:
-    """Return a store far ahead in revisions and without history, so that every client reads it anew."""
+def _bumped_snapshot(state: State) -> StateSnapshot:
+    """Return the current keys and leases at a much later revision, without history, so that all clients resync."""
     live = state.read(RangeRequest(key=b"\0", range_end=b"\0")).records
-    revision = state.revision + AHEAD
-    return Image(revision, revision, state.leases(), live, [])
+    revision = state.revision + REVISION_BUMP
+    return StateSnapshot(revision, revision, state.leases(), live, [])
 
 
-def _found(directory: Path, draft: Path, address: str) -> bytes:
-    """Give a member a new incarnation in `draft`; return the membership that has no other member."""
+def _bootstrap_cluster(directory: Path, draft: Path, address: str) -> bytes:
+    """Write a new incarnation to `draft`, and return the encoded membership of a new single-member cluster."""
     old = membership.read_identity(directory)
     cluster_id = secrets.randbits(62) + 1
     fresh = Identity(old.member_id, secrets.randbits(62) + 1, cluster_id)
@@ -130,163 +133,160 @@ def _found(directory: Path, draft: Path, address: str) -> bytes:
     return membership.encode(Membership(cluster_id, (me,)))
 
 
-def load(directory: Path) -> tuple[Machine, int, int]:
-    """Read a store that no daemon has open, every entry of its log applied; return it, and the last index and term.
+def load(directory: Path) -> tuple[StateMachine, int, int]:
+    """Load a store that is not in use and apply its whole log. Return it with the last index and term.
 
     Raises:
-        Damaged, Unreadable: the files are not what was written.
+        CorruptFile, CodecError: the files are corrupt or were written by an incompatible version.
     """
-    machine = Machine(snapshot.load(directory))
-    index, term = machine.place
-    journal = Journal(directory, snapshot_index=index, snapshot_term=term)
+    machine = StateMachine(snapshot.load(directory))
+    index, term = machine.position
+    raft_log = WriteAheadLog(directory, snapshot_index=index, snapshot_term=term)
     try:
-        for payload, at, in_term in [entry for entry in journal.entries if entry[1] > index]:
+        for payload, entry_index, entry_term in [entry for entry in raft_log.entries if entry[1] > index]:
             if payload[0] == MEMBERSHIP:
                 machine.membership = membership.decode(payload[1:])
             elif payload[0] == REGULAR:
-                machine.apply(payload[1:], at)
-            index, term = at, in_term
-        return machine, index, max(term, journal.term)
+                machine.apply(payload[1:], entry_index)
+            index, term = entry_index, entry_term
+        return machine, index, max(term, raft_log.term)
     finally:
-        journal.close()
+        raft_log.close()
 
 
 def force(directory: Path) -> dict[str, int]:
-    """Prepare a member's store as a new cluster of it alone.
+    """Stage a member's store as a new single-member cluster, and return its summary.
 
     Raises:
-        NotFound: there is no store.
-        Conflict: it is alone already, or a daemon has it open.
+        NotFound: there is no store, or its log was lost.
+        Conflict: the member is standalone, or a daemon is using the store.
     """
     if not has_store(directory):
         raise NotFound(f"there is no store in {directory}")
     if not (directory / "identity").exists():
-        raise Conflict("this member is alone already: there is nothing to force")
+        raise Conflict("cannot force a new cluster: this member is already standalone")
     with locked(directory):
-        _check_knows(directory)
+        _check_has_log(directory)
         store, index, term = load(directory)
         me = store.membership.find(membership.read_identity(directory).member_id) if store.membership else None
-        _write_next(directory, store.state, index, term, store.requests.image(), me.address if me else "")
-    return contents(store.state)
+        _stage(directory, store.state, index, term, store.dedup.entries(), me.address if me else "")
+    return summarize(store.state)
 
 
-def _check_knows(directory: Path) -> None:
-    """Check that a member still has what it has confirmed to the others.
-
-    Raises:
-        NotFound: its log was lost.
-    """
-    if not journal.is_there(directory) or membership.read_identity(directory).lost_cluster_id:
+def _check_has_log(directory: Path) -> None:
+    """Raise `NotFound` if the member has lost its log, and with it entries that it acknowledged."""
+    if not journal.exists(directory) or membership.read_identity(directory).lost_cluster_id:
         raise NotFound(
-            f"the log in {directory} was lost, and acknowledged changes with it",
-            hint="force another member; or `hostd discovery snapshot restore FILE` continues from a snapshot",
+            f"the log in {directory} was lost, including acknowledged changes",
+            hint="force a new cluster on another member, or run `hostd discovery snapshot restore FILE`",
         )
 
 
 def request_force(directory: Path) -> None:
-    """Have the daemon force a new cluster at its next start.
+    """Request that the daemon force a new cluster on its next start.
 
     Raises:
-        NotFound, Conflict: there is nothing to force.
+        NotFound: the member's log was lost.
+        Conflict: the member is standalone.
     """
     if not (directory / "identity").exists():
-        raise Conflict("this member is alone already: there is nothing to force")
-    _check_knows(directory)
-    beside(directory, ".force").touch(mode=0o600)
+        raise Conflict("cannot force a new cluster: this member is already standalone")
+    _check_has_log(directory)
+    sibling_path(directory, ".force").touch(mode=0o600)
     DISK.sync_directory(directory.parent)
 
 
-def carry_out(directory: Path) -> str:
-    """Do what was prepared or requested; return a line about it for the log, empty if nothing was.
+def apply_pending(directory: Path) -> str:
+    """Complete a staged restore or a requested force. Return a log message, or "" if nothing was pending.
 
     Raises:
-        Conflict: a daemon has the store open.
+        Conflict: a daemon is using the store.
     """
-    said = []
-    if aside := adopt_next(directory):
-        said.append(f"another store was put in place; the old one is in {aside}")
-    requested = beside(directory, ".force")
+    messages = []
+    if old_store := adopt_staged(directory):
+        messages.append(f"switched to the staged store; the old one is in {old_store}")
+    requested = sibling_path(directory, ".force")
     if requested.exists():
         force(directory)
-        aside = adopt_next(directory)
-        said.append(f"this member continues alone, as a new cluster; the old store is in {aside}")
+        old_store = adopt_staged(directory)
+        messages.append(f"forced a new cluster with only this member; the old store is in {old_store}")
         requested.unlink()
         DISK.sync_directory(directory.parent)
-    return "; ".join(said)
+    return "; ".join(messages)
 
 
 def has_store(directory: Path) -> bool:
-    """Return whether a directory has files of a store."""
+    """Return whether a directory contains WAL segments or snapshots."""
     names = [path.name for path in directory.iterdir()] if directory.is_dir() else []
     return any(name.startswith(("journal-", "snapshot-")) for name in names)
 
 
-def adopt_next(directory: Path) -> Path | None:
-    """Put a prepared store, if there is one, in place of the present one; return where the old one is now.
+def adopt_staged(directory: Path) -> Path | None:
+    """Replace the current store with the staged one, if any. Return the old store's new path, if it was moved.
 
     Raises:
-        Conflict: a daemon has the present one open.
+        Conflict: a daemon is using the current store.
     """
-    ready, aside = beside(directory, ".next"), None
-    if not ready.exists():
+    staged, old_store = sibling_path(directory, ".next"), None
+    if not staged.exists():
         return None
-    with beside(directory, ".swap").open("w") as swapping:
-        fcntl.flock(swapping, fcntl.LOCK_EX)
-        if not ready.exists():
+    with sibling_path(directory, ".swap").open("w") as lock_file:
+        fcntl.flock(lock_file, fcntl.LOCK_EX)
+        if not staged.exists():
             return None
-        Journal(ready).close()  # without one it would count as a store that has lost its log
+        WriteAheadLog(staged).close()  # Create an empty WAL, or the store would appear to have lost its log.
         if directory.exists():
-            with locked(directory, hint="it takes the new store when it starts"):
-                aside = next(path for n in range(1, 10_000) if not (path := beside(directory, f".before-{n}")).exists())
-                directory.rename(aside)
-        ready.rename(directory)
+            with locked(directory, hint="restart the daemon to switch to the new store"):
+                old_store = next(path for n in range(1, 10_000) if not (path := sibling_path(directory, f".before-{n}")).exists())
+                directory.rename(old_store)
+        staged.rename(directory)
         DISK.sync_directory(directory.parent)
-    return aside
+    return old_store
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run a command; return the exit status."""
+    """Run the command and return its exit status."""
     parser = argparse.ArgumentParser(prog="python -m discovery.raft.offline", description=__doc__.partition("\n")[0])
     commands = parser.add_subparsers(dest="command", required=True)
-    verify = commands.add_parser("verify", help="read a snapshot file and say what is in it")
-    restore = commands.add_parser("restore", help="prepare the store that a snapshot file holds")
+    verify = commands.add_parser("verify", help="verify a snapshot file and print a summary")
+    restore = commands.add_parser("restore", help="stage a snapshot file as the next store")
     for command in (verify, restore):
         command.add_argument("file", type=Path)
     restore.add_argument("--state-dir", type=Path, required=True)
     restore.add_argument("--discard-current", action="store_true")
     restore.add_argument("--address", default="")
-    adopt = commands.add_parser("adopt", help="put a prepared store in place, if no daemon runs")
+    adopt = commands.add_parser("adopt", help="switch to the staged store while the daemon is stopped")
     adopt.add_argument("--state-dir", type=Path, required=True)
-    forced = commands.add_parser("force", help="make a member a new cluster of it alone")
+    forced = commands.add_parser("force", help="turn a member into a new single-member cluster")
     forced.add_argument("--state-dir", type=Path, required=True)
-    forced.add_argument("--when-it-starts", action="store_true", help="leave it to the daemon's next start")
-    given = parser.parse_args(arguments)
+    forced.add_argument("--when-it-starts", action="store_true", help="defer this until the daemon's next start")
+    options = parser.parse_args(arguments)
     os.umask(0o077)
     try:
-        shown: dict[str, int] | dict[str, str] = {}
-        if given.command == "verify":
-            shown = contents(read(given.file).state)
-        elif given.command == "restore":
-            shown = prepare(given.file, given.state_dir, may_discard=given.discard_current, address=given.address)
-        elif given.command == "adopt":
-            shown = {"aside": str(adopt_next(given.state_dir) or "")}
-        elif given.when_it_starts:
-            request_force(given.state_dir)
+        output: dict[str, int] | dict[str, str] = {}
+        if options.command == "verify":
+            output = summarize(read_snapshot(options.file).state)
+        elif options.command == "restore":
+            output = stage_snapshot(options.file, options.state_dir, may_discard=options.discard_current, address=options.address)
+        elif options.command == "adopt":
+            output = {"aside": str(adopt_staged(options.state_dir) or "")}
+        elif options.when_it_starts:
+            request_force(options.state_dir)
         else:
-            shown = force(given.state_dir)
-            adopt_next(given.state_dir)
-        print(json.dumps(shown))
+            output = force(options.state_dir)
+            adopt_staged(options.state_dir)
+        print(json.dumps(output))
     except ServiceError as error:
         return fail(error)
-    except (Damaged, Unreadable) as error:
+    except (CorruptFile, CodecError) as error:
         return fail(Internal(f"the store's files cannot be used: {error}"))
     except OSError as error:
-        return fail(Internal(f"the disk fails: {error}"))
+        return fail(Internal(f"disk error: {error}"))
     return 0
 
 
 def fail(error: ServiceError) -> int:
-    """Print an error as `hostd discovery` reads it; return the exit status."""
+    """Print an error to stderr as JSON, and return its exit status."""
     print(json.dumps({"message": error.message, "hint": error.hint, "code": error.code}), file=sys.stderr)
     return error.exit_code
 

@@ -8,30 +8,30 @@ from dataclasses import dataclass, field
 
 @dataclass(eq=False, slots=True)
 class Progress:
-    """One incarnation of another member.
+    """The leader's view of one incarnation of a peer. It also serves as pysyncobj's node object.
 
-    `match` is the last entry that it has confirmed, `next` the first that was not sent to it yet; `in_flight` are the
-    messages between the two, each as its last entry and its size in bytes.
+    `match` and `next` are the paper's matchIndex and nextIndex. `in_flight` holds the last index and the size in bytes
+    of each unacknowledged message. `last_contact_s` is the monotonic time of the peer's last response.
     """
 
     id: str
     incarnation: int
     next: int
-    heard_s: float
+    last_contact_s: float
     match: int = 0
     is_connected: bool = False
     is_probing: bool = True
     needs_snapshot: bool = False
-    told_commit: int = 0
+    sent_commit: int = 0
     in_flight: deque[tuple[int, int]] = field(default_factory=deque)
 
     def probe(self, next: int) -> None:
-        """Hold back entries until the member has said where its log ends."""
-        self.next, self.is_probing, self.told_commit = next, True, 0
+        """Send no entries until the peer has reported where its log matches the leader's."""
+        self.next, self.is_probing, self.sent_commit = next, True, 0
         self.in_flight.clear()
 
-    def confirmed(self, index: int) -> None:
-        """Note that the member has the log up to an entry."""
+    def acknowledge(self, index: int) -> None:
+        """Record that the peer's log matches the leader's up to `index`."""
         self.is_probing = False
         self.match = max(self.match, index)
         self.next = max(self.next, index + 1)

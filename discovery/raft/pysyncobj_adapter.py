@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from discovery.raft.membership.config import Timing
 from discovery.raft.progress import Progress
-from discovery.raft.storage.wal import Journal
+from discovery.raft.storage.wal import WriteAheadLog
 from discovery.raft.transport.messages import VoteRequest
 from discovery.wire import clock
 
@@ -70,9 +70,9 @@ class _NoPickle:
 class _Log:
     """Our journal under the names that the library calls."""
 
-    def __init__(self, journal: Journal) -> None:
+    def __init__(self, journal: WriteAheadLog) -> None:
         self._journal = journal
-        self.add = journal.add
+        self.add = journal.append
         self.setCurrentTerm = journal.set_term
 
     def __len__(self) -> int:
@@ -146,7 +146,7 @@ class Consensus(SyncObj):
     # `_getLeader` is read-only.
     _leader: Any = _private("raftLeader")
 
-    def __init__(self, id: str, journal: Journal, timing: Timing, post: Callable[[str, VoteRequest], object]) -> None:
+    def __init__(self, id: str, journal: WriteAheadLog, timing: Timing, post: Callable[[str, VoteRequest], object]) -> None:
         def send(node: Progress, message: dict[str, Any]) -> None:
             assert message["type"] == "request_vote", message["type"]
             post(node.id, VoteRequest(message["term"], message["last_log_index"], message["last_log_term"]))
@@ -189,17 +189,17 @@ class Consensus(SyncObj):
         """Begin a term, or vote in it; on disk when this returns. In public only the library's messages do it."""
         self._SyncObj__setCurrentTerm(term, vote)
 
-    def follow(self, leader_id: str) -> None:
+    def become_follower(self, leader_id: str) -> None:
         """Follow a leader; empty: none is known yet. In public only the library's messages do it."""
         self._SyncObj__setState(_FOLLOWER)
         if leader_id != self.leader_id:
             self._leader = Node(leader_id) if leader_id else None
 
-    def lead(self) -> None:
+    def become_leader(self) -> None:
         """Become the leader, with a first entry in the log. In public only the library's count of votes does it."""
         super()._SyncObj__onBecomeLeader()
 
-    def deposed(self) -> None:
+    def on_step_down(self) -> None:
         """Called when this member leads no longer."""
 
     # What the library calls by itself
@@ -207,11 +207,11 @@ class Consensus(SyncObj):
     def _state_changed(self, old: int, new: int) -> None:
         self.is_leader, self.is_candidate = new == _LEADER, new == _CANDIDATE
         if old == _LEADER:
-            self.deposed()
+            self.on_step_down()
 
     def _SyncObj__onBecomeLeader(self) -> None:
         """Let `Core` prepare for it: the only voter is elected within the tick."""
-        self.lead()
+        self.become_leader()
 
     def _SyncObj__connectedToAnyone(self) -> bool:
         """Return true: `Core` has asked the others already."""

@@ -1,7 +1,8 @@
-"""Linearizable reads: the log index that a read must have seen, asked of the leader once for many reads.
+"""Batch linearizable reads into read index requests to the leader.
 
-A request that was sent before a read began cannot serve it; such reads share the next request. One whose answer is lost
-is repeated when the leader changes or is connected again. `member` is the caller.
+`Core.request_read_index` defines the read index. At most one request is outstanding. A request cannot serve a read that
+started after it was sent, so such reads wait and share the next request. The outstanding request is repeated when the
+leader changes or reconnects.
 """
 
 from __future__ import annotations
@@ -10,88 +11,88 @@ import asyncio
 from collections.abc import Callable
 
 from discovery.raft.core import Core
-from discovery.raft.timer import GRAIN_S, Alarm
-from discovery.raft.transport.messages import Answer, Done, ReadIndex
-from discovery.raft.transport.rpc import Questions
+from discovery.raft.timer import MIN_SCAN_INTERVAL_S, DeadlineTimer
+from discovery.raft.transport.messages import RpcResult, OkReply, ReadIndex
+from discovery.raft.transport.rpc import RpcClient
 from discovery.wire import clock
 
-_RETRY_S = 0.05
+_RETRY_DELAY_S = 0.05
 
-Waiting = dict["asyncio.Future[int]", float]
-"""Reads, each with the time at which it gives up."""
+PendingReads = dict["asyncio.Future[int]", float]
+"""Pending reads and their monotonic deadlines."""
 
 
-class Reads:
-    """All reads of one member that wait for their index; `wake` has the member take a turn."""
+class ReadIndexQueue:
+    """The reads on this member that are waiting for a read index. `wake` starts the member's next turn."""
 
-    def __init__(self, core: Core, questions: Questions, wake: Callable[[], None]) -> None:
+    def __init__(self, core: Core, rpc: RpcClient, wake: Callable[[], None]) -> None:
         self._core = core
-        self._questions = questions
+        self._rpc = rpc
         self._wake = wake
-        self._next: Waiting = {}
-        self._asking: Waiting = {}
-        self._number = 0
-        self._alarm = Alarm(self._give_up_late)
+        self._queued: PendingReads = {}
+        self._in_flight: PendingReads = {}
+        self._sequence = 0
+        self._timer = DeadlineTimer(self._expire_overdue)
 
-    def index(self, due_s: float) -> asyncio.Future[int]:
-        """Return up to where the log must be applied for a read that begins now; `TimeoutError` after `due_s`."""
+    def index(self, deadline_s: float) -> asyncio.Future[int]:
+        """Return a future for the read index of a read that starts now. It raises `TimeoutError` at `deadline_s`."""
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._next[future] = due_s
-        self._alarm.set(due_s)
-        if not self._asking:
-            self._ask()
+        self._queued[future] = deadline_s
+        self._timer.set(deadline_s)
+        if not self._in_flight:
+            self._send_request()
         return future
 
-    def again(self) -> None:
-        """Ask again: the member that was asked may not answer any more."""
-        self._next, self._asking = self._asking | self._next, {}
-        self._ask()
+    def resend(self) -> None:
+        """Repeat the outstanding request, because its response may never arrive."""
+        self._queued, self._in_flight = self._in_flight | self._queued, {}
+        self._send_request()
 
     def fail(self, error: Exception) -> None:
-        """End all waiting reads with an error."""
-        waiting, self._next, self._asking = self._asking | self._next, {}, {}
+        """Fail all pending reads with `error`."""
+        waiting, self._queued, self._in_flight = self._in_flight | self._queued, {}, {}
         for future in waiting:
             if not future.done():
                 future.set_exception(error)
 
-    def _give_up_late(self) -> None:
+    def _expire_overdue(self) -> None:
         now = clock.monotonic_s()
-        for future, due_s in (self._asking | self._next).items():
-            if due_s > now:
-                self._alarm.set(max(due_s, now + GRAIN_S))
+        for future, deadline_s in (self._in_flight | self._queued).items():
+            if deadline_s > now:
+                self._timer.set(max(deadline_s, now + MIN_SCAN_INTERVAL_S))
             elif not future.done():
                 future.set_exception(TimeoutError())
 
-    def _ask(self) -> None:
-        self._next = {future: due_s for future, due_s in self._next.items() if not future.done()}
-        if not self._next:
+    def _send_request(self) -> None:
+        self._queued = {future: deadline_s for future, deadline_s in self._queued.items() if not future.done()}
+        if not self._queued:
             return
-        self._number += 1
-        number = self._number
-        self._asking, self._next = self._next, {}
+        self._sequence += 1
+        sequence = self._sequence
+        self._in_flight, self._queued = self._queued, {}
         if self._core.is_leader:
-            self._core.ask_read_index(lambda index: self._answered(number, index))
+            self._core.request_read_index(lambda index: self._complete(sequence, index))
             self._wake()
-        elif not self._questions.ask(self._core.leader_id, ReadIndex(), lambda answer: self._replied(number, answer)):
-            self._answered(number, None)
+        elif not self._rpc.send(self._core.leader_id, ReadIndex(), lambda result: self._on_response(sequence, result)):
+            self._complete(sequence, None)
 
-    def _replied(self, number: int, answer: Answer | None) -> None:
-        self._answered(number, answer.index if isinstance(answer, Done) else None)
+    def _on_response(self, sequence: int, result: RpcResult | None) -> None:
+        self._complete(sequence, result.index if isinstance(result, OkReply) else None)
 
-    def _answered(self, number: int, index: int | None) -> None:
-        if number != self._number:
+    def _complete(self, sequence: int, index: int | None) -> None:
+        if sequence != self._sequence:
             return
-        asking, self._asking = self._asking, {}
+        in_flight, self._in_flight = self._in_flight, {}
         if index is None:
-            self._next = asking | self._next
-            asyncio.get_running_loop().call_later(_RETRY_S, self._retry, number)
+            self._queued = in_flight | self._queued
+            asyncio.get_running_loop().call_later(_RETRY_DELAY_S, self._retry, sequence)
             return
-        for future in asking:
+        for future in in_flight:
             if not future.done():
                 future.set_result(index)
-        if self._next:
-            self._ask()
+        if self._queued:
+            self._send_request()
 
-    def _retry(self, number: int) -> None:
-        if number == self._number and not self._asking:
-            self._ask()
+    def _retry(self, sequence: int) -> None:
+        if sequence == self._sequence and not self._in_flight:
+            self._send_request()

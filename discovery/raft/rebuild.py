@@ -1,9 +1,10 @@
-"""`python -m discovery.raft.rebuild --state-dir DIR`: set damaged files aside; the member comes back from its peers.
+"""Move a member's files aside so that it recovers its data from its peers.
 
-For a member of a cluster whose files are damaged, or whose disk was restored from an old copy. Its daemon must not be
-running. The next start finds an empty directory, joins the cluster again and gets everything from the other members
-(see `forming`). A member that is alone, or has the only vote, would lose what nobody else has: it is refused without
-`--even-alone`.
+Usage: `python -m discovery.raft.rebuild --state-dir DIR`, while the daemon is stopped.
+
+Use this if the files are corrupt or the disk was restored from an old copy. On its next start the member finds an empty
+directory and rejoins the cluster (see `bootstrap`). A standalone member or a sole voter may hold the only copy of the
+data, so rebuilding it requires `--force`.
 """
 
 from __future__ import annotations
@@ -15,55 +16,55 @@ from pathlib import Path
 
 from discovery.raft.membership import config as membership
 from discovery.raft.storage.disk import locked
-from discovery.raft.storage.frames import Damaged
+from discovery.raft.storage.frames import CorruptFile
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotFound, ServiceError
 
 
-def set_aside(directory: Path, *, is_alone_fine: bool = False) -> Path:
-    """Move everything into a new directory beside; return that.
+def move_aside(directory: Path, *, force: bool = False) -> Path:
+    """Move the files in `directory` to a new sibling directory, and return its path.
 
     Raises:
-        NotFound: there is nothing to move.
-        Conflict: a daemon uses it, or no other member certainly has the data.
+        NotFound: `directory` is missing or empty.
+        Conflict: a daemon is using it, or it may hold the only copy of the data and `force` is not set.
     """
     if not directory.is_dir() or not any(directory.iterdir()):
-        raise NotFound(f"there is nothing in {directory}")
-    if not is_alone_fine and _has_only_vote(directory):
+        raise NotFound(f"{directory} is missing or empty")
+    if not force and _may_hold_only_copy(directory):
         raise Conflict(
-            f"the member in {directory} is alone, or has the only vote: no other certainly has its data",
-            hint="--even-alone gives them up",
+            f"the member in {directory} is standalone or the sole voter, so it may hold the only copy of the data",
+            hint="use --force to discard the data",
         )
     with locked(directory):
-        aside = directory.with_name(f"{directory.name}.damaged-{int(clock.now_s())}")
-        aside.mkdir(mode=0o700)
+        destination = directory.with_name(f"{directory.name}.damaged-{int(clock.now_s())}")
+        destination.mkdir(mode=0o700)
         for path in directory.iterdir():
             if path.name != "lock":
-                path.rename(aside / path.name)
-    return aside
+                path.rename(destination / path.name)
+    return destination
 
 
-def _has_only_vote(directory: Path) -> bool:
+def _may_hold_only_copy(directory: Path) -> bool:
     try:
-        return membership.read_identity(directory).has_only_vote
-    except (FileNotFoundError, Damaged):  # it was never in a cluster, or cannot say
+        return membership.read_identity(directory).is_sole_voter
+    except (FileNotFoundError, CorruptFile):  # It was never in a cluster, or its role is unknown.
         return True
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Set the files aside; return the exit status."""
+    """Run the command and return its exit status."""
     parser = argparse.ArgumentParser(
         prog="python -m discovery.raft.rebuild", description=(__doc__ or "").split("\n\n")[0]
     )
-    parser.add_argument("--state-dir", type=Path, required=True, metavar="DIR", help="the member's directory")
-    parser.add_argument("--even-alone", action="store_true", help="also where no other member has the data")
-    given = parser.parse_args(arguments)
+    parser.add_argument("--state-dir", type=Path, required=True, metavar="DIR", help="the member's state directory")
+    parser.add_argument("--force", action="store_true", help="proceed even if no other member has the data")
+    options = parser.parse_args(arguments)
     try:
-        aside = set_aside(given.state_dir, is_alone_fine=given.even_alone)
+        destination = move_aside(options.state_dir, force=options.force)
     except ServiceError as error:
-        print(f"{error.message}{f' ({error.hint})' if error.hint else ''}", file=sys.stderr)  # noqa: T201 — a command
+        print(f"{error.message}{f' ({error.hint})' if error.hint else ''}", file=sys.stderr)  # noqa: T201 — command output
         return error.exit_code
-    print(f"set aside in {aside}; the member comes back from its peers when it starts")  # noqa: T201 — a command
+    print(f"moved the files to {destination}; the member will recover from its peers when it starts")  # noqa: T201
     return 0
 
 

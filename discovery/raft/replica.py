@@ -1,21 +1,17 @@
-"""What the api, the services and DNS need of the store, whether this process is a member or an agent.
-
-A member has the store in its own log (`member.Member`); an agent has a copy and asks members for the rest
-(`follower.mirror.Mirror`).
-"""
+"""The interface to the local copy of the store, which is either a Raft member or a proxy's mirror."""
 
 from __future__ import annotations
 
 from typing import Protocol
 
 from discovery.raft.membership.config import MemberStatus
-from discovery.raft.transport.messages import Change
-from discovery.store.operations import Body, Outcome, RangeRequest, RangeResult
+from discovery.raft.transport.messages import MembershipChange
+from discovery.store.operations import Operation, Outcome, RangeRequest, RangeResult
 from discovery.store.state import State
 
 
 class Replica(Protocol):
-    """The store as this process has it; see `member.Member` for what each raises."""
+    """A local copy of the store. `member.Member` documents the methods and their errors."""
 
     state: State
     member_id: str
@@ -26,10 +22,10 @@ class Replica(Protocol):
     def cluster_id(self) -> int: ...
 
     def status(self) -> MemberStatus: ...
-    async def change(self, change: Change, /) -> None: ...
+    async def change_membership(self, change: MembershipChange, /) -> None: ...
 
     def disk_bytes(self) -> int: ...
     def check_ready(self) -> None: ...
     async def wait_ready(self) -> None: ...
     async def read(self, request: RangeRequest, /, *, serializable: bool = False) -> RangeResult: ...
-    async def propose(self, body: Body, /) -> Outcome: ...
+    async def propose(self, operation: Operation, /) -> Outcome: ...

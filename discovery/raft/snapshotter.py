@@ -1,7 +1,7 @@
-"""A member's snapshots: those that it takes of its own state, sends to followers, and gets from the leader.
+"""Take snapshots, send them to lagging followers, and install those received from the leader (paper §7).
 
-Writing and reading them happens in a thread, beside further turns; changes of the log happen between two turns. A
-snapshot is always on disk before the log is shortened. `member.Member` is the caller.
+Snapshots are written and loaded in a worker thread while the member keeps running. A snapshot is always durable before
+the log entries that it covers are deleted.
 """
 
 from __future__ import annotations
@@ -16,194 +16,194 @@ from pathlib import Path
 from typing import TypeVar, TypeVarTuple
 
 from discovery.raft.core import Core
-from discovery.raft.fsm import Machine
+from discovery.raft.fsm import StateMachine
 from discovery.raft.membership import config as membership
 from discovery.raft.progress import Progress
 from discovery.raft.storage import snapshot
-from discovery.raft.storage.disk import Disk
-from discovery.raft.storage.frames import Damaged
-from discovery.raft.transport.messages import Chunk, ChunkReply
-from discovery.raft.transport.snapshot_transfer import Receiver, Sender
+from discovery.raft.storage.disk import DiskIO
+from discovery.raft.storage.frames import CorruptFile
+from discovery.raft.transport.messages import SnapshotChunk, SnapshotChunkReply
+from discovery.raft.transport.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from discovery.store import codec
-from discovery.store.operations import Image
+from discovery.store.operations import StateSnapshot
 from discovery.wire import clock
 
 log = logging.getLogger(__name__)
 
-RETRY_S = 60.0
+RETRY_DELAY_S = 60.0
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
 
 @dataclass
-class Limits:
-    """How long the log may get, and how many entries a snapshot leaves for followers that are a little behind."""
+class SnapshotLimits:
+    """The log length that triggers a snapshot, and the number of entries to retain for lagging followers."""
 
     entries: int
     bytes: int
     keep_entries: int
 
 
-class Snapshots:
-    """All snapshots of one member; `place` is index and term of the newest."""
+class Snapshotter:
+    """Manages one member's snapshots. `position` is the index and term of the latest one."""
 
     def __init__(
         self,
         core: Core,
-        machine: Machine,
+        machine: StateMachine,
         between_turns: Callable[[Callable[[], None]], None],
         directory: Path,
-        disk: Disk,
-        limits: Limits,
+        disk: DiskIO,
+        limits: SnapshotLimits,
     ) -> None:
         self.limits = limits
-        self.place = machine.place
-        self.taking: asyncio.Task[None] | None = None
+        self.position = machine.position
+        self.save_task: asyncio.Task[None] | None = None
         self._core = core
         self._machine = machine
         self._between_turns = between_turns
         self._directory = directory
         self._disk = disk
-        self._journal = core.journal
-        self._installing: asyncio.Task[None] | None = None
-        self._after_s = 0.0
+        self._wal = core.wal
+        self._install_task: asyncio.Task[None] | None = None
+        self._retry_at_s = 0.0
         self._worker = ThreadPoolExecutor(1, "snapshots")
-        self._sender, self._receiver = Sender(directory, disk), Receiver(directory, disk)
+        self._sender, self._receiver = SnapshotSender(directory, disk), SnapshotReceiver(directory, disk)
 
     def close(self) -> None:
-        """Wait for what is being written or read, and delete what is incomplete."""
+        """Wait for the worker thread and delete any partially received snapshot."""
         self._worker.shutdown(cancel_futures=True)
-        self._receiver.forget()
+        self._receiver.discard()
 
-    async def _beside(self, act: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-        """Call `act` in this member's own thread, so that nothing is written once `close` has returned."""
-        return await asyncio.get_running_loop().run_in_executor(self._worker, act, *arguments)
+    async def _run_in_worker(self, function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+        """Run `function` in the worker thread. `close` joins that thread, so nothing is written after it returns."""
+        return await asyncio.get_running_loop().run_in_executor(self._worker, function, *arguments)
 
-    # Its own
+    # Taking snapshots
 
     def take_if_due(self, tasks: asyncio.TaskGroup) -> None:
-        """Take a snapshot if the log is long; it is written beside further turns.
+        """Start writing a snapshot in the background if the log has exceeded its limits.
 
         Raises:
-            OSError: the disk fails for another reason than being full.
+            OSError: rotating the WAL failed for a reason other than a full disk.
         """
         if not self._is_due():
             return
         index = self._core.applied
         term, current = self._core.term_at(index), self._core.membership_at(index)
-        meta = codec.Meta(membership.encode(current) if current else b"", self._machine.requests.image())
-        image = self._machine.state.image()
+        meta = codec.SnapshotMeta(membership.encode(current) if current else b"", self._machine.dedup.entries())
+        state_snapshot = self._machine.state.snapshot()
         try:
-            self._journal.rotate()
+            self._wal.rotate()
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
-            self._later(error)
+            self._retry_later(error)
             return
-        self.taking = tasks.create_task(self._save(index, term, meta, image))
+        self.save_task = tasks.create_task(self._save(index, term, meta, state_snapshot))
 
     def _is_due(self) -> bool:
-        if (self.taking is not None and not self.taking.done()) or self._installing is not None:
+        if (self.save_task is not None and not self.save_task.done()) or self._install_task is not None:
             return False
-        entries = self._core.applied - self.place[0]
-        is_long = entries > self.limits.entries or self._journal.bytes_since_snapshot > self.limits.bytes
-        return is_long and entries > 0 and clock.monotonic_s() >= self._after_s
+        entries = self._core.applied - self.position[0]
+        exceeds_limit = entries > self.limits.entries or self._wal.bytes_since_snapshot > self.limits.bytes
+        return exceeds_limit and entries > 0 and clock.monotonic_s() >= self._retry_at_s
 
-    async def _save(self, index: int, term: int, meta: codec.Meta, image: Image) -> None:
+    async def _save(self, index: int, term: int, meta: codec.SnapshotMeta, state_snapshot: StateSnapshot) -> None:
         try:
-            chunks = codec.encode_snapshot(meta, image)
-            await self._beside(snapshot.save, self._directory, index, term, chunks, self._disk)
+            chunks = codec.encode_snapshot(meta, state_snapshot)
+            await self._run_in_worker(snapshot.save, self._directory, index, term, chunks, self._disk)
         except OSError as error:
-            self._later(error)
+            self._retry_later(error)
             return
-        if self.place[0] >= index:
+        if self.position[0] >= index:
             return
-        self.place = (index, term)
+        self.position = (index, term)
         pinned = self._sender.lowest_index()
         behind = 0 if pinned is None else index - pinned
-        self._journal.forget_to(index, keep=max(self.limits.keep_entries, behind))
-        log.info("snapshot at log index %d, revision %d", index, image.revision)
+        self._wal.compact(index, keep=max(self.limits.keep_entries, behind))
+        log.info("snapshot at log index %d, revision %d", index, state_snapshot.revision)
 
-    def _later(self, error: OSError) -> None:
-        log.error("no snapshot could be written, the log is not shortened: %s", error)
-        self._after_s = clock.monotonic_s() + RETRY_S
+    def _retry_later(self, error: OSError) -> None:
+        log.error("failed to write a snapshot, so the log is not compacted: %s", error)
+        self._retry_at_s = clock.monotonic_s() + RETRY_DELAY_S
 
-    # To followers
+    # Sending snapshots
 
     def send(self) -> None:
-        """Send the next chunk to every follower that waits for one.
+        """Send the next chunk to each follower that is waiting for one.
 
         Raises:
-            OSError: it cannot be read.
+            OSError: the snapshot cannot be read.
         """
         core = self._core
         for id in list(core.needs_snapshot):
-            chunk = self._sender.next_chunk(id, core.term, self.place)
+            chunk = self._sender.next_chunk(id, core.term, self.position)
             if chunk is not None:
                 core.post(id, chunk)
 
-    def send_only_to(self, ids: set[str]) -> None:
-        """End all other transfers."""
-        self._sender.keep_only(ids)
+    def retain_transfers(self, ids: set[str]) -> None:
+        """Cancel the transfers to all followers except `ids`."""
+        self._sender.retain(ids)
 
-    def confirmed(self, follower: Progress, reply: ChunkReply) -> None:
-        """Note how much a follower has."""
+    def handle_chunk_reply(self, follower: Progress, reply: SnapshotChunkReply) -> None:
+        """Record a follower's progress in receiving the snapshot."""
         core = self._core
-        core.see_term(reply.term, follower.id)
-        follower.heard_s = clock.monotonic_s()
-        if self._sender.confirmed(follower.id, reply):
-            core.snapshot_confirmed(follower, reply.index)
+        core.observe_term(reply.term, follower.id)
+        follower.last_contact_s = clock.monotonic_s()
+        if self._sender.acknowledge(follower.id, reply):
+            core.on_snapshot_acknowledged(follower, reply.index)
 
-    # From the leader
+    # Receiving snapshots
 
-    def take_chunk(self, id: str, chunk: Chunk, tasks: asyncio.TaskGroup | None) -> None:
-        """Store a chunk of the leader's snapshot; the whole is checked beside further turns. Raises `OSError`."""
+    def handle_chunk(self, id: str, chunk: SnapshotChunk, tasks: asyncio.TaskGroup | None) -> None:
+        """Store a chunk from the leader. After the last one, install the snapshot in the background. Raises `OSError`."""
         core = self._core
-        core.see_term(chunk.term, id)
-        if chunk.term < core.term or self._installing is not None or tasks is None:
+        core.observe_term(chunk.term, id)
+        if chunk.term < core.term or self._install_task is not None or tasks is None:
             return
-        if self._has(chunk.index, chunk.place_term):
-            self._receiver.forget()
-            core.outbox.append((id, ChunkReply(core.term, chunk.index, chunk.size)))
+        if self._is_covered(chunk.index, chunk.snapshot_term):
+            self._receiver.discard()
+            core.outbox.append((id, SnapshotChunkReply(core.term, chunk.index, chunk.size)))
             return
-        got = self._receiver.take(chunk)
-        if got < chunk.size:
-            core.outbox.append((id, ChunkReply(core.term, chunk.index, got)))
+        received_bytes = self._receiver.write_chunk(chunk)
+        if received_bytes < chunk.size:
+            core.outbox.append((id, SnapshotChunkReply(core.term, chunk.index, received_bytes)))
         else:
-            self._installing = tasks.create_task(self._install(id, chunk.size))
+            self._install_task = tasks.create_task(self._install(id, chunk.size))
 
-    def _has(self, index: int, term: int) -> bool:
-        """Return whether the log already has everything that is in a snapshot."""
+    def _is_covered(self, index: int, term: int) -> bool:
+        """Return whether this member already has every entry that a snapshot covers."""
         if index <= self._core.applied:
             return True
-        first, last = self._journal.entries[0][1], self._journal.entries[-1][1]
+        first, last = self._wal.entries[0][1], self._wal.entries[-1][1]
         return first <= index <= last and self._core.term_at(index) == term
 
     async def _install(self, id: str, size: int) -> None:
         try:
-            found = await self._beside(self._read)
-            if self.taking is not None:
-                await asyncio.wait([self.taking])
-        except (Damaged, codec.Unreadable) as error:
-            log.error("the snapshot from %s cannot be used: %s", id, error)
-            self._receiver.forget()
-            self._installing = None
+            machine = await self._run_in_worker(self._read)
+            if self.save_task is not None:
+                await asyncio.wait([self.save_task])
+        except (CorruptFile, codec.CodecError) as error:
+            log.error("discarding an invalid snapshot from %s: %s", id, error)
+            self._receiver.discard()
+            self._install_task = None
             return
-        self._between_turns(lambda: self._finish(id, size, found))
+        self._between_turns(lambda: self._finish(id, size, machine))
 
-    def _read(self) -> Machine:
-        return Machine(self._receiver.finish())
+    def _read(self) -> StateMachine:
+        return StateMachine(self._receiver.finish())
 
-    def _finish(self, id: str, size: int, found: Machine) -> None:
-        """Continue from the snapshot, unless the log has caught up meanwhile."""
-        self._installing = None
-        if self._has(*found.place):
-            self._receiver.forget()
+    def _finish(self, id: str, size: int, machine: StateMachine) -> None:
+        """Switch to the received snapshot, unless the log has caught up in the meantime."""
+        self._install_task = None
+        if self._is_covered(*machine.position):
+            self._receiver.discard()
             return
         self._receiver.publish()
-        self.place = found.place
-        self._journal.restart(*found.place)
-        self._core.installed(found.place[0], found.membership)
-        self._machine.become(found)
-        log.info("snapshot at log index %d from %s: revision %d", found.place[0], id, self._machine.state.revision)
-        self._core.post(id, ChunkReply(self._core.term, found.place[0], size))
+        self.position = machine.position
+        self._wal.reset(*machine.position)
+        self._core.on_snapshot_installed(machine.position[0], machine.membership)
+        self._machine.restore(machine)
+        log.info("installed the snapshot at log index %d from %s, revision %d", machine.position[0], id, self._machine.state.revision)
+        self._core.post(id, SnapshotChunkReply(self._core.term, machine.position[0], size))

@@ -1,6 +1,6 @@
-"""One timer for many deadlines: a timer for each request, made and cancelled, costs as much as applying it.
+"""A single timer for many deadlines.
 
-`member`, `proposals` and `reads` have one each.
+Creating and cancelling an asyncio timer for each request would cost as much as applying the request.
 """
 
 from __future__ import annotations
@@ -10,27 +10,27 @@ from collections.abc import Callable
 
 from discovery.wire import clock
 
-GRAIN_S = 0.01
-"""The least time between two searches for requests that are late: there may be thousands to look at."""
+MIN_SCAN_INTERVAL_S = 0.01
+"""Minimum interval between scans for expired requests, of which thousands may be pending."""
 
 
-class Alarm:
-    """Calls `ring` at the earliest time that it was set to, and forgets the others: `ring` sets what is still due."""
+class DeadlineTimer:
+    """Calls `callback` at the earliest deadline set. Later deadlines are dropped, so the callback must set them again."""
 
-    def __init__(self, ring: Callable[[], None]) -> None:
-        self._ring = ring
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback = callback
         self._timer: asyncio.TimerHandle | None = None
         self._at_s = 0.0
 
     def set(self, at_s: float) -> None:
-        """Ring no later than at this time of the monotonic clock."""
+        """Fire no later than the monotonic time `at_s`."""
         if self._timer is not None:
             if self._at_s <= at_s:
                 return
             self._timer.cancel()
         self._at_s = at_s
-        self._timer = asyncio.get_running_loop().call_later(at_s - clock.monotonic_s(), self._go_off)
+        self._timer = asyncio.get_running_loop().call_later(at_s - clock.monotonic_s(), self._fire)
 
-    def _go_off(self) -> None:
+    def _fire(self) -> None:
         self._timer = None
-        self._ring()
+        self._callback()

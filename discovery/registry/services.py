@@ -29,18 +29,18 @@ from discovery.store.operations import (
     UNAVAILABLE,
     CompareClause,
     DeleteRequest,
-    Event,
+    KeyEvent,
     Outcome,
     PutRequest,
     RangeRequest,
-    Record,
-    Refused,
+    KeyVersion,
+    RequestRefused,
     TxnRequest,
     TxnResult,
     prefix_end,
 )
 from discovery.store.state import State
-from discovery.store.watches import Watches
+from discovery.store.watches import WatchRegistry
 from discovery.types import Instance, InstanceEvent, Service, ServiceMeta
 from discovery.wire.errors import Conflict, Internal, Invalid, NotFound, ServiceError, Unavailable
 
@@ -76,7 +76,7 @@ def check_instance(instance: Instance) -> Instance:
     return instance
 
 
-def decode_instance(record: Record) -> Instance | None:
+def decode_instance(record: KeyVersion) -> Instance | None:
     """Read an instance from its key, whose age it has; `None` for nonsense that somebody put there by hand."""
     try:
         instance = check_instance(msgspec.json.decode(record.value, type=Instance))
@@ -87,7 +87,7 @@ def decode_instance(record: Record) -> Instance | None:
     return msgspec.structs.replace(instance, created_index=record.create_revision)
 
 
-def to_service_error(refused: Refused) -> ServiceError:
+def to_service_error(refused: RequestRefused) -> ServiceError:
     """Say what the store refused as an error of ours."""
     if refused.code == NOT_FOUND:
         return LeaseNotFound("there is no such lease", hint="it has expired: get a new one and register again")
@@ -117,11 +117,11 @@ class Directory:
         for table in (self._services, self._instances, self._chosen, self._ordered):
             table.clear()
         everything = self._state.read(RangeRequest(key=_OURS, range_end=prefix_end(_OURS)))
-        self.on_applied([Event(record, None) for record in everything.records])
+        self.on_applied([KeyEvent(record, None) for record in everything.records])
         for service in known:
             self.on_changed.notify(service)
 
-    def on_applied(self, events: list[Event]) -> None:
+    def on_applied(self, events: list[KeyEvent]) -> None:
         """Follow the store."""
         for event in events:
             key = event.record.key
@@ -166,7 +166,7 @@ class Directory:
         instances = self.instances(service)
         return instances[0] if instances else None
 
-    def _follow_instance(self, record: Record) -> None:
+    def _follow_instance(self, record: KeyVersion) -> None:
         service, _, id = record.key.removeprefix(INSTANCES).decode("utf-8", "replace").partition("/")
         self._ordered.pop(service, None)
         instance = decode_instance(record) if record.version else None
@@ -179,7 +179,7 @@ class Directory:
                 self._instances.pop(service, None)
         self.on_changed.notify(service)
 
-    def _follow_service(self, record: Record) -> None:
+    def _follow_service(self, record: KeyVersion) -> None:
         name = record.key.removeprefix(SERVICES).decode("utf-8", "replace")
         self._services.pop(name, None)
         if record.version:
@@ -190,7 +190,7 @@ class Directory:
             self._services[name] = Service(name=name, leader_type=stored.leader_type)
         self.on_changed.notify(name)
 
-    def _follow_leader(self, record: Record) -> None:
+    def _follow_leader(self, record: KeyVersion) -> None:
         name = record.key.removeprefix(LEADERS).decode("utf-8", "replace")
         self._chosen.pop(name, None)
         if record.version:
@@ -201,7 +201,7 @@ class Directory:
 class Services:
     """Writes services and instances, and follows them."""
 
-    def __init__(self, member: Replica, directory: Directory, watches: Watches) -> None:
+    def __init__(self, member: Replica, directory: Directory, watches: WatchRegistry) -> None:
         self._member = member
         self._directory = directory
         self._watches = watches
@@ -299,7 +299,7 @@ class Services:
                     for change in map(_instance_event, events):
                         if change.instance is not None:
                             yield change
-            except Refused as refused:
+            except RequestRefused as refused:
                 raise to_service_error(refused) from refused
 
     async def follow_leader(self, service: str) -> AsyncIterator[InstanceEvent]:
@@ -323,8 +323,8 @@ class Services:
                 if any(watch.is_closed for watch in watches):
                     raise Unavailable("server stopped", hint="connect again")
                 for watch in watches:
-                    with contextlib.suppress(Refused):  # compacted changes do not matter: the directory knows the end
-                        watch.take()
+                    with contextlib.suppress(RequestRefused):  # compacted changes do not matter: the directory knows the end
+                        watch.next_batch()
                 if (now := self._directory.leader(service)) != leader:
                     leader = now
                     yield InstanceEvent(kind="leader", instance=leader)
@@ -339,7 +339,7 @@ class Services:
     async def _propose(self, txn: TxnRequest) -> Outcome:
         try:
             return await self._member.propose(txn)
-        except Refused as refused:
+        except RequestRefused as refused:
             raise to_service_error(refused) from refused
 
 
@@ -353,7 +353,7 @@ def _succeeded(outcome: Outcome) -> bool:
     return outcome.result.succeeded
 
 
-def _instance_event(event: Event) -> InstanceEvent:
+def _instance_event(event: KeyEvent) -> InstanceEvent:
     if event.record.version == 0:
         assert event.previous is not None, "a deletion has something before it"
         return InstanceEvent(kind="down", instance=decode_instance(event.previous))

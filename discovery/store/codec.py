@@ -1,7 +1,7 @@
-"""Commands and snapshots as bytes, for the log and the disk: msgpack of known types, nothing that runs code.
+"""Encode commands and snapshots as msgpack.
 
-Bytes that do not decode to exactly these types raise `Unreadable`; they come from our own checksummed files, so they
-are damaged or a newer version's.
+Decoding accepts only the declared types and never executes code. The input has already passed a checksum, so a
+`CodecError` means that it is corrupt or was written by an incompatible version.
 """
 
 from __future__ import annotations
@@ -10,21 +10,21 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from discovery.store.operations import Command, Image, Lease, Record
+from discovery.store.operations import StoreCommand, StateSnapshot, Lease, KeyVersion
 
-_WRONG = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+_DECODE_ERRORS = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 CHUNK_RECORDS = 1000
 
 _encoder = msgspec.msgpack.Encoder()
-_command = msgspec.msgpack.Decoder(Command)
+_command = msgspec.msgpack.Decoder(StoreCommand)
 
 
-class Unreadable(Exception):
-    """Stored bytes do not decode."""
+class CodecError(Exception):
+    """Stored data cannot be decoded."""
 
 
-class _Head(msgspec.Struct, frozen=True, array_like=True):
+class _Header(msgspec.Struct, frozen=True, array_like=True):
     revision: int
     compacted: int
     leases: list[Lease]
@@ -32,46 +32,46 @@ class _Head(msgspec.Struct, frozen=True, array_like=True):
     events_count: int
 
 
-class Meta(msgspec.Struct, frozen=True, array_like=True, tag="meta"):
-    """What a snapshot has beside the state: the membership (encoded; empty: none) and the ids of recent commands."""
+class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True, tag="meta"):
+    """The Raft state in a snapshot: the encoded membership (empty for none) and the recent (index, command ID) pairs."""
 
     membership: bytes
-    requests: list[tuple[int, int]]
+    command_ids: list[tuple[int, int]]
 
 
-_meta = msgspec.msgpack.Decoder(Meta)
-_head = msgspec.msgpack.Decoder(_Head)
-_records = msgspec.msgpack.Decoder(list[Record])
+_meta = msgspec.msgpack.Decoder(SnapshotMeta)
+_header = msgspec.msgpack.Decoder(_Header)
+_records = msgspec.msgpack.Decoder(list[KeyVersion])
 
 
-def encode_command(command: Command) -> bytes:
-    """Write a command as the payload of a log entry."""
+def encode_command(command: StoreCommand) -> bytes:
+    """Encode a command as the payload of a log entry."""
     return _encoder.encode(command)
 
 
-def decode_command(payload: bytes) -> Command:
-    """Read a command back. Raises `Unreadable`."""
+def decode_command(payload: bytes) -> StoreCommand:
+    """Decode a command. Raises `CodecError`."""
     try:
         return _command.decode(payload)
-    except _WRONG as error:
-        raise Unreadable(f"log entry does not decode: {error}") from error
+    except _DECODE_ERRORS as error:
+        raise CodecError(f"cannot decode the log entry: {error}") from error
 
 
-def encode_image(image: Image) -> Iterator[bytes]:
-    """Write a state as a head and chunks of records, so that no single step takes long."""
-    yield _encoder.encode(_Head(image.revision, image.compacted, image.leases, len(image.base), len(image.events)))
-    for records in (image.base, image.events):
+def encode_state(snapshot: StateSnapshot) -> Iterator[bytes]:
+    """Encode a state as a header followed by chunks of records, so that no single step takes long."""
+    yield _encoder.encode(_Header(snapshot.revision, snapshot.compacted, snapshot.leases, len(snapshot.base), len(snapshot.events)))
+    for records in (snapshot.base, snapshot.events):
         for start in range(0, len(records), CHUNK_RECORDS):
             yield _encoder.encode(records[start : start + CHUNK_RECORDS])
 
 
-def encode_snapshot(meta: Meta, image: Image) -> Iterator[bytes]:
-    """Write the contents of a snapshot."""
+def encode_snapshot(meta: SnapshotMeta, snapshot: StateSnapshot) -> Iterator[bytes]:
+    """Encode the chunks of a snapshot."""
     yield _encoder.encode(meta)
-    yield from encode_image(image)
+    yield from encode_state(snapshot)
 
 
-def decode_snapshot(chunks: list[bytes]) -> tuple[Meta, Image]:
+def decode_snapshot(chunks: list[bytes]) -> tuple[SnapshotMeta, StateSnapshot]:
     """Read a snapshot back; those from before there were clusters have no `Meta`.
 
     Raises:
@@ -80,45 +80,45 @@ def decode_snapshot(chunks: list[bytes]) -> tuple[Meta, Image]:
     try:
         meta = _meta.decode(chunks[0])
     except msgspec.MsgspecError:
-        return Meta(b"", []), decode_image(chunks)
-    return meta, decode_image(chunks[1:])
+        return SnapshotMeta(b"", []), decode_state(chunks)
+    return meta, decode_state(chunks[1:])
 
 
-def decode_image(chunks: Iterable[bytes]) -> Image:
-    """Read a state back.
+def decode_state(chunks: Iterable[bytes]) -> StateSnapshot:
+    """Decode the chunks produced by `encode_state`.
 
     Raises:
-        Unreadable: a chunk does not decode, or some are missing.
+        CodecError: a chunk is invalid or missing, or the state is inconsistent.
     """
     try:
         iterator = iter(chunks)
-        head = _head.decode(next(iterator))
+        header = _header.decode(next(iterator))
         records = [record for chunk in iterator for record in _records.decode(chunk)]
-    except (*_WRONG, StopIteration) as error:
-        raise Unreadable(f"snapshot does not decode: {error}") from error
-    if len(records) != head.base_count + head.events_count:
-        raise Unreadable(f"snapshot has {len(records)} records, its head says {head.base_count + head.events_count}")
-    image = Image(head.revision, head.compacted, head.leases, records[: head.base_count], records[head.base_count :])
-    if mistake := _mistake(image):
-        raise Unreadable(f"snapshot contradicts itself: {mistake}")
-    return image
+    except (*_DECODE_ERRORS, StopIteration) as error:
+        raise CodecError(f"cannot decode the snapshot: {error}") from error
+    if len(records) != header.base_count + header.events_count:
+        raise CodecError(f"snapshot has {len(records)} records, expected {header.base_count + header.events_count}")
+    snapshot = StateSnapshot(header.revision, header.compacted, header.leases, records[: header.base_count], records[header.base_count :])
+    if inconsistency := _find_inconsistency(snapshot):
+        raise CodecError(f"snapshot is inconsistent: {inconsistency}")
+    return snapshot
 
 
-def _mistake(image: Image) -> str:
-    """Return what in an image contradicts the rest of it; empty: nothing."""
-    leases = {lease.id for lease in image.leases}
-    newest: dict[bytes, Record] = {}
-    last = image.compacted
-    for record in image.base:
-        if record.mod_revision >= image.compacted or record.key in newest or not record.version:
-            return f"an old version of key {record.key[:80]!r}"
+def _find_inconsistency(snapshot: StateSnapshot) -> str:
+    """Describe the first inconsistency in a snapshot, or return "" if there is none."""
+    leases = {lease.id for lease in snapshot.leases}
+    newest: dict[bytes, KeyVersion] = {}
+    last = snapshot.compacted
+    for record in snapshot.base:
+        if record.mod_revision >= snapshot.compacted or record.key in newest or not record.version:
+            return f"invalid base version of key {record.key[:80]!r}"
         newest[record.key] = record
-    for record in image.events:
-        if not last <= record.mod_revision <= image.revision:
-            return f"revision {record.mod_revision} of key {record.key[:80]!r}"
+    for record in snapshot.events:
+        if not last <= record.mod_revision <= snapshot.revision:
+            return f"revision {record.mod_revision} of key {record.key[:80]!r} is out of order"
         last = record.mod_revision
         newest[record.key] = record
     for record in newest.values():
         if record.lease and record.lease not in leases:
-            return f"key {record.key[:80]!r} of lease {record.lease}, which does not exist"
+            return f"key {record.key[:80]!r} refers to missing lease {record.lease}"
     return ""

@@ -1,7 +1,7 @@
-"""The store's operations and their results, with etcd's names.
+"""The store's operations and their results, named after etcd's v3 API.
 
-Plain data, written to the log as it is here (see `codec`): fields are only ever added at the end, with a default, and
-tags never change their meaning.
+These types are written to the log as they are (see `codec`). For compatibility between versions, add fields only at the
+end and with a default, and never change the meaning of a tag.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ CompareTarget = Literal["VERSION", "CREATE", "MOD", "VALUE", "LEASE"]
 CompareResult = Literal["EQUAL", "GREATER", "LESS", "NOT_EQUAL"]
 
 
-class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One version of a key; `version` 0 is a tombstone: the key was deleted at `mod_revision`."""
+class KeyVersion(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One version of a key. A `version` of 0 is a tombstone for a key deleted at `mod_revision`."""
 
     key: bytes
     value: bytes
@@ -27,15 +27,15 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lease: int = 0
 
 
-class Event(msgspec.Struct, frozen=True, gc=False):
-    """A change as watchers see it: the new version (or tombstone), and the one before, if there was one."""
+class KeyEvent(msgspec.Struct, frozen=True, gc=False):
+    """A change to a key: the new version or tombstone, and the previous version if the key existed."""
 
-    record: Record
-    previous: Record | None
+    record: KeyVersion
+    previous: KeyVersion | None
 
 
 class RangeRequest(msgspec.Struct, frozen=True, array_like=True, tag="range", kw_only=True):
-    """Read `key`, or `[key, range_end)`; a `range_end` of one zero byte is the end of all keys."""
+    """Read `key`, or the range `[key, range_end)`. A `range_end` of one zero byte means no upper bound."""
 
     key: bytes
     range_end: bytes = b""
@@ -67,7 +67,7 @@ class DeleteRequest(msgspec.Struct, frozen=True, array_like=True, tag="delete", 
 
 
 class CompareClause(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """One condition; with `range_end`, every key of the range has to meet it."""
+    """A transaction condition. With `range_end`, every key in the range must satisfy it."""
 
     key: bytes
     target: CompareTarget
@@ -83,7 +83,7 @@ class TxnRequest(msgspec.Struct, frozen=True, array_like=True, tag="txn", kw_onl
 
 
 class LeaseGrant(msgspec.Struct, frozen=True, array_like=True, tag="lease_grant", kw_only=True):
-    """The proposer chooses the `id`, so that applying the command is the same on all members."""
+    """Create a lease. The proposer chooses `id`, so that applying the command is deterministic."""
 
     id: int
     ttl_s: int
@@ -99,42 +99,42 @@ class Compact(msgspec.Struct, frozen=True, array_like=True, tag="compact", kw_on
     revision: int
 
 
-Step = RangeRequest | PutRequest | DeleteRequest | TxnRequest
-Body = PutRequest | DeleteRequest | TxnRequest | LeaseGrant | LeaseRevoke | Compact
+TxnOp = RangeRequest | PutRequest | DeleteRequest | TxnRequest
+Operation = PutRequest | DeleteRequest | TxnRequest | LeaseGrant | LeaseRevoke | Compact
 
 
-class Command(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """One entry of the replicated log: a random id, the proposer's wall clock, and the operation.
+class StoreCommand(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The payload of a log entry: a random ID, the proposer's wall clock time and the operation.
 
-    `after` is the log index that the proposer had applied; an entry too far behind it is void (see `raft.requests`).
+    `proposer_index` is the log index that the proposer had applied (see `raft.fsm.DedupWindow`).
     """
 
     id: int
     time_ms: int
-    body: PutRequest | DeleteRequest | TxnRequest | LeaseGrant | LeaseRevoke | Compact
-    after: int = 0
+    operation: PutRequest | DeleteRequest | TxnRequest | LeaseGrant | LeaseRevoke | Compact
+    proposer_index: int = 0
 
 
 class RangeResult(msgspec.Struct, frozen=True):
-    """`count` is the number of keys in the range, `records` those within the limit."""
+    """The result of a read. `count` is the number of keys in the range, and `records` holds those within the limit."""
 
-    records: list[Record]
+    records: list[KeyVersion]
     count: int
     more: bool = False
 
 
 class PutResult(msgspec.Struct, frozen=True):
-    previous: Record | None
+    previous: KeyVersion | None
 
 
 class DeleteResult(msgspec.Struct, frozen=True):
-    deleted: list[Record]
+    deleted: list[KeyVersion]
     has_previous: bool = False
 
 
 class TxnResult(msgspec.Struct, frozen=True):
     succeeded: bool
-    answers: list[RangeResult | PutResult | DeleteResult | TxnResult]
+    responses: list[RangeResult | PutResult | DeleteResult | TxnResult]
 
 
 class LeaseResult(msgspec.Struct, frozen=True):
@@ -146,32 +146,32 @@ Result = RangeResult | PutResult | DeleteResult | TxnResult | LeaseResult | None
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """What a command did: its result, the revision after it, and the changes in order."""
+    """A command's result, the store's revision after it, and its events in order."""
 
     result: Result
     revision: int
-    events: list[Event]
+    events: list[KeyEvent]
 
 
 class Lease(msgspec.Struct, frozen=True, array_like=True):
-    """A lease in the state; its deadline is only in the leader's memory (`raft.leases`)."""
+    """A replicated lease. Its deadline exists only in the leader's memory (see `raft.leases`)."""
 
     id: int
     ttl_s: int
 
 
-class Image(msgspec.Struct, frozen=True):
-    """The whole state as plain data: `base` has the versions from before `compacted`, `events` all changes since."""
+class StateSnapshot(msgspec.Struct, frozen=True):
+    """The whole state as plain data. `base` holds the versions older than `compacted`, and `events` all later ones."""
 
     revision: int
     compacted: int
     leases: list[Lease]
-    base: list[Record]
-    events: list[Record]
+    base: list[KeyVersion]
+    events: list[KeyVersion]
 
 
-class Refused(Exception):
-    """The store refuses an operation, with etcd's text and gRPC's status code; nothing was changed."""
+class RequestRefused(Exception):
+    """The store refused a request and changed nothing. Carries a gRPC status code and etcd's error message."""
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
@@ -179,18 +179,18 @@ class Refused(Exception):
         self.message = "etcdserver: " + message
 
 
-INVALID_ARGUMENT, DEADLINE, NOT_FOUND, PERMISSION_DENIED, FAILED_PRECONDITION, OUT_OF_RANGE = 3, 4, 5, 7, 9, 11
+INVALID_ARGUMENT, DEADLINE_EXCEEDED, NOT_FOUND, PERMISSION_DENIED, FAILED_PRECONDITION, OUT_OF_RANGE = 3, 4, 5, 7, 9, 11
 UNIMPLEMENTED, INTERNAL, UNAVAILABLE = 12, 13, 14
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """Return the `range_end` that makes a range of a prefix: the prefix with its last byte raised by one."""
+    """Return the `range_end` that selects all keys with a prefix: the prefix with its last byte incremented."""
     trimmed = prefix.rstrip(b"\xff")
     return trimmed[:-1] + bytes((trimmed[-1] + 1,)) if trimmed else b"\x00"
 
 
-def is_inside(key: bytes, start: bytes, end: bytes) -> bool:
-    """Return whether a key is in the range that a request's `key` and `range_end` give."""
+def in_range(key: bytes, start: bytes, end: bytes) -> bool:
+    """Return whether `key` is in the range given by a request's `key` (`start`) and `range_end` (`end`)."""
     if not end:
         return key == start
     return key >= start and (end == b"\x00" or key < end)

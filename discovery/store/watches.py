@@ -1,8 +1,7 @@
-"""Watches inside the daemon: woken when one of their keys has changed.
+"""In-process watches on keys and key ranges.
 
-A watch has no queue. It remembers the first revision that it has not seen and reads the retained changes from there, so
-a slow consumer costs nothing, and gets `Refused` (compacted) once it is too late. `api` and `services` make watches;
-`on_applied` of the member or the mirror feeds them.
+A watch has no queue. It records the first revision that it has not delivered and reads the store's history from there.
+A slow consumer therefore uses no extra memory, and gets `RequestRefused` once that revision is compacted.
 """
 
 from __future__ import annotations
@@ -11,77 +10,77 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 
-from discovery.store.operations import UNAVAILABLE, Event, Refused, is_inside
+from discovery.store.operations import UNAVAILABLE, KeyEvent, RequestRefused, in_range
 from discovery.store.state import State
 
-GROUP_BYTES = 1024 * 1024
-"""How much a watch returns at a time, so that one that lags does not make a huge answer."""
+BATCH_BYTES = 1024 * 1024
+"""Approximate size limit of one batch of events, so that a lagging watch does not produce a huge response."""
 
 
 class Watch:
-    """The changes of one key or range, from a revision on."""
+    """A stream of the events for one key or range, starting at a revision."""
 
     def __init__(
-        self, state: State, key: bytes, range_end: bytes, from_revision: int, woken: asyncio.Event | None = None
+        self, state: State, key: bytes, range_end: bytes, from_revision: int, wakeup: asyncio.Event | None = None
     ) -> None:
         self.key = key
         self.range_end = range_end
         self._state = state
-        self._unseen: int | None = from_revision if from_revision <= state.revision else None
+        self._pending_revision: int | None = from_revision if from_revision <= state.revision else None
         self._start = from_revision
         self.is_closed = False
-        self._woken = woken or asyncio.Event()
-        if self._unseen is not None:
-            self._woken.set()
+        self._wakeup = wakeup or asyncio.Event()
+        if self._pending_revision is not None:
+            self._wakeup.set()
 
-    def tell(self, revision: int) -> None:
-        """Note a change of one of its keys at a revision."""
-        if self._unseen is None:
-            self._unseen = revision
-            self._woken.set()
+    def notify(self, revision: int) -> None:
+        """Record that a watched key changed at `revision`."""
+        if self._pending_revision is None:
+            self._pending_revision = revision
+            self._wakeup.set()
 
-    def take(self) -> list[Event]:
-        """Return the changes not seen yet, or the first of them if there are many; no revision is split.
+    def next_batch(self) -> list[KeyEvent]:
+        """Return the next batch of undelivered events. A revision is never split across batches.
 
         Raises:
-            Refused: they are compacted.
+            RequestRefused: the events have been compacted.
         """
-        if self._unseen is None:
+        if self._pending_revision is None:
             return []
-        first, self._unseen = max(self._unseen, self._start), None
-        taken: list[Event] = []
+        first, self._pending_revision = max(self._pending_revision, self._start), None
+        batch: list[KeyEvent] = []
         size = 0
         for event in self._state.events_from(first):
-            if size > GROUP_BYTES and event.record.mod_revision != taken[-1].record.mod_revision:
-                self.tell(event.record.mod_revision)
+            if size > BATCH_BYTES and event.record.mod_revision != batch[-1].record.mod_revision:
+                self.notify(event.record.mod_revision)
                 break
-            if is_inside(event.record.key, self.key, self.range_end):
-                taken.append(event)
+            if in_range(event.record.key, self.key, self.range_end):
+                batch.append(event)
                 size += len(event.record.key) + len(event.record.value) + 100
-        return taken
+        return batch
 
     def close(self) -> None:
-        """End the watch; whoever waits for it gets `Refused`."""
+        """Close the watch, which makes `changes` raise `RequestRefused`."""
         self.is_closed = True
-        self._woken.set()
+        self._wakeup.set()
 
-    async def changes(self) -> AsyncIterator[list[Event]]:
-        """Yield groups of changes for ever; a revision is never split between two groups.
+    async def changes(self) -> AsyncIterator[list[KeyEvent]]:
+        """Yield batches of events indefinitely. A revision is never split across batches.
 
         Raises:
-            Refused: the consumer was too slow, and the next changes are compacted; or the daemon is stopping.
+            RequestRefused: the next events have been compacted, or the watch was closed.
         """
         while True:
-            await self._woken.wait()
+            await self._wakeup.wait()
             if self.is_closed:
-                raise Refused(UNAVAILABLE, "server stopped")
-            self._woken.clear()
-            if events := self.take():
+                raise RequestRefused(UNAVAILABLE, "server stopped")
+            self._wakeup.clear()
+            if events := self.next_batch():
                 yield events
 
 
-class Watches:
-    """All watches of the daemon; those of single keys are looked up by key, ranges are tried one by one."""
+class WatchRegistry:
+    """The daemon's watches. Single-key watches are indexed by key, and range watches are scanned linearly."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -90,51 +89,51 @@ class Watches:
 
     @property
     def count(self) -> int:
-        """Return how many watches there are."""
+        """Return the number of watches."""
         return len(self._all())
 
     @contextmanager
     def open(self, key: bytes, range_end: bytes, from_revision: int) -> Iterator[Watch]:
-        """Watch for as long as the block lasts; the first changes are those at `from_revision`."""
+        """Watch a key or range from `from_revision` (inclusive) for the duration of the block."""
         watch = self.add(key, range_end, from_revision)
         try:
             yield watch
         finally:
             self.remove(watch)
 
-    def add(self, key: bytes, range_end: bytes, from_revision: int, woken: asyncio.Event | None = None) -> Watch:
-        """Begin to watch; several watches may share the event that is set when there may be changes."""
-        watch = Watch(self._state, key, range_end, from_revision, woken)
+    def add(self, key: bytes, range_end: bytes, from_revision: int, wakeup: asyncio.Event | None = None) -> Watch:
+        """Create a watch. `wakeup` is set when it may have events, and can be shared between watches."""
+        watch = Watch(self._state, key, range_end, from_revision, wakeup)
         (self._ranges if range_end else self._by_key.setdefault(key, set())).add(watch)
         return watch
 
     def remove(self, watch: Watch) -> None:
-        """End a watch that `add` has made."""
+        """Remove a watch created by `add`."""
         if watch.range_end:
             self._ranges.discard(watch)
             return
-        members = self._by_key.get(watch.key, set())
-        members.discard(watch)
-        if not members:
+        watches = self._by_key.get(watch.key, set())
+        watches.discard(watch)
+        if not watches:
             self._by_key.pop(watch.key, None)
 
-    def on_applied(self, events: list[Event]) -> None:
-        """Wake the watches of these changes."""
+    def on_applied(self, events: list[KeyEvent]) -> None:
+        """Wake the watches that match these events."""
         for event in events:
             key, revision = event.record.key, event.record.mod_revision
             for watch in self._by_key.get(key, ()):
-                watch.tell(revision)
+                watch.notify(revision)
             for watch in self._ranges:
-                if is_inside(key, watch.key, watch.range_end):
-                    watch.tell(revision)
+                if in_range(key, watch.key, watch.range_end):
+                    watch.notify(revision)
 
     def on_reset(self, revision: int) -> None:
-        """Wake all watches after a revision: a snapshot has replaced the state, and changes were missed."""
+        """Wake all watches after a snapshot has replaced the state. `revision` is the last one before the snapshot."""
         for watch in self._all():
-            watch.tell(revision + 1)
+            watch.notify(revision + 1)
 
     def close(self) -> None:
-        """End all watches, so that the daemon can stop."""
+        """Close all watches, so that the daemon can stop."""
         for watch in self._all():
             watch.close()
 

@@ -13,8 +13,8 @@ from typing import TypeVar
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from discovery.raft.member import Member
-from discovery.raft.membership.config import Cluster, Timing
-from discovery.raft.storage.disk import DISK, Disk
+from discovery.raft.membership.config import RaftConfig, Timing
+from discovery.raft.storage.disk import DISK, DiskIO
 from discovery.raft.transport.messages import Message
 from discovery.wire.tls.identity import NODE_DOMAIN
 from hostd.node.ca import Authority
@@ -57,12 +57,12 @@ class Members:
     uuids: dict[str, str] = field(default_factory=dict)
     """Node IDs by member; the default is `uuid-` and the member's id."""
 
-    def cluster(self, id: str) -> Cluster:
+    def cluster(self, id: str) -> RaftConfig:
         uuid = self.uuids.get(id, f"uuid-{id}")
         ca, bundle = certify(self.authority, self.folder / "tls", id, uuid)
-        return Cluster(self.addresses[id], dict(self.addresses), ca, bundle, bundle, uuid)
+        return RaftConfig(self.addresses[id], dict(self.addresses), ca, bundle, bundle, uuid)
 
-    def start(self, id: str, *, disk: Disk = DISK) -> Member:
+    def start(self, id: str, *, disk: DiskIO = DISK) -> Member:
         """Start a member, at the address that `addresses` says by now."""
         member = Member(self.folder / id, id, cluster=self.cluster(id), disk=disk, timing=self.timing)
         self.live[id] = member
@@ -85,13 +85,13 @@ class Members:
     def cut(self, *ids: str) -> None:
         """Let no message of Raft between these members and the others through, in either direction."""
         for id, member in self.live.items():
-            assert member._peers is not None
-            real = type(member._peers).send.__get__(member._peers)
+            assert member._transport is not None
+            real = type(member._transport).send.__get__(member._transport)
 
             def send(to: str, message: Message, id: str = id, real: Callable[..., bool] = real) -> bool:
                 return (id in ids) != (to in ids) or real(to, message)
 
-            member._peers.send = send  # type: ignore[method-assign,assignment]
+            member._transport.send = send  # type: ignore[method-assign,assignment]
 
     async def leader(self, *, not_among: tuple[str, ...] = ()) -> Member:
         """Wait for a leader."""

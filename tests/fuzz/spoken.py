@@ -9,20 +9,20 @@ from collections.abc import Iterable
 from discovery.etcd.jsonstream import JsonSplitter
 from discovery.raft.transport import messages as peerwire
 from discovery.raft.transport.messages import (
-    Ask,
-    Change,
-    Done,
+    RpcRequest,
+    MembershipChange,
+    OkReply,
     Join,
-    KeepAlive,
+    RenewLeases,
     Message,
-    Numbers,
+    LeaseTtls,
     Propose,
-    Refusal,
-    Reply,
+    ErrorReply,
+    RpcResponse,
 )
 from discovery.store import codec
-from discovery.store.codec import Unreadable
-from discovery.store.operations import Command, PutRequest, Refused
+from discovery.store.codec import CodecError
+from discovery.store.operations import StoreCommand, PutRequest, RequestRefused
 from tests.fuzz import mutation
 from tests.fuzz.harness import Violation
 
@@ -34,15 +34,15 @@ class PeerMessages:
     def close(self) -> None: ...
 
     def seeds(self) -> Iterable[bytes]:
-        payload = codec.encode_command(Command(id=1, time_ms=2, body=PutRequest(key=b"a", value=b"1")))
+        payload = codec.encode_command(StoreCommand(id=1, time_ms=2, operation=PutRequest(key=b"a", value=b"1")))
         messages: list[Message] = [
-            Ask(1, Propose(payload)),
-            Ask(2, KeepAlive([1, 2, 3])),
-            Ask(3, Join("127.0.0.1:4001", 7)),
-            Ask(4, Change("add", "b", "127.0.0.1:4002")),
-            Reply(1, Done(5)),
-            Reply(2, Numbers([10, 0])),
-            Reply(3, Refusal("not_leader", "b leads")),
+            RpcRequest(1, Propose(payload)),
+            RpcRequest(2, RenewLeases([1, 2, 3])),
+            RpcRequest(3, Join("127.0.0.1:4001", 7)),
+            RpcRequest(4, MembershipChange("add", "b", "127.0.0.1:4002")),
+            RpcResponse(1, OkReply(5)),
+            RpcResponse(2, LeaseTtls([10, 0])),
+            RpcResponse(3, ErrorReply("not_leader", "b leads")),
         ]
         for message in messages:
             yield peerwire.encode(message)[peerwire.LENGTH.size :]
@@ -53,15 +53,15 @@ class PeerMessages:
     def run(self, data: bytes) -> str:
         try:
             message = peerwire.decode(data)
-        except peerwire.Unreadable:
+        except peerwire.InvalidPeerMessage:
             return "unreadable"
         again = peerwire.encode(message)[peerwire.LENGTH.size :]
         if peerwire.decode(again) != message:
             raise Violation("a message comes back as another")
-        if isinstance(message, Ask) and isinstance(message.question, Propose):
+        if isinstance(message, RpcRequest) and isinstance(message.call, Propose):
             try:
-                codec.decode_command(message.question.command)
-            except Unreadable:
+                codec.decode_command(message.call.command)
+            except CodecError:
                 return "Ask Propose of nonsense"
         inner = getattr(message, "question", None) or getattr(message, "answer", None)
         return f"{type(message).__name__} {type(inner).__name__ if inner is not None else ''}"
@@ -104,6 +104,6 @@ class Streams:
             try:
                 for message in messages.take():
                     found.append(message)
-            except Refused:
+            except RequestRefused:
                 return found, b"", True
         return found, bytes(messages._raw), False

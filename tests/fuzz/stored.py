@@ -11,21 +11,21 @@ import msgspec
 
 from discovery.etcd import requests as shapes
 from discovery.raft.storage import frames
-from discovery.raft.storage.frames import Damaged
+from discovery.raft.storage.frames import CorruptFile
 from discovery.registry import answers, resolvers
 from discovery.registry import dns as our_dns
 from discovery.registry.services import INSTANCES, LEADERS, SERVICES, Directory, check_instance, check_label
 from discovery.store import codec
-from discovery.store.codec import Unreadable
+from discovery.store.codec import CodecError
 from discovery.store.operations import (
-    Body,
-    Command,
+    Operation,
+    StoreCommand,
     CompareClause,
     DeleteRequest,
     LeaseGrant,
     PutRequest,
     RangeRequest,
-    Refused,
+    RequestRefused,
     TxnRequest,
 )
 from discovery.store.state import State
@@ -46,7 +46,7 @@ def filled() -> State:
     return state
 
 
-_FILLED = filled().image()
+_FILLED = filled().snapshot()
 
 
 class DnsQueries:
@@ -168,22 +168,22 @@ class EtcdRequests:
             if isinstance(operation, RangeRequest):
                 msgspec.json.encode(shapes.encode_range(state.read(operation)))
                 return f"{kind} read"
-            before = state.image()
-            payload = codec.encode_command(Command(id=1, time_ms=0, body=operation))
-            if codec.decode_command(payload).body != operation:
+            before = state.snapshot()
+            payload = codec.encode_command(StoreCommand(id=1, time_ms=0, operation=operation))
+            if codec.decode_command(payload).operation != operation:
                 raise Violation("another command comes out of the log than went in")
             try:
                 outcome = state.apply(operation)
-            except Refused:
-                if state.image() != before:
+            except RequestRefused:
+                if state.snapshot() != before:
                     raise Violation("a refused command left a trace") from None
                 raise
             msgspec.json.encode(shapes.encode_outcome(outcome))
             for event in outcome.events:
                 msgspec.json.encode(shapes.encode_event(event, has_previous=True))
-            if codec.decode_image(codec.encode_image(state.image())) != state.image():
+            if codec.decode_state(codec.encode_state(state.snapshot())) != state.snapshot():
                 raise Violation("another state comes out of a snapshot than went in")
-        except Refused as refused:
+        except RequestRefused as refused:
             msgspec.json.encode(refused.message)
             return f"{kind} {refused.code}"
         return f"{kind} applied {len(outcome.events)}"
@@ -258,22 +258,22 @@ class StoredBytes:
     def seeds(self) -> Iterable[bytes]:
         put = PutRequest(key=b"a", value=b"1", lease=7)
         clause = CompareClause(key=b"a", target="MOD", result="EQUAL", value=3)
-        bodies: tuple[Body, ...] = (
+        bodies: tuple[Operation, ...] = (
             put,
             LeaseGrant(id=7, ttl_s=10),
             TxnRequest(compare=(clause,), success=(put, DeleteRequest(key=b"b"))),
         )
-        payloads = [codec.encode_command(Command(id=n, time_ms=n, body=body)) for n, body in enumerate(bodies)]
+        payloads = [codec.encode_command(StoreCommand(id=n, time_ms=n, operation=body)) for n, body in enumerate(bodies)]
         yield frames.header(b"JRN") + b"".join(map(frames.encode, payloads))
         yield frames.header(b"JRN") + frames.encode(payloads[0]) + frames.encode(payloads[1], durable=40)
-        yield frames.header(b"SNP") + b"".join(frames.encode(chunk) for chunk in codec.encode_image(filled().image()))
+        yield frames.header(b"SNP") + b"".join(frames.encode(chunk) for chunk in codec.encode_state(filled().snapshot()))
 
     def mutate(self, data: bytes, dice: random.Random) -> bytes:
         if dice.random() < 0.4:
             return mutation.of_bytes(data, dice)
         try:  # inside a record, with its check put right again: a damaged disk does not do that, a newer version might
             records = list(frames.decode_all(data, "it", may_be_torn=True))
-        except Damaged:
+        except CorruptFile:
             records = []
         if not records:
             return mutation.of_bytes(data, dice)
@@ -287,26 +287,26 @@ class StoredBytes:
         try:
             frames.check_header(data, b"JRN" if is_log else b"SNP", "it")
             payloads = [record.payload for record in frames.decode_all(data, "it", may_be_torn=is_log)]
-        except Damaged as error:
+        except CorruptFile as error:
             return "".join(letter for letter in str(error) if not letter.isdigit())[:30]
         state = State()
         try:
             if not is_log:
-                image = codec.decode_image(payloads)
+                image = codec.decode_state(payloads)
                 return self._load(image)
             for payload in payloads:
                 command = codec.decode_command(payload)
                 if codec.decode_command(codec.encode_command(command)) != command:
                     raise Violation("a command comes back as another")
                 try:
-                    state.apply(command.body)
-                except Refused:
+                    state.apply(command.operation)
+                except RequestRefused:
                     continue
-        except Unreadable:
+        except CodecError:
             return "unreadable"
         return f"{len(payloads)} commands"
 
     @staticmethod
     def _load(image: object) -> str:
-        state = State.from_image(image)  # type: ignore[arg-type]
+        state = State.from_snapshot(image)  # type: ignore[arg-type]
         return f"image with {len(state.leases())} leases"

@@ -1,12 +1,13 @@
-"""How members find each other: founding a cluster, joining it, and the leader's changes of the membership.
+"""Bootstrap or join a cluster, and change its membership.
 
-A member whose log names no cluster asks all of `initial`. If one of them is in a cluster, it asks to join that, under
-its incarnation. Only when every one of them has answered that it is in none does one found a cluster: the one that has
-data, or else the first by name. The others join it. So a wiped member can neither found a second cluster beside the
-first nor vote twice in it. Where a member remembers a cluster but has lost the log, none is founded: it waits for that
-cluster, and the daemon's log says so. Whoever joins is a learner; `votes` says when the leader gives it a vote.
+A member whose log has no membership probes all initial members. If one of them is in a cluster, the member requests to
+join that cluster with its current incarnation. It joins as a learner, and `membership.voters` decides when the leader
+promotes it.
 
-Part of `member.Member`, which runs it and which it works on.
+A cluster is bootstrapped only after every initial member has reported that it is in none. The member that has data
+bootstraps it, or else the member with the lowest ID, and the others join. A wiped member can therefore neither create a
+second cluster nor vote twice in the first. If any member reports that it was in a cluster and lost its log, no cluster
+is bootstrapped. The members log an error and wait for that cluster to return.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from discovery.raft.membership import voters
-from discovery.raft.membership.config import Cluster, Membership, Peer
-from discovery.raft.transport.messages import Answer, Change, Done, Join, Nature, Probe, Refusal
+from discovery.raft.membership.config import RaftConfig, Membership, Peer
+from discovery.raft.transport.messages import RpcResult, MembershipChange, OkReply, Join, ProbeReply, Probe, ErrorReply
 from discovery.wire import clock
 from discovery.wire.errors import (
     Conflict,
@@ -40,46 +41,50 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_PAUSE_S, _IDLE_S = 0.2, 1.0
-_ANSWER_S = 2.0
+_POLL_INTERVAL_S, _IDLE_POLL_INTERVAL_S = 0.2, 1.0
+_RPC_TIMEOUT_S = 2.0
 _CAUGHT_UP_ENTRIES = 200
-_LOG_AFTER_S, _LOG_AGAIN_S = 2.0, 60.0
-"""When to log that this member waits for others: not at once, since they take a moment to connect."""
+_LOG_DELAY_S, _LOG_INTERVAL_S = 2.0, 60.0
+"""When to first log that this member is waiting for a lost cluster, and how often. Peers need a moment to connect."""
 
 
-class Forming:
-    """One member's part in forming the cluster."""
+class MembershipManager:
+    """Joins or bootstraps the cluster and, on the leader, carries out membership changes."""
 
-    def __init__(self, member: Member, cluster: Cluster) -> None:
+    def __init__(self, member: Member, cluster: RaftConfig) -> None:
         self._member = member
         self._cluster = cluster
-        self._changing = asyncio.Lock()
-        self._woken = asyncio.Event()
-        self._is_yielding = False
+        self._change_lock = asyncio.Lock()
+        self._wakeup = asyncio.Event()
+        self._is_stepping_down = False
         self._log_at_s = 0.0
 
     async def run(self) -> None:
-        """Join, then see to the votes while this member leads; until cancelled. Raises `Conflict`."""
+        """Join the cluster, then adjust the voters whenever this member is the leader. Runs until cancelled.
+
+        Raises:
+            Conflict: this member's data cannot be merged with that of another member.
+        """
         while True:
-            self._woken.clear()
-            is_idle = await self._turn()
+            self._wakeup.clear()
+            is_idle = await self._reconcile()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_IDLE_S if is_idle else _PAUSE_S):
-                    await self._woken.wait()
+                async with asyncio.timeout(_IDLE_POLL_INTERVAL_S if is_idle else _POLL_INTERVAL_S):
+                    await self._wakeup.wait()
 
     def wake(self) -> None:
-        """Look at once what is to be done: the leader or the members have changed."""
-        self._woken.set()
+        """Reconcile immediately, because the leader or the membership has changed."""
+        self._wakeup.set()
 
-    async def _turn(self) -> bool:
-        """Do what is due; return whether nothing more is to be expected soon."""
+    async def _reconcile(self) -> bool:
+        """Take the next step that is due. Return whether the membership is idle and can be polled less often."""
         member, core = self._member, self._member.core
         current = core.membership
         me = current.find(member.member_id) if current else None
         if current is None or me is None or me.incarnation != member.identity.incarnation:
             await self._try_to_join()
             return False
-        self._remember(current)
+        self._record_cluster(current)
         if me.address != self._cluster.address or (self._cluster.uuid and not me.uuid):
             await self._announce_address()
             return False
@@ -87,10 +92,10 @@ class Forming:
         if not core.is_leader:
             return True
         if has_space or core.is_sole_voter:
-            await self._share_votes()
+            await self._adjust_voters()
             return core.is_membership_settled and all(peer.is_voter for peer in current.peers)
-        log.warning("the disk is full: another member should lead")
-        await member.hand_over()
+        log.warning("the disk is full: transferring leadership")
+        await member.transfer_leadership()
         return True
 
     # Joining
@@ -100,264 +105,264 @@ class Forming:
         current = member.core.membership
         others = {peer.id for peer in current.peers} if current else set(self._cluster.initial)
         others.discard(member.member_id)
-        answers = await asyncio.gather(*(member.questions.ask_for(id, Probe(), _ANSWER_S) for id in others))
-        natures = {id: answer for id, answer in zip(others, answers, strict=True) if isinstance(answer, Nature)}
-        in_cluster = {id: nature.cluster_id for id, nature in natures.items() if nature.cluster_id}
+        results = await asyncio.gather(*(member.rpc.call(id, Probe(), _RPC_TIMEOUT_S) for id in others))
+        probes = {id: result for id, result in zip(others, results, strict=True) if isinstance(result, ProbeReply)}
+        in_cluster = {id: probe.cluster_id for id, probe in probes.items() if probe.cluster_id}
         if in_cluster:
-            member.trouble = ""
+            member.not_ready_reason = ""
         for id, cluster_id in in_cluster.items():
             if await self._join(id, cluster_id):
                 break
-        losers = [id for id, nature in natures.items() if nature.lost_cluster_id]
-        losers += [member.member_id] if member.identity.lost_cluster_id else []
-        if losers and not in_cluster:
-            self._log_lost(losers, others - natures.keys())
-        elif current is None and len(natures) == len(others) and not in_cluster:
-            self._found_if_first(natures)
+        lost_log_ids = [id for id, probe in probes.items() if probe.lost_cluster_id]
+        lost_log_ids += [member.member_id] if member.identity.lost_cluster_id else []
+        if lost_log_ids and not in_cluster:
+            self._log_lost(lost_log_ids, others - probes.keys())
+        elif current is None and len(probes) == len(others) and not in_cluster:
+            self._bootstrap_if_first(probes)
 
-    def _identify(self, **changes: int) -> None:
-        """Store what has changed about this member's identity, if anything has."""
+    def _update_identity(self, **changes: int) -> None:
+        """Update fields of this member's identity, and persist it if it changed."""
         identity = msgspec.structs.replace(self._member.identity, **changes)
         if identity != self._member.identity:
             self._member.identity = identity
             self._member.save_identity()
 
-    def _remember(self, current: Membership) -> None:
-        """Store the cluster beside the log, so that a member that loses the log does not take itself for a new one.
+    def _record_cluster(self, current: Membership) -> None:
+        """Record the cluster ID outside the log, so that a member that loses its log does not consider itself new.
 
-        What an earlier incarnation has lost is made good when this one has a vote.
+        A log lost by an earlier incarnation counts as recovered once this incarnation is a voter.
         """
         core = self._member.core
-        self._member.trouble = ""
+        self._member.not_ready_reason = ""
         lost = 0 if core.is_voter else self._member.identity.lost_cluster_id
-        self._identify(cluster_id=current.cluster_id, lost_cluster_id=lost, has_only_vote=core.is_sole_voter)
+        self._update_identity(cluster_id=current.cluster_id, lost_cluster_id=lost, has_only_vote=core.is_sole_voter)
 
-    def _log_lost(self, losers: list[str], silent: set[str]) -> None:
-        """Log now and then that no cluster can be founded where one was lost."""
-        trouble = f"{' and '.join(sorted(losers))} had a store and lost the log of it, and "
-        trouble += f"{' and '.join(sorted(silent))} cannot be asked for it" if silent else "no other member has it"
+    def _log_lost(self, lost_log_ids: list[str], unreachable: set[str]) -> None:
+        """Log periodically that this member is waiting for a cluster whose log was lost."""
+        reason = f"{' and '.join(sorted(lost_log_ids))} lost the store's log, and "
+        reason += f"{' and '.join(sorted(unreachable))} cannot be reached" if unreachable else "no other member has it"
         now = clock.monotonic_s()
-        if trouble != self._member.trouble:
-            self._member.trouble = trouble
-            self._log_at_s = now + _LOG_AFTER_S
+        if reason != self._member.not_ready_reason:
+            self._member.not_ready_reason = reason
+            self._log_at_s = now + _LOG_DELAY_S
         if now >= self._log_at_s:
-            self._log_at_s = now + _LOG_AGAIN_S
+            self._log_at_s = now + _LOG_INTERVAL_S
             log.error(
-                "%s: waiting for a member that has it. If there is none any more, `hostd discovery snapshot restore"
-                " FILE` continues from a snapshot, and `python -m discovery.raft.rebuild` on every member with an"
-                " empty store",
-                trouble,
+                "%s: waiting for a member that has the log. If none is left, run `hostd discovery snapshot restore"
+                " FILE` to restore a snapshot, or run `python -m discovery.raft.rebuild` on every member to start with"
+                " an empty store.",
+                reason,
             )
 
-    def _found_if_first(self, natures: dict[str, Nature]) -> None:
+    def _bootstrap_if_first(self, probes: dict[str, ProbeReply]) -> None:
         member = self._member
-        with_data = [id for id, nature in natures.items() if nature.has_data]
+        with_data = [id for id, probe in probes.items() if probe.has_data]
         if member.core.last_index > 1:
             with_data.append(member.member_id)
         if len(with_data) > 1:
-            raise Conflict(f"{' and '.join(sorted(with_data))} both have data, and are in no cluster together")
+            raise Conflict(f"{' and '.join(sorted(with_data))} each have data of their own and cannot form one cluster")
         if member.member_id != (with_data or [min(self._cluster.initial)])[0]:
             return
         peers = [Peer(id, address) for id, address in sorted(self._cluster.initial.items())]
-        own = Peer(member.member_id, self._cluster.address, member.identity.incarnation, True, True, self._cluster.uuid)
-        first = Membership(secrets.randbits(62) + 1, tuple(peers)).with_peer(own)
-        log.info("founding a cluster of %s", ", ".join(peer.id for peer in first.peers))
+        local_peer = Peer(member.member_id, self._cluster.address, member.identity.incarnation, True, True, self._cluster.uuid)
+        initial = Membership(secrets.randbits(62) + 1, tuple(peers)).with_peer(local_peer)
+        log.info("bootstrapping a cluster of %s", ", ".join(peer.id for peer in initial.peers))
 
-        def begin() -> None:
+        def bootstrap() -> None:
             if member.core.membership is None:
-                self._identify(cluster_id=first.cluster_id)  # before the log has it: see `_remember`
-                member.core.found(first)
+                self._update_identity(cluster_id=initial.cluster_id)  # Persist it before the log does (see `_record_cluster`).
+                member.core.bootstrap(initial)
 
-        member.between_turns(begin)
+        member.between_turns(bootstrap)
 
     async def _join(self, id: str, cluster_id: int) -> bool:
-        """Ask a member to let this one join; return whether it did. Raises `Conflict`."""
+        """Send a join request to a member, and return whether it was accepted. Raises `Conflict`."""
         member = self._member
         if member.core.membership is None and member.core.last_index > 1 and member.identity.cluster_id != cluster_id:
             raise Conflict(
-                f"{id} is in a cluster, and this member has data of its own",
-                hint="python -m discovery.raft.rebuild sets them aside",
+                f"{id} is in a cluster, but this member has data of its own",
+                hint="run `python -m discovery.raft.rebuild` to move this member's data aside",
             )
-        self._identify(cluster_id=cluster_id)
-        answer = await member.questions.ask_for(id, self._request(), 2 * _ANSWER_S)
-        if isinstance(answer, Refusal):
-            log.info("%s does not let this member join yet: %s", id, answer.message)
-        return isinstance(answer, Done)
+        self._update_identity(cluster_id=cluster_id)
+        result = await member.rpc.call(id, self._join_request(), 2 * _RPC_TIMEOUT_S)
+        if isinstance(result, ErrorReply):
+            log.info("%s refused the join request, will retry: %s", id, result.message)
+        return isinstance(result, OkReply)
 
-    def _request(self) -> Join:
+    def _join_request(self) -> Join:
         return Join(self._cluster.address, self._member.identity.incarnation)
 
     async def _announce_address(self) -> None:
-        """Have the membership say where this member is now; perhaps nobody can answer before it does."""
+        """Have the leader record this member's current address. Peers may be unable to respond until it is known."""
         member = self._member
         try:
             if member.core.is_leader:
-                await self._admit(member.member_id, self._cluster.uuid, self._request())
+                await self._admit(member.member_id, self._cluster.uuid, self._join_request())
             elif leader := member.core.leader_id:
-                await member.questions.ask_for(leader, self._request(), _ANSWER_S)
+                await member.rpc.call(leader, self._join_request(), _RPC_TIMEOUT_S)
             else:
                 for id in self._cluster.initial.keys() - {member.member_id}:
-                    await member.questions.ask_for(id, self._request(), _ANSWER_S / 4)
+                    await member.rpc.call(id, self._join_request(), _RPC_TIMEOUT_S / 4)
         except ServiceError as error:
-            log.info("the others do not know this member's new address yet: %s", error.message)
+            log.info("failed to announce this member's new address, will retry: %s", error.message)
 
-    # Changing the membership: the leader's part
+    # Membership changes
 
-    async def change(self, change: Change, timeout_s: float) -> None:
-        """Change the membership, here or at the leader. Raises `ServiceError`."""
+    async def change(self, change: MembershipChange, timeout_s: float) -> None:
+        """Change the membership, forwarding the request to the leader if necessary. Raises `ServiceError`."""
         member = self._member
         if change.verb in ("remove", "demote") and change.member_id == member.member_id:
-            await self._yield()
+            await self._step_down()
         if member.core.is_leader:
-            await self._carry_out(change, timeout_s)
+            await self._apply_change(change, timeout_s)
             return
-        end_s = clock.monotonic_s() + timeout_s
+        deadline_s = clock.monotonic_s() + timeout_s
         while True:
             leader = member.core.leader_id
-            answer = await member.questions.ask_for(leader, change, end_s - clock.monotonic_s()) if leader else None
-            if isinstance(answer, Done) or _is_done(change, member.core.membership):
+            result = await member.rpc.call(leader, change, deadline_s - clock.monotonic_s()) if leader else None
+            if isinstance(result, OkReply) or _is_applied(change, member.core.membership):
                 return
-            if isinstance(answer, Refusal) and answer.code != NotLeader.code:
-                raise _error(answer)
-            if clock.monotonic_s() > end_s:
-                raise DeadlineExceeded("no leader confirmed the change", hint="it may be done: look at the members")
-            await asyncio.sleep(_PAUSE_S)
+            if isinstance(result, ErrorReply) and result.code != NotLeader.code:
+                raise _error(result)
+            if clock.monotonic_s() > deadline_s:
+                raise DeadlineExceeded("no leader confirmed the membership change", hint="it may have been applied; check the member list")
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def answer(self, id: str, uuid: str, question: Join | Change, reply: Callable[[Answer], None]) -> None:
-        """Answer a member that wants to join, or to change the membership; `id` and `uuid` are from its certificate."""
+    async def handle_request(self, id: str, uuid: str, request: Join | MembershipChange, reply: Callable[[RpcResult], None]) -> None:
+        """Handle a peer's join or membership change request. `id` and `uuid` come from the peer's certificate."""
         core = self._member.core
         try:
-            if core.is_leader and isinstance(question, Join):
-                await self._admit(id, uuid, question)
-            elif core.is_leader and isinstance(question, Change):
-                await self.change(question, _ANSWER_S)
-            elif isinstance(question, Join) and core.leader_id not in ("", id):
-                await self._pass_on(id, uuid, question, core.leader_id)
+            if core.is_leader and isinstance(request, Join):
+                await self._admit(id, uuid, request)
+            elif core.is_leader and isinstance(request, MembershipChange):
+                await self.change(request, _RPC_TIMEOUT_S)
+            elif isinstance(request, Join) and core.leader_id not in ("", id):
+                await self._forward_join(id, uuid, request, core.leader_id)
             else:
-                raise NotLeader(f"{core.leader_id or 'nobody'} leads")
+                raise NotLeader(not_leader(core.leader_id).message)
         except ServiceError as error:
-            reply(Refusal(error.code, error.message))
+            reply(ErrorReply(error.code, error.message))
             return
-        reply(Done())
+        reply(OkReply())
 
-    async def _pass_on(self, id: str, uuid: str, question: Join, leader: str) -> None:
-        """Tell the leader who wants to join; the id is from the certificate that was shown here."""
-        change = Change("join", id, f"{question.incarnation} {question.address}", uuid)
-        answer = await self._member.questions.ask_for(leader, change, _ANSWER_S)
-        if isinstance(answer, Refusal):
-            raise _error(answer)
-        if answer is None:
-            raise Unavailable(f"{leader} did not answer")
+    async def _forward_join(self, id: str, uuid: str, request: Join, leader: str) -> None:
+        """Forward a join request to the leader, with the identity from the certificate that this member verified."""
+        change = MembershipChange("join", id, f"{request.incarnation} {request.address}", uuid)
+        result = await self._member.rpc.call(leader, change, _RPC_TIMEOUT_S)
+        if isinstance(result, ErrorReply):
+            raise _error(result)
+        if result is None:
+            raise Unavailable(f"{leader} did not respond")
 
-    async def _admit(self, id: str, uuid: str, question: Join) -> None:
-        def wanted(current: Membership) -> Membership:
+    async def _admit(self, id: str, uuid: str, request: Join) -> None:
+        def transform(current: Membership) -> Membership:
             peer = current.find(id)
             if peer is None or not current.has_node(id, uuid):
-                raise NotFound(f"this node is not the member {id} of this cluster", hint="add it first")
-            peer = msgspec.structs.replace(peer, address=question.address, uuid=uuid)
-            if peer.incarnation == question.incarnation:
+                raise NotFound(f"this node is not registered as member {id} of this cluster", hint="add it first")
+            peer = msgspec.structs.replace(peer, address=request.address, uuid=uuid)
+            if peer.incarnation == request.incarnation:
                 return current.with_peer(peer)
-            return current.with_peer(peer).joined(id, question.address, question.incarnation)
+            return current.with_peer(peer).joined(id, request.address, request.incarnation)
 
-        await self._propose(wanted, _ANSWER_S)
+        await self._propose(transform, _RPC_TIMEOUT_S)
 
-    async def _carry_out(self, change: Change, timeout_s: float) -> None:
+    async def _apply_change(self, change: MembershipChange, timeout_s: float) -> None:
         id = change.member_id
 
-        def wanted(current: Membership) -> Membership:
+        def transform(current: Membership) -> Membership:
             match change.verb:
                 case "add":
                     return current.added(id, change.address, change.uuid)
                 case "remove":
                     return current.removed(id)
                 case "promote":
-                    return current.wanting(id)
+                    return current.with_promotable(id)
                 case "demote":
                     return current.demoted(id)
-            raise Invalid(f"change {change.verb!r}")
+            raise Invalid(f"unknown membership change {change.verb!r}")
 
         if change.verb == "join":
             incarnation, _, address = change.address.partition(" ")
             await self._admit(id, change.uuid, Join(address, int(incarnation)))
         elif change.verb in ("remove", "demote") and id == self._member.member_id:
-            raise Conflict(f"{id} leads, and no other member could take over")
+            raise Conflict(f"{id} is the leader and could not transfer leadership to another member")
         else:
-            await self._propose(wanted, timeout_s)
+            await self._propose(transform, timeout_s)
 
-    async def _propose(self, wanted: Callable[[Membership], Membership], timeout_s: float) -> None:
-        """Change the membership once the last change is committed; return when this one is.
+    async def _propose(self, transform: Callable[[Membership], Membership], timeout_s: float) -> None:
+        """Wait for the previous membership change to commit, then propose `transform(current)` and wait for it.
 
         Raises:
-            ServiceError: it was refused, or this member lost the lead (then it may still come true).
+            ServiceError: the change was refused, or it timed out and may still be committed.
         """
         core = self._member.core
         try:
-            async with asyncio.timeout(timeout_s), self._changing:
+            async with asyncio.timeout(timeout_s), self._change_lock:
                 while not core.is_membership_settled:
                     if not core.is_leader:
-                        raise NotLeader("another member leads now", hint="nothing was changed")
+                        raise NotLeader("this member is no longer the leader", hint="nothing was changed")
                     await asyncio.sleep(0.02)
                 current = core.membership
                 assert current is not None
-                following = wanted(current)
-                if following == current:
+                proposed = transform(current)
+                if proposed == current:
                     return
-                if not core.has_majority(following):
+                if not core.has_quorum(proposed):
                     raise Conflict(
-                        "too few of the members that would have a vote answer: the store would stop",
-                        hint="first remove those that are away",
+                        "the store would lose quorum, because too few of the resulting voters are reachable",
+                        hint="remove the unreachable members first",
                     )
                 term = core.term
-                index = core.propose_membership(following)
+                index = core.propose_membership(proposed)
                 self._member.wake()
                 await self._member.wait_applied(index)
-                if core.membership_at(index) != following:
-                    raise NotLeader(f"the lead was lost in term {term}", hint="nothing was changed")
+                if core.membership_at(index) != proposed:
+                    raise NotLeader(f"leadership was lost in term {term}", hint="nothing was changed")
                 if core.membership == current:
-                    raise Unavailable("the new voter fell silent", hint="nothing was changed")
+                    raise Unavailable("the new voter stopped responding", hint="nothing was changed")
         except TimeoutError as error:
-            raise Unavailable("a majority did not confirm the change in time", hint="it may be done") from error
+            raise Unavailable("no quorum confirmed the membership change in time", hint="it may have been applied") from error
         self.wake()
 
-    # Votes: the leader's part
+    # Promotion and demotion
 
-    async def _share_votes(self) -> None:
-        """Give a member a vote, or take one, if that is due; the next turn follows at once."""
+    async def _adjust_voters(self) -> None:
+        """Promote or demote one member if necessary. A committed change triggers the next reconciliation at once."""
         core = self._member.core
         current = core.membership
-        if current is None or not core.is_membership_settled or self._is_yielding:
+        if current is None or not core.is_membership_settled or self._is_stepping_down:
             return
-        peer = voters.next_change(current, self._member.member_id, core.ready(_CAUGHT_UP_ENTRIES), core.lost())
+        peer = voters.next_change(current, self._member.member_id, core.ready_peers(_CAUGHT_UP_ENTRIES), core.lost_peers())
         if peer is not None:
-            await self._set_vote(current, peer)
+            await self._toggle_voter(current, peer)
 
-    async def _set_vote(self, current: Membership, peer: Peer) -> None:
-        """Give a member a vote if it has none, or else take it, unless the membership has changed meanwhile."""
-        following = current.with_vote(peer.id, is_voter=not peer.is_voter)
+    async def _toggle_voter(self, current: Membership, peer: Peer) -> None:
+        """Promote a learner or demote a voter, unless the membership has changed since `current`."""
+        proposed = current.with_vote(peer.id, is_voter=not peer.is_voter)
         try:
-            await self._propose(lambda now: following if now == current else now, _ANSWER_S)
+            await self._propose(lambda latest: proposed if latest == current else latest, _RPC_TIMEOUT_S)
         except ServiceError as error:
-            log.warning("the vote of %s could not be changed yet: %s", peer.id, error.message)
+            log.warning("failed to promote or demote %s, will retry: %s", peer.id, error.message)
             return
-        log.info("%s %s", peer.id, "has no vote now" if peer.is_voter else "has caught up: it is a voter now")
+        log.info("%s %s", peer.id, "was demoted to learner" if peer.is_voter else "was promoted to voter")
 
-    async def _yield(self) -> None:
-        """Let another member lead; the only voter first gives a vote to a learner that has caught up."""
+    async def _step_down(self) -> None:
+        """Transfer leadership. A sole voter first promotes a learner that has caught up."""
         core = self._member.core
-        self._is_yielding = True  # otherwise the second vote would be taken back at once
+        self._is_stepping_down = True  # Otherwise `_adjust_voters` would demote the second voter immediately.
         try:
             current = core.membership
             if core.is_leader and core.is_sole_voter and current is not None:
-                ready = core.ready(_CAUGHT_UP_ENTRIES)
-                if heirs := [peer for peer in current.peers if peer.id in ready]:
-                    await self._set_vote(current, max(heirs, key=lambda peer: peer.is_wanted))
-            await self._member.hand_over()
+                ready = core.ready_peers(_CAUGHT_UP_ENTRIES)
+                if successors := [peer for peer in current.peers if peer.id in ready]:
+                    await self._toggle_voter(current, max(successors, key=lambda peer: peer.is_promotable))
+            await self._member.transfer_leadership()
         finally:
-            self._is_yielding = False
+            self._is_stepping_down = False
 
 
-def _is_done(change: Change, current: Membership | None) -> bool:
-    """Return whether the membership already is as a change, whose answer was lost, would make it."""
+def _is_applied(change: MembershipChange, current: Membership | None) -> bool:
+    """Return whether the membership already reflects a change whose response was lost."""
     peer = current.find(change.member_id) if current else None
     match change.verb:
         case "add":
@@ -365,10 +370,10 @@ def _is_done(change: Change, current: Membership | None) -> bool:
         case "remove":
             return peer is None
         case "promote":
-            return peer is not None and peer.is_wanted
+            return peer is not None and peer.is_promotable
         case _:
-            return peer is not None and not peer.is_voter and not peer.is_wanted
+            return peer is not None and not peer.is_voter and not peer.is_promotable
 
 
-def _error(refusal: Refusal) -> ServiceError:
+def _error(refusal: ErrorReply) -> ServiceError:
     return ServiceError.from_body(ErrorBody(code=refusal.code, message=refusal.message, family=refusal.code))

@@ -1,9 +1,12 @@
-"""The members of the store: the list in the log, the changes that it allows, and this member's identity.
+"""The cluster's membership, the changes allowed to it, and this member's identity.
 
-A change is one entry of the log with the whole new list. The leader makes one at a time, and each changes one member
-only; it counts from the moment that it is in a member's log. The `identity` file holds a member's *incarnation*, a
-random number as old as what its disk remembers. A member that was wiped, or whose log is gone, gets another one: it
-comes back as a learner, and its votes and confirmations do not count for the incarnation before.
+A membership change is a single log entry that holds the complete new membership. The leader makes one change at a time,
+and each affects one member (thesis §4.1). A change takes effect on a member as soon as it is in that member's log.
+
+An *incarnation* is a random number in the `identity` file that identifies one lifetime of a member's disk. Raft assumes
+that a member never forgets a vote or an acknowledged entry. A member that was wiped or lost its log has forgotten both,
+so it gets a new incarnation and rejoins as a learner. Its votes and acknowledgements do not count for the previous
+incarnation.
 """
 
 from __future__ import annotations
@@ -17,9 +20,9 @@ from pathlib import Path
 import msgspec
 
 from discovery.raft.storage import frames
-from discovery.raft.storage.disk import DISK, Disk
-from discovery.raft.storage.frames import Damaged
-from discovery.store.codec import Unreadable
+from discovery.raft.storage.disk import DISK, DiskIO
+from discovery.raft.storage.frames import CorruptFile
+from discovery.store.codec import CodecError
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound
 
 log = logging.getLogger(__name__)
@@ -30,11 +33,11 @@ _KIND = b"IDN"
 
 
 @dataclass(frozen=True)
-class Cluster:
-    """What a member of a cluster has to know: its address, the first members, and its certificate.
+class RaftConfig:
+    """The settings of a cluster member.
 
-    `initial` names members by id with their addresses, this one among them. `uuid` is the ID of this member's node, as
-    in its certificate.
+    `initial` maps the ID of each initial member, including this one, to its address. `uuid` is the ID of this member's
+    node, as stated in its certificate.
     """
 
     address: str
@@ -47,11 +50,11 @@ class Cluster:
 
 @dataclass(frozen=True)
 class Timing:
-    """The times of Raft, in seconds; the same on all members.
+    """Raft timeouts, which must be the same on all members.
 
-    An election begins `election_s` to twice that after the last word from the leader. A leader that hears from no
-    majority for `election_s` steps down. A voter that it has not heard for `lost_s` may lose its vote to another one:
-    long enough for a restart, and most reboots.
+    A follower starts an election after one to two times `election_s` without contact from the leader. A leader steps
+    down after `election_s` without responses from a quorum. A voter that has not responded for `lost_s` may be replaced
+    by a learner. The default is long enough for a restart and for most reboots.
     """
 
     heartbeat_s: float = 0.1
@@ -63,22 +66,23 @@ TIMING = Timing()
 
 
 class Peer(msgspec.Struct, frozen=True, array_like=True):
-    """One member; `incarnation` 0: it has not joined yet.
+    """One member of the cluster. `incarnation` is 0 until it has joined.
 
-    `is_wanted`: the leader may give it a vote. It is not after an operator has taken its vote, until he promotes it.
-    `uuid`: the only node that may be this member; if empty, the first node that joins under this id.
+    `is_promotable` allows the leader to make it a voter. It is false from when an operator demotes the member until an
+    operator promotes it. `uuid` is the only node that may act as this member. If it is empty, the first node to join
+    with this member ID claims it.
     """
 
     id: str
     address: str
     incarnation: int = 0
     is_voter: bool = False
-    is_wanted: bool = True
+    is_promotable: bool = True
     uuid: str = ""
 
 
 class Membership(msgspec.Struct, frozen=True, array_like=True):
-    """All members, by id, and the random number of the cluster. `former` are the most recently removed members."""
+    """The cluster's random ID and its members, sorted by ID. `former` holds the most recently removed members."""
 
     cluster_id: int
     peers: tuple[Peer, ...] = ()
@@ -88,7 +92,7 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
         return next((peer for peer in self.peers if peer.id == id), None)
 
     def has_node(self, id: str, uuid: str) -> bool:
-        """Return whether the node with this ID is the member `id`."""
+        """Return whether the node `uuid` may act as the member `id`."""
         peer = self.find(id)
         return peer is not None and peer.uuid in ("", uuid)
 
@@ -98,21 +102,21 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
     def with_peer(self, peer: Peer) -> Membership:
         """Return the membership with one member added or replaced."""
         others = [other for other in self.peers if other.id != peer.id]
-        return msgspec.structs.replace(self, peers=tuple(sorted([*others, peer], key=lambda each: each.id)))
+        return msgspec.structs.replace(self, peers=tuple(sorted([*others, peer], key=lambda member: member.id)))
 
     def added(self, id: str, address: str, uuid: str = "") -> Membership:
-        """Return the membership with a new member, which has yet to join.
+        """Return the membership with a new member that has not joined yet.
 
-        Without a `uuid` any node may become this member, including one that was removed under this id.
+        Without a `uuid`, any node may become this member, including one that was removed under this ID.
 
         Raises:
-            AlreadyExists: it is there, or another has its address.
-            Invalid: there are too many.
+            AlreadyExists: the ID or the address is in use.
+            Invalid: the cluster already has `MEMBERS_MAX` members.
         """
         if any(id == peer.id or address == peer.address for peer in self.peers):
-            raise AlreadyExists(f"{id} or its address {address} is a member already")
+            raise AlreadyExists(f"a member with ID {id} or address {address} already exists")
         if len(self.peers) >= MEMBERS_MAX:
-            raise Invalid(f"more than {MEMBERS_MAX} members", hint="hosts beyond that follow without a vote")
+            raise Invalid(f"the store cannot have more than {MEMBERS_MAX} members", hint="additional hosts run as proxies")
         former = tuple(peer for peer in self.former if (peer.uuid != uuid if uuid else peer.id != id))
         return msgspec.structs.replace(self, former=former).with_peer(Peer(id, address, uuid=uuid))
 
@@ -120,70 +124,71 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
         """Return the membership without one member.
 
         Raises:
-            NotFound: it is no member.
-            Conflict: it is the only voter.
+            NotFound: `id` is not a member.
+            Conflict: it is the sole voter.
         """
-        gone = self._dispensable(id)
-        former = (*self.former, gone)[-FORMER_MEMBERS_MAX:] if gone.uuid else self.former
-        return Membership(self.cluster_id, tuple(peer for peer in self.peers if peer != gone), former)
+        removed = self._get_unless_sole_voter(id)
+        former = (*self.former, removed)[-FORMER_MEMBERS_MAX:] if removed.uuid else self.former
+        return Membership(self.cluster_id, tuple(peer for peer in self.peers if peer != removed), former)
 
     def joined(self, id: str, address: str, incarnation: int) -> Membership:
-        """Return the membership after a member has joined with a new incarnation: as a learner, whatever it was before.
+        """Return the membership after a member has joined with a new incarnation. It always joins as a learner.
 
         Raises:
-            NotFound: it is no member.
-            Conflict: it was the only voter, so nobody else has what it has lost.
+            NotFound: `id` is not a member.
+            Conflict: it was the sole voter, so no other member is guaranteed to have the data that it lost.
         """
-        peer = self._dispensable(id)
-        return self.with_peer(Peer(id, address, incarnation, False, peer.is_voter or peer.is_wanted, peer.uuid))
+        peer = self._get_unless_sole_voter(id)
+        return self.with_peer(Peer(id, address, incarnation, False, peer.is_voter or peer.is_promotable, peer.uuid))
 
-    def wanting(self, id: str) -> Membership:
-        """Return the membership with a member that may have a vote. Raises `NotFound`."""
+    def with_promotable(self, id: str) -> Membership:
+        """Return the membership with a member marked as eligible for promotion. Raises `NotFound`."""
         return self.with_peer(msgspec.structs.replace(self._get(id), is_wanted=True))
 
     def demoted(self, id: str) -> Membership:
-        """Return the membership with a learner that gets no vote by itself.
+        """Return the membership with a member demoted to a learner that is not promoted automatically.
 
         Raises:
-            NotFound: it is no member.
-            Conflict: it is the only voter.
+            NotFound: `id` is not a member.
+            Conflict: it is the sole voter.
         """
-        return self.with_peer(msgspec.structs.replace(self._dispensable(id), is_voter=False, is_wanted=False))
+        return self.with_peer(msgspec.structs.replace(self._get_unless_sole_voter(id), is_voter=False, is_wanted=False))
 
     def with_vote(self, id: str, *, is_voter: bool) -> Membership:
-        """Return the membership with a member made a voter, or a learner that may be one again.
+        """Return the membership with a member's voter flag changed. Its eligibility for promotion stays the same.
 
         Raises:
-            NotFound: it is no member.
-            Conflict: it is the only voter.
+            NotFound: `id` is not a member.
+            Conflict: the sole voter would be demoted.
         """
-        peer = self._get(id) if is_voter else self._dispensable(id)
+        peer = self._get(id) if is_voter else self._get_unless_sole_voter(id)
         return self.with_peer(msgspec.structs.replace(peer, is_voter=is_voter))
 
     def _get(self, id: str) -> Peer:
         if peer := self.find(id):
             return peer
-        raise NotFound(f"{id} is no member of this cluster", hint="add it first")
+        raise NotFound(f"{id} is not a member of this cluster", hint="add it first")
 
-    def _dispensable(self, id: str) -> Peer:
+    def _get_unless_sole_voter(self, id: str) -> Peer:
         peer = self._get(id)
         if self.voters() == [peer]:
-            raise Conflict(f"{id} is the only member with a vote")
+            raise Conflict(f"{id} is the sole voter")
         return peer
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
-    """Who this member is; `cluster_id` is the cluster that it is in, or has asked to join (0: none yet).
+    """This member's persistent identity.
 
-    `lost_cluster_id` is the cluster whose log an earlier incarnation has lost (0: none). Until this one has caught up
-    with it, it founds no other. `has_only_vote`: no other member certainly has what this one has.
+    `cluster_id` is the cluster that it belongs to or is joining. `lost_cluster_id` is the cluster whose log an earlier
+    incarnation lost. The member does not bootstrap a new cluster until it has caught up with that one. Both are 0 if
+    there is none. `is_sole_voter` means that this member may hold the only copy of the data.
     """
 
     member_id: str
     incarnation: int
     cluster_id: int = 0
     lost_cluster_id: int = 0
-    has_only_vote: bool = False
+    is_sole_voter: bool = False
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -192,20 +197,20 @@ _identity = msgspec.msgpack.Decoder(Identity)
 
 
 def encode(membership: Membership) -> bytes:
-    """Write a membership as the payload of a log entry."""
+    """Encode a membership as the payload of a log entry."""
     return _encoder.encode(membership)
 
 
 def decode(payload: bytes) -> Membership:
-    """Read a membership back. Raises `Unreadable`."""
+    """Decode a membership. Raises `CodecError`."""
     try:
         return _membership.decode(payload)
     except msgspec.MsgspecError as error:
-        raise Unreadable(f"membership does not decode: {error}") from error
+        raise CodecError(f"cannot decode the membership: {error}") from error
 
 
-def save_identity(directory: Path, identity: Identity, disk: Disk = DISK) -> None:
-    """Store who this member is; it is on disk when this returns. Raises `OSError`."""
+def save_identity(directory: Path, identity: Identity, disk: DiskIO = DISK) -> None:
+    """Write the identity file atomically and durably. Raises `OSError`."""
     draft = directory / "identity.draft"
     fd = disk.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     try:
@@ -217,50 +222,50 @@ def save_identity(directory: Path, identity: Identity, disk: Disk = DISK) -> Non
     disk.sync_directory(directory)
 
 
-def load_identity(directory: Path, member_id: str, disk: Disk = DISK, *, has_log: bool = True) -> Identity:
-    """Read who this member is; one without the file, or without its log, gets a new incarnation.
+def load_identity(directory: Path, member_id: str, disk: DiskIO = DISK, *, has_log: bool = True) -> Identity:
+    """Load this member's identity. Create a new incarnation if the identity file or the log is missing.
 
-    Nobody has heard of an incarnation before its log is on disk, so a power cut at the first start does no harm.
+    An incarnation is not announced until its log exists on disk, so a power failure during the first start is harmless.
 
     Raises:
-        Damaged: the file is not what was written.
-        Conflict: the directory is another member's.
+        CorruptFile: the identity file is corrupt.
+        Conflict: the directory belongs to another member.
     """
     path = directory / "identity"
     if not disk.exists(path):
         identity = Identity(member_id, secrets.randbits(62) + 1)
         save_identity(directory, identity, disk)
         return identity
-    found = read_identity(directory, disk)
-    if found.member_id != member_id:
-        raise Conflict(f"{directory} belongs to the member {found.member_id!r}, not to {member_id!r}")
+    stored = read_identity(directory, disk)
+    if stored.member_id != member_id:
+        raise Conflict(f"{directory} belongs to member {stored.member_id!r}, not to {member_id!r}")
     if has_log:
-        return found
-    lost = found.cluster_id or found.lost_cluster_id
+        return stored
+    lost = stored.cluster_id or stored.lost_cluster_id
     if lost:
-        log.warning("%s: the log is gone: this member joins the cluster again, as a learner", directory)
-    reborn = msgspec.structs.replace(found, incarnation=secrets.randbits(62) + 1, lost_cluster_id=lost)
-    save_identity(directory, reborn, disk)
-    return reborn
+        log.warning("%s: the log is missing; rejoining the cluster as a learner", directory)
+    renewed = msgspec.structs.replace(stored, incarnation=secrets.randbits(62) + 1, lost_cluster_id=lost)
+    save_identity(directory, renewed, disk)
+    return renewed
 
 
-def read_identity(directory: Path, disk: Disk = DISK) -> Identity:
-    """Read whose directory this is. Raises `Damaged`."""
+def read_identity(directory: Path, disk: DiskIO = DISK) -> Identity:
+    """Read the identity file. Raises `CorruptFile` or `OSError`."""
     path = directory / "identity"
     raw = disk.read_file(path)
     frames.check_header(raw, _KIND, str(path))
     record = frames.decode_at(raw, frames.HEADER_BYTES)
     if record is None:
-        raise Damaged(f"{path} is damaged")
+        raise CorruptFile(f"{path} is corrupt")
     try:
         return _identity.decode(record.payload)
     except msgspec.MsgspecError as error:
-        raise Damaged(f"{path} does not decode") from error
+        raise CorruptFile(f"cannot decode {path}") from error
 
 
 @dataclass(frozen=True)
 class MemberStatus:
-    """The cluster as one member sees it."""
+    """One member's view of the cluster."""
 
     is_leader: bool
     is_learner: bool

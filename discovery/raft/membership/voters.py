@@ -1,12 +1,12 @@
-"""How many members have a vote, and who: the leader's next step towards that. Pure; `forming` carries it out.
+"""Decide which members should be voters. This module does no I/O.
 
-There are 1, 3 or 5 votes. An even number survives no more losses than the odd one below it, and stops the store more
-often: of two members with a vote each, either one's loss stops it, so one of the two has the vote, and the other
-follows. It is the same after members have been removed.
+The target is 1, 3 or 5 voters, also after members are removed. An even number tolerates no more failures than the odd
+number below it, and is more likely to lose quorum. For example, two voters need both to be up, so a cluster of two has
+one voter and one learner.
 
-A member that is lost keeps its vote for as long as nobody can take its place: two living voters of three are still a
-majority, every change is on two disks, and the third counts again when it is back. Of two lost ones among five, both
-lose their votes, since the three others can then do without one more.
+A lost voter remains a voter until a learner can replace it. Two of three voters are still a quorum, every change is
+still on two disks, and the third counts again as soon as it returns. If two of five are lost, both are demoted, so that
+the remaining three can tolerate another failure.
 """
 
 from __future__ import annotations
@@ -15,28 +15,28 @@ from collections.abc import Collection
 
 from discovery.raft.membership.config import Membership, Peer
 
-VOTES_MAX = 5
+VOTERS_MAX = 5
 
 
 def next_change(current: Membership, leader_id: str, ready: Collection[str], lost: Collection[str]) -> Peer | None:
-    """Return the member that should now get a vote if it has none, or lose the one that it has; `None`: all is well.
+    """Return the next learner to promote or voter to demote, or `None` if no change is needed.
 
-    `ready` are the members that answer and have caught up, `lost` those that have been away for too long. As long as
-    the leader's present majority is among the ready, so is a majority after the change.
+    `ready` holds the IDs of responsive members that have caught up. `lost` holds the IDs of members that have been
+    unreachable for too long. If the ready members form a quorum before the change, they also form one after it.
     """
 
     def rank(peer: Peer) -> tuple[bool, bool, bool, str]:
-        """Sort those first who should have a vote; who has one keeps it, or votes would go round in circles."""
+        """Sort the best candidates first. Current voters are preferred, so that the choice is stable."""
         return peer.id != leader_id, not peer.is_voter, peer.id not in ready, peer.id
 
     voters = current.voters()
-    learners = [peer for peer in current.peers if not peer.is_voter and peer.is_wanted and peer.id in ready]
-    living = [peer for peer in voters if peer.id not in lost or peer.id == leader_id]
-    kept = [peer for peer in voters if peer not in living][:1]
-    able = sorted(living + learners, key=rank) + kept
-    count = min(VOTES_MAX, len(able))
-    chosen = able[: count - (count + 1) % 2]
-    # First the votes that are too many: a lost one counts against the majority until it is gone.
+    learners = [peer for peer in current.peers if not peer.is_voter and peer.is_promotable and peer.id in ready]
+    live_voters = [peer for peer in voters if peer.id not in lost or peer.id == leader_id]
+    placeholder = [peer for peer in voters if peer not in live_voters][:1]
+    candidates = sorted(live_voters + learners, key=rank) + placeholder
+    count = min(VOTERS_MAX, len(candidates))
+    chosen = candidates[: count - (count + 1) % 2]
+    # Demote first, because a lost voter raises the quorum size without contributing to it.
     surplus = [peer for peer in voters if peer not in chosen]
     if surplus:
         return max(surplus, key=lambda peer: (peer.id in lost, rank(peer)))

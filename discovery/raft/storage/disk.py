@@ -1,7 +1,7 @@
-"""Every call that the store makes to a file system, in one thin object that tests can replace.
+"""The store's file system operations, in one object that tests can replace to inject faults.
 
-Only the lock file and the question how big things are go past it. A test's own disk loses what was not synced, refuses,
-or runs full: see `tests/discovery/crash`.
+The lock file and disk usage reporting bypass it. `tests/discovery/crash` has replacements that lose unsynced data,
+return errors or run out of space.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from pathlib import Path
 from discovery.wire.errors import Conflict
 
 
-class Disk:
-    """The real disk; every method may raise `OSError`."""
+class DiskIO:
+    """The real file system. Every method may raise `OSError`."""
 
     def open(self, path: Path, flags: int) -> int:
-        """Open a file that only its owner may use."""
+        """Open a file. A new file is created with mode 0600."""
         return os.open(path, flags | os.O_CLOEXEC, 0o600)
 
     def close(self, fd: int) -> None:
         os.close(fd)
 
-    def write(self, fd: int, raw: bytes | memoryview, at: int) -> int:
-        """Write some of `raw` at an offset; return how much."""
-        return os.pwrite(fd, raw, at)
+    def write(self, fd: int, raw: bytes | memoryview, offset: int) -> int:
+        """Write at an offset, and return the number of bytes written, which may be less than `len(raw)`."""
+        return os.pwrite(fd, raw, offset)
 
-    def read(self, fd: int, count: int, at: int) -> bytes:
-        return os.pread(fd, count, at)
+    def read(self, fd: int, count: int, offset: int) -> bytes:
+        return os.pread(fd, count, offset)
 
     def read_file(self, path: Path) -> bytes:
         return path.read_bytes()
@@ -46,7 +46,7 @@ class Disk:
         os.ftruncate(fd, size)
 
     def allocate(self, fd: int, size: int) -> None:
-        """Reserve the space of a whole file."""
+        """Allocate disk space for the first `size` bytes of a file."""
         os.posix_fallocate(fd, 0, size)
 
     def size(self, path: Path) -> int:
@@ -66,7 +66,7 @@ class Disk:
         return sorted(path.name for path in directory.iterdir() if path.name.startswith(prefix))
 
     def sync_directory(self, directory: Path) -> None:
-        """Make the names in a directory durable."""
+        """Make a directory's entries durable."""
         fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             os.fsync(fd)
@@ -76,21 +76,21 @@ class Disk:
     def free_bytes(self, directory: Path) -> int:
         return shutil.disk_usage(directory).free
 
-    def write_all(self, fd: int, raw: bytes, at: int) -> int:
-        """Write all of `raw` at an offset; return where it ends."""
+    def write_all(self, fd: int, raw: bytes, offset: int) -> int:
+        """Write all of `raw` at an offset, and return the end offset."""
         view = memoryview(raw)
         while view:
-            done = self.write(fd, view, at)
-            view, at = view[done:], at + done
-        return at
+            written = self.write(fd, view, offset)
+            view, offset = view[written:], offset + written
+        return offset
 
 
-DISK = Disk()
+DISK = DiskIO()
 
 
 @contextmanager
 def locked(directory: Path, hint: str = "") -> Iterator[None]:
-    """Keep other daemons out of a store's directory. Raises `Conflict`."""
+    """Hold an exclusive lock on a state directory. Raises `Conflict` if it is already locked."""
     fd = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         try:

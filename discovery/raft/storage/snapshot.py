@@ -1,6 +1,7 @@
-"""Snapshots on disk: written to a draft, synced, renamed, the directory synced; only then are older ones deleted.
+"""Snapshot files.
 
-A snapshot that fails its check is `Damaged`: the log before it is gone, so there is nothing to fall back to.
+A snapshot is written to a draft file, synced and renamed. Older snapshots are deleted only after the directory has been
+synced. An invalid snapshot raises `CorruptFile`. There is no fallback, because the log that it covers has been deleted.
 """
 
 from __future__ import annotations
@@ -12,18 +13,18 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from discovery.raft.storage import frames
-from discovery.raft.storage.disk import DISK, Disk
-from discovery.raft.storage.frames import Damaged
+from discovery.raft.storage.disk import DISK, DiskIO
+from discovery.raft.storage.frames import CorruptFile
 
 _KIND = b"SNP"
-_PLACE = struct.Struct(">QQ")
+_POSITION = struct.Struct(">QQ")
 SYNC_BYTES = 256 * 1024
-"""How much of a snapshot is written between two syncs: a sync of the log waits for all that is unsynced."""
+"""Bytes written between syncs of a snapshot. A WAL sync has to wait for unsynced snapshot data, so this is small."""
 
 
 @dataclass(frozen=True)
-class Snapshot:
-    """A state as encoded chunks, and its place in the log: the last entry that it contains."""
+class SnapshotFile:
+    """A snapshot's encoded chunks, and the index and term of the last entry that it covers."""
 
     index: int
     term: int
@@ -35,9 +36,9 @@ def path_of(directory: Path, index: int) -> Path:
     return directory / f"snapshot-{index:016x}"
 
 
-def written(index: int, term: int, chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield a snapshot file, part by part."""
-    yield frames.header(_KIND) + frames.encode(_PLACE.pack(index, term))
+def encode_file(index: int, term: int, chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the bytes of a snapshot file in pieces."""
+    yield frames.header(_KIND) + frames.encode(_POSITION.pack(index, term))
     count = 0
     for chunk in chunks:
         yield frames.encode(chunk)
@@ -45,18 +46,18 @@ def written(index: int, term: int, chunks: Iterable[bytes]) -> Iterator[bytes]:
     yield frames.encode(struct.pack(">Q", count))
 
 
-def save(directory: Path, index: int, term: int, chunks: Iterable[bytes], disk: Disk = DISK) -> None:
-    """Write a snapshot, whole or not at all, then delete older ones.
+def save(directory: Path, index: int, term: int, chunks: Iterable[bytes], disk: DiskIO = DISK) -> None:
+    """Write a snapshot atomically, then delete older ones.
 
     Raises:
-        OSError: the disk fails; the previous snapshot is untouched.
+        OSError: a disk operation failed. The previous snapshot is intact.
     """
     draft = path_of(directory, index).with_suffix(".draft")
     try:
         fd = disk.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         try:
             end = synced = 0
-            for part in written(index, term, chunks):
+            for part in encode_file(index, term, chunks):
                 end = disk.write_all(fd, part, end)
                 if end - synced >= SYNC_BYTES:
                     disk.fdatasync(fd)
@@ -70,11 +71,11 @@ def save(directory: Path, index: int, term: int, chunks: Iterable[bytes], disk: 
     publish(draft, directory, index, disk)
 
 
-def publish(draft: Path, directory: Path, index: int, disk: Disk = DISK) -> None:
-    """Make a complete and synced draft the snapshot at `index`; delete the others.
+def publish(draft: Path, directory: Path, index: int, disk: DiskIO = DISK) -> None:
+    """Rename a complete, synced draft to the snapshot at `index`, then delete older snapshots.
 
     Raises:
-        OSError: the disk fails; the previous snapshot is untouched.
+        OSError: a disk operation failed. The previous snapshot is intact.
     """
     path = path_of(directory, index)
     disk.rename(draft, path)
@@ -84,8 +85,8 @@ def publish(draft: Path, directory: Path, index: int, disk: Disk = DISK) -> None
             disk.unlink(directory / name)
 
 
-def load(directory: Path, disk: Disk = DISK) -> Snapshot | None:
-    """Read the newest snapshot; delete drafts of an interrupted `save`. Raises `Damaged`."""
+def load(directory: Path, disk: DiskIO = DISK) -> SnapshotFile | None:
+    """Load the latest snapshot, if any, and delete drafts left by an interrupted `save`. Raises `CorruptFile`."""
     names = disk.names(directory, "snapshot-")
     for draft in [name for name in names if name.endswith(".draft")]:
         names.remove(draft)
@@ -93,12 +94,12 @@ def load(directory: Path, disk: Disk = DISK) -> Snapshot | None:
     return load_file(directory / names[-1], disk) if names else None
 
 
-def load_file(path: Path, disk: Disk = DISK) -> Snapshot:
-    """Read one snapshot. Raises `Damaged`."""
+def load_file(path: Path, disk: DiskIO = DISK) -> SnapshotFile:
+    """Load and verify one snapshot file. Raises `CorruptFile`."""
     raw = disk.read_file(path)
     frames.check_header(raw, _KIND, str(path))
     payloads = [record.payload for record in frames.decode_all(raw, str(path), may_be_torn=False)]
     if len(payloads) < 2 or payloads[-1] != struct.pack(">Q", len(payloads) - 2):
-        raise Damaged(f"{path} is not complete")
-    index, term = _PLACE.unpack(payloads[0])
-    return Snapshot(index, term, payloads[1:-1])
+        raise CorruptFile(f"{path} is incomplete")
+    index, term = _POSITION.unpack(payloads[0])
+    return SnapshotFile(index, term, payloads[1:-1])

@@ -1,29 +1,38 @@
-"""The log on disk: append-only segments of checksummed records, synced in groups, cut only where a write was torn.
+"""The write-ahead log (WAL): the durable copy of the Raft log, the current term and the vote.
 
-Nothing counts as stored before `sync` has returned; term and vote are stored before `set_term` returns. Entries are in
-memory, too, from the last snapshot on (and some before it, for followers that are a little behind). A segment is
-deleted once a snapshot covers all of it. One that another has followed is named `….closed`, so that the loss of the
-newest is noticed. Nothing is rewritten in place: what is removed at the end is a further record that says so. Records,
-by first byte:
+The WAL is a sequence of append-only *segment* files of checksummed records (see `frames`). Records are synced in
+groups. An entry is durable when `sync` returns, and the term and vote are durable when `set_term` returns. The entries
+since the last snapshot are also held in memory, along with some earlier ones for lagging followers. A segment is
+deleted once a snapshot covers all of it. Records are never rewritten. The first byte gives a record's type:
 
     0 entry     index u64, term u64, command
-    1 term      term u64, vote (UTF-8; empty: none)
-    2 truncate  index u64: this entry and all after it are void
-    3 restart   index u64, term u64: all entries before this record are void, the log continues after that place
-                (a snapshot came from the leader)
-    4 synced    nothing: its own head says (`frames`) that all before it is on disk. It follows every group without a
-                sync of its own, so that damage in the newest group is not taken for a torn tail
-    5 follows   index u64: begins a segment; all entries up to this one are in older segments or in the snapshot. So
-                the loss of a snapshot is noticed even if no entry has come after it
+    1 term      term u64, vote (UTF-8, empty for none)
+    2 truncate  index u64: discard this entry and all later ones
+    3 reset     index u64, term u64: discard all entries; the log continues after this snapshot from the leader
+    4 synced    no fields: written after each sync, and not itself synced
+    5 follows   index u64: starts a segment; the entries up to this index are in older segments or in the snapshot
 
-The last segment is extended with zeros ahead of time, so that a sync need not store a new file size as well (measured:
-0.17 ms instead of 0.27); zeros at the end of the file are no torn tail.
+Recovery must distinguish two kinds of invalid data. A *torn tail* is the remainder of a write that a crash interrupted
+before its sync returned. It was never acknowledged, so it is safe to truncate. *Corruption* is the loss or alteration
+of synced data, which Raft may have acknowledged.
 
-A reserve file lies beside the segments. When the disk fills up between two checks, deleting it makes room for what is
-already under way. So a full disk refuses writes and does not stop the member.
+Invariant: recovery truncates only the end of the last segment, and only if no record proves that this part was synced.
+Any other loss raises `CorruptFile` and stops the member. The evidence is as follows:
 
-A torn tail of the last segment is cut, and logged; anything else is `Damaged` and stops the member. `member` is the
-only caller, from one task; the disk part of `sync` runs in a thread.
+- Each record states how much of the file was durable when it was written. An invalid record below that offset is
+corruption. The `synced` record provides this proof for the latest group, unless a power failure loses it too.
+- A segment is renamed to `*.closed` once its successor exists. If the last segment is closed, its successor was lost.
+- A `follows` record reveals a lost snapshot or an earlier segment, even if no entry comes after it.
+- Entry indexes must be consecutive.
+
+The last segment is preallocated with zeros, so that a sync does not have to update the file size (measured: 0.17 ms
+instead of 0.27 ms). Trailing zeros are not a torn tail.
+
+A reserve file is stored next to the segments. If the disk fills up between two free space checks, the reserve is
+deleted to make space for the writes in progress. A full disk therefore refuses new writes instead of stopping the
+member.
+
+The WAL must be used from a single task. `sync` may do its I/O in a worker thread.
 """
 
 from __future__ import annotations
@@ -40,30 +49,30 @@ from pathlib import Path
 from prometheus_client import Histogram
 
 from discovery.raft.storage import frames
-from discovery.raft.storage.disk import DISK, Disk
-from discovery.raft.storage.frames import Damaged
+from discovery.raft.storage.disk import DISK, DiskIO
+from discovery.raft.storage.frames import CorruptFile
 from discovery.wire import clock
 
 log = logging.getLogger(__name__)
 
 _KIND = b"LOG"
-_ENTRY, _TERM, _TRUNCATE, _RESTART, _SYNCED, _FOLLOWS = 0, 1, 2, 3, 4, 5
-_NUMBER, _PLACE = struct.Struct(">BQ"), struct.Struct(">BQQ")
-"""How records begin: their kind, and an index or a term, or both."""
+_ENTRY, _TERM, _TRUNCATE, _RESET, _SYNCED, _FOLLOWS = 0, 1, 2, 3, 4, 5
+_NUMBER, _POSITION = struct.Struct(">BQ"), struct.Struct(">BQQ")
+"""Record prefixes: the type followed by an index or a term, or by both."""
 RESERVE = "reserve"
 _RESERVE_BYTES = 1024 * 1024
-_AHEAD_BYTES = 1024 * 1024
-_FAST_S = 0.001
+_PREALLOCATE_BYTES = 1024 * 1024
+_FAST_SYNC_S = 0.001
 _CLOSED = ".closed"
 _HEAD_COMMAND = b"\x01"
-"""The command of the log's first entry, which the snapshot contains: only its index and term are needed."""
+"""A no-op command for the first entry in memory, which only provides the index and term that the log starts from."""
 
 _SYNC_BUCKETS_S = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0)
 _SYNCED_PAYLOAD = bytes((_SYNCED,))
 _SYNCED_BYTES = len(frames.encode(_SYNCED_PAYLOAD))
 
 Entry = tuple[bytes, int, int]
-"""Command, index, term: the order that `library` needs."""
+"""A log entry as (command, index, term), which is the order that pysyncobj expects."""
 
 
 @dataclass
@@ -73,69 +82,65 @@ class _Segment:
 
 
 @dataclass
-class _Content:
-    """What the segments contain; `entries` are those after the snapshot."""
+class _RecoveredState:
+    """The state recovered from the segments so far. `entries` holds the entries after the snapshot."""
 
     snapshot_index: int
     snapshot_term: int
     entries: list[Entry] = field(default_factory=list)
     term: int = 0
     vote: str | None = None
-    is_of_other_history: bool = False
+    conflicts_with_snapshot: bool = False
 
-    def check_has(self, index: int, path: Path) -> None:
-        """Check that everything is there that a segment follows.
-
-        Raises:
-            Damaged: something is missing.
-        """
-        there = self.entries[-1][1] if self.entries else self.snapshot_index
-        if index > there and not self.is_of_other_history:
-            raise Damaged(
-                f"{path} follows entry {index}, and there is none after {there}: a snapshot or a part is missing"
+    def check_contiguous(self, index: int, path: Path) -> None:
+        """Raise `CorruptFile` unless the entries up to `index`, which the segment at `path` follows, are present."""
+        last_index = self.entries[-1][1] if self.entries else self.snapshot_index
+        if index > last_index and not self.conflicts_with_snapshot:
+            raise CorruptFile(
+                f"{path} follows entry {index}, but the log ends at {last_index}: a snapshot or segment is missing"
             )
 
-    def forget(self) -> None:
+    def discard_entries(self) -> None:
         self.entries.clear()
-        self.is_of_other_history = False
+        self.conflicts_with_snapshot = False
 
 
-def is_there(directory: Path, disk: Disk = DISK) -> bool:
-    """Return whether a directory has a log; empty or unfinished segments are none. Raises `OSError`."""
+def exists(directory: Path, disk: DiskIO = DISK) -> bool:
+    """Return whether a directory has a WAL, ignoring empty and unfinished segments. Raises `OSError`."""
     names = disk.names(directory, "journal-")
-    return any(not frames.is_unborn(disk.read_file(directory / name)) for name in names)
+    return any(not frames.is_unfinished(disk.read_file(directory / name)) for name in names)
 
 
-def clear(directory: Path, disk: Disk = DISK) -> None:
-    """Remove unfinished segments, so that a log can begin (see `is_there`). Raises `OSError`."""
+def clear(directory: Path, disk: DiskIO = DISK) -> None:
+    """Delete all segments so that a new WAL can be created. Call this only if `exists` is false. Raises `OSError`."""
     for name in disk.names(directory, "journal-"):
         disk.unlink(directory / name)
 
 
-def was_there(directory: Path, disk: Disk = DISK) -> bool:
-    """Return whether a directory ever had a log: the reserve is made when the first segment is on disk."""
+def ever_existed(directory: Path, disk: DiskIO = DISK) -> bool:
+    """Return whether a directory ever had a WAL. The reserve file is created after the first segment is durable."""
     return disk.exists(directory / RESERVE)
 
 
-class Journal:
-    """The log from the snapshot at (`index`, `term`) on; with no snapshot both are 0.
+class WriteAheadLog:
+    """The log after the snapshot at (`snapshot_index`, `snapshot_term`). Both are 0 if there is no snapshot.
 
     Raises:
-        Damaged: the files are not what was written.
-        OSError: the disk fails.
+        CorruptFile: synced data was lost or altered.
+        OSError: a disk operation failed.
     """
 
-    def __init__(self, directory: Path, *, snapshot_index: int = 0, snapshot_term: int = 0, disk: Disk = DISK) -> None:
+    def __init__(self, directory: Path, *, snapshot_index: int = 0, snapshot_term: int = 0, disk: DiskIO = DISK) -> None:
         self._directory = directory
         self._disk = disk
-        self._writer = ThreadPoolExecutor(1, "journal")
+        self._writer = ThreadPoolExecutor(1, "wal")
         self._reserve = directory / RESERVE
         self._segments: list[_Segment] = []
         self._pending: list[bytes] = []
         self._fd = -1
         self._size = 0
         self._durable = 0
-        self._filled = 0
+        self._allocated = 0
         self.bytes_since_snapshot = 0
         self.sync_histogram = Histogram(
             "discovery_log_sync_seconds",
@@ -143,135 +148,138 @@ class Journal:
             buckets=_SYNC_BUCKETS_S,
             registry=None,
         )
-        self._usual_s = 0.0
+        self._average_sync_s = 0.0
         self._is_syncing = False
         try:
-            self._open(_Content(snapshot_index, snapshot_term))
+            self._open(_RecoveredState(snapshot_index, snapshot_term))
         except BaseException:
             self.close()
             raise
 
-    def _open(self, content: _Content) -> None:
-        snapshot_index, snapshot_term = content.snapshot_index, content.snapshot_term
-        self._read_segments(content)
-        self.entries = content.entries
-        """What is in memory, oldest first; only the journal changes it."""
+    def _open(self, recovered: _RecoveredState) -> None:
+        snapshot_index, snapshot_term = recovered.snapshot_index, recovered.snapshot_term
+        self._read_segments(recovered)
+        self.entries = recovered.entries
+        """The entries in memory, oldest first. Callers must not modify the list."""
         if snapshot_index:
             self.entries.insert(0, (_HEAD_COMMAND, snapshot_index, snapshot_term))
-        self.term = max(content.term, snapshot_term)
-        self.vote = content.vote if self.term == content.term else None
+        self.term = max(recovered.term, snapshot_term)
+        self.vote = recovered.vote if self.term == recovered.term else None
         if self._segments and self._segments[-1].path.suffix == _CLOSED:
-            raise Damaged(f"{self._segments[-1].path} was followed by another segment, which is gone")
+            raise CorruptFile(f"{self._segments[-1].path} is closed, but the segment after it is missing")
         if self._segments:
             self._open_last()
             self._close_older()
         else:
-            self._begin_segment()
-        if content.is_of_other_history:
-            log.warning("%s: entries that contradict the snapshot are void", self._directory)
-            self.restart(snapshot_index, snapshot_term)
-        self.keep_reserve()
+            self._create_segment()
+        if recovered.conflicts_with_snapshot:
+            log.warning("%s: discarding entries that conflict with the snapshot", self._directory)
+            self.reset(snapshot_index, snapshot_term)
+        self.ensure_reserve()
 
     # Entries, term and vote
 
-    def add(self, command: bytes, index: int, term: int) -> None:
-        """Add an entry at the end; it is on disk after the next `sync`."""
+    def append(self, command: bytes, index: int, term: int) -> None:
+        """Append an entry. It is durable after the next `sync`."""
         self.entries.append((command, index, term))
-        self._append(_PLACE.pack(_ENTRY, index, term) + command)
+        self._append_record(_POSITION.pack(_ENTRY, index, term) + command)
 
     def batch_from(self, first: int, bytes_max: int) -> tuple[list[tuple[int, bytes]], int]:
-        """Return terms and commands from an index on, one at least, else within `bytes_max`; and their size."""
-        at = first - self.entries[0][1]
+        """Return (term, command) pairs starting at index `first`, and their size in bytes.
+
+        The batch is limited to `bytes_max`, but a single larger entry is still returned.
+        """
+        offset = first - self.entries[0][1]
         batch: list[tuple[int, bytes]] = []
         size_bytes = 0
-        for command, _, term in self.entries[at : at + 2000]:
+        for command, _, term in self.entries[offset : offset + 2000]:
             if batch and size_bytes + len(command) > bytes_max:
                 break
             batch.append((term, command))
             size_bytes += len(command) + 16
         return batch, size_bytes
 
-    def cut(self, index: int) -> None:
-        """Remove an entry and all after it."""
+    def truncate_from(self, index: int) -> None:
+        """Remove the entry at `index` and all later ones."""
         del self.entries[index - self.entries[0][1] :]
-        self._append(_NUMBER.pack(_TRUNCATE, index))
+        self._append_record(_NUMBER.pack(_TRUNCATE, index))
 
     def set_term(self, term: int, vote: str | None) -> None:
-        """Store the term, and who has this member's vote in it; both are on disk when this returns."""
+        """Store the current term and this member's vote in it. Both are durable when this returns."""
         self.term, self.vote = term, vote
-        self._append(self._term_record())
+        self._append_record(self._term_record())
         self.sync_now()
 
-    # The disk
+    # Syncing and segment management
 
     @property
     def is_dirty(self) -> bool:
-        """Return whether something was added that is not on disk yet."""
+        """Return whether there are records that have not been synced."""
         return bool(self._pending)
 
     async def sync(self) -> None:
-        """Put everything added so far on disk; unless the disk is fast, the event loop runs meanwhile.
+        """Make all appended records durable, using a worker thread unless the disk is fast.
 
-        Where a sync takes less than a millisecond, passing it to a thread takes longer (measured with one change at a
-        time over three members, on a busy machine: median 1.7 ms instead of 2.5).
+        If a sync takes less than a millisecond, the switch to a thread costs more than it saves. With sequential writes
+        to three members on a busy machine, the median latency was 1.7 ms inline and 2.5 ms with a thread.
 
         Raises:
-            OSError: the disk fails; what was added since the last `sync` may or may not be stored.
+            OSError: a disk operation failed. The records appended since the last sync may or may not be durable.
         """
-        assert not self._is_syncing, "one sync at a time"
-        raw, at = self._take_pending()
-        if self._usual_s < _FAST_S:
-            self._put(raw, at)
+        assert not self._is_syncing, "a sync is already in progress"
+        raw, offset = self._take_pending()
+        if self._average_sync_s < _FAST_SYNC_S:
+            self._write(raw, offset)
         else:
             self._is_syncing = True
             try:
-                await asyncio.get_running_loop().run_in_executor(self._writer, self._put, raw, at)
+                await asyncio.get_running_loop().run_in_executor(self._writer, self._write, raw, offset)
             finally:
                 self._is_syncing = False
-        self._durable = max(self._durable, at + len(raw))
+        self._durable = max(self._durable, offset + len(raw))
 
     def sync_now(self) -> None:
-        """Do the same and block; for rare things after which nothing else may happen first."""
-        assert not self._is_syncing, "a sync is under way in the other thread"
-        raw, at = self._take_pending()
-        self._put(raw, at)
-        self._durable = max(self._durable, at + len(raw))
+        """Like `sync`, but block the event loop. Use it for rare writes that must be durable before anything else runs."""
+        assert not self._is_syncing, "a sync is in progress in the worker thread"
+        raw, offset = self._take_pending()
+        self._write(raw, offset)
+        self._durable = max(self._durable, offset + len(raw))
 
     def rotate(self) -> None:
-        """Begin a new segment, so that the one before can be deleted once a snapshot covers it.
+        """Start a new segment, so that the current one can be deleted once a snapshot covers it.
 
         Raises:
-            OSError: the disk fails; the old segment stays in use.
+            OSError: a disk operation failed. The current segment stays in use.
         """
-        assert not self._is_syncing, "a sync is under way in the other thread"
-        assert not self.is_dirty, "rotation would split a group that is not on disk yet"
-        old, size, filled = self._fd, self._size, self._filled
-        # zeros may end the last segment only
+        assert not self._is_syncing, "a sync is in progress in the worker thread"
+        assert not self.is_dirty, "cannot rotate with unsynced records"
+        old, size, allocated = self._fd, self._size, self._allocated
+        # Only the last segment may end in zeros.
         self._disk.truncate(old, size)
         self._disk.fsync(old)
-        self._filled, self._fd = size, -1
+        self._allocated, self._fd = size, -1
         try:
-            self._begin_segment()
+            self._create_segment()
         except OSError:
-            self._fd, self._size, self._durable, self._filled = old, size, size, min(size, filled)
+            self._fd, self._size, self._durable, self._allocated = old, size, size, min(size, allocated)
             raise
         self._disk.close(old)
         self._close_older()
 
     def _close_older(self) -> None:
-        """Mark in the names of all segments but the newest that another follows."""
-        open_ones = [segment for segment in self._segments[:-1] if segment.path.suffix != _CLOSED]
-        for segment in open_ones:
+        """Rename every segment except the last to `*.closed`."""
+        unclosed = [segment for segment in self._segments[:-1] if segment.path.suffix != _CLOSED]
+        for segment in unclosed:
             path = segment.path.with_name(segment.path.name + _CLOSED)
             self._disk.rename(segment.path, path)
             segment.path = path
-        if open_ones:
+        if unclosed:
             self._disk.sync_directory(self._directory)
 
-    def forget_to(self, index: int, *, keep: int = 0) -> None:
-        """Delete what a durable snapshot at `index` contains.
+    def compact(self, index: int, *, keep: int = 0) -> None:
+        """Delete the entries and segments that a durable snapshot at `index` covers.
 
-        The entry at `index` stays in memory as the log's head, and `keep` entries before it.
+        The entry at `index` and `keep` entries before it stay in memory.
         """
         del self.entries[: max(0, index - keep - self.entries[0][1])]
         while len(self._segments) > 1 and self._segments[0].last_index <= index:
@@ -279,27 +287,27 @@ class Journal:
         self.bytes_since_snapshot = 0
         self._disk.sync_directory(self._directory)
 
-    def restart(self, index: int, term: int) -> None:
-        """Continue after a snapshot at (`index`, `term`) that is on disk already; everything else is void.
+    def reset(self, index: int, term: int) -> None:
+        """Discard the whole log and continue after the durable snapshot at (`index`, `term`).
 
         Raises:
-            OSError: the disk fails.
+            OSError: a disk operation failed.
         """
         self.entries = [(_HEAD_COMMAND, index, term)]
-        self._append(_PLACE.pack(_RESTART, index, term))
+        self._append_record(_POSITION.pack(_RESET, index, term))
         self.sync_now()
         self.rotate()
-        self.forget_to(index)
+        self.compact(index)
 
     def close(self) -> None:
-        """Close the file; what is not synced is lost, as it would be in a crash."""
+        """Close the WAL. Unsynced records are lost, as in a crash."""
         self._writer.shutdown()
         if self._fd >= 0:
             self._disk.close(self._fd)
             self._fd = -1
 
-    def keep_reserve(self) -> None:
-        """Make the reserve again if it was used and there is space."""
+    def ensure_reserve(self) -> None:
+        """Create the reserve file if it is missing and there is enough free space."""
         if self._disk.exists(self._reserve) or self._disk.free_bytes(self._directory) < 2 * _RESERVE_BYTES:
             return
         fd = self._disk.open(self._reserve, os.O_WRONLY | os.O_CREAT)
@@ -312,42 +320,42 @@ class Journal:
 
     # Writing
 
-    def _put(self, raw: bytes, at: int) -> None:
-        """Write and sync; on a full disk at the cost of the reserve."""
+    def _write(self, raw: bytes, offset: int) -> None:
+        """Write and sync. If the disk is full, delete the reserve file and retry."""
         try:
-            self._write_durably(raw, at)
+            self._write_durably(raw, offset)
         except OSError as error:
             if error.errno != errno.ENOSPC or not self._disk.exists(self._reserve):
                 raise
-            log.warning("%s: the disk is full, the reserve is used", self._directory)
+            log.warning("%s: the disk is full; releasing the reserve file", self._directory)
             self._disk.unlink(self._reserve)
-            self._disk.truncate(self._fd, at)  # what was written of it is not acknowledged
-            self._filled = at
-            self._write_durably(raw, at, is_tight=True)
+            self._disk.truncate(self._fd, offset)  # The partial write was never acknowledged.
+            self._allocated = offset
+            self._write_durably(raw, offset, is_disk_full=True)
 
-    def _write_durably(self, raw: bytes, at: int, *, is_tight: bool = False) -> None:
-        end = at + len(raw)
-        written = self._disk.write_all(self._fd, raw + bytes(_SYNCED_BYTES), at)  # with space for the next
-        if written > self._filled:
-            self._filled = written
-            if not is_tight:
-                self._fill_ahead(written)
-        began_s = clock.monotonic_s()
+    def _write_durably(self, raw: bytes, offset: int, *, is_disk_full: bool = False) -> None:
+        end = offset + len(raw)
+        written = self._disk.write_all(self._fd, raw + bytes(_SYNCED_BYTES), offset)  # Leave space for the `synced` record.
+        if written > self._allocated:
+            self._allocated = written
+            if not is_disk_full:
+                self._preallocate(written)
+        start_s = clock.monotonic_s()
         self._disk.fdatasync(self._fd)
-        took_s = clock.monotonic_s() - began_s
-        self.sync_histogram.observe(took_s)
-        self._usual_s += (took_s - self._usual_s) / 4
+        duration_s = clock.monotonic_s() - start_s
+        self.sync_histogram.observe(duration_s)
+        self._average_sync_s += (duration_s - self._average_sync_s) / 4
         self._disk.write_all(self._fd, frames.encode(_SYNCED_PAYLOAD, end), end)
 
-    def _fill_ahead(self, end: int) -> None:
+    def _preallocate(self, end: int) -> None:
         try:
-            self._filled = self._disk.write_all(self._fd, bytes(_AHEAD_BYTES), end)
+            self._allocated = self._disk.write_all(self._fd, bytes(_PREALLOCATE_BYTES), end)
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
-            self._disk.truncate(self._fd, end)  # the group fits, and that is enough
+            self._disk.truncate(self._fd, end)  # The records fit, and preallocation is optional.
 
-    def _append(self, payload: bytes) -> None:
+    def _append_record(self, payload: bytes) -> None:
         raw = frames.encode(payload, self._durable)
         self._pending.append(raw)
         self._size += len(raw)
@@ -357,23 +365,23 @@ class Journal:
 
     def _take_pending(self) -> tuple[bytes, int]:
         raw, self._pending = b"".join(self._pending), []
-        at = self._size - len(raw)
+        offset = self._size - len(raw)
         self._size += _SYNCED_BYTES
-        return raw, at
+        return raw, offset
 
     def _term_record(self) -> bytes:
         return _NUMBER.pack(_TERM, self.term) + (self.vote or "").encode()
 
-    def _begin_segment(self) -> None:
+    def _create_segment(self) -> None:
         number = int(self._segments[-1].path.name.removeprefix("journal-"), 16) + 1 if self._segments else 1
         path = self._directory / f"journal-{number:016x}"
         last_index = self.entries[-1][1] if self.entries else 0
         raw = frames.header(_KIND) + frames.encode(self._term_record())
         raw += frames.encode(_NUMBER.pack(_FOLLOWS, last_index))
         self._fd = self._disk.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
-        self._filled = 0
+        self._allocated = 0
         try:
-            self._put(raw, 0)
+            self._write(raw, 0)
             self._disk.sync_directory(self._directory)
         except OSError:
             self._disk.close(self._fd)
@@ -384,45 +392,45 @@ class Journal:
         self._segments.append(_Segment(path, last_index))
 
     def _open_last(self) -> None:
-        """Open the last segment for writing; sync it first, because what was read may only be in the page cache."""
+        """Open the last segment for writing. Sync it first, because the recovered data may only be in the page cache."""
         path = self._segments[-1].path
         self._fd = self._disk.open(path, os.O_RDWR)
         self._disk.fsync(self._fd)
         self._disk.sync_directory(self._directory)
-        self._filled = self._disk.size(path)
+        self._allocated = self._disk.size(path)
 
     # Reading
 
-    def _read_segments(self, content: _Content) -> None:
+    def _read_segments(self, recovered: _RecoveredState) -> None:
         paths = [self._directory / name for name in self._disk.names(self._directory, "journal-")]
         for path in paths:
             raw = self._disk.read_file(path)
             is_last = path == paths[-1]
-            if is_last and len(paths) > 1 and frames.is_unborn(raw):
-                log.warning("%s was never finished: removed", path)
+            if is_last and len(paths) > 1 and frames.is_unfinished(raw):
+                log.warning("removing unfinished segment %s", path)
                 self._disk.unlink(path)
                 continue
-            self._read_segment(path, raw, content, may_be_torn=is_last)
+            self._read_segment(path, raw, recovered, may_be_torn=is_last)
             self.bytes_since_snapshot += self._size
 
-    def _read_segment(self, path: Path, raw: bytes, content: _Content, *, may_be_torn: bool) -> None:
-        if may_be_torn and not self._segments and frames.is_unborn(raw):
-            # the very first segment: the crash came before anything was acknowledged
+    def _read_segment(self, path: Path, raw: bytes, recovered: _RecoveredState, *, may_be_torn: bool) -> None:
+        if may_be_torn and not self._segments and frames.is_unfinished(raw):
+            # The crash happened while the first segment was being created, so nothing was acknowledged.
             self._disk.unlink(path)
             return
         frames.check_header(raw, _KIND, str(path))
         end = frames.HEADER_BYTES
         segment = _Segment(path)
         for record in frames.decode_all(raw, str(path), may_be_torn=may_be_torn):
-            segment.last_index = max(segment.last_index, _replay(record.payload, content, path))
+            segment.last_index = max(segment.last_index, _replay(record.payload, recovered, path))
             end = record.end
         if end < len(raw) and raw[end:].strip(b"\0"):
-            log.warning("%s: cut a torn tail of up to %d bytes; none of it was acknowledged", path, len(raw) - end)
-            self._truncate(path, end)
+            log.warning("%s: truncating a torn tail of up to %d unacknowledged bytes", path, len(raw) - end)
+            self._truncate_file(path, end)
         self._segments.append(segment)
         self._size = self._durable = end
 
-    def _truncate(self, path: Path, end: int) -> None:
+    def _truncate_file(self, path: Path, end: int) -> None:
         fd = self._disk.open(path, os.O_RDWR)
         try:
             self._disk.truncate(fd, end)
@@ -431,41 +439,41 @@ class Journal:
             self._disk.close(fd)
 
 
-def _replay(payload: bytes, content: _Content, path: Path) -> int:
-    """Apply a record to `content`; return the highest index in it (0: none)."""
+def _replay(payload: bytes, recovered: _RecoveredState, path: Path) -> int:
+    """Apply a record to `recovered`. Return the log index that it adds, or 0 if there is none."""
     kind = payload[0] if payload else -1
     if kind == _TERM:
-        content.term = _NUMBER.unpack_from(payload)[1]
-        content.vote = payload[_NUMBER.size :].decode() or None
+        recovered.term = _NUMBER.unpack_from(payload)[1]
+        recovered.vote = payload[_NUMBER.size :].decode() or None
         return 0
     if kind == _TRUNCATE:
         first = _NUMBER.unpack_from(payload)[1]
-        while content.entries and content.entries[-1][1] >= first:
-            content.entries.pop()
-        if first <= content.snapshot_index:
-            content.forget()
+        while recovered.entries and recovered.entries[-1][1] >= first:
+            recovered.entries.pop()
+        if first <= recovered.snapshot_index:
+            recovered.discard_entries()
         return 0
     if kind == _SYNCED:
         return 0
     if kind == _FOLLOWS:
-        content.check_has(_NUMBER.unpack_from(payload)[1], path)
+        recovered.check_contiguous(_NUMBER.unpack_from(payload)[1], path)
         return 0
-    if kind == _RESTART:
-        content.forget()
-        return int(_PLACE.unpack_from(payload)[1])
+    if kind == _RESET:
+        recovered.discard_entries()
+        return int(_POSITION.unpack_from(payload)[1])
     if kind != _ENTRY:
-        raise Damaged(f"{path}: a record of unknown kind {kind}: written by a newer version?")
-    return _replay_entry(payload, content, path)
+        raise CorruptFile(f"{path}: unknown record type {kind}, possibly written by a newer version")
+    return _replay_entry(payload, recovered, path)
 
 
-def _replay_entry(payload: bytes, content: _Content, path: Path) -> int:
-    _, index, term = _PLACE.unpack_from(payload)
-    if index == content.snapshot_index and term != content.snapshot_term:
-        # a snapshot came from the leader, and the power failed before the log could note it
-        content.is_of_other_history = True
-    if index > content.snapshot_index and not content.is_of_other_history:
-        wanted = content.entries[-1][1] + 1 if content.entries else max(content.snapshot_index + 1, 1)
-        if index != wanted:
-            raise Damaged(f"{path}: entry {index} where {wanted} belongs: a part of the log is missing")
-        content.entries.append((payload[_PLACE.size :], index, term))
+def _replay_entry(payload: bytes, recovered: _RecoveredState, path: Path) -> int:
+    _, index, term = _POSITION.unpack_from(payload)
+    if index == recovered.snapshot_index and term != recovered.snapshot_term:
+        # A snapshot from the leader was installed, but the `reset` record was lost in a crash.
+        recovered.conflicts_with_snapshot = True
+    if index > recovered.snapshot_index and not recovered.conflicts_with_snapshot:
+        expected = recovered.entries[-1][1] + 1 if recovered.entries else max(recovered.snapshot_index + 1, 1)
+        if index != expected:
+            raise CorruptFile(f"{path}: expected entry {expected} but found {index}: part of the log is missing")
+        recovered.entries.append((payload[_POSITION.size :], index, term))
     return int(index)

@@ -1,9 +1,9 @@
-"""The messages between members, as typed msgpack behind a length; nothing else decodes.
+"""The messages between members and their wire format.
 
     length u32 (big-endian) | msgpack of one `Message`
 
-`transport` carries them, `core` answers those of Raft, and `member` the rest. Fields are only ever added at the end,
-with a default, and tags never change their meaning; `Hello` has the `VERSION`.
+Only the types in this module can be decoded. For compatibility between versions, add fields only at the end and with a
+default, and never change the meaning of a tag. `Hello` carries the protocol `VERSION`.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ import msgspec
 
 VERSION = 1
 FRAME_BYTES_MAX = 4 * 1024 * 1024
-"""A longer frame ends its connection before a byte of it is kept."""
+"""A longer frame closes the connection before its body is buffered."""
 APPEND_BYTES_MAX = 512 * 1024
-"""How many bytes of commands one `Append` has, unless a single command is longer."""
+"""Maximum size of the commands in one `AppendEntries`. A single command may exceed it."""
 CHUNK_BYTES = 256 * 1024
 LENGTH = struct.Struct(">I")
 
 
-class Unreadable(Exception):
-    """A peer sent something that is no message."""
+class InvalidPeerMessage(Exception):
+    """A peer sent data that is not a valid message."""
 
 
 class _Message(msgspec.Struct, frozen=True, array_like=True, tag_field="t"):
@@ -46,8 +46,8 @@ class Ping(_Message, frozen=True, tag=1):
     """Keeps an idle connection open."""
 
 
-class Append(_Message, frozen=True, tag=2):
-    """Entries after (`prev_index`, `prev_term`) as (term, command); the answer repeats `round`."""
+class AppendEntries(_Message, frozen=True, tag=2):
+    """Replicate (term, command) entries that follow (`prev_index`, `prev_term`). The reply echoes `round`."""
 
     term: int
     prev_index: int
@@ -57,8 +57,8 @@ class Append(_Message, frozen=True, tag=2):
     round: int = 0
 
 
-class AppendReply(_Message, frozen=True, tag=3):
-    """`is_ok`: the log agrees with the leader's up to `index`, and is on disk; else `index` is where to try again."""
+class AppendEntriesReply(_Message, frozen=True, tag=3):
+    """If `is_ok`, the log is durable and matches up to `index`. Otherwise `index` is where the leader should retry."""
 
     term: int
     is_ok: bool
@@ -67,41 +67,41 @@ class AppendReply(_Message, frozen=True, tag=3):
 
 
 class VoteRequest(_Message, frozen=True, tag=4):
-    """`is_trial` asks whether the vote would be granted, and changes nothing (pre-vote)."""
+    """Request a vote. With `is_pre_vote`, only check whether the vote would be granted."""
 
     term: int
     last_index: int
     last_term: int
-    is_trial: bool = False
+    is_pre_vote: bool = False
 
 
 class VoteReply(_Message, frozen=True, tag=5):
-    """`term` is the one voted in if `is_granted`, else the voter's own."""
+    """`term` is the requested term if `is_granted`, and otherwise the voter's current term."""
 
     term: int
     is_granted: bool
-    is_trial: bool = False
+    is_pre_vote: bool = False
 
 
 class TimeoutNow(_Message, frozen=True, tag=6):
-    """The leader asks the receiver to stand for election at once, to hand over to it."""
+    """Instruct the receiver to start an election immediately, to transfer leadership to it."""
 
     term: int
 
 
-class Chunk(_Message, frozen=True, tag=7):
-    """A part of the leader's snapshot file at (`index`, `place_term`)."""
+class SnapshotChunk(_Message, frozen=True, tag=7):
+    """Part of the leader's snapshot at (`index`, `snapshot_term`). `size` is the length of the whole file."""
 
     term: int
     index: int
-    place_term: int
+    snapshot_term: int
     offset: int
     size: int
     data: bytes
 
 
-class ChunkReply(_Message, frozen=True, tag=8):
-    """How much of the snapshot at `index` the follower has."""
+class SnapshotChunkReply(_Message, frozen=True, tag=8):
+    """The follower has received the first `offset` bytes of the snapshot at `index`."""
 
     term: int
     index: int
@@ -109,39 +109,39 @@ class ChunkReply(_Message, frozen=True, tag=8):
 
 
 class Propose(_Message, frozen=True, tag=10):
-    """Put this command into the log; only a refusal is answered."""
+    """Forward a command to the leader. The leader responds only if it refuses the command."""
 
     command: bytes
 
 
 class ReadIndex(_Message, frozen=True, tag=11):
-    """Up to where must a log be applied for a read that begins now?"""
+    """Request the read index for a read that starts now."""
 
 
-class KeepAlive(_Message, frozen=True, tag=12):
+class RenewLeases(_Message, frozen=True, tag=12):
     """Renew these leases."""
 
     ids: list[int]
 
 
-class TimeToLive(_Message, frozen=True, tag=13):
-    """How long do these leases have left?"""
+class GetLeaseTtls(_Message, frozen=True, tag=13):
+    """Request the remaining TTLs of these leases."""
 
     ids: list[int]
 
 
 class Probe(_Message, frozen=True, tag=14):
-    """Are you in a cluster? Asked by a member that is in none."""
+    """Query a peer's cluster state. Sent by a member that has not joined yet."""
 
 
 class Join(_Message, frozen=True, tag=15):
-    """Let me join the cluster, or tell the others my new address."""
+    """Request to join the cluster, or announce a new address."""
 
     address: str
     incarnation: int
 
 
-class Change(_Message, frozen=True, tag=16):
+class MembershipChange(_Message, frozen=True, tag=16):
     """Change the membership: `add` (with `address` and the node's `uuid`), `remove`, `promote`, `demote`."""
 
     verb: str
@@ -150,20 +150,23 @@ class Change(_Message, frozen=True, tag=16):
     uuid: str = ""
 
 
-class Done(_Message, frozen=True, tag=20):
-    """Yes; `index` is the answer to `ReadIndex`."""
+class OkReply(_Message, frozen=True, tag=20):
+    """The request succeeded. `index` is set in response to `ReadIndex`."""
 
     index: int = 0
 
 
-class Numbers(_Message, frozen=True, tag=21):
-    """The answers to `KeepAlive` and `TimeToLive`, in the order of the ids."""
+class LeaseTtls(_Message, frozen=True, tag=21):
+    """The response to a lease request: one TTL in seconds per lease, in request order."""
 
     values: list[int]
 
 
-class Nature(_Message, frozen=True, tag=22):
-    """The answer to `Probe`; cluster id 0: none yet. `lost_cluster_id`: the cluster whose log it has lost."""
+class ProbeReply(_Message, frozen=True, tag=22):
+    """The response to `Probe`.
+
+    `cluster_id` is the peer's cluster, and `lost_cluster_id` is a cluster whose log it has lost. Both are 0 for none.
+    """
 
     cluster_id: int
     incarnation: int
@@ -171,46 +174,46 @@ class Nature(_Message, frozen=True, tag=22):
     lost_cluster_id: int = 0
 
 
-class Refusal(_Message, frozen=True, tag=23):
-    """No; with `is_certain` nothing was done. `code` names a class of `wire.errors`."""
+class ErrorReply(_Message, frozen=True, tag=23):
+    """The request failed. `is_certain` means that it had no effect. `code` is the code of a `ServiceError` class."""
 
     code: str
     message: str
     is_certain: bool = True
 
 
-Question = Propose | ReadIndex | KeepAlive | TimeToLive | Probe | Join | Change
-Answer = Done | Numbers | Nature | Refusal
+RpcCall = Propose | ReadIndex | RenewLeases | GetLeaseTtls | Probe | Join | MembershipChange
+RpcResult = OkReply | LeaseTtls | ProbeReply | ErrorReply
 
 
-class Ask(_Message, frozen=True, tag=30):
-    """A question, and the number that its answer repeats."""
+class RpcRequest(_Message, frozen=True, tag=30):
+    """A request, with an ID that its `RpcResponse` repeats."""
 
     id: int
-    question: Question
+    call: RpcCall
 
 
-class Reply(_Message, frozen=True, tag=31):
+class RpcResponse(_Message, frozen=True, tag=31):
     id: int
-    answer: Answer
+    result: RpcResult
 
 
-Raft = Append | AppendReply | VoteRequest | VoteReply | TimeoutNow | Chunk | ChunkReply
-Message = Hello | Ping | Raft | Ask | Reply
+RaftMessage = AppendEntries | AppendEntriesReply | VoteRequest | VoteReply | TimeoutNow | SnapshotChunk | SnapshotChunkReply
+Message = Hello | Ping | RaftMessage | RpcRequest | RpcResponse
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Message)
 
 
 def encode(message: Message) -> bytes:
-    """Write a message with its length before it."""
+    """Encode a message with its length prefix."""
     raw = _encoder.encode(message)
     return LENGTH.pack(len(raw)) + raw
 
 
 def decode(raw: bytes | bytearray) -> Message:
-    """Read one message (without its length). Raises `Unreadable`."""
+    """Decode a message without its length prefix. Raises `InvalidPeerMessage`."""
     try:
         return _decoder.decode(raw)  # type: ignore[no-any-return]
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise Unreadable(str(error)) from error
+        raise InvalidPeerMessage(str(error)) from error

@@ -1,45 +1,42 @@
-"""Requests to other members: numbered, so that each answer finds who waits for it.
-
-The answer is `None` if the connection ends before it comes, or it does not come in time.
-"""
+"""Requests to other members, matched to their responses by ID."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 
-from discovery.raft.transport.messages import Answer, Ask, Message, Question, Reply
+from discovery.raft.transport.messages import RpcResult, RpcRequest, Message, RpcCall, RpcResponse
 
-Answered = Callable[[Answer | None], None]
+ResultCallback = Callable[[RpcResult | None], None]
 
 
-class Questions:
-    """All that wait for an answer; `send` sends a message to a member, and returns whether it could."""
+class RpcClient:
+    """Tracks pending requests. `send` queues a message for a member and returns whether it could."""
 
     def __init__(self, send: Callable[[str, Message], bool]) -> None:
         self._send = send
-        self._asked: dict[int, tuple[str, Answered]] = {}
-        self._number = 0
+        self._pending: dict[int, tuple[str, ResultCallback]] = {}
+        self._last_id = 0
 
     def __len__(self) -> int:
-        return len(self._asked)
+        return len(self._pending)
 
-    def ask(self, id: str, question: Question, done: Answered) -> int:
-        """Ask another member; `done` is called with the answer, or with `None` if the connection ends before.
+    def send(self, id: str, request: RpcCall, callback: ResultCallback) -> int:
+        """Send a request and return its ID, or 0 if it could not be sent.
 
-        Return the question's number; 0: it was not sent.
+        `callback` receives the result, or `None` if the connection closes first.
         """
-        self._number += 1
-        if not self._send(id, Ask(self._number, question)):
+        self._last_id += 1
+        if not self._send(id, RpcRequest(self._last_id, request)):
             return 0
-        self._asked[self._number] = (id, done)
-        return self._number
+        self._pending[self._last_id] = (id, callback)
+        return self._last_id
 
-    async def ask_for(self, id: str, question: Question, timeout_s: float) -> Answer | None:
-        """Ask another member and wait; `None`: no answer came."""
-        future: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
-        number = self.ask(id, question, lambda answer: None if future.done() else future.set_result(answer))
-        if not number:
+    async def call(self, id: str, request: RpcCall, timeout_s: float) -> RpcResult | None:
+        """Send a request and wait for its result. Return `None` on a timeout or a connection failure."""
+        future: asyncio.Future[RpcResult | None] = asyncio.get_running_loop().create_future()
+        request_id = self.send(id, request, lambda result: None if future.done() else future.set_result(result))
+        if not request_id:
             return None
         try:
             async with asyncio.timeout(timeout_s):
@@ -47,18 +44,18 @@ class Questions:
         except TimeoutError:
             return None
         finally:
-            self.forget(number)
+            self.cancel(request_id)
 
-    def forget(self, number: int) -> None:
-        """Ignore the answer from now on."""
-        self._asked.pop(number, None)
+    def cancel(self, request_id: int) -> None:
+        """Stop waiting for the response to a request."""
+        self._pending.pop(request_id, None)
 
-    def replied(self, reply: Reply) -> None:
-        """Give an answer to whoever waits for it."""
-        if asked := self._asked.pop(reply.id, None):
-            asked[1](reply.answer)
+    def handle_response(self, response: RpcResponse) -> None:
+        """Pass a response to the callback of its request."""
+        if pending := self._pending.pop(response.id, None):
+            pending[1](response.result)
 
-    def lost(self, id: str) -> None:
-        """End all requests to a member: its connection has ended."""
-        for number in [number for number, (peer, _) in self._asked.items() if peer == id]:
-            self._asked.pop(number)[1](None)
+    def on_disconnected(self, id: str) -> None:
+        """Complete all requests to a disconnected member with `None`."""
+        for request_id in [request_id for request_id, (peer, _) in self._pending.items() if peer == id]:
+            self._pending.pop(request_id)[1](None)

@@ -9,11 +9,11 @@ import asyncio
 from collections.abc import Callable
 
 from discovery.raft.core import Core
-from discovery.raft.dedup import Requests
+from discovery.raft.dedup import DedupWindow
 from discovery.raft.leases import Leases
 from discovery.raft.member import Member
 from discovery.raft.proposals import Proposals, _Proposal
-from discovery.raft.storage.wal import Journal
+from discovery.raft.storage.wal import WriteAheadLog
 from discovery.store.state import State
 from discovery.store.watches import Watch
 from discovery.wire.errors import Unavailable
@@ -31,9 +31,9 @@ def no_sync() -> None:
 
 def early_confirmation() -> None:
     """Confirm entries before they are on disk: what waits for the sync leaves before it."""
-    turn = Journal.sync
+    turn = WriteAheadLog.sync
 
-    async def sync(self: Journal, **how: bool) -> None:
+    async def sync(self: WriteAheadLog, **how: bool) -> None:
         _send_early()
         await turn(self, **how)
 
@@ -46,10 +46,10 @@ def early_confirmation() -> None:
 
     def _send_early() -> None:
         for member in members:
-            member._send_confirmations()
+            member._send_acknowledgements()
 
     Member.__init__ = remember  # type: ignore[method-assign]
-    Journal.sync = sync  # type: ignore[method-assign]
+    WriteAheadLog.sync = sync  # type: ignore[method-assign]
 
 
 def local_reads() -> None:
@@ -67,7 +67,7 @@ def leader_reads() -> None:
     def ask(self: Core, reply: Callable[[int | None], None]) -> None:
         reply(self.commit if self.is_leader else None)
 
-    Core.ask_read_index = ask  # type: ignore[method-assign]
+    Core.request_read_index = ask  # type: ignore[method-assign]
     make = Core.__init__
 
     def patient(self: Core, *args: object, **kwargs: object) -> None:
@@ -79,16 +79,16 @@ def leader_reads() -> None:
 
 def forgotten_ids() -> None:
     """Apply a command again that is in the log twice, and send each proposal again as a careless client would."""
-    Requests.is_done = lambda self, id: False  # type: ignore[method-assign]
+    DedupWindow.is_duplicate = lambda self, id: False  # type: ignore[method-assign]
 
 
 def certain_refusals() -> None:
     """Say "not done" where the truth is "unknown"."""
 
     def late(self: Proposals, proposal: _Proposal) -> None:
-        proposal.answer(Unavailable("not done"))
+        proposal.complete(Unavailable("not done"))
 
-    Proposals._give_up = late  # type: ignore[method-assign]
+    Proposals._expire = late  # type: ignore[method-assign]
 
 
 def early_watches() -> None:

@@ -22,12 +22,12 @@ from pathlib import Path
 
 from discovery.raft import rebuild
 from discovery.raft.membership import config as membership
-from discovery.raft.snapshotter import Limits
+from discovery.raft.snapshotter import SnapshotLimits
 from discovery.raft.storage import frames
-from discovery.raft.storage.disk import DISK, Disk
-from discovery.raft.storage.frames import Damaged
-from discovery.store.codec import Unreadable
-from discovery.store.operations import PutRequest, Refused
+from discovery.raft.storage.disk import DISK, DiskIO
+from discovery.raft.storage.frames import CorruptFile
+from discovery.store.codec import CodecError
+from discovery.store.operations import PutRequest, RequestRefused
 from discovery.wire.errors import DeadlineExceeded, ServiceError
 from tests.discovery.members import DEADLINE_S, Members, members
 
@@ -39,7 +39,7 @@ class Wrong(AssertionError):
     """A member holds or answers what is not so."""
 
 
-class RefusingDisk(Disk):
+class RefusingDisk(DiskIO):
     """The real disk up to a certain change of it, which it refuses, and from then on all if it `stays` so."""
 
     def __init__(self, at: int, error: int, *, stays: bool) -> None:
@@ -82,7 +82,7 @@ class RefusingDisk(Disk):
         super().fdatasync(fd)
 
 
-class ForbiddenDisk(Disk):
+class ForbiddenDisk(DiskIO):
     """A disk where one file may not be opened; root, who runs us, is above permission bits."""
 
     def __init__(self, name: str) -> None:
@@ -120,10 +120,10 @@ class Ward:
 
     async def fill(self) -> None:
         """Give the victim a snapshot, and a log after it, and keep a copy of its files."""
-        self.made.live[VICTIM].snapshots.limits = Limits(10, 2**30, 5)
+        self.made.live[VICTIM].snapshotter.limits = SnapshotLimits(10, 2**30, 5)
         await self.write(30)
         await self.same()
-        self.made.live[VICTIM].snapshots.limits = Limits(10**6, 2**30, 5)
+        self.made.live[VICTIM].snapshotter.limits = SnapshotLimits(10**6, 2**30, 5)
         await self.write(12)
         await self.same()
         await self.made.stop(VICTIM)
@@ -154,11 +154,11 @@ class Ward:
                     raise self.made.ends[VICTIM]
                 await asyncio.sleep(0.005)
             await victim.wait_ready()
-        images = [member.state.image() for member in (*others, victim)]
+        images = [member.state.snapshot() for member in (*others, victim)]
         if any(image != images[0] for image in images):
             raise Wrong(f"members differ: {images}")
 
-    async def survive(self, what: str, damage: Callable[[Path], None], disk: Disk = DISK) -> None:
+    async def survive(self, what: str, damage: Callable[[Path], None], disk: DiskIO = DISK) -> None:
         """Start the victim on its damaged files; it has to be right, by itself or rebuilt from its peers."""
         self.restore()
         damage(self.directory)
@@ -169,7 +169,7 @@ class Ward:
                 return
             self.counts["as another life"] += 1
         else:
-            rebuild.set_aside(self.directory, is_alone_fine=True)
+            rebuild.move_aside(self.directory, force=True)
             for aside in self.made.folder.glob(f"{VICTIM}.damaged-*"):
                 shutil.rmtree(aside)
             if not await self._starts(DISK):
@@ -181,11 +181,11 @@ class Ward:
         await self.made.stop(VICTIM)
         self.keep()
 
-    async def _starts(self, disk: Disk) -> bool:
+    async def _starts(self, disk: DiskIO) -> bool:
         self.made.ends.pop(VICTIM, None)
         try:
             self.made.start(VICTIM, disk=disk)
-        except (Damaged, Unreadable, ServiceError, OSError):
+        except (CorruptFile, CodecError, ServiceError, OSError):
             return False
         try:
             await self.same()
@@ -203,7 +203,7 @@ class Ward:
         self.made.ends.pop(VICTIM, None)
         victim = self.made.start(VICTIM, disk=disk)
         await self.same()
-        victim.snapshots.limits = Limits(4, 2**30, 5)
+        victim.snapshotter.limits = SnapshotLimits(4, 2**30, 5)
         disk._left = at
         done, refused = [], []
         for number in range(REFUSED_WRITES):
@@ -214,13 +214,13 @@ class Ward:
                 done.append((key, value))
             except DeadlineExceeded:
                 pass
-            except (ServiceError, Refused):
+            except (ServiceError, RequestRefused):
                 refused.append((key, value))
         await self.made.stop(VICTIM)
         leader = await self.made.leader()
         await leader.catch_up()
-        held = {record.key: record.value for record in leader.state.image().base}
-        held |= {record.key: record.value for record in leader.state.image().events if record.version}
+        held = {record.key: record.value for record in leader.state.snapshot().base}
+        held |= {record.key: record.value for record in leader.state.snapshot().events if record.version}
         if missing := [key for key, value in done if held.get(key) != value]:
             raise Wrong(f"change {at} refused with {error}: {missing} were acknowledged")
         if there := [key for key, value in refused if held.get(key) == value]:

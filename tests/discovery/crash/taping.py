@@ -9,7 +9,7 @@ import threading
 import time
 from pathlib import Path
 
-from discovery.raft.storage.disk import Disk
+from discovery.raft.storage.disk import DiskIO
 from tests.discovery.crash.tape import (
     CLOSE,
     OPEN,
@@ -26,7 +26,7 @@ SLOW_S = 0.06
 """What every sync of a slow disk takes at least."""
 
 
-class TapingDisk(Disk):
+class TapingDisk(DiskIO):
     """The real disk, less its syncs (the tape is the truth of them), which take as long as `sync_s` says at most."""
 
     def __init__(self, tape: Path, sync_s: float = 0.0) -> None:

@@ -17,7 +17,7 @@ import pytest
 from discovery.daemon import Daemon
 from discovery.etcd import tls_listener
 from discovery.etcd.access import CONTROLLER, NO_ACCESS, READ_ONLY, role_of
-from discovery.store.operations import CompareClause, DeleteRequest, PutRequest, RangeRequest, Refused, Step, TxnRequest
+from discovery.store.operations import CompareClause, DeleteRequest, PutRequest, RangeRequest, RequestRefused, TxnOp, TxnRequest
 from discovery.wire.errors import Unavailable
 from discovery.wire.tls.contexts import client_context
 from hostd.node.ca import Authority
@@ -285,7 +285,7 @@ JOB = role_of(certificate("job", "hostd:prefix:/a/", "hostd:prefix:b%FF", "https
     ],
 )  # fmt: skip
 def test_a_range_has_to_lie_below_a_prefix(key: bytes, end: bytes, is_allowed: bool) -> None:
-    steps: list[Step] = [
+    steps: list[TxnOp] = [
         RangeRequest(key=key, range_end=end), DeleteRequest(key=key, range_end=end),
         TxnRequest(compare=(CompareClause(key=key, range_end=end, target="MOD", result="LESS"),)),
         TxnRequest(failure=(TxnRequest(success=(DeleteRequest(key=key, range_end=end),)),)),
@@ -295,7 +295,7 @@ def test_a_range_has_to_lie_below_a_prefix(key: bytes, end: bytes, is_allowed: b
         if is_allowed:
             JOB.check_operation(step)
         else:
-            with pytest.raises(Refused):
+            with pytest.raises(RequestRefused):
                 JOB.check_operation(step)
 
 

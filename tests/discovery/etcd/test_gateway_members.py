@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from discovery.daemon import Daemon
-from discovery.raft.membership.config import Cluster
+from discovery.raft.membership.config import RaftConfig
 from discovery.wire.http import server as serve
 from hostd.node.ca import Authority
 from tests.discovery.members import certify, free_ports
@@ -67,7 +67,7 @@ async def three(tmp_path: Path) -> AsyncIterator[list[Asked]]:
         made = []
         for name in NAMES:
             ca, bundle = certify(authority, tmp_path / "tls", name)
-            cluster = Cluster(addresses[name], addresses, ca, bundle, bundle)
+            cluster = RaftConfig(addresses[name], addresses, ca, bundle, bundle)
             daemon = Daemon.make(tmp_path / name, name, cluster)
             made.append(await stack.enter_async_context(answering(daemon, session, tasks)))
         async with asyncio.timeout(DEADLINE_S):

@@ -7,7 +7,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from discovery.etcd.jsonstream import MESSAGE_BYTES_MAX, JsonSplitter
-from discovery.store.operations import Refused
+from discovery.store.operations import RequestRefused
 
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.text(),
@@ -38,7 +38,7 @@ def test_what_was_joined_is_cut_again_wherever_it_was_split(
 def test_what_is_no_object_is_refused(raw: bytes) -> None:
     messages = JsonSplitter()
     messages.feed(raw)
-    with pytest.raises(Refused):
+    with pytest.raises(RequestRefused):
         list(messages.take())
 
 
@@ -49,7 +49,7 @@ def test_an_object_without_an_end_is_refused_in_time() -> None:
         messages.feed(b"x" * 1000)
         assert not list(messages.take())
     messages.feed(b"x" * 2000)
-    with pytest.raises(Refused):
+    with pytest.raises(RequestRefused):
         list(messages.take())
     assert messages.has_partial
 
@@ -61,5 +61,5 @@ def test_nothing_else_is_ever_raised(raw: bytes) -> None:
     messages.feed(raw)
     try:
         list(messages.take())
-    except Refused:
+    except RequestRefused:
         pass

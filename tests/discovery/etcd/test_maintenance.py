@@ -15,7 +15,7 @@ from discovery.daemon import Daemon
 from discovery.proxy import mirror
 from discovery.raft import offline
 from discovery.raft.member import Member
-from discovery.raft.storage.disk import DISK, Disk
+from discovery.raft.storage.disk import DISK, DiskIO
 from discovery.store.operations import RangeRequest
 from discovery.types import Instance, StoreStatus
 from discovery.wire.errors import Conflict, NotFound, ServiceError, Unavailable
@@ -36,7 +36,7 @@ class Nodes(Members):
     def address(self, id: str) -> str:
         return f"unix://{self.folder / id}.sock"
 
-    def start(self, id: str, *, disk: Disk = DISK) -> Member:
+    def start(self, id: str, *, disk: DiskIO = DISK) -> Member:
         daemon = self.daemons[id] = Daemon.make(self.folder / id, id, self.cluster(id), TIMING)
         self.live[id] = daemon.member
         self.running[id] = self.tasks.create_task(self._serve(id, daemon))
@@ -117,7 +117,7 @@ async def test_the_last_one_goes_on_alone_with_all_it_has(tmp_path: Path) -> Non
             await made.stop(id)
         before = made.folder / "a"
         assert offline.force(before) == {"revision": 21, "keys": 20, "leases": 1}
-        assert offline.adopt_next(before) == made.folder / "a.before-1"
+        assert offline.adopt_staged(before) == made.folder / "a.before-1"
         made.start("a")
         await until_voters(made, "a", ["a"])
         async with Store(made.address("a")) as store:
@@ -136,7 +136,7 @@ async def test_the_last_one_goes_on_alone_with_all_it_has(tmp_path: Path) -> Non
         made.start("b")
         await until_voters(made, "a", ["a"])
         await until(lambda: made.live["b"].state.revision == made.live["a"].state.revision)
-        assert made.live["b"].state.image() == made.live["a"].state.image()
+        assert made.live["b"].state.snapshot() == made.live["a"].state.snapshot()
 
 
 async def test_a_wish_to_go_on_alone_is_carried_out_at_the_next_start(tmp_path: Path) -> None:
@@ -147,8 +147,8 @@ async def test_a_wish_to_go_on_alone_is_carried_out_at_the_next_start(tmp_path: 
         offline.request_force(made.folder / "a")
         for id in list(made.live):
             await made.stop(id)
-        assert "continues alone" in offline.carry_out(made.folder / "a")
-        assert offline.carry_out(made.folder / "a") == ""
+        assert "continues alone" in offline.apply_pending(made.folder / "a")
+        assert offline.apply_pending(made.folder / "a") == ""
         made.start("a")
         await until_voters(made, "a", ["a"])
 

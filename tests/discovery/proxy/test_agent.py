@@ -24,7 +24,7 @@ from discovery.etcd import requests as shapes
 from discovery.proxy import encode, mirror
 from discovery.proxy.agent import Agent
 from discovery.proxy.upstream import Upstream
-from discovery.store.operations import Body, Compact, PutRequest, RangeRequest, Refused, Step
+from discovery.store.operations import Operation, Compact, PutRequest, RangeRequest, RequestRefused, TxnOp
 from discovery.store.state import State
 from discovery.types import Delete, Instance, Put, Service, ServiceMeta
 from discovery.wire.errors import DeadlineExceeded, ServiceError, Unavailable
@@ -293,7 +293,7 @@ async def test_a_member_whose_watch_is_behind_its_reads_is_left(
     failures = agent.mirror.failures
     monkeypatch.setattr(agent.watches, "on_applied", lambda _: None)
     monkeypatch.setattr(daemon.watches, "on_applied", lambda _: None)
-    daemon.member.on_applied._all.clear()
+    daemon.member.on_applied._listeners.clear()
     async with Store(f"unix://{agent.upstream.address.removeprefix('unix://')}") as store:
         await store.put("a", b"1")
     await until(lambda: agent.mirror.failures > failures)
@@ -311,25 +311,25 @@ async def test_history_of_a_copy_is_bounded(agent: Agent, daemon: Daemon, monkey
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(PUTS | DELETES | TRANSACTIONS, max_size=8))
-def test_a_result_survives_the_way_through_json(bodies: list[Body]) -> None:
+def test_a_result_survives_the_way_through_json(bodies: list[Operation]) -> None:
     """And what a copy makes of the events is what the store is."""
     state, copy = State(), State()
     for body in bodies:
         asked = near(body, state.revision)
-        assert isinstance(asked, Step)
+        assert isinstance(asked, TxnOp)
         path, json = encode.request(asked)
         kinds: dict[str, Any] = {"put": shapes.PutJson, "deleterange": shapes.DeleteJson, "txn": shapes.TxnJson}
         request: Any = shapes.decode(msgspec.json.encode(json), kinds[path.rpartition("/")[2]])
         try:
             outcome = state.apply(request.to_operation())
-        except Refused:
+        except RequestRefused:
             continue
         raw = msgspec.json.encode(shapes.encode_outcome(outcome))
         wanted = _without_previous(msgspec.to_builtins(outcome.result))
         got = encode.result(asked, replies.decode(raw, replies.Reply))
         assert _without_previous(msgspec.to_builtins(got)) == wanted
         if outcome.events:
-            assert copy.follow([event.record for event in outcome.events]) == outcome.events
+            assert copy.apply_mirrored([event.record for event in outcome.events]) == outcome.events
     assert copy.read(EVERYTHING) == state.read(EVERYTHING)
     assert copy.events_from(1) == state.events_from(1)
     if state.revision > 2:

@@ -103,7 +103,7 @@ async def test_a_snapshot_takes_the_store_there_and_back(
             await store.put("living", b"", lease=await store.lease_grant(30))
         await save(f"unix://{tmp_path / 'a.sock'}", back := tmp_path / "back")
         following.cancel()
-    live = offline.read(back).state.read(RangeRequest(key=b"\0", range_end=b"\0")).records
+    live = offline.read_snapshot(back).state.read(RangeRequest(key=b"\0", range_end=b"\0")).records
     assert {record.key.decode(): record.value for record in live} == wanted
     await upstream.close()
 

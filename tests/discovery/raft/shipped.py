@@ -14,8 +14,8 @@ from typing import Any
 from discovery.raft.core import Core
 from discovery.raft.membership import config as membership
 from discovery.raft.membership.config import Membership, Peer, Timing
-from discovery.raft.storage.wal import Journal
-from discovery.raft.transport.messages import Append, AppendReply, VoteReply, VoteRequest
+from discovery.raft.storage.wal import WriteAheadLog
+from discovery.raft.transport.messages import AppendEntries, AppendEntriesReply, VoteReply, VoteRequest
 
 TIMING = Timing(heartbeat_s=0.1, election_s=0.5)
 CLUSTER = 7
@@ -132,7 +132,7 @@ class Ours:
 
     def __post_init__(self) -> None:
         self.folder.mkdir(exist_ok=True)
-        self.journal = Journal(self.folder)
+        self.journal = WriteAheadLog(self.folder)
         peers = tuple(Peer(id, f"{id}:1", 1, True, True) for id in sorted([self.id, *self.others]))
         self.core = Core(
             self.id,
@@ -173,7 +173,7 @@ class Ours:
 
     def append(self, sender: str, term: int, previous: tuple[int, int], *commands: bytes, commit: int = 0) -> None:
         entries = [(term, b"\x00" + command) for command in commands]
-        self.receive(sender, Append(term, *previous, commit, entries))
+        self.receive(sender, AppendEntries(term, *previous, commit, entries))
 
     def took(self, kind: type) -> list[Any]:
         found = [message for _, message in self.sent if isinstance(message, kind)]

@@ -12,7 +12,7 @@ from discovery.raft import rebuild
 from discovery.raft.leases import Leases
 from discovery.raft.member import Member
 from discovery.raft.membership.config import Timing
-from discovery.raft.snapshotter import Limits
+from discovery.raft.snapshotter import SnapshotLimits
 from discovery.store.operations import PutRequest, RangeRequest
 from discovery.wire.errors import Conflict
 from tests.discovery.members import DEADLINE_S, Members, free_ports
@@ -24,7 +24,7 @@ SLOW = Timing(heartbeat_s=1.0, election_s=20.0)
 async def _write_alone(directory: Path, *, has_snapshot: bool) -> tuple[int, object]:
     """Write keys, one of them under a lease, as a member without a cluster; return the lease and everything."""
     member = Member(directory, "a")
-    member.snapshots.limits = Limits(10 if has_snapshot else 10**6, 2**40, 0)
+    member.snapshotter.limits = SnapshotLimits(10 if has_snapshot else 10**6, 2**40, 0)
     leases = Leases(member)
     async with asyncio.TaskGroup() as tasks:
         running = [tasks.create_task(member.run()), tasks.create_task(leases.run())]
@@ -38,7 +38,7 @@ async def _write_alone(directory: Path, *, has_snapshot: bool) -> tuple[int, obj
         for task in running:
             task.cancel()
     member.close()
-    return lease.id, member.state.image()
+    return lease.id, member.state.snapshot()
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])
@@ -51,11 +51,11 @@ async def test_a_store_without_a_cluster_becomes_a_cluster_of_one(tmp_path: Path
             member = made.start("a")
             await member.wait_ready()
             assert time.monotonic() - began_s < SLOW.election_s / 4, "there is nobody to wait for"
-            assert member.state.image() == before
+            assert member.state.snapshot() == before
             assert await Leases(member).keep_alive(lease) == 3600
             await made.stop("a")
         with pytest.raises(Conflict, match="only vote"):
-            rebuild.set_aside(tmp_path / "a")
+            rebuild.move_aside(tmp_path / "a")
         member = made.start("a")
         await member.propose(PutRequest(key=b"new"))
         assert (await member.read(RangeRequest(key=b"k", range_end=b"l"))).count == 30

@@ -16,7 +16,7 @@ async def test_history_stays_within_its_bounds_and_keys_stay(
 ) -> None:
     monkeypatch.setattr(compactor, "CHECK_INTERVAL_S", 0.01)
     member = daemon.member
-    trimming = asyncio.ensure_future(compactor.trim_history(member, events_max=events_max, bytes_max=bytes_max))
+    trimming = asyncio.ensure_future(compactor.run_compactor(member, events_max=events_max, bytes_max=bytes_max))
     for number in range(200):
         await member.propose(PutRequest(key=b"k%d" % (number % 10), value=bytes(900)))
     async with asyncio.timeout(DEADLINE_S):
@@ -24,4 +24,4 @@ async def test_history_stays_within_its_bounds_and_keys_stay(
             await asyncio.sleep(0.01)
     trimming.cancel()
     assert member.state.compacted > 0
-    assert len(member.state._live) == 10
+    assert len(member.state._live_keys) == 10

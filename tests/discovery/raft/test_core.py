@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from discovery.raft import core as cores
-from discovery.raft.core import Contradiction
+from discovery.raft.core import LogConflict
 from discovery.raft.membership.config import Membership
-from discovery.raft.transport.messages import Append, AppendReply, TimeoutNow, VoteReply, VoteRequest
+from discovery.raft.transport.messages import AppendEntries, AppendEntriesReply, TimeoutNow, VoteReply, VoteRequest
 from discovery.wire import clock as clocks
 from tests.discovery.members import free_ports
 from tests.discovery.raft.shipped import Clock, Ours, Shipped, library
@@ -135,7 +135,7 @@ def test_ours_asks_before_it_stands_also_if_its_time_runs_out_within_a_step(
 
 def test_ours_gives_no_trial_vote_while_it_hears_a_leader(ours: Ours, clock: Clock) -> None:
     ours.append("b", 1, (1, 0))
-    ours.took(AppendReply)
+    ours.took(AppendEntriesReply)
     ours.receive("c", VoteRequest(2, 9, 9, True))
     assert not ours.took(VoteReply)[0].is_granted
     clock.now_s += 0.6
@@ -157,12 +157,12 @@ def test_shipped_believes_for_half_a_minute_that_it_leads(shipped: Shipped, cloc
 def test_ours_steps_down_within_an_election_timeout_of_hearing_nobody(ours: Ours, clock: Clock) -> None:
     ours.lead()
     told: list[int | None] = []
-    ours.core.ask_read_index(told.append)
+    ours.core.request_read_index(told.append)
     clock.now_s += 0.51
     ours.step()
     assert not ours.core.is_leader
     assert told == [None]
-    assert "majority" in ours.core.cause
+    assert "majority" in ours.core.leader_change_reason
 
 
 def test_ours_hands_over_to_whom_it_says(ours: Ours) -> None:
@@ -206,10 +206,10 @@ def test_ours_drops_a_confirmation_of_an_earlier_term(ours: Ours) -> None:
     assert ours.core.term > first
     ours.core.proposals.append(b"\x00mine")
     ours.step()
-    ours.receive("b", AppendReply(first, True, 5))
+    ours.receive("b", AppendEntriesReply(first, True, 5))
     ours.step()
     assert ours.core.commit == 1
-    ours.receive("b", AppendReply(ours.core.term, True, ours.core.last_index))
+    ours.receive("b", AppendEntriesReply(ours.core.term, True, ours.core.last_index))
     ours.step()
     assert ours.core.commit == ours.core.last_index
 
@@ -218,11 +218,11 @@ def test_ours_commits_nothing_of_an_earlier_term_by_counting(ours: Ours) -> None
     ours.append("b", 1, (1, 0), b"old")
     ours.step()
     ours.lead()
-    ours.receive("b", AppendReply(ours.core.term, True, 2))
-    ours.receive("c", AppendReply(ours.core.term, True, 2))
+    ours.receive("b", AppendEntriesReply(ours.core.term, True, 2))
+    ours.receive("c", AppendEntriesReply(ours.core.term, True, 2))
     ours.step()
     assert ours.core.commit == 1
-    ours.receive("c", AppendReply(ours.core.term, True, 3))
+    ours.receive("c", AppendEntriesReply(ours.core.term, True, 3))
     ours.step()
     assert ours.core.commit == 3
 
@@ -237,9 +237,9 @@ def test_shipped_confirms_before_anything_is_synced(tmp_path: Path, monkeypatch:
 def test_ours_confirms_only_what_is_on_disk(ours: Ours) -> None:
     ours.append("b", 1, (1, 0), b"x")
     assert ours.journal.is_dirty
-    assert not ours.took(AppendReply), "it waits in the outbox for the sync"
+    assert not ours.took(AppendEntriesReply), "it waits in the outbox for the sync"
     ours.step()
-    assert ours.took(AppendReply)[0].index == 2
+    assert ours.took(AppendEntriesReply)[0].index == 2
 
 
 # The log
@@ -266,7 +266,7 @@ def test_ours_cuts_nothing_that_agrees(ours: Ours) -> None:
     ours.step()
     assert ours.log == [(1, b"x"), (1, b"y"), (1, b"z")]
     assert ours.core.commit == 4
-    assert [reply.index for reply in ours.took(AppendReply)] == [4, 2, 2]
+    assert [reply.index for reply in ours.took(AppendEntriesReply)] == [4, 2, 2]
 
 
 def test_ours_cuts_what_contradicts_and_was_never_committed(ours: Ours) -> None:
@@ -278,7 +278,7 @@ def test_ours_cuts_what_contradicts_and_was_never_committed(ours: Ours) -> None:
 
 def test_ours_stops_rather_than_undo_what_is_committed(ours: Ours) -> None:
     ours.append("b", 1, (1, 0), b"x", b"y", commit=3)
-    with pytest.raises(Contradiction, match="entry 2 is committed"):
+    with pytest.raises(LogConflict, match="entry 2 is committed"):
         ours.append("c", 3, (1, 0), b"other")
 
 
@@ -294,14 +294,14 @@ def test_ours_drops_what_a_deposed_leader_still_sends(ours: Ours) -> None:
     ours.append("c", 4, (1, 0), b"late")
     ours.step()
     assert ours.log == [(5, b"x")]
-    assert [(reply.is_ok, reply.term) for reply in ours.took(AppendReply)] == [(True, 5), (False, 5)]
+    assert [(reply.is_ok, reply.term) for reply in ours.took(AppendEntriesReply)] == [(True, 5), (False, 5)]
 
 
 def test_ours_says_where_it_is_when_something_is_missing(ours: Ours) -> None:
     ours.append("b", 1, (1, 0), b"x", b"y")
     ours.append("b", 1, (9, 1), b"later")
     ours.step()
-    assert [(reply.is_ok, reply.index) for reply in ours.took(AppendReply)] == [(True, 3), (False, 4)]
+    assert [(reply.is_ok, reply.index) for reply in ours.took(AppendEntriesReply)] == [(True, 3), (False, 4)]
 
 
 # Commands
@@ -340,7 +340,7 @@ def test_shipped_runs_what_a_peer_sends(shipped: Shipped) -> None:
 def test_ours_has_no_message_that_runs(ours: Ours) -> None:
     """The wire knows the messages that there are, of plain data (see `test_peerwire`); the log's kinds as well."""
     Bomb.has_run = False
-    ours.receive("b", Append(1, 1, 0, 2, [(1, b"\x03" + pickle.dumps(Bomb()))]))
+    ours.receive("b", AppendEntries(1, 1, 0, 2, [(1, b"\x03" + pickle.dumps(Bomb()))]))
     ours.step()
     assert ours.core.applied == 2
     assert not Bomb.has_run
@@ -425,7 +425,7 @@ def test_shipped_takes_two_changes_at_once(shipped: Shipped) -> None:
 def test_ours_takes_one_change_at_a_time(ours: Ours) -> None:
     ours.lead()
     assert not is_settled(ours), "first an entry of its own term"
-    ours.receive("b", AppendReply(ours.core.term, True, ours.core.last_index))
+    ours.receive("b", AppendEntriesReply(ours.core.term, True, ours.core.last_index))
     ours.step()
     assert is_settled(ours)
     current = ours.core.membership
@@ -435,14 +435,14 @@ def test_ours_takes_one_change_at_a_time(ours: Ours) -> None:
     assert not is_settled(ours)
     with pytest.raises(AssertionError, match="one change"):
         ours.core.propose_membership(current.added("e", "e:1"))
-    ours.receive("b", AppendReply(ours.core.term, True, ours.core.last_index))
+    ours.receive("b", AppendEntriesReply(ours.core.term, True, ours.core.last_index))
     ours.step()
     assert is_settled(ours)
 
 
 def test_ours_takes_a_membership_back_that_was_cut(ours: Ours) -> None:
     ours.lead()
-    ours.receive("b", AppendReply(ours.core.term, True, ours.core.last_index))
+    ours.receive("b", AppendEntriesReply(ours.core.term, True, ours.core.last_index))
     ours.step()
     current = ours.core.membership
     assert current is not None
@@ -458,19 +458,19 @@ def test_ours_takes_a_membership_back_that_was_cut(ours: Ours) -> None:
 
 def test_many_reads_share_one_round(ours: Ours) -> None:
     ours.lead()
-    ours.receive("b", AppendReply(ours.core.term, True, ours.core.last_index))
+    ours.receive("b", AppendEntriesReply(ours.core.term, True, ours.core.last_index))
     ours.step()
-    ours.took(Append)
+    ours.took(AppendEntries)
     told: list[int | None] = []
     for _ in range(100):
-        ours.core.ask_read_index(told.append)
+        ours.core.request_read_index(told.append)
     ours.step()
-    asked = ours.took(Append)
+    asked = ours.took(AppendEntries)
     assert len(asked) == 2
-    ours.receive("b", AppendReply(ours.core.term, True, 2, asked[0].round - 1))
+    ours.receive("b", AppendEntriesReply(ours.core.term, True, 2, asked[0].round - 1))
     ours.step()
     assert told == [], "that answer was to an earlier question"
-    ours.receive("b", AppendReply(ours.core.term, True, 2, asked[0].round))
+    ours.receive("b", AppendEntriesReply(ours.core.term, True, 2, asked[0].round))
     ours.step()
     assert told == [2] * 100
 
@@ -480,9 +480,9 @@ def test_a_new_leader_reads_only_after_an_entry_of_its_own(ours: Ours) -> None:
     ours.step()
     ours.lead()
     told: list[int | None] = []
-    ours.core.ask_read_index(told.append)
+    ours.core.request_read_index(told.append)
     ours.step()
-    ours.receive("b", AppendReply(ours.core.term, True, 0, ours.core._round))
+    ours.receive("b", AppendEntriesReply(ours.core.term, True, 0, ours.core._round))
     ours.step()
     assert told == []
     assert cores.NO_OP == ours.journal.entries[-1][0][0]
@@ -524,7 +524,7 @@ def test_a_second_voter_that_dies_before_it_knows_does_not_stop_the_first(tmp_pa
 def test_a_second_voter_that_has_confirmed_keeps_its_vote(tmp_path: Path, clock: Clock) -> None:
     """From then on it may have what no third one has: the store waits for it."""
     member = two(tmp_path / "a", clock)
-    member.receive("b", AppendReply(member.core.term, True, member.core.last_index))
+    member.receive("b", AppendEntriesReply(member.core.term, True, member.core.last_index))
     member.step()
     assert is_settled(member)
     member.core.proposals.append(b"\x00x")

@@ -13,9 +13,9 @@ import pytest
 from discovery.raft import offline
 from discovery.raft.member import Member
 from discovery.raft.membership.config import read_identity
-from discovery.raft.snapshotter import Limits
-from discovery.raft.storage.disk import Disk
-from discovery.raft.storage.frames import Damaged
+from discovery.raft.snapshotter import SnapshotLimits
+from discovery.raft.storage.disk import DiskIO
+from discovery.raft.storage.frames import CorruptFile
 from discovery.store.operations import PutRequest, RangeRequest
 from discovery.wire.errors import NotFound, Unavailable
 from tests.discovery.members import DEADLINE_S, Members, members
@@ -68,7 +68,7 @@ async def test_a_member_without_its_log_is_another_life(
         victim = next(member for member in made.live.values() if member is not leader)
         id, before = victim.member_id, victim.identity
         if has_snapshot:
-            victim.snapshots.limits = Limits(10, 2**40, 0)
+            victim.snapshotter.limits = SnapshotLimits(10, 2**40, 0)
         for n in range(30):
             await leader.propose(put(f"k{n}"))
         await until(lambda: victim.index == leader.index)
@@ -115,7 +115,7 @@ async def test_where_all_have_lost_it_nobody_begins_anew(
     async with members(tmp_path) as made:
         leader = await made.all_voting()
         for member in made.live.values():
-            member.snapshots.limits = Limits(10 if has_snapshots else 10**6, 2**40, 0)
+            member.snapshotter.limits = SnapshotLimits(10 if has_snapshots else 10**6, 2**40, 0)
         for n in range(30):
             await leader.propose(put(f"k{n}"))
         await until(lambda: len({member.index for member in made.live.values()}) == 1)
@@ -128,7 +128,7 @@ async def test_where_all_have_lost_it_nobody_begins_anew(
             await asyncio.sleep(6 * made.timing.election_s)
             assert not any(member.core.leader_id for member in made.live.values())
             if not has_snapshots:
-                await until(lambda: all("no other" in each.trouble for each in made.live.values()))
+                await until(lambda: all("no other" in each.not_ready_reason for each in made.live.values()))
                 with pytest.raises(Unavailable, match="a and b and c had a store and lost the log"):
                     made.live["b"].check_ready()
                 await until(lambda: "no other member has it: waiting" in caplog.text)
@@ -138,8 +138,8 @@ async def test_where_all_have_lost_it_nobody_begins_anew(
             offline.force(tmp_path / "a")
         if has_snapshots:
             file = max((tmp_path / "a").glob("snapshot-*"))
-            offline.prepare(file, tmp_path / "a", may_discard=True, address=made.addresses["a"])
-            offline.adopt_next(tmp_path / "a")
+            offline.stage_snapshot(file, tmp_path / "a", may_discard=True, address=made.addresses["a"])
+            offline.adopt_staged(tmp_path / "a")
             assert await value(await _leading(made, "a"), "k5") == b"v"
 
 
@@ -160,14 +160,14 @@ async def test_new_members_do_not_found_beside_one_that_remembers(tmp_path: Path
             shutil.rmtree(tmp_path / id)
         for id in "abc":
             made.start(id)
-        await until(lambda: all("c had a store" in member.trouble for member in made.live.values()))
+        await until(lambda: all("c had a store" in member.not_ready_reason for member in made.live.values()))
         assert all(member.core.membership is None for member in made.live.values())
         # whoever wants to begin with nothing can say so
         await made.stop("c")
         shutil.rmtree(tmp_path / "c")
         made.start("c")
         await (await made.all_voting()).propose(put("new"))
-        assert not any(member.trouble for member in made.live.values())
+        assert not any(member.not_ready_reason for member in made.live.values())
 
 
 async def test_two_of_five_without_a_log_come_back_though_they_ask_each_other(tmp_path: Path) -> None:
@@ -175,7 +175,7 @@ async def test_two_of_five_without_a_log_come_back_though_they_ask_each_other(tm
         leader = await made.all_voting()
         victims = [id for id in made.live if id != leader.member_id][:2]
         for id in victims:
-            made.live[id].snapshots.limits = Limits(10, 2**40, 0)
+            made.live[id].snapshotter.limits = SnapshotLimits(10, 2**40, 0)
         for n in range(30):
             await leader.propose(put(f"k{n}"))
         await until(lambda: all(list((tmp_path / id).glob("snapshot-*[0-9a-f]")) for id in victims))
@@ -192,7 +192,7 @@ class _Cut(BaseException):
     """The process was killed."""
 
 
-class _DyingDisk(Disk):
+class _DyingDisk(DiskIO):
     """The real disk, for so many changes of it."""
 
     def __init__(self, changes: int) -> None:
@@ -248,7 +248,7 @@ async def test_killed_at_every_step_of_its_very_first_start_it_is_still_a_first_
 async def test_alone_without_its_log_it_does_not_begin_with_nothing(tmp_path: Path, *, has_snapshot: bool) -> None:
     directory = tmp_path / "m"
     member = Member(directory, "m")
-    member.snapshots.limits = Limits(10 if has_snapshot else 10**6, 2**40, 0)
+    member.snapshotter.limits = SnapshotLimits(10 if has_snapshot else 10**6, 2**40, 0)
     async with asyncio.TaskGroup() as tasks:
         running = tasks.create_task(member.run())
         await member.wait_ready()
@@ -258,5 +258,5 @@ async def test_alone_without_its_log_it_does_not_begin_with_nothing(tmp_path: Pa
         running.cancel()
     member.close()
     empty(directory)
-    with pytest.raises(Damaged, match=r"log in .* is gone, (only .*snapshot-|nothing)"):
+    with pytest.raises(CorruptFile, match=r"log in .* is gone, (only .*snapshot-|nothing)"):
         Member(directory, "m")

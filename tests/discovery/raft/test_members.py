@@ -12,11 +12,11 @@ import pytest
 from discovery.raft import rebuild
 from discovery.raft.leases import Leases
 from discovery.raft.member import Member
-from discovery.raft.snapshotter import Limits
-from discovery.raft.storage.disk import Disk
-from discovery.raft.storage.frames import Damaged
-from discovery.raft.transport.messages import Change
-from discovery.store.operations import PutRequest, RangeRequest, Refused
+from discovery.raft.snapshotter import SnapshotLimits
+from discovery.raft.storage.disk import DiskIO
+from discovery.raft.storage.frames import CorruptFile
+from discovery.raft.transport.messages import MembershipChange
+from discovery.store.operations import PutRequest, RangeRequest, RequestRefused
 from discovery.wire.errors import Conflict, DeadlineExceeded, NotLeader, Unavailable
 from tests.discovery.members import DEADLINE_S, Members, free_ports, members
 
@@ -39,7 +39,7 @@ async def same_everywhere(made: Members) -> None:
     async with asyncio.timeout(DEADLINE_S):
         while len({member.index for member in made.live.values()}) > 1:
             await asyncio.sleep(0.01)
-    images = [member.state.image() for member in made.live.values()]
+    images = [member.state.snapshot() for member in made.live.values()]
     assert all(image == images[0] for image in images)
 
 
@@ -49,8 +49,8 @@ async def test_any_member_writes_and_every_member_reads_it_at_once(tmp_path: Pat
             await writer.propose(put("key", b"%d" % number))
             for reader in made.live.values():
                 assert await value(reader, "key") == b"%d" % number
-        assert not any(len(member.questions) for member in made.live.values()), "no question is kept for ever"
-        with pytest.raises(Refused, match="lease not found"):
+        assert not any(len(member.rpc) for member in made.live.values()), "no question is kept for ever"
+        with pytest.raises(RequestRefused, match="lease not found"):
             await followers(made)[0].propose(PutRequest(key=b"a", lease=99))
         await same_everywhere(made)
 
@@ -145,7 +145,7 @@ async def test_a_repeated_entry_is_applied_once(tmp_path: Path) -> None:
         leader = await made.all_voting()
         taken = leader.core.proposals
         await leader.propose(put("a"))
-        payloads = [entry[0] for entry in leader._journal.entries if entry[0][:1] == b"\x00"]
+        payloads = [entry[0] for entry in leader._wal.entries if entry[0][:1] == b"\x00"]
         taken += payloads * 3
         await leader.propose(put("b"))
         assert (await leader.read(RangeRequest(key=b"a"))).records[0].version == 1
@@ -157,11 +157,11 @@ async def test_an_orderly_stop_hands_over_before(tmp_path: Path) -> None:
         leader = await made.all_voting()
         await leader.propose(put("a"))
         term = leader.term
-        await leader.hand_over()
+        await leader.transfer_leadership()
         assert not leader.is_leader
         other = await made.leader()
         assert other.term == term + 1
-        assert "handed over" in other.core.cause
+        assert "handed over" in other.core.leader_change_reason
 
 
 async def test_a_wiped_member_comes_back_as_another_life_and_catches_up(tmp_path: Path) -> None:
@@ -198,12 +198,12 @@ async def test_a_follower_that_is_too_far_behind_gets_the_snapshot(tmp_path: Pat
         behind = followers(made)[0].member_id
         await made.stop(behind)
         for member in made.live.values():
-            member.snapshots.limits = Limits(100, 2**40, 0)
+            member.snapshotter.limits = SnapshotLimits(100, 2**40, 0)
         big = b"x" * 5000
         for round in range(5):
             await asyncio.gather(*(leader.propose(put(f"k{round}-{n}", big)) for n in range(100)))
         async with asyncio.timeout(DEADLINE_S):
-            while leader._journal.entries[0][1] < 300:
+            while leader._wal.entries[0][1] < 300:
                 await leader.propose(put("poke"))
         member = made.start(behind)
         told: list[int] = []
@@ -223,11 +223,11 @@ async def test_members_are_added_and_removed_one_at_a_time(tmp_path: Path) -> No
         leader = await made.all_voting()
         await leader.propose(put("a"))
         made.addresses["d"] = f"127.0.0.1:{free_ports(1)[0]}"
-        await followers(made)[0].change(Change("add", "d", made.addresses["d"]))
+        await followers(made)[0].change_membership(MembershipChange("add", "d", made.addresses["d"]))
         made.start("d")
         assert await value(made.live["d"], "a") == b"v"
         await made.voting("abc")
-        await made.live["d"].change(Change("remove", leader.member_id))
+        await made.live["d"].change_membership(MembershipChange("remove", leader.member_id))
         assert leader.member_id not in {peer.id for peer in (await made.leader()).status().members}
         await made.stop(leader.member_id)
         await (await made.leader()).propose(put("b"))
@@ -247,7 +247,7 @@ async def test_a_damaged_member_stops_and_one_command_brings_it_back(
         raw = bytearray(path.read_bytes())
         raw[raw.find(b"k7")] ^= 1
         path.write_bytes(raw)
-        with pytest.raises(Damaged, match="damaged at byte"):
+        with pytest.raises(CorruptFile, match="damaged at byte"):
             made.start(damaged)
         assert rebuild.main(["--state-dir", str(tmp_path / damaged)]) == 0
         assert "comes back" in capsys.readouterr().out
@@ -261,8 +261,8 @@ async def test_a_damaged_member_stops_and_one_command_brings_it_back(
 def test_a_member_that_is_alone_is_not_forgotten_by_mistake(tmp_path: Path) -> None:
     Member(tmp_path / "m", "m").close()
     with pytest.raises(Conflict, match="alone"):
-        rebuild.set_aside(tmp_path / "m")
-    assert (rebuild.set_aside(tmp_path / "m", is_alone_fine=True) / "reserve").exists()
+        rebuild.move_aside(tmp_path / "m")
+    assert (rebuild.move_aside(tmp_path / "m", force=True) / "reserve").exists()
 
 
 async def test_a_member_that_has_moved_is_found_again(tmp_path: Path) -> None:
@@ -363,7 +363,7 @@ async def test_leases_live_at_the_leader_and_start_anew_with_the_next(tmp_path: 
             each.cancel()
 
 
-class Full(Disk):
+class Full(DiskIO):
     """A disk without room."""
 
     def free_bytes(self, directory: Path) -> int:
@@ -381,7 +381,7 @@ async def test_a_follower_with_a_full_disk_forwards_writes_to_the_leader(tmp_pat
         assert await value(leader, "a") == b"v"
 
 
-class Failing(Disk):
+class Failing(DiskIO):
     """A disk that refuses to sync once it is told to."""
 
     is_broken = False
@@ -402,7 +402,7 @@ async def test_a_leader_whose_disk_fails_makes_room_for_another(tmp_path: Path) 
         made.start(id, disk=disk)
         current = await made.all_voting()
         while current.member_id != id:
-            await current.hand_over()
+            await current.transfer_leadership()
             current = await made.leader()
         await current.propose(put("a"))
         disk.is_broken = True

@@ -11,7 +11,7 @@ import pytest
 
 from discovery.raft import offline
 from discovery.raft.member import Member
-from discovery.raft.transport.messages import Change, Join, Propose, ReadIndex, Refusal
+from discovery.raft.transport.messages import MembershipChange, Join, Propose, ReadIndex, ErrorReply
 from discovery.store.operations import PutRequest, RangeRequest
 from discovery.wire.errors import Unavailable
 from tests.discovery.members import DEADLINE_S, free_ports, members
@@ -31,7 +31,7 @@ async def test_removed_member_is_disconnected_and_cannot_write(tmp_path: Path) -
     async with members(tmp_path) as made:
         leader = await made.leader()
         removed = next(member for member in made.live.values() if member is not leader)
-        await leader.change(Change("remove", removed.member_id))
+        await leader.change_membership(MembershipChange("remove", removed.member_id))
         with pytest.raises(Unavailable):
             await removed.propose(PutRequest(key=b"marker", value=b"x"), 1.0)
         assert not (await leader.read(RangeRequest(key=b"marker"))).records
@@ -49,13 +49,13 @@ async def test_another_node_cannot_take_over_a_members_name(tmp_path: Path) -> N
         rebuilt = made.start(id)
         await until(lambda: is_connected(rebuilt, leader.member_id) and is_connected(leader, id))
         for question in (Join(made.addresses[id], rebuilt.identity.incarnation), ReadIndex(), Propose(b"")):
-            answer = await rebuilt.questions.ask_for(leader.member_id, question, DEADLINE_S)
-            assert isinstance(answer, Refusal)
+            answer = await rebuilt.rpc.call(leader.member_id, question, DEADLINE_S)
+            assert isinstance(answer, ErrorReply)
             assert "not a member" in answer.message
         assert leader.core.membership == before
 
-        await leader.change(Change("remove", id))
-        await leader.change(Change("add", id, made.addresses[id], "rebuilt"))
+        await leader.change_membership(MembershipChange("remove", id))
+        await leader.change_membership(MembershipChange("add", id, made.addresses[id], "rebuilt"))
         await made.voting(3)
         await rebuilt.propose(PutRequest(key=b"marker", value=b"x"))
 
@@ -75,10 +75,10 @@ async def test_forced_store_takes_nothing_from_its_former_members(tmp_path: Path
     async with members(tmp_path) as made:
         await made.stop("c")
         offline.force(tmp_path / "c")
-        offline.adopt_next(tmp_path / "c")
+        offline.adopt_staged(tmp_path / "c")
         forced, old = made.start("c"), made.live["a"]
         await forced.wait_ready()
-        await forced.change(Change("add", "a", made.addresses["a"]))
+        await forced.change_membership(MembershipChange("add", "a", made.addresses["a"]))
         await until(lambda: is_connected(old, "c") and is_connected(forced, "a"))
-        for question in (Join(made.addresses["a"], old.identity.incarnation), ReadIndex(), Change("remove", "a")):
-            assert isinstance(await old.questions.ask_for("c", question, DEADLINE_S), Refusal)
+        for question in (Join(made.addresses["a"], old.identity.incarnation), ReadIndex(), MembershipChange("remove", "a")):
+            assert isinstance(await old.rpc.call("c", question, DEADLINE_S), ErrorReply)

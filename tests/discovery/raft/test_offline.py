@@ -12,7 +12,7 @@ import pytest
 from discovery.client import Store
 from discovery.errors import Compacted
 from discovery.raft import offline
-from discovery.raft.storage.disk import Disk
+from discovery.raft.storage.disk import DiskIO
 from discovery.store.operations import RangeRequest
 from discovery.types import StoreStatus
 from discovery.wire.errors import Conflict, Invalid, NotFound
@@ -79,7 +79,7 @@ async def test_save_and_restore_through_the_command(
     node.start()
     assert await keys(node) == ["a", "b", "d"]
     async with Store(node.address) as store:
-        assert (await store.range("")).revision == 3 + offline.AHEAD + 1
+        assert (await store.range("")).revision == 3 + offline.REVISION_BUMP + 1
         with pytest.raises(Compacted):  # noqa: PT012 — who has seen "c" as revision 4 must not go on from there
             async for event in store.watch("", from_revision=5):
                 assert event.is_current
@@ -97,9 +97,9 @@ async def test_a_running_daemon_takes_the_restored_store_when_it_starts(node: Pr
     file = tmp_path / "store.snapshot"
     assert run("snapshot", "save", str(file)) == 0
     await write(node, "b")
-    offline.prepare(file, tmp_path / "lib" / "discovery", may_discard=True)
+    offline.stage_snapshot(file, tmp_path / "lib" / "discovery", may_discard=True)
     with pytest.raises(Conflict):
-        offline.adopt_next(tmp_path / "lib" / "discovery")
+        offline.adopt_staged(tmp_path / "lib" / "discovery")
     assert await keys(node) == ["a", "b"]
     node.kill()
     node.start()
@@ -148,12 +148,12 @@ async def test_a_damaged_snapshot_is_refused_at_every_byte(node: Process, tmp_pa
     for at in range(len(whole)):
         file.write_bytes(whole[:at])
         with pytest.raises(Invalid):
-            offline.read(file)
+            offline.read_snapshot(file)
         file.write_bytes(whole[:at] + bytes([whole[at] ^ 0x10]) + whole[at + 1 :])
         with pytest.raises(Invalid):
-            offline.prepare(file, directory, may_discard=True)
+            offline.stage_snapshot(file, directory, may_discard=True)
     assert not directory.exists()
-    assert not offline.beside(directory, ".next").exists()
+    assert not offline.sibling_path(directory, ".next").exists()
 
 
 class Crash(BaseException):
@@ -183,13 +183,13 @@ async def test_a_crash_between_any_two_steps_leaves_the_old_store_or_the_new_one
 
     with monkeypatch.context() as patched:
         patched.setattr(Path, "rename", counted(Path.rename))
-        patched.setattr(Disk, "rename", counted(Disk.rename))
+        patched.setattr(DiskIO, "rename", counted(DiskIO.rename))
         patched.setattr(Path, "mkdir", counted(Path.mkdir))
-        patched.setattr(Disk, "sync_directory", counted(Disk.sync_directory))
+        patched.setattr(DiskIO, "sync_directory", counted(DiskIO.sync_directory))
         patched.setattr(shutil, "rmtree", counted(shutil.rmtree))
         try:
-            offline.prepare(file, directory, may_discard=True)
-            offline.adopt_next(directory)
+            offline.stage_snapshot(file, directory, may_discard=True)
+            offline.adopt_staged(directory)
         except Crash:
             pass
     node.start()
@@ -206,7 +206,7 @@ async def test_an_agent_that_has_seen_what_is_lost_looks_anew(node: Process, tmp
         await write(node, "lost-1", "lost-2")
         await until(lambda: agent.mirror.state.revision == 4)
         node.stop()
-        offline.prepare(file, directory, may_discard=True)
+        offline.stage_snapshot(file, directory, may_discard=True)
         node.start()
         await write(node, "b", "c", "d")
         await until(lambda: agent.mirror.is_connected and agent.mirror.state.key_count == 4)

@@ -20,24 +20,24 @@ import pytest
 from discovery.raft import proposals
 from discovery.raft.core import MEMBERSHIP
 from discovery.raft.member import Member
-from discovery.raft.membership.config import Cluster, Membership, Peer, encode
-from discovery.raft.snapshotter import Limits
+from discovery.raft.membership.config import RaftConfig, Membership, Peer, encode
+from discovery.raft.snapshotter import SnapshotLimits
 from discovery.raft.storage import snapshot
-from discovery.raft.storage.disk import Disk
-from discovery.raft.storage.frames import Damaged
-from discovery.raft.storage.wal import Journal
-from discovery.raft.transport.messages import Chunk
+from discovery.raft.storage.disk import DiskIO
+from discovery.raft.storage.frames import CorruptFile
+from discovery.raft.storage.wal import WriteAheadLog
+from discovery.raft.transport.messages import SnapshotChunk
 from discovery.store import codec
-from discovery.store.codec import Unreadable
+from discovery.store.codec import CodecError
 from discovery.store.operations import (
     Compact,
     DeleteRequest,
-    Event,
+    KeyEvent,
     LeaseGrant,
     Outcome,
     PutRequest,
     RangeRequest,
-    Refused,
+    RequestRefused,
 )
 from discovery.store.state import State
 from discovery.wire.errors import Conflict, DeadlineExceeded, Internal, ServiceError, Unavailable
@@ -60,9 +60,9 @@ async def test_what_was_answered_is_there_after_a_restart(tmp_path: Path) -> Non
     async with running(tmp_path) as daemon:
         await asyncio.gather(*(daemon.member.propose(put(f"k{n}", b"%d" % n)) for n in range(200)))
         await daemon.member.propose(DeleteRequest(key=b"k7"))
-        before = daemon.member.state.image()
+        before = daemon.member.state.snapshot()
     async with running(tmp_path) as daemon:
-        assert daemon.member.state.image() == before
+        assert daemon.member.state.snapshot() == before
         assert await value(daemon.member, "k199") == b"199"
         assert daemon.member.term == 2
 
@@ -72,14 +72,14 @@ async def test_an_answer_comes_after_the_sync_of_what_it_answers(
 ) -> None:
     """Whatever is acknowledged could be read from the synced part of the file at that moment."""
     synced = bytearray()
-    write = Journal._write_durably
+    write = WriteAheadLog._write_durably
 
-    def remember(journal: Journal, raw: bytes, at: int, *, is_tight: bool = False) -> None:
-        write(journal, raw, at, is_tight=is_tight)
+    def remember(journal: WriteAheadLog, raw: bytes, at: int, *, is_tight: bool = False) -> None:
+        write(journal, raw, at, is_disk_full=is_tight)
         synced.extend(raw)
 
     async with running(tmp_path) as daemon:
-        monkeypatch.setattr(Journal, "_write_durably", remember)
+        monkeypatch.setattr(WriteAheadLog, "_write_durably", remember)
         for number in range(30):
             key = f"key-{number}-end"
             await daemon.member.propose(put(key))
@@ -89,14 +89,14 @@ async def test_an_answer_comes_after_the_sync_of_what_it_answers(
 async def test_a_group_of_proposals_shares_its_syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with running(tmp_path) as daemon:
         calls = 0
-        write = Journal._write_durably
+        write = WriteAheadLog._write_durably
 
-        def count(journal: Journal, raw: bytes, at: int, *, is_tight: bool = False) -> None:
+        def count(journal: WriteAheadLog, raw: bytes, at: int, *, is_tight: bool = False) -> None:
             nonlocal calls
             calls += 1
-            write(journal, raw, at, is_tight=is_tight)
+            write(journal, raw, at, is_disk_full=is_tight)
 
-        monkeypatch.setattr(Journal, "_write_durably", count)
+        monkeypatch.setattr(WriteAheadLog, "_write_durably", count)
         await asyncio.gather(*(daemon.member.propose(put(f"k{n}")) for n in range(500)))
         assert calls < 20
 
@@ -106,14 +106,14 @@ async def test_a_failing_disk_stops_the_member_and_answers_unknown(
 ) -> None:
     member = Member(tmp_path, "test")
 
-    def fail(journal: Journal, raw: bytes, at: int, *, is_tight: bool = False) -> None:
+    def fail(journal: WriteAheadLog, raw: bytes, at: int, *, is_tight: bool = False) -> None:
         raise OSError(5, "Input/output error")
 
     with pytest.RaisesGroup(OSError, flatten_subgroups=True):
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(member.run())
             await member.wait_ready()
-            monkeypatch.setattr(Journal, "_write_durably", fail)
+            monkeypatch.setattr(WriteAheadLog, "_write_durably", fail)
             with pytest.raises(DeadlineExceeded, match="disk failed"):
                 await member.propose(put("a"))
             with pytest.raises(Unavailable, match="disk failed"):
@@ -133,7 +133,7 @@ async def test_a_full_disk_refuses_writes_and_still_reads(tmp_path: Path, monkey
 
 async def test_refused_commands_are_answered_and_the_next_goes_on(tmp_path: Path) -> None:
     async with running(tmp_path) as daemon:
-        with pytest.raises(Refused, match="lease not found"):
+        with pytest.raises(RequestRefused, match="lease not found"):
             await daemon.member.propose(PutRequest(key=b"a", lease=99))
         await daemon.member.propose(put("a"))
 
@@ -152,9 +152,9 @@ async def test_a_command_that_trips_over_a_bug_does_not_hang_the_store(
 
 async def test_a_listener_that_raises_harms_nobody(tmp_path: Path) -> None:
     async with running(tmp_path) as daemon:
-        told: list[Event] = []
+        told: list[KeyEvent] = []
 
-        def fail(_: list[Event]) -> None:
+        def fail(_: list[KeyEvent]) -> None:
             raise ValueError
 
         daemon.member.on_applied(fail)
@@ -171,18 +171,18 @@ class Bomb:
 @pytest.mark.parametrize("kind", [0, 2, 3])
 async def test_pickles_in_the_log_are_not_run(tmp_path: Path, kind: int) -> None:
     """As shipped, an entry of any of these kinds is unpickled; ours stops or ignores it."""
-    journal = Journal(tmp_path)
-    journal.add(b"\x01", 1, 0)
-    journal.add(bytes((kind,)) + pickle.dumps(Bomb()), 2, 1)
+    journal = WriteAheadLog(tmp_path)
+    journal.append(b"\x01", 1, 0)
+    journal.append(bytes((kind,)) + pickle.dumps(Bomb()), 2, 1)
     journal.sync_now()
     journal.close()
     if kind == 2:
-        with pytest.raises(Unreadable):
+        with pytest.raises(CodecError):
             Member(tmp_path, "test")
     else:
         member = Member(tmp_path, "test")
         if kind == 0:
-            with pytest.raises(Unreadable):
+            with pytest.raises(CodecError):
                 member.core.step()
         else:
             member.core.step()
@@ -213,24 +213,24 @@ async def test_no_port_is_opened(tmp_path: Path) -> None:
 async def compacted(member: Member) -> None:
     """Wait until a compaction has ended."""
     async with asyncio.timeout(DEADLINE_S):
-        while member.snapshots.taking is None:
+        while member.snapshotter.save_task is None:
             await member.propose(put("poke"))
-        await member.snapshots.taking
+        await member.snapshotter.save_task
 
 
 async def test_the_log_is_compacted_and_nothing_is_lost(tmp_path: Path) -> None:
     async with running(tmp_path) as daemon:
         member = daemon.member
-        member.snapshots.limits = Limits(50, 2**40, 0)
+        member.snapshotter.limits = SnapshotLimits(50, 2**40, 0)
         for round in range(6):
             await asyncio.gather(*(member.propose(put(f"k{round}-{n}", b"%d" % n)) for n in range(100)))
             await compacted(member)
-        assert len(member.core.journal.entries) < 400
+        assert len(member.core.wal.entries) < 400
         assert len(list(tmp_path.glob("snapshot-*"))) == 1
         assert len(list(tmp_path.glob("journal-*"))) <= 3
-        before = member.state.image()
+        before = member.state.snapshot()
     async with running(tmp_path) as daemon:
-        assert daemon.member.state.image() == before
+        assert daemon.member.state.snapshot() == before
         await daemon.member.propose(put("after"))
     async with running(tmp_path) as daemon:
         assert await value(daemon.member, "after") == b"v"
@@ -240,17 +240,17 @@ async def test_a_crash_between_snapshot_and_cutting_the_log_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As shipped this is where all acknowledged writes after the dump are thrown away."""
-    monkeypatch.setattr(Journal, "forget_to", lambda self, index, *, keep: None)
+    monkeypatch.setattr(WriteAheadLog, "forget_to", lambda self, index, *, keep: None)
     async with running(tmp_path) as daemon:
-        daemon.member.snapshots.limits.entries = 20
+        daemon.member.snapshotter.limits.entries = 20
         await asyncio.gather(*(daemon.member.propose(put(f"k{n}")) for n in range(50)))
         await compacted(daemon.member)
         await asyncio.gather(*(daemon.member.propose(put(f"later{n}")) for n in range(50)))
-        before = daemon.member.state.image()
+        before = daemon.member.state.snapshot()
     monkeypatch.undo()
     assert list(tmp_path.glob("snapshot-*"))
     async with running(tmp_path) as daemon:
-        assert daemon.member.state.image() == before
+        assert daemon.member.state.snapshot() == before
 
 
 async def test_a_failed_snapshot_leaves_the_log_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -260,12 +260,12 @@ async def test_a_failed_snapshot_leaves_the_log_whole(tmp_path: Path, monkeypatc
     async with running(tmp_path) as daemon:
         with monkeypatch.context() as patch:
             patch.setattr(snapshot, "save", fail)
-            daemon.member.snapshots.limits.entries = 20
+            daemon.member.snapshotter.limits.entries = 20
             await asyncio.gather(*(daemon.member.propose(put(f"k{n}")) for n in range(50)))
             await compacted(daemon.member)
-        before = daemon.member.state.image()
+        before = daemon.member.state.snapshot()
     async with running(tmp_path) as daemon:
-        assert daemon.member.state.image() == before
+        assert daemon.member.state.snapshot() == before
 
 
 async def test_history_is_compacted_through_the_log(tmp_path: Path) -> None:
@@ -292,7 +292,7 @@ async def test_damage_stops_the_start(tmp_path: Path) -> None:
     raw = bytearray(path.read_bytes())
     raw[raw.find(b"k1")] ^= 1
     path.write_bytes(raw)
-    with pytest.raises(Damaged):
+    with pytest.raises(CorruptFile):
         Member(tmp_path, "test")
 
 
@@ -326,7 +326,7 @@ def _open_files(directory: Path) -> list[str]:
 def test_a_member_that_cannot_be_made_holds_nothing(tmp_path: Path, trouble: str) -> None:
     """What a failed attempt would keep (the lock, the log) another attempt in the same process could not have."""
     ca, own = certify(Authority.make(), tmp_path / "tls", "a")
-    cluster = Cluster("127.0.0.1:1", {"a": "127.0.0.1:1", "b": "127.0.0.1:2"}, ca, own, own)
+    cluster = RaftConfig("127.0.0.1:1", {"a": "127.0.0.1:1", "b": "127.0.0.1:2"}, ca, own, own)
     directory = tmp_path / "a"
     Member(directory, "a", cluster=cluster).close()
     healthy = tmp_path / "healthy"
@@ -342,15 +342,15 @@ def test_a_member_that_cannot_be_made_holds_nothing(tmp_path: Path, trouble: str
     elif trouble == "certificate":
         own.write_bytes(b"nonsense")
     elif trouble == "cluster":
-        journal = Journal(directory)
-        journal.add(bytes((MEMBERSHIP,)) + encode(Membership(7, (Peer("a", "127.0.0.1:1", 1, True),))), 1, 1)
+        journal = WriteAheadLog(directory)
+        journal.append(bytes((MEMBERSHIP,)) + encode(Membership(7, (Peer("a", "127.0.0.1:1", 1, True),))), 1, 1)
         journal.sync_now()
         journal.close()
         given = {}
     elif trouble == "disk":
         given["disk"] = RefusingDisk(1, errno.EIO, stays=True)
     threads = threading.active_count()
-    with pytest.raises((Damaged, Conflict, OSError)) as caught:
+    with pytest.raises((CorruptFile, Conflict, OSError)) as caught:
         Member(directory, "b" if trouble == "another's" else "a", **given)
     assert caught.value is not None
     assert _open_files(directory) == []
@@ -361,7 +361,7 @@ def test_a_member_that_cannot_be_made_holds_nothing(tmp_path: Path, trouble: str
     Member(directory, "a", cluster=cluster).close()
 
 
-class SlowDisk(Disk):
+class SlowDisk(DiskIO):
     """A disk whose syncs can be held up; `overlaps` are the changes of the log that came while one was under way."""
 
     def __init__(self) -> None:
@@ -408,8 +408,8 @@ async def test_a_snapshot_takes_the_place_of_the_log_between_two_syncs(tmp_path:
         await member.wait_ready()
         for n in range(3):
             await member.propose(put(f"k{n}"))
-        image, index, term = member.state.image(), member.index + 1000, member.term
-        raw = b"".join(snapshot.written(index, term, codec.encode_snapshot(codec.Meta(b"", []), image)))
+        image, index, term = member.state.snapshot(), member.index + 1000, member.term
+        raw = b"".join(snapshot.encode_file(index, term, codec.encode_snapshot(codec.SnapshotMeta(b"", []), image)))
 
         disk.may_go_on.clear()
         writing = tasks.create_task(_refused(member))
@@ -420,8 +420,8 @@ async def test_a_snapshot_takes_the_place_of_the_log_between_two_syncs(tmp_path:
             read.set()
             member.between_turns(act)
 
-        member.snapshots._between_turns = noticed
-        member.snapshots.take_chunk("leader", Chunk(term, index, term, 0, len(raw), raw), tasks)
+        member.snapshotter._between_turns = noticed
+        member.snapshotter.handle_chunk("leader", SnapshotChunk(term, index, term, 0, len(raw), raw), tasks)
         await read.wait()
         assert member.index < index
         disk.may_go_on.set()
@@ -432,7 +432,7 @@ async def test_a_snapshot_takes_the_place_of_the_log_between_two_syncs(tmp_path:
         await writing
     member.close()
     member = Member(tmp_path, "test")
-    assert (member.index, member.state.image()) == (index, image)
+    assert (member.index, member.state.snapshot()) == (index, image)
     member.close()
 
 

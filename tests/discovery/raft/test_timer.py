@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from discovery.raft.read_index import Reads
-from discovery.raft.timer import Alarm
-from discovery.raft.transport.rpc import Questions
+from discovery.raft.read_index import ReadIndexQueue
+from discovery.raft.timer import DeadlineTimer
+from discovery.raft.transport.rpc import RpcClient
 from discovery.wire import clock
 from tests.discovery.raft.shipped import Clock, Ours
 
 
 async def test_it_rings_at_the_earliest_time_and_can_be_set_again() -> None:
     rung: asyncio.Queue[None] = asyncio.Queue()
-    alarm = Alarm(lambda: rung.put_nowait(None))
+    alarm = DeadlineTimer(lambda: rung.put_nowait(None))
     for _ in range(2):
         for in_s in (60.0, 0.01, 30.0):
             alarm.set(clock.monotonic_s() + in_s)
@@ -24,7 +24,7 @@ async def test_it_rings_at_the_earliest_time_and_can_be_set_again() -> None:
 
 async def test_each_read_gives_up_at_its_own_time(tmp_path: Path) -> None:
     ours = Ours(tmp_path / "a", "a", ["b", "c"], Clock())
-    reads = Reads(ours.core, Questions(lambda *_: False), lambda: None)
+    reads = ReadIndexQueue(ours.core, RpcClient(lambda *_: False), lambda: None)
     patient, *hasty = (reads.index(clock.monotonic_s() + in_s) for in_s in (60.0, 0.1, 0.01))
     async with asyncio.timeout(5):
         ends = await asyncio.gather(*hasty, return_exceptions=True)

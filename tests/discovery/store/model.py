@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from discovery.store.operations import (
-    Body,
+    Operation,
     Compact,
     CompareClause,
     DeleteRequest,
@@ -21,20 +21,20 @@ from discovery.store.operations import (
     PutResult,
     RangeRequest,
     RangeResult,
-    Record,
+    KeyVersion,
     Result,
     TxnRequest,
     TxnResult,
 )
 
-Changes = list[tuple[Record, Record | None]]
+Changes = list[tuple[KeyVersion, KeyVersion | None]]
 
 
 class No(Exception):
     """The request is refused."""
 
 
-Keys = dict[bytes, Record]
+Keys = dict[bytes, KeyVersion]
 
 
 def is_in(key: bytes, start: bytes, end: bytes) -> bool:
@@ -50,7 +50,7 @@ class Model:
     leases: dict[int, int] = field(default_factory=dict)
     events: Changes = field(default_factory=list)
 
-    def apply(self, body: Body) -> Result:
+    def apply(self, body: Operation) -> Result:
         """Carry out a command on a copy, and make it the present if it was not refused."""
         keys, leases, events = dict(self.keys), dict(self.leases), list(self.events)
         result: Result
@@ -109,7 +109,7 @@ class Model:
         self,
         step: PutRequest | DeleteRequest | RangeRequest | TxnRequest,
         keys: Keys,
-        events: list[tuple[Record, Record | None]],
+        events: list[tuple[KeyVersion, KeyVersion | None]],
     ) -> RangeResult | PutResult | DeleteResult | TxnResult:
         match step:
             case PutRequest():
@@ -134,7 +134,7 @@ class Model:
             raise No
         if (put.ignore_value or put.ignore_lease) and previous is None:
             raise No
-        record = Record(
+        record = KeyVersion(
             put.key,
             previous.value if put.ignore_value and previous else put.value,
             previous.create_revision if previous else self.revision + 1,
@@ -146,20 +146,20 @@ class Model:
         events.append((record, previous))
         return PutResult(previous if put.prev_kv else None)
 
-    def _remove(self, key: bytes, keys: Keys, events: Changes) -> Record:
+    def _remove(self, key: bytes, keys: Keys, events: Changes) -> KeyVersion:
         previous = keys.pop(key)
-        events.append((Record(key, b"", 0, self.revision + 1, 0), previous))
+        events.append((KeyVersion(key, b"", 0, self.revision + 1, 0), previous))
         return previous
 
     def _holds(self, clause: CompareClause) -> bool:
         """Compare with what was before the transaction, also in a nested one."""
         found = [record for key, record in self.keys.items() if is_in(key, clause.key, clause.range_end)]
         if not found:
-            return clause.target != "VALUE" and compares(Record(clause.key, b"", 0, 0, 0), clause)
+            return clause.target != "VALUE" and compares(KeyVersion(clause.key, b"", 0, 0, 0), clause)
         return all(compares(record, clause) for record in found)
 
 
-def within(record: Record, request: RangeRequest) -> bool:
+def within(record: KeyVersion, request: RangeRequest) -> bool:
     bounds = (
         (record.mod_revision, request.min_mod_revision, request.max_mod_revision),
         (record.create_revision, request.min_create_revision, request.max_create_revision),
@@ -167,13 +167,13 @@ def within(record: Record, request: RangeRequest) -> bool:
     return all(value >= low and (high == 0 or value <= high) for value, low, high in bounds)
 
 
-def bare(record: Record, request: RangeRequest) -> Record:
+def bare(record: KeyVersion, request: RangeRequest) -> KeyVersion:
     if not request.keys_only:
         return record
-    return Record(record.key, b"", record.create_revision, record.mod_revision, record.version, record.lease)
+    return KeyVersion(record.key, b"", record.create_revision, record.mod_revision, record.version, record.lease)
 
 
-def compares(record: Record, clause: CompareClause) -> bool:
+def compares(record: KeyVersion, clause: CompareClause) -> bool:
     seen: object = {
         "VERSION": record.version,
         "CREATE": record.create_revision,

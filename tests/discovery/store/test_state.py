@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from discovery.store import codec
 from discovery.store.operations import (
-    Body,
-    Command,
+    Operation,
+    StoreCommand,
     Compact,
     CompareClause,
     DeleteRequest,
@@ -23,7 +23,7 @@ from discovery.store.operations import (
     PutResult,
     RangeRequest,
     RangeResult,
-    Refused,
+    RequestRefused,
     TxnRequest,
     TxnResult,
     prefix_end,
@@ -71,7 +71,7 @@ ACTIONS = st.one_of(
 )
 
 
-def to_body(action: tuple[object, ...]) -> Body:
+def to_body(action: tuple[object, ...]) -> Operation:
     match action:
         case ("put", bytes(key), bytes(value), int(lease)):
             return put(key, value, lease)
@@ -170,16 +170,16 @@ def test_behaves_like_a_list_of_pictures(actions: list[tuple[object, ...]]) -> N
     state, model = State(), Model()
     for action in actions:
         if action[0] == "reload":
-            state = State.from_image(codec.decode_image(codec.encode_image(state.image())))
+            state = State.from_snapshot(codec.decode_state(codec.encode_state(state.snapshot())))
         else:
-            before = state.image()
-            command = codec.decode_command(codec.encode_command(Command(id=1, time_ms=2, body=to_body(action))))
+            before = state.snapshot()
+            command = codec.decode_command(codec.encode_command(StoreCommand(id=1, time_ms=2, operation=to_body(action))))
             try:
-                state.apply(command.body)
+                state.apply(command.operation)
                 is_allowed = True
-            except Refused:
+            except RequestRefused:
                 is_allowed = False
-                assert state.image() == before, "a refused command changed something"
+                assert state.snapshot() == before, "a refused command changed something"
             assert is_allowed == model_apply(model, action), action
         check_same(state, model)
     check_events_tell_the_story(state, model)
@@ -204,7 +204,7 @@ def test_versions_restart_after_a_deletion() -> None:
 def test_reads_inside_a_transaction_see_its_earlier_writes() -> None:
     outcome = State().apply(TxnRequest(success=(put(b"a", b"1"), RangeRequest(key=b"a"))))
     assert isinstance(outcome.result, TxnResult)
-    read = outcome.result.answers[1]
+    read = outcome.result.responses[1]
     assert isinstance(read, RangeResult)
     assert read.records[0].value == b"1"
 
@@ -220,7 +220,7 @@ def test_nested_transactions_choose_before_anything_is_written() -> None:
 def test_one_key_is_not_written_twice_in_a_branch() -> None:
     state = State()
     for steps in ((put(b"a"), put(b"a")), (put(b"a/1"), DeleteRequest(key=b"a", range_end=b"b"))):
-        with pytest.raises(Refused, match="duplicate key"):
+        with pytest.raises(RequestRefused, match="duplicate key"):
             state.apply(TxnRequest(success=steps))
     assert state.revision == 1
 
@@ -280,13 +280,13 @@ def test_revisions_outside_the_retained_are_refused() -> None:
     for _ in range(4):
         state.apply(put(b"a"))
     state.apply(Compact(revision=4))
-    with pytest.raises(Refused, match="compacted"):
+    with pytest.raises(RequestRefused, match="compacted"):
         state.read(RangeRequest(key=b"a", revision=3))
-    with pytest.raises(Refused, match="compacted"):
+    with pytest.raises(RequestRefused, match="compacted"):
         state.events_from(3)
-    with pytest.raises(Refused, match="future"):
+    with pytest.raises(RequestRefused, match="future"):
         state.read(RangeRequest(key=b"a", revision=6))
-    with pytest.raises(Refused, match="compacted"):
+    with pytest.raises(RequestRefused, match="compacted"):
         state.apply(Compact(revision=4))
     assert len(state.events_from(4)) == 2
 
@@ -298,8 +298,8 @@ def test_compaction_forgets_deleted_keys_altogether() -> None:
         state.apply(DeleteRequest(key=b"%d" % number))
     state.apply(put(b"last"))
     state.apply(Compact(revision=state.revision))
-    assert state.image().base == []
-    assert len(state._versions) == len(state._known) == 1
+    assert state.snapshot().base == []
+    assert len(state._versions) == len(state._all_keys) == 1
     assert state.history_events == 1
 
 
@@ -328,16 +328,16 @@ def test_previous_values_and_ignored_ones() -> None:
     deleted = state.apply(DeleteRequest(key=b"a", prev_kv=True)).result
     assert isinstance(deleted, DeleteResult)
     assert [record.value for record in deleted.deleted] == [b"new"]
-    with pytest.raises(Refused, match="key not found"):
+    with pytest.raises(RequestRefused, match="key not found"):
         state.apply(PutRequest(key=b"a", ignore_value=True))
 
 
 def test_values_of_a_mebibyte_and_no_more() -> None:
     state = State()
     state.apply(put(b"a", bytes(1024 * 1024)))
-    with pytest.raises(Refused, match="too large"):
+    with pytest.raises(RequestRefused, match="too large"):
         state.apply(put(b"a", bytes(1024 * 1024 + 1)))
-    with pytest.raises(Refused, match="not provided"):
+    with pytest.raises(RequestRefused, match="not provided"):
         state.apply(put(b""))
 
 
@@ -348,7 +348,7 @@ def test_a_read_at_the_present_revision_does_not_see_what_its_transaction_writes
     reads = (RangeRequest(key=b"a", revision=state.revision), RangeRequest(key=b"a"))
     outcome = state.apply(TxnRequest(success=(put(b"a", b"new"), *reads)))
     assert isinstance(outcome.result, TxnResult)
-    then, now = outcome.result.answers[1:]
+    then, now = outcome.result.responses[1:]
     assert isinstance(then, RangeResult)
     assert isinstance(now, RangeResult)
     assert [then.records[0].value, now.records[0].value] == [b"old", b"new"]

@@ -19,20 +19,20 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from discovery.store import codec
 from discovery.store.operations import (
-    Body,
+    Operation,
     Compact,
     CompareClause,
     DeleteRequest,
-    Event,
+    KeyEvent,
     LeaseGrant,
     LeaseRevoke,
     PutRequest,
     RangeRequest,
-    Refused,
+    RequestRefused,
     TxnRequest,
 )
 from discovery.store.state import State
-from discovery.store.watches import Watch, Watches
+from discovery.store.watches import Watch, WatchRegistry
 from tests.discovery.store.model import Model, No, is_in
 
 KEYS = st.sampled_from([b"a", b"a/1", b"a/2", b"a/3", b"b", b"b/1", b"c", b"\xff", b"\xff\xff"])
@@ -111,16 +111,16 @@ class StoreMachine(RuleBasedStateMachine):
     def begin(self) -> None:
         self.model = Model()
         self.state = State()
-        self.watches = Watches(self.state)
+        self.watches = WatchRegistry(self.state)
         self.open = ExitStack()
         self.followers: list[Follower] = []
 
-    def apply(self, body: Body) -> None:
-        before = self.state.image()
+    def apply(self, body: Operation) -> None:
+        before = self.state.snapshot()
         try:
             outcome = self.state.apply(body)
-        except Refused:
-            assert self.state.image() == before, "a refused command left a trace"
+        except RequestRefused:
+            assert self.state.snapshot() == before, "a refused command left a trace"
             with pytest.raises(No):
                 self.model.apply(body)
             return
@@ -128,7 +128,7 @@ class StoreMachine(RuleBasedStateMachine):
         assert outcome.result == self.model.apply(body)
         assert outcome.revision == self.model.revision
         if not isinstance(body, Compact):
-            assert outcome.events == [Event(*event) for event in self.model.events[seen:]]
+            assert outcome.events == [KeyEvent(*event) for event in self.model.events[seen:]]
         if outcome.events:
             self.watches.on_applied(outcome.events)
 
@@ -163,7 +163,7 @@ class StoreMachine(RuleBasedStateMachine):
     def compare_read(self, request: RangeRequest) -> None:
         try:
             found = self.state.read(request)
-        except Refused:
+        except RequestRefused:
             with pytest.raises(No):
                 self.model.read(request)
             return
@@ -184,13 +184,13 @@ class StoreMachine(RuleBasedStateMachine):
     def take(self, which: int) -> None:
         follower = self.followers[which % len(self.followers)]
         wanted = [
-            Event(*event)
+            KeyEvent(*event)
             for event in self.model.events
             if event[0].mod_revision >= follower.next_revision and is_in(event[0].key, follower.key, follower.range_end)
         ]
         try:
-            taken = follower.watch.take()
-        except Refused:
+            taken = follower.watch.next_batch()
+        except RequestRefused:
             assert follower.next_revision < self.model.compacted
             self.followers.remove(follower)
             return
@@ -201,9 +201,9 @@ class StoreMachine(RuleBasedStateMachine):
     def restart(self) -> None:
         """What a snapshot holds is all that there is; watchers come again from where they were."""
         self.open.close()
-        chunks = list(codec.encode_image(self.state.image()))
-        self.state = State.from_image(codec.decode_image(chunks))
-        self.watches, self.open = Watches(self.state), ExitStack()
+        chunks = list(codec.encode_state(self.state.snapshot()))
+        self.state = State.from_snapshot(codec.decode_state(chunks))
+        self.watches, self.open = WatchRegistry(self.state), ExitStack()
         for follower in self.followers:
             opened = self.watches.open(follower.key, follower.range_end, follower.next_revision)
             follower.watch = self.open.enter_context(opened)
@@ -220,7 +220,7 @@ class StoreMachine(RuleBasedStateMachine):
             assert self.state.lease_keys(id) == sorted(k for k, r in self.model.keys.items() if r.lease == id)
         assert self.state.history_events == len(self.model.events)
         first = max(self.state.compacted, 1)
-        assert self.state.events_from(first) == [Event(*event) for event in self.model.events]
+        assert self.state.events_from(first) == [KeyEvent(*event) for event in self.model.events]
 
     def teardown(self) -> None:
         if hasattr(self, "open"):

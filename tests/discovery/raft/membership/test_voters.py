@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from discovery.raft.member import Member
 from discovery.raft.membership.config import Membership, Peer
 from discovery.raft.membership.voters import next_change
-from discovery.raft.transport.messages import Change
+from discovery.raft.transport.messages import MembershipChange
 from discovery.store.operations import PutRequest, RangeRequest
 from discovery.wire.errors import Conflict, ServiceError
 from tests.discovery.members import DEADLINE_S, TIMING, Members, free_ports, members
@@ -67,7 +67,7 @@ def test_the_next_changes(voters: str, learners: str, ready: str, lost: str, exp
 
 def test_who_was_demoted_by_hand_gets_no_vote_by_itself() -> None:
     assert changes(membership("a", "b", demoted="c"), "bc")[0] == []
-    assert changes(membership("a", "b", demoted="c").wanting("c"), "bc")[0] == ["+b", "+c"]
+    assert changes(membership("a", "b", demoted="c").with_promotable("c"), "bc")[0] == ["+b", "+c"]
 
 
 @given(st.data())
@@ -91,7 +91,7 @@ def test_no_step_costs_the_majority_and_all_steps_come_to_an_end(data: st.DataOb
         if peer is None:
             break
         assert peer.id != leader
-        assert peer.is_voter or (peer.is_wanted and peer.id in ready)
+        assert peer.is_voter or (peer.is_promotable and peer.id in ready)
         current = current.with_vote(peer.id, is_voter=not peer.is_voter)
         assert has_majority()
     else:
@@ -99,7 +99,7 @@ def test_no_step_costs_the_majority_and_all_steps_come_to_an_end(data: st.DataOb
     voters = {peer.id for peer in current.voters()}
     assert len(voters) in (1, 3, 5)
     assert len(voters & lost) <= 1
-    spare = {peer.id for peer in current.peers if peer.is_wanted and not peer.is_voter} & ready
+    spare = {peer.id for peer in current.peers if peer.is_promotable and not peer.is_voter} & ready
     assert len(voters) == 5 or len(spare) < 2, "two more could have votes"
     assert not (spare and voters & lost), "one could have the vote of a lost one"
 
@@ -138,7 +138,7 @@ async def more(done: list[int]) -> None:
 async def join(made: Members, id: str) -> Member:
     """Let a member come as a node does: the leader is told where it will be, then it starts."""
     made.addresses[id] = f"127.0.0.1:{free_ports(1)[0]}"
-    await (await made.leader()).change(Change("add", id, made.addresses[id]))
+    await (await made.leader()).change_membership(MembershipChange("add", id, made.addresses[id]))
     return made.start(id)
 
 
@@ -147,7 +147,7 @@ async def test_a_learner_takes_the_vote_of_a_member_that_stays_away(tmp_path: Pa
         await join(made, "d")
         leader = await made.voting("abc")
         async with asyncio.timeout(DEADLINE_S):
-            while "d" not in leader.core.ready(0):
+            while "d" not in leader.core.ready_peers(0):
                 await asyncio.sleep(0.01)
         async with writing(made) as done:
             dead = next(id for id in "abc" if id != leader.member_id)
@@ -176,8 +176,8 @@ async def test_with_nobody_to_take_its_place_a_lost_member_keeps_its_vote(tmp_pa
         await asyncio.sleep(2.0)
         await made.voting("abc")
         with pytest.raises(Conflict, match="too few"):
-            await leader.change(Change("remove", other))
-        await leader.change(Change("remove", dead))
+            await leader.change_membership(MembershipChange("remove", other))
+        await leader.change_membership(MembershipChange("remove", dead))
         await made.voting(leader.member_id)
         await made.stop(other)
         await leader.propose(PutRequest(key=b"alone"))
@@ -187,7 +187,7 @@ async def test_from_one_to_five_and_back_while_somebody_writes(tmp_path: Path) -
     async with members(tmp_path, 1) as made, writing(made) as done:
         await join(made, "b")
         async with asyncio.timeout(DEADLINE_S):
-            while "b" not in made.live["a"].core.ready(0):
+            while "b" not in made.live["a"].core.ready_peers(0):
                 await asyncio.sleep(0.01)
         await asyncio.sleep(0.5)
         await made.voting("a")  # either one's loss would stop a store of two votes
@@ -199,7 +199,7 @@ async def test_from_one_to_five_and_back_while_somebody_writes(tmp_path: Path) -
         await more(done)
         for id, votes in zip("abcd", (3, 3, 1, 1), strict=True):  # the leader first, and in the end the only voter
             through = next(member for other, member in made.live.items() if other != id)
-            await through.change(Change("remove", id))
+            await through.change_membership(MembershipChange("remove", id))
             await made.stop(id)
             await made.voting(votes)
             await more(done)

@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 
 from discovery.raft.storage import snapshot
-from discovery.raft.storage.frames import Damaged
+from discovery.raft.storage.frames import CorruptFile
 
 
 def test_the_newest_snapshot_replaces_older_ones(tmp_path: Path) -> None:
     snapshot.save(tmp_path, 5, 1, [b"old"])
     snapshot.save(tmp_path, 300, 2, [b"one", b"two"])
-    assert snapshot.load(tmp_path) == snapshot.Snapshot(300, 2, [b"one", b"two"])
+    assert snapshot.load(tmp_path) == snapshot.SnapshotFile(300, 2, [b"one", b"two"])
     assert len(list(tmp_path.iterdir())) == 1
 
 
@@ -47,9 +47,9 @@ def test_no_damage_goes_unseen(tmp_path: Path) -> None:
         raw = bytearray(whole)
         raw[dice.randrange(len(raw))] ^= 1 << dice.randrange(8)
         path.write_bytes(raw)
-        with pytest.raises(Damaged):
+        with pytest.raises(CorruptFile):
             snapshot.load(tmp_path)
     for length in range(0, len(whole), 7):
         path.write_bytes(whole[:length])
-        with pytest.raises(Damaged):
+        with pytest.raises(CorruptFile):
             snapshot.load(tmp_path)

@@ -17,8 +17,8 @@ import pytest
 
 from discovery.raft.transport import connections as transport
 from discovery.raft.transport import messages as peerwire
-from discovery.raft.transport.connections import Credentials, Peers
-from discovery.raft.transport.messages import VERSION, Append, Ask, Hello, Message, Propose, Unreadable
+from discovery.raft.transport.connections import MemberCredentials, PeerTransport
+from discovery.raft.transport.messages import VERSION, AppendEntries, RpcRequest, Hello, Message, Propose, InvalidPeerMessage
 from discovery.wire import acceptor
 from hostd.node.ca import Authority
 from tests.discovery.members import certify, free_ports
@@ -61,11 +61,11 @@ class Listener:
 @asynccontextmanager
 async def serving(
     folder: Path, authority: Authority, id: str, addresses: dict[str, str]
-) -> AsyncIterator[tuple[Peers, Listener]]:
+) -> AsyncIterator[tuple[PeerTransport, Listener]]:
     ca, bundle = certify(authority, folder, id)
     listener = Listener()
-    peers = Peers(addresses[id], Credentials(ca, bundle, bundle), listener)
-    peers.want({other: address for other, address in addresses.items() if other != id})
+    peers = PeerTransport(addresses[id], MemberCredentials(ca, bundle, bundle), listener)
+    peers.set_peers({other: address for other, address in addresses.items() if other != id})
     async with asyncio.TaskGroup() as tasks:
         running = tasks.create_task(peers.run())
         try:
@@ -105,9 +105,9 @@ async def test_messages_come_in_order_from_whom_the_certificate_names(tmp_path: 
     ):
         await told_a.until(lambda: told_a.connected == ["b"])
         for number in range(2000):
-            assert a.send("b", Append(1, number, 1, 1, [(1, b"x" * 500)]))
+            assert a.send("b", AppendEntries(1, number, 1, 1, [(1, b"x" * 500)]))
         await told_b.until(lambda: len(told_b.said) == 2000)
-        assert [message.prev_index for _, message in told_b.said if isinstance(message, Append)] == list(range(2000))
+        assert [message.prev_index for _, message in told_b.said if isinstance(message, AppendEntries)] == list(range(2000))
         assert {id for id, _ in told_b.said} == {"a"}
 
 
@@ -118,7 +118,7 @@ async def test_a_member_that_goes_is_noticed_and_dialled_again(tmp_path: Path) -
             async with serving(tmp_path, authority, "b", addresses):
                 await told.until(lambda round=round: len(told.connected) == round + 1)  # type: ignore[misc]
             await told.until(lambda round=round: len(told.gone) == round + 1)  # type: ignore[misc]
-            assert not a.send("b", Ask(1, Propose(b"x")))
+            assert not a.send("b", RpcRequest(1, Propose(b"x")))
 
 
 async def test_it_listens_where_it_is_told_and_nowhere_else(tmp_path: Path) -> None:
@@ -156,7 +156,7 @@ async def test_strangers_hear_nothing_and_say_nothing(tmp_path: Path, who: str) 
         context = context_of(None if who == "nobody" else bundle, tmp_path / "ca.pem")
         with contextlib.suppress(OSError):
             reader, writer = await dial(addresses["a"], context)
-            writer.write(peerwire.encode(told.hello) + peerwire.encode(Append(9, 1, 1, 1, [])))
+            writer.write(peerwire.encode(told.hello) + peerwire.encode(AppendEntries(9, 1, 1, 1, [])))
             assert await is_sent_away(reader)
             writer.close()
         assert told.said == []
@@ -164,7 +164,7 @@ async def test_strangers_hear_nothing_and_say_nothing(tmp_path: Path, who: str) 
 
 BOMBS = {
     "length": b"\xff\xff\xff\xff" + b"x" * 100,
-    "no hello": peerwire.encode(Append(9, 1, 1, 1, [])),
+    "no hello": peerwire.encode(AppendEntries(9, 1, 1, 1, [])),
     "version": peerwire.encode(Hello(VERSION + 1, 7, 1)),
     "garbage": peerwire.encode(Hello(VERSION, 7, 1)) + b"\0\0\0\x05hello",
     "deep": peerwire.encode(Hello(VERSION, 7, 1)) + b"\0\x01\0\0" + b"\x91" * 65536,
@@ -216,13 +216,13 @@ async def test_a_silent_member_is_disconnected(tmp_path: Path, monkeypatch: pyte
 
 def test_random_bytes_are_no_message() -> None:
     dice = random.Random(5)
-    valid = [peerwire.encode(each)[4:] for each in (Append(1, 2, 3, 4, [(1, b"x")]), Ask(1, Propose(b"y")))]
+    valid = [peerwire.encode(each)[4:] for each in (AppendEntries(1, 2, 3, 4, [(1, b"x")]), RpcRequest(1, Propose(b"y")))]
     for _ in range(20_000):
         raw = bytearray(dice.choice(valid)) if dice.random() < 0.5 else bytearray(dice.randbytes(dice.randrange(60)))
         for _ in range(dice.randrange(3)):
             if raw:
                 raw[dice.randrange(len(raw))] = dice.randrange(256)
-        with contextlib.suppress(Unreadable):
+        with contextlib.suppress(InvalidPeerMessage):
             assert isinstance(peerwire.decode(bytes(raw)), msgspec.Struct)
 
 

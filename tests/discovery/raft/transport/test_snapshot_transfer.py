@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from discovery.raft.storage import snapshot
-from discovery.raft.storage.disk import DISK, Disk
-from discovery.raft.transport.snapshot_transfer import Receiver, Sender
+from discovery.raft.storage.disk import DISK, DiskIO
+from discovery.raft.transport.snapshot_transfer import SnapshotReceiver, SnapshotSender
 
 
-class Replacing(Disk):
+class Replacing(DiskIO):
     """A disk on which a newer snapshot takes the place of the one that is just looked for."""
 
     def __init__(self, directory: Path, at: str) -> None:
@@ -40,7 +40,7 @@ def test_a_snapshot_that_is_replaced_while_it_is_sent_stops_nobody(tmp_path: Pat
     ours.mkdir()
     theirs.mkdir()
     snapshot.save(ours, 5, 1, [b"old" * 100])
-    sender, receiver = Sender(ours, Replacing(ours, at)), Receiver(theirs, DISK)
+    sender, receiver = SnapshotSender(ours, Replacing(ours, at)), SnapshotReceiver(theirs, DISK)
     chunk = sender.next_chunk("b", 3, (5, 1))
     if at == "before it is read":
         assert chunk is not None, "what is open can be read to its end"
@@ -50,7 +50,7 @@ def test_a_snapshot_that_is_replaced_while_it_is_sent_stops_nobody(tmp_path: Pat
         chunk = sender.next_chunk("b", 3, (9, 2))
         assert chunk is not None
         assert chunk.index == 9
-    assert receiver.take(chunk) == chunk.size
+    assert receiver.write_chunk(chunk) == chunk.size
     assert receiver.finish().chunks == [b"old" * 100 if chunk.index == 5 else b"newer" * 100]
-    sender.keep_only(set())
-    receiver.forget()
+    sender.retain(set())
+    receiver.discard()
