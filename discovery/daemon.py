@@ -86,7 +86,9 @@ class Daemon:
     gateway: Gateway
 
     @classmethod
-    def make(cls, state_dir: Path, member_id: str, cluster: RaftConfig | None = None, timing: Timing = TIMING) -> Daemon:
+    def make(
+        cls, state_dir: Path, member_id: str, cluster: RaftConfig | None = None, timing: Timing = TIMING
+    ) -> Daemon:
         """Open the state and put the parts together."""
         member = Member(state_dir, member_id, cluster=cluster, timing=timing)
         watches, directory = WatchRegistry(member.state), Directory(member.state)

@@ -40,11 +40,11 @@ from discovery.store.operations import (
     UNIMPLEMENTED,
     Compact,
     DeleteRequest,
-    StateSnapshot,
     Outcome,
     PutRequest,
     PutResult,
     RequestRefused,
+    StateSnapshot,
     TxnRequest,
 )
 from discovery.wire.errors import AlreadyExists, Conflict, DeadlineExceeded, Invalid, NotFound, ServiceError

@@ -51,7 +51,9 @@ class JsonSplitter:
         if not self._at:
             del self._raw[: len(self._raw) - len(self._raw.lstrip(_SPACE))]
             if self._raw and self._raw[:1] != b"{":
-                raise RequestRefused(INVALID_ARGUMENT, f"request does not parse: it begins with {bytes(self._raw[:1])!r}")
+                raise RequestRefused(
+                    INVALID_ARGUMENT, f"request does not parse: it begins with {bytes(self._raw[:1])!r}"
+                )
         while found := (_INSIDE if self._is_text else _OUTSIDE).search(self._raw, self._at):
             self._at = found.end()
             mark = found[0]

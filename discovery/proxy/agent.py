@@ -21,7 +21,7 @@ from discovery.etcd.maintenance import MaintenanceApi
 from discovery.proxy.mirror import OWN_WRITES_S, Mirror
 from discovery.proxy.upstream import Upstream
 from discovery.registry.services import Directory, Services
-from discovery.store.operations import StateSnapshot, RangeRequest
+from discovery.store.operations import RangeRequest, StateSnapshot
 from discovery.store.watches import WatchRegistry
 from discovery.types import StoreStatus
 from discovery.wire.tls import identity as roles

@@ -16,7 +16,7 @@ from discovery.etcd import replies
 from discovery.proxy import encode
 from discovery.proxy.upstream import Upstream
 from discovery.raft import offline
-from discovery.store.operations import PutRequest, RangeRequest, KeyVersion, RequestRefused, TxnRequest
+from discovery.store.operations import KeyVersion, PutRequest, RangeRequest, RequestRefused, TxnRequest
 from discovery.wire.errors import Conflict, Invalid, ServiceError
 from discovery.wire.tls.contexts import client_context
 

@@ -24,22 +24,22 @@ from discovery.etcd.replies import Header, Reply, WatchReply
 from discovery.proxy import encode
 from discovery.proxy.upstream import Upstream
 from discovery.raft.compactor import BYTES_MAX, EVENTS_MAX
-from discovery.raft.listeners import Listeners
 from discovery.raft.membership.config import MemberStatus
+from discovery.raft.replica import Listeners
 from discovery.raft.transport.messages import MembershipChange
 from discovery.store.operations import (
     OUT_OF_RANGE,
-    Operation,
     Compact,
     DeleteRequest,
     KeyEvent,
-    StateSnapshot,
+    KeyVersion,
+    Operation,
     Outcome,
     PutRequest,
     RangeRequest,
     RangeResult,
-    KeyVersion,
     RequestRefused,
+    StateSnapshot,
     TxnRequest,
 )
 from discovery.store.state import State
@@ -98,7 +98,7 @@ class Mirror:
         leads = self._upstream.address if self.is_connected else ""
         return MemberStatus(False, True, self.term, at, at, leads, leads)
 
-    async def change(self, change: MembershipChange) -> None:
+    async def change_membership(self, change: MembershipChange) -> None:
         """Refuse: an agent changes no membership. Raises `Invalid`."""
         raise Invalid(f"an agent cannot {change.verb} members", hint="ask on the host of a member")
 

@@ -24,16 +24,15 @@ from collections.abc import Callable
 
 from discovery.raft.membership import config as membership
 from discovery.raft.membership.config import Membership, Timing
-from discovery.raft.progress import Progress
-from discovery.raft.pysyncobj_adapter import Consensus
+from discovery.raft.pysyncobj_adapter import Consensus, Progress
 from discovery.raft.storage.wal import WriteAheadLog
-from discovery.raft.transport import messages as peerwire
+from discovery.raft.transport import messages
 from discovery.raft.transport.messages import (
     AppendEntries,
     AppendEntriesReply,
+    RaftMessage,
     SnapshotChunk,
     SnapshotChunkReply,
-    RaftMessage,
     TimeoutNow,
     VoteReply,
     VoteRequest,
@@ -75,7 +74,6 @@ class Core(Consensus):
         base: Membership | None = None,
         incarnation: int = 0,
     ) -> None:
-        super().__init__(member_id, wal, timing, post)
         self.member_id = member_id
         self.incarnation = incarnation
         self.wal = wal
@@ -109,6 +107,7 @@ class Core(Consensus):
         for command, index, _ in wal.entries:
             if command[0] == MEMBERSHIP and index > applied_index:
                 self._memberships.append((index, membership.decode(command[1:])))
+        super().__init__(member_id, wal, timing, post)
         self.election_due_s = 0.0
         self._activate_membership()
 
@@ -263,7 +262,11 @@ class Core(Consensus):
         if self.leader_id:
             log.info("no contact with leader %s for %.2f s", self.leader_id, now - self._leader_contact_s)
             self.become_follower("")
-        self.leader_change_reason = f"no leader contact for {now - self._leader_contact_s:.2f} s" if self._leader_contact_s else "first election"
+        self.leader_change_reason = (
+            f"no leader contact for {now - self._leader_contact_s:.2f} s"
+            if self._leader_contact_s
+            else "first election"
+        )
         self._pre_vote_term, self._pre_votes = self.term + 1, set()
         for peer in self.voters:
             self.post(peer.id, VoteRequest(self._pre_vote_term, self.last_index, self.term_at(self.last_index), True))
@@ -282,17 +285,17 @@ class Core(Consensus):
         self._may_campaign = True
         self.election_due_s = 0.0
 
-    def lead(self) -> None:
+    def become_leader(self) -> None:
         """Become the leader, and sync the term's first entry because the sole voter commits it immediately."""
         for peer in self._progress.values():
             peer.match, peer.last_contact_s = 0, clock.monotonic_s()
             self._restart_replication(peer)
         self._term_start_index = self.last_index + 1
         self._heartbeat_due_s = 0.0
-        super().lead()
+        super().become_leader()
         self.wal.sync_now()
 
-    def deposed(self) -> None:
+    def on_step_down(self) -> None:
         """Reset the leader's state and fail all pending reads."""
         if not self._is_quorum({peer for peer in self.voters if self._is_responsive(peer)}):
             self.leader_change_reason = "quorum lost"
@@ -418,11 +421,9 @@ class Core(Consensus):
                 self.post(peer.id, AppendEntries(self.term, 0, 0, 0, []))
             return
         while (
-            not peer.is_probing
-            and peer.next <= last
-            and sum(size for _, size in peer.in_flight) < _IN_FLIGHT_BYTES_MAX
+            not peer.is_probing and peer.next <= last and sum(size for _, size in peer.in_flight) < _IN_FLIGHT_BYTES_MAX
         ):
-            entries, size = self.wal.batch_from(peer.next, peerwire.APPEND_BYTES_MAX)
+            entries, size = self.wal.batch_from(peer.next, messages.APPEND_BYTES_MAX)
             self._send_entries(peer, entries)
             peer.next += len(entries)
             peer.in_flight.append((peer.next - 1, size))
@@ -488,7 +489,9 @@ class Core(Consensus):
         last_entry = (self.term_at(self.last_index), self.last_index)
         is_up_to_date = (message.last_term, message.last_index) >= last_entry
         if message.is_pre_vote:
-            has_timed_out = clock.monotonic_s() - self._leader_contact_s >= self._timing.election_s and not self.is_leader
+            has_timed_out = (
+                clock.monotonic_s() - self._leader_contact_s >= self._timing.election_s and not self.is_leader
+            )
             is_granted = message.term > self.term and is_up_to_date and has_timed_out
             self.post(id, VoteReply(message.term if is_granted else self.term, is_granted, True))
             return
@@ -513,7 +516,7 @@ class Core(Consensus):
         elif self.is_candidate and message.term == self.term:
             self._votes.add(peer)
             if self._is_quorum(self._votes):
-                self.lead()
+                self.become_leader()
 
     def _on_append(self, id: str, message: AppendEntries) -> None:
         """Handle AppendEntries (paper §5.3), truncating the log only at an uncommitted entry that conflicts.
@@ -577,7 +580,9 @@ class Core(Consensus):
 
     def _truncate_log(self, index: int) -> None:
         if index <= max(self.commit, self.applied):
-            raise LogConflict(f"entry {index} is committed on this member, but leader {self.leader_id} has a different one")
+            raise LogConflict(
+                f"entry {index} is committed on this member, but leader {self.leader_id} has a different one"
+            )
         log.info("replacing uncommitted entries from index %d with those of the leader", index)
         self.wal.truncate_from(index)
         if self._memberships and self._memberships[-1][0] >= index:

@@ -20,7 +20,7 @@ import secrets
 
 from discovery.raft.member import Member
 from discovery.raft.membership.config import MemberStatus
-from discovery.raft.transport.messages import RenewLeases, GetLeaseTtls
+from discovery.raft.transport.messages import GetLeaseTtls, RenewLeases
 from discovery.store.operations import NOT_FOUND, Lease, LeaseGrant, LeaseRevoke, Outcome, RequestRefused
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError

@@ -20,41 +20,41 @@ import logging
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from discovery.raft.core import LogConflict, Core
+from discovery.raft.bootstrap import MembershipManager
+from discovery.raft.core import Core, LogConflict
 from discovery.raft.fsm import StateMachine
-from discovery.raft.listeners import Listeners
 from discovery.raft.membership import config as membership
-from discovery.raft.membership.bootstrap import MembershipManager
-from discovery.raft.membership.config import TIMING, RaftConfig, Identity, MemberStatus, Timing
+from discovery.raft.membership.config import TIMING, Identity, MemberStatus, RaftConfig, Timing
 from discovery.raft.proposals import Proposals, not_leader
 from discovery.raft.read_index import ReadIndexQueue
+from discovery.raft.replica import Listeners
 from discovery.raft.snapshotter import SnapshotLimits, Snapshotter
 from discovery.raft.storage import snapshot, wal
 from discovery.raft.storage.disk import DISK, DiskIO, locked
 from discovery.raft.storage.frames import CorruptFile
 from discovery.raft.storage.wal import WriteAheadLog
 from discovery.raft.timer import DeadlineTimer
-from discovery.raft.transport.connections import WriteBatch, MemberCredentials, PeerTransport
+from discovery.raft.transport.connections import MemberCredentials, PeerTransport, WriteBatch
 from discovery.raft.transport.messages import (
     VERSION,
-    RpcResult,
-    RpcRequest,
-    MembershipChange,
-    SnapshotChunk,
-    SnapshotChunkReply,
-    OkReply,
+    ErrorReply,
+    GetLeaseTtls,
     Hello,
     Join,
-    RenewLeases,
-    Message,
-    ProbeReply,
     LeaseTtls,
+    MembershipChange,
+    Message,
+    OkReply,
     Probe,
+    ProbeReply,
     Propose,
     ReadIndex,
-    ErrorReply,
+    RenewLeases,
+    RpcRequest,
     RpcResponse,
-    GetLeaseTtls,
+    RpcResult,
+    SnapshotChunk,
+    SnapshotChunkReply,
 )
 from discovery.raft.transport.rpc import RpcClient
 from discovery.store.operations import Operation, Outcome, RangeRequest, RangeResult
@@ -147,7 +147,9 @@ class Member:
             raise Conflict(f"{directory} belongs to a cluster", hint="set raft_address, initial_members and tls_*")
         self._transport: PeerTransport | None = None
         if cluster is not None:
-            self._transport = PeerTransport(cluster.address, MemberCredentials(cluster.ca, cluster.certificate, cluster.key), self)
+            self._transport = PeerTransport(
+                cluster.address, MemberCredentials(cluster.ca, cluster.certificate, cluster.key), self
+            )
         self._batch = self._transport.batch if self._transport else WriteBatch()
         self.membership_manager = MembershipManager(self, cluster) if cluster else None
         self.state = machine.state
@@ -155,7 +157,7 @@ class Member:
         self.on_reset = machine.on_reset
         self.on_grant = machine.on_grant
         self.rpc = RpcClient(self.post)
-        self.proposals = Proposals(self.core, machine, self.rpc, self.wake, directory, disk)
+        self.proposals: Proposals = Proposals(self.core, machine, self.rpc, self.wake, directory, disk)
         self._reads = ReadIndexQueue(self.core, self.rpc, self.wake)
         limits = SnapshotLimits(COMPACT_ENTRIES, COMPACT_BYTES, KEEP_ENTRIES)
         self.snapshotter = Snapshotter(self.core, machine, self.between_turns, directory, disk, limits)
@@ -317,7 +319,9 @@ class Member:
         except TimeoutError as error:
             raise Unavailable("timed out waiting for a quorum of store members", hint="try again") from error
 
-    async def propose(self, operation: Operation, timeout_s: float = REQUEST_TIMEOUT_S, *, leader_term: int = 0) -> Outcome:
+    async def propose(
+        self, operation: Operation, timeout_s: float = REQUEST_TIMEOUT_S, *, leader_term: int = 0
+    ) -> Outcome:
         """Replicate an operation, and return its outcome once it is committed and applied on this member.
 
         If `leader_term` is not 0, the operation is submitted only while this member is the leader in that term.
@@ -488,7 +492,9 @@ class Member:
             self.leader_changes += 1
             leader = "this member" if core.is_leader else core.leader_id
             summary = f"{leader} is the leader" if leader else "no leader"
-            log.info("%s: term %d, revision %d (%s)", summary, core.term, self.state.revision, core.leader_change_reason)
+            log.info(
+                "%s: term %d, revision %d (%s)", summary, core.term, self.state.revision, core.leader_change_reason
+            )
         self.proposals.resubmit_all()
         self._reads.resend()
         self.snapshotter.retain_transfers(core.needs_snapshot)
@@ -605,7 +611,9 @@ class Member:
                 if self._tasks is not None and self.membership_manager is not None:
                     self._tasks.create_task(self.membership_manager.handle_request(id, hello.uuid, request, reply))
 
-    async def _handle_lease_request(self, request: RenewLeases | GetLeaseTtls, reply: Callable[[RpcResult], None]) -> None:
+    async def _handle_lease_request(
+        self, request: RenewLeases | GetLeaseTtls, reply: Callable[[RpcResult], None]
+    ) -> None:
         handler = self._lease_handlers.get(type(request))
         try:
             if handler is None or not self.is_leader:

@@ -35,14 +35,13 @@ from discovery.raft.core import MEMBERSHIP, REGULAR
 from discovery.raft.fsm import StateMachine
 from discovery.raft.membership import config as membership
 from discovery.raft.membership.config import Identity, Membership, Peer
-from discovery.raft.storage import snapshot
-from discovery.raft.storage import wal as journal
+from discovery.raft.storage import snapshot, wal
 from discovery.raft.storage.disk import DISK, locked
 from discovery.raft.storage.frames import CorruptFile
 from discovery.raft.storage.wal import WriteAheadLog
 from discovery.store import codec
 from discovery.store.codec import CodecError
-from discovery.store.operations import StateSnapshot, RangeRequest
+from discovery.store.operations import RangeRequest, StateSnapshot
 from discovery.store.state import State
 from discovery.wire.errors import Conflict, Internal, Invalid, NotFound, ServiceError, Unauthorized
 
@@ -72,9 +71,7 @@ def read_snapshot(file: Path) -> StateMachine:
     except OSError as error:
         raise Invalid(f"{file}: {error.strerror}") from error
     except (CorruptFile, CodecError) as error:
-        raise Invalid(
-            f"{error}", hint="use an intact file written by `hostd discovery snapshot save`"
-        ) from error
+        raise Invalid(f"{error}", hint="use an intact file written by `hostd discovery snapshot save`") from error
 
 
 def stage_snapshot(file: Path, directory: Path, *, may_discard: bool, address: str = "") -> dict[str, int]:
@@ -111,7 +108,12 @@ def _stage(
     encoded_membership = b""
     if (directory / "identity").exists():
         encoded_membership = _bootstrap_cluster(directory, draft, address)
-    snapshot.save(draft, index, term, codec.encode_snapshot(codec.SnapshotMeta(encoded_membership, command_ids), _bumped_snapshot(state)))
+    snapshot.save(
+        draft,
+        index,
+        term,
+        codec.encode_snapshot(codec.SnapshotMeta(encoded_membership, command_ids), _bumped_snapshot(state)),
+    )
     draft.rename(staged)
     DISK.sync_directory(staged.parent)
 
@@ -175,7 +177,7 @@ def force(directory: Path) -> dict[str, int]:
 
 def _check_has_log(directory: Path) -> None:
     """Raise `NotFound` if the member has lost its log, and with it entries that it acknowledged."""
-    if not journal.exists(directory) or membership.read_identity(directory).lost_cluster_id:
+    if not wal.exists(directory) or membership.read_identity(directory).lost_cluster_id:
         raise NotFound(
             f"the log in {directory} was lost, including acknowledged changes",
             hint="force a new cluster on another member, or run `hostd discovery snapshot restore FILE`",
@@ -237,7 +239,9 @@ def adopt_staged(directory: Path) -> Path | None:
         WriteAheadLog(staged).close()  # Create an empty WAL, or the store would appear to have lost its log.
         if directory.exists():
             with locked(directory, hint="restart the daemon to switch to the new store"):
-                old_store = next(path for n in range(1, 10_000) if not (path := sibling_path(directory, f".before-{n}")).exists())
+                old_store = next(
+                    path for n in range(1, 10_000) if not (path := sibling_path(directory, f".before-{n}")).exists()
+                )
                 directory.rename(old_store)
         staged.rename(directory)
         DISK.sync_directory(directory.parent)
@@ -267,7 +271,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if options.command == "verify":
             output = summarize(read_snapshot(options.file).state)
         elif options.command == "restore":
-            output = stage_snapshot(options.file, options.state_dir, may_discard=options.discard_current, address=options.address)
+            output = stage_snapshot(
+                options.file, options.state_dir, may_discard=options.discard_current, address=options.address
+            )
         elif options.command == "adopt":
             output = {"aside": str(adopt_staged(options.state_dir) or "")}
         elif options.when_it_starts:

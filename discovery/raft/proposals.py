@@ -16,10 +16,10 @@ from discovery.raft.core import REGULAR, Core
 from discovery.raft.fsm import StateMachine, result_lost_error
 from discovery.raft.storage.disk import DiskIO
 from discovery.raft.timer import MIN_SCAN_INTERVAL_S, DeadlineTimer
-from discovery.raft.transport.messages import RpcResult, Propose, ErrorReply
+from discovery.raft.transport.messages import ErrorReply, Propose, RpcResult
 from discovery.raft.transport.rpc import RpcClient
 from discovery.store import codec
-from discovery.store.operations import INVALID_ARGUMENT, Operation, StoreCommand, Outcome, RequestRefused
+from discovery.store.operations import INVALID_ARGUMENT, Operation, Outcome, RequestRefused, StoreCommand
 from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, NotLeader, Unavailable
 
@@ -58,7 +58,7 @@ class _Proposal:
 
 
 class Proposals:
-    """This member's pending proposals. `wake` starts the member's next turn."""
+    """Tracks this member's pending proposals. `wake` starts the member's next turn."""
 
     def __init__(
         self, core: Core, machine: StateMachine, rpc: RpcClient, wake: Callable[[], None], directory: Path, disk: DiskIO
@@ -85,7 +85,10 @@ class Proposals:
         if self._core.is_leader:  # A follower must store the entry whichever member proposes it.
             self._check_space()
         command = StoreCommand(
-            id=self._random.getrandbits(63), time_ms=int(clock.now_s() * 1000), operation=operation, proposer_index=self._core.applied
+            id=self._random.getrandbits(63),
+            time_ms=int(clock.now_s() * 1000),
+            operation=operation,
+            proposer_index=self._core.applied,
         )
         payload = _REGULAR + codec.encode_command(command)
         if len(payload) > COMMAND_BYTES_MAX:
@@ -140,7 +143,9 @@ class Proposals:
         timeout_s = proposal.timeout_s
         if proposal.unresolved_sends:
             hint = "the change may have been applied; check before retrying"
-            proposal.complete(DeadlineExceeded(f"the store did not confirm the change within {timeout_s:g} s", hint=hint))
+            proposal.complete(
+                DeadlineExceeded(f"the store did not confirm the change within {timeout_s:g} s", hint=hint)
+            )
         elif proposal.refusal is not None:
             proposal.complete(Unavailable(proposal.refusal.message, hint="nothing was changed"))
         else:

@@ -1,48 +1,46 @@
-"""The fence around pysyncobj: the only file that knows the library and its private names, each with its reason.
+"""The adapter to pysyncobj. No other module imports the library or uses its private names.
 
-Its public API runs a whole cluster by itself: it pickles commands, opens ports, trusts whoever connects, and shows what
-it knows of other members without letting anybody correct it. Nearly each of its answers to a message has a defect that
-`tests/discovery/raft/test_core.py` shows. So `core.Core` has the messages, the log, the membership and the applying.
-The library decides when a member becomes a candidate and a leader, which entries a majority has confirmed, and when a
-leader without a majority steps down.
+pysyncobj's public API runs a whole cluster: it opens ports, trusts every client and unpickles what it receives. Most of
+its message handlers also violate Raft's safety rules, as `tests/discovery/raft/test_core.py` demonstrates. So
+`core.Core` handles messages, membership and applying entries. The library is left with three decisions: when a member
+becomes a candidate, which entries a quorum has acknowledged, and when a leader without a quorum steps down.
+
+The public API offers no way to divide the work like this. Each private name below has a comment that states the
+incorrect behaviour that it prevents. Review all of them before changing the pinned version.
 """
 
 from __future__ import annotations
 
+import math
 import socket
 import sys
+from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from operator import attrgetter
-from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any
 
 from discovery.raft.membership.config import Timing
-from discovery.raft.progress import Progress
-from discovery.raft.storage.wal import WriteAheadLog
+from discovery.raft.storage.wal import NO_OP_COMMAND, WriteAheadLog
 from discovery.raft.transport.messages import VoteRequest
 from discovery.wire import clock
 
-# The library imports `cryptography` for a password scheme that we do not use: 7 MiB in every node. It can do without,
-# so for the time of the import there is none. It also puts its own inet_pton and inet_ntop (for Windows, and wrong for
-# bytes) into `socket`, for everybody.
-_fernet = sys.modules.get("cryptography.fernet")
-_inet = socket.inet_pton, socket.inet_ntop
-sys.modules["cryptography.fernet"] = None  # type: ignore[assignment]
+# Importing pysyncobj replaces `socket.inet_ntop` in the whole process with a version that works only on Windows.
+_inet_ntop = socket.inet_ntop
 try:
     import pysyncobj.syncobj
     from pysyncobj import SyncObjConf
     from pysyncobj.node import Node
     from pysyncobj.transport import Transport
 finally:
-    socket.inet_pton, socket.inet_ntop = _inet
-    del sys.modules["cryptography.fernet"]
-    if _fernet is not None:
-        sys.modules["cryptography.fernet"] = _fernet
+    socket.inet_ntop = _inet_ntop
 
 if TYPE_CHECKING:
 
     class SyncObj:
-        """What is called of the untyped library; the type checker rejects everything else."""
+        """Type stubs for the parts of the untyped library that are used. The type checker rejects all others."""
+
+        raftCurrentTerm: int
 
         def __init__(self, selfNode: Node, otherNodes: list[Node], conf: SyncObjConf, *, transport: Transport) -> None:
             pass
@@ -56,153 +54,172 @@ else:
 
 _FOLLOWER, _CANDIDATE, _LEADER = 0, 1, 2
 
-
-class _NoPickle:
-    """Stands where pysyncobj has pickle: nothing from the network or the disk is ever unpickled."""
-
-    @staticmethod
-    def refuse(*_: object, **__: object) -> NoReturn:
-        raise AssertionError("pysyncobj tried to use pickle")
-
-    dumps = loads = dump = load = refuse
+# pysyncobj reads CLOCK_MONOTONIC_RAW, which drifts from CLOCK_MONOTONIC by a quarter of a second within hours. It
+# compares that clock with times that `Core` records, so a leader would step down and elections would start too early or
+# too late. The library has no setting for its clock.
+pysyncobj.syncobj.monotonicTime = lambda: clock.monotonic_s()
 
 
-class _Log:
-    """Our journal under the names that the library calls."""
+@dataclass(eq=False, slots=True)
+class Progress:
+    """The leader's view of one incarnation of a peer. It also serves as pysyncobj's node object.
 
-    def __init__(self, journal: WriteAheadLog) -> None:
-        self._journal = journal
-        self.add = journal.append
-        self.setCurrentTerm = journal.set_term
+    `match` and `next` are the paper's matchIndex and nextIndex. `in_flight` holds the last index and the size in bytes
+    of each unacknowledged message. `last_contact_s` is the monotonic time of the peer's last response.
+    """
+
+    id: str
+    incarnation: int
+    next: int
+    last_contact_s: float
+    match: int = 0
+    is_connected: bool = False
+    is_probing: bool = True
+    needs_snapshot: bool = False
+    sent_commit: int = 0
+    in_flight: deque[tuple[int, int]] = field(default_factory=deque)
+
+    def probe(self, next: int) -> None:
+        """Send no entries until the peer has reported where its log matches the leader's."""
+        self.next, self.is_probing, self.sent_commit = next, True, 0
+        self.in_flight.clear()
+
+    def acknowledge(self, index: int) -> None:
+        """Record that the peer's log matches the leader's up to `index`."""
+        self.is_probing = False
+        self.match = max(self.match, index)
+        self.next = max(self.next, index + 1)
+        while self.in_flight and self.in_flight[0][0] <= index:
+            self.in_flight.popleft()
+
+
+class _JournalAdapter:
+    """Presents the WAL through pysyncobj's journal interface."""
+
+    def __init__(self, wal: WriteAheadLog) -> None:
+        self._wal = wal
+        self.add = wal.append
+        self.setCurrentTerm = wal.set_term
 
     def __len__(self) -> int:
-        return len(self._journal.entries)
+        return len(self._wal.entries)
 
     def __getitem__(self, item: Any) -> Any:
-        return self._journal.entries[item]
-
-    def getCurrentTerm(self) -> int:
-        return self._journal.term
-
-    def getVotedForNodeId(self) -> str | None:
-        return self._journal.vote
-
-    def getRaftCommitIndex(self) -> int:
-        """Return what is certainly committed: the snapshot before the log. A leader tells the rest."""
-        return self._journal.entries[0][1]
+        return self._wal.entries[item]
 
     def setRaftCommitIndex(self, index: int) -> None:
-        """Store nothing: see `getRaftCommitIndex`."""
+        """Do nothing. The commit index is volatile state, which a restarted member learns from the leader."""
 
     def onOneSecondTimer(self) -> None:
-        """Do nothing: the library's own journal stores its commit index here."""
+        """Do nothing. pysyncobj's own journal persists the commit index here."""
 
 
-class _Column:
-    """One of the library's tables by member, kept in the members' `Progress`, so that nothing of a former one stays."""
+class _ProgressField:
+    """Presents one field of `Progress` as the dictionary by node that pysyncobj expects."""
 
     def __init__(self, name: str) -> None:
         self._name = name
 
-    def __getitem__(self, member: Progress) -> Any:
-        return getattr(member, self._name)
+    def __getitem__(self, peer: Progress) -> Any:
+        return getattr(peer, self._name)
 
-    def __setitem__(self, member: Progress, value: Any) -> None:
-        setattr(member, self._name, value)
+    def __setitem__(self, peer: Progress, value: Any) -> None:
+        setattr(peer, self._name, value)
 
     def clear(self) -> None:
-        """Do nothing: the library clears a table only to fill it again."""
-
-
-# Its own clock is CLOCK_MONOTONIC_RAW, which differs from ours by a quarter of a second after some hours, so their
-# deadlines cannot be compared.
-pysyncobj.syncobj.monotonicTime = lambda: clock.monotonic_s()
-pysyncobj.syncobj.pickle = _NoPickle
-# The constructor makes a journal from the name of a file; we pass our journal as the name.
-pysyncobj.syncobj.createJournal = _Log
+        """Do nothing. pysyncobj clears a dictionary only immediately before it sets every value again."""
 
 
 def _private(name: str) -> Any:
-    """Return a property for a private attribute of the library."""
+    """Return a property that reads and writes a private attribute of `SyncObj`."""
     mangled = f"_SyncObj__{name}"
     return property(attrgetter(mangled), lambda self, value: setattr(self, mangled, value))
 
 
-def _nothing(_: object) -> None:
-    pass
-
-
 class Consensus(SyncObj):
-    """Who leads and what is committed, as one member knows it; `core.Core` extends it."""
+    """One member's role, term and commit index, as maintained by pysyncobj. `core.Core` is the subclass.
 
-    # Read-only in the public API; `Core` sets it when it gets entries or a snapshot.
+    pysyncobj's constructor reads every property of the object. A subclass must therefore set the attributes that its
+    properties use before it calls this constructor.
+    """
+
+    # On a follower only pysyncobj's AppendEntries handler can set this, and it commits entries that it has not matched.
     commit: int = _private("raftCommitIndex")
-    # Changed by `set_term` only; the public property costs a call, and this is read for every entry.
-    term: int = _private("raftCurrentTerm")
-    # The public API changes the voters by pickled log entries, and does not prevent two changes at once.
+    # The public API changes the voters through pickled log entries, and lets two changes overlap.
     voters: set[Progress] = _private("otherNodes")
-    # Not in the public API: when this member stands for election unless it hears from a leader.
+    # pysyncobj has no pre-vote. Unless `Core` controls this deadline, a reconnecting member deposes a healthy leader.
     election_due_s: float = _private("raftElectionDeadline")
-    # `_getLeader` is read-only.
+    # On a follower only pysyncobj's AppendEntries handler can set this, so the leader would never be known.
     _leader: Any = _private("raftLeader")
 
-    def __init__(self, id: str, journal: WriteAheadLog, timing: Timing, post: Callable[[str, VoteRequest], object]) -> None:
+    def __init__(self, id: str, wal: WriteAheadLog, timing: Timing, post: Callable[[str, VoteRequest], object]) -> None:
         def send(node: Progress, message: dict[str, Any]) -> None:
             assert message["type"] == "request_vote", message["type"]
             post(node.id, VoteRequest(message["term"], message["last_log_index"], message["last_log_term"]))
 
         self.is_leader = self.is_candidate = False
+        if not wal.entries:
+            wal.append(NO_OP_COMMAND, 1, 0)  # pysyncobj requires a log that is never empty.
         configuration = SyncObjConf(
             autoTick=False,
-            journalFile=journal,
             appendEntriesPeriod=timing.heartbeat_s,
             raftMinTimeout=timing.election_s,
             raftMaxTimeout=2 * timing.election_s,
             connectionTimeout=10 * timing.election_s,
             leaderFallbackTimeout=timing.election_s,
+            # Disable the library's log compaction. `Snapshotter` takes the snapshots.
+            logCompactionMinEntries=sys.maxsize,
+            logCompactionMinTime=math.inf,
             onStateChanged=self._state_changed,
         )
         transport = Transport(None, None, [])
         transport.send = send
         super().__init__(Node(id), [], configuration, transport=transport)
-        # What followers have confirmed, and when they answered: read-only in the public API (`getStatus`).
-        self._SyncObj__raftMatchIndex = _Column("match")
-        self._SyncObj__raftNextIndex = _Column("next")
-        self._SyncObj__lastResponseTime = _Column("heard_s")
-        # Every tick would make a system call to poll the library's sockets, and it has none.
-        self._poller = SimpleNamespace(poll=_nothing)
+        # Restore the term while the library still has its in-memory journal, so that it is not written to disk again.
+        self.set_term(max(wal.term, wal.entries[-1][2]), wal.vote)
+        # pysyncobj's file journal has no checksums and does not sync entries before they are acknowledged.
+        self._SyncObj__raftLog = _JournalAdapter(wal)
+        self.commit = wal.entries[0][1]  # Only the snapshot is known to be committed.
+        # Otherwise only pysyncobj's reply handler updates these two. Its replies have no term, so a delayed one could
+        # commit an entry that the follower no longer has.
+        self._SyncObj__raftMatchIndex = _ProgressField("match")
+        self._SyncObj__lastResponseTime = _ProgressField("last_contact_s")
 
-    def __dir__(self) -> list[str]:
-        """Return nothing: the constructor would read every property too early, in search of replicated methods."""
-        return []
+    @property
+    def term(self) -> int:
+        """Return the current term."""
+        return self.raftCurrentTerm
 
     @property
     def leader_id(self) -> str:
-        """Return the leader's id; empty: none is known."""
+        """Return the leader's ID, or "" if no leader is known."""
         return "" if self._leader is None else self._leader.id
 
     def tick(self) -> None:
-        """Stand for election if that is due; as a leader, commit what a majority has, or step down without one."""
+        """Start an election if one is due. As the leader, advance the commit index or step down without a quorum."""
         self.doTick(0.0)
 
     def set_term(self, term: int, vote: str | None = None) -> None:
-        """Begin a term, or vote in it; on disk when this returns. In public only the library's messages do it."""
+        """Set the current term and this member's vote in it. Both are durable when this returns."""
+        # Only pysyncobj's message handlers call this, so a member would otherwise never adopt a higher term.
         self._SyncObj__setCurrentTerm(term, vote)
 
     def become_follower(self, leader_id: str) -> None:
-        """Follow a leader; empty: none is known yet. In public only the library's messages do it."""
+        """Become a follower. `leader_id` is empty if no leader is known yet."""
+        # Without this, a leader or candidate would keep its role after it has seen a higher term.
         self._SyncObj__setState(_FOLLOWER)
         if leader_id != self.leader_id:
             self._leader = Node(leader_id) if leader_id else None
 
     def become_leader(self) -> None:
-        """Become the leader, with a first entry in the log. In public only the library's count of votes does it."""
+        """Become the leader and append the term's first entry, a no-op."""
+        # The public path is pysyncobj's vote handler, which counts a duplicated reply as a second vote.
         super()._SyncObj__onBecomeLeader()
 
     def on_step_down(self) -> None:
-        """Called when this member leads no longer."""
+        """Handle the loss of leadership. The subclass overrides this."""
 
-    # What the library calls by itself
+    # Called by pysyncobj
 
     def _state_changed(self, old: int, new: int) -> None:
         self.is_leader, self.is_candidate = new == _LEADER, new == _CANDIDATE
@@ -210,18 +227,18 @@ class Consensus(SyncObj):
             self.on_step_down()
 
     def _SyncObj__onBecomeLeader(self) -> None:
-        """Let `Core` prepare for it: the only voter is elected within the tick."""
+        # A sole voter is elected and commits within one tick. Without `Core.become_leader`, it would commit its first
+        # entry before that entry is synced.
         self.become_leader()
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        """Return true: `Core` has asked the others already."""
+        # pysyncobj sees no connections, so it would never start an election. The pre-vote has already reached a quorum.
         return True
 
-    # Switched off, for `Core` does it: this one sends pickles, without a limit on what is in flight.
-    _SyncObj__sendAppendEntries = _nothing
-    # This one unpickles commands, hangs for ever on one that raises, and applies a long log without a pause.
-    _SyncObj__applyLogEntries = _nothing
-    # This one drops everything from the log that is newer than its snapshot.
-    _SyncObj__tryLogCompaction = _nothing
-    # This one looks into the queue of the library's own commands, which is always empty.
-    _checkCommandsToApply = _nothing
+    def _SyncObj__sendAppendEntries(self) -> None:
+        # The original would send entries a second time, in a format that peers reject and with no in-flight limit.
+        pass
+
+    def _SyncObj__applyLogEntries(self) -> None:
+        # The original unpickles log entries, which executes code, and never gets past an entry that raises.
+        pass

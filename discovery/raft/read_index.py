@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from discovery.raft.core import Core
 from discovery.raft.timer import MIN_SCAN_INTERVAL_S, DeadlineTimer
-from discovery.raft.transport.messages import RpcResult, OkReply, ReadIndex
+from discovery.raft.transport.messages import OkReply, ReadIndex, RpcResult
 from discovery.raft.transport.rpc import RpcClient
 from discovery.wire import clock
 

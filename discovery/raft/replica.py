@@ -1,13 +1,37 @@
-"""The interface to the local copy of the store, which is either a Raft member or a proxy's mirror."""
+"""The interface and event callbacks of the local copy of the store, which is a Raft member or a proxy's mirror."""
 
 from __future__ import annotations
 
-from typing import Protocol
+import logging
+from collections.abc import Callable
+from typing import Generic, Protocol, TypeVar
 
 from discovery.raft.membership.config import MemberStatus
 from discovery.raft.transport.messages import MembershipChange
 from discovery.store.operations import Operation, Outcome, RangeRequest, RangeResult
 from discovery.store.state import State
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+class Listeners(Generic[T]):
+    """The callbacks for one event. Call the instance with a callback to register it."""
+
+    def __init__(self) -> None:
+        self._listeners: list[Callable[[T], object]] = []
+
+    def __call__(self, listener: Callable[[T], object], /) -> None:
+        self._listeners.append(listener)
+
+    def notify(self, event: T) -> None:
+        """Call every listener. An exception is logged and does not affect the other listeners."""
+        for listener in self._listeners:
+            try:
+                listener(event)
+            except Exception:  # The event has already happened, so the remaining listeners must still run.
+                log.exception("event listener failed")
 
 
 class Replica(Protocol):

@@ -18,7 +18,7 @@ from typing import TypeVar, TypeVarTuple
 from discovery.raft.core import Core
 from discovery.raft.fsm import StateMachine
 from discovery.raft.membership import config as membership
-from discovery.raft.progress import Progress
+from discovery.raft.pysyncobj_adapter import Progress
 from discovery.raft.storage import snapshot
 from discovery.raft.storage.disk import DiskIO
 from discovery.raft.storage.frames import CorruptFile
@@ -157,7 +157,7 @@ class Snapshotter:
     # Receiving snapshots
 
     def handle_chunk(self, id: str, chunk: SnapshotChunk, tasks: asyncio.TaskGroup | None) -> None:
-        """Store a chunk from the leader. After the last one, install the snapshot in the background. Raises `OSError`."""
+        """Store a chunk from the leader, and start installing the snapshot after the last one. Raises `OSError`."""
         core = self._core
         core.observe_term(chunk.term, id)
         if chunk.term < core.term or self._install_task is not None or tasks is None:
@@ -205,5 +205,10 @@ class Snapshotter:
         self._wal.reset(*machine.position)
         self._core.on_snapshot_installed(machine.position[0], machine.membership)
         self._machine.restore(machine)
-        log.info("installed the snapshot at log index %d from %s, revision %d", machine.position[0], id, self._machine.state.revision)
+        log.info(
+            "installed the snapshot at log index %d from %s, revision %d",
+            machine.position[0],
+            id,
+            self._machine.state.revision,
+        )
         self._core.post(id, SnapshotChunkReply(self._core.term, machine.position[0], size))

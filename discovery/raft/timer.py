@@ -15,7 +15,7 @@ MIN_SCAN_INTERVAL_S = 0.01
 
 
 class DeadlineTimer:
-    """Calls `callback` at the earliest deadline set. Later deadlines are dropped, so the callback must set them again."""
+    """Calls `callback` at the earliest deadline set. It must set later deadlines again, as they are dropped."""
 
     def __init__(self, callback: Callable[[], None]) -> None:
         self._callback = callback

@@ -21,8 +21,7 @@ from collections.abc import AsyncIterator
 import msgspec
 
 from discovery.errors import LeaseNotFound, ServiceNotFound
-from discovery.raft.listeners import Listeners
-from discovery.raft.replica import Replica
+from discovery.raft.replica import Listeners, Replica
 from discovery.store.operations import (
     NOT_FOUND,
     OUT_OF_RANGE,
@@ -30,10 +29,10 @@ from discovery.store.operations import (
     CompareClause,
     DeleteRequest,
     KeyEvent,
+    KeyVersion,
     Outcome,
     PutRequest,
     RangeRequest,
-    KeyVersion,
     RequestRefused,
     TxnRequest,
     TxnResult,
@@ -323,7 +322,9 @@ class Services:
                 if any(watch.is_closed for watch in watches):
                     raise Unavailable("server stopped", hint="connect again")
                 for watch in watches:
-                    with contextlib.suppress(RequestRefused):  # compacted changes do not matter: the directory knows the end
+                    with contextlib.suppress(
+                        RequestRefused
+                    ):  # compacted changes do not matter: the directory knows the end
                         watch.next_batch()
                 if (now := self._directory.leader(service)) != leader:
                     leader = now

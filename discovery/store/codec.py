@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from discovery.store.operations import StoreCommand, StateSnapshot, Lease, KeyVersion
+from discovery.store.operations import KeyVersion, Lease, StateSnapshot, StoreCommand
 
 _DECODE_ERRORS = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
@@ -33,7 +33,7 @@ class _Header(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True, tag="meta"):
-    """The Raft state in a snapshot: the encoded membership (empty for none) and the recent (index, command ID) pairs."""
+    """The Raft state in a snapshot: the encoded membership (empty for none) and recent (index, command ID) pairs."""
 
     membership: bytes
     command_ids: list[tuple[int, int]]
@@ -59,7 +59,9 @@ def decode_command(payload: bytes) -> StoreCommand:
 
 def encode_state(snapshot: StateSnapshot) -> Iterator[bytes]:
     """Encode a state as a header followed by chunks of records, so that no single step takes long."""
-    yield _encoder.encode(_Header(snapshot.revision, snapshot.compacted, snapshot.leases, len(snapshot.base), len(snapshot.events)))
+    yield _encoder.encode(
+        _Header(snapshot.revision, snapshot.compacted, snapshot.leases, len(snapshot.base), len(snapshot.events))
+    )
     for records in (snapshot.base, snapshot.events):
         for start in range(0, len(records), CHUNK_RECORDS):
             yield _encoder.encode(records[start : start + CHUNK_RECORDS])
@@ -72,10 +74,10 @@ def encode_snapshot(meta: SnapshotMeta, snapshot: StateSnapshot) -> Iterator[byt
 
 
 def decode_snapshot(chunks: list[bytes]) -> tuple[SnapshotMeta, StateSnapshot]:
-    """Read a snapshot back; those from before there were clusters have no `Meta`.
+    """Decode a snapshot. A backup written by the maintenance API has no `SnapshotMeta`, and gets an empty one.
 
     Raises:
-        Unreadable: a chunk does not decode, or some are missing.
+        CodecError: a chunk is invalid or missing.
     """
     try:
         meta = _meta.decode(chunks[0])
@@ -98,7 +100,9 @@ def decode_state(chunks: Iterable[bytes]) -> StateSnapshot:
         raise CodecError(f"cannot decode the snapshot: {error}") from error
     if len(records) != header.base_count + header.events_count:
         raise CodecError(f"snapshot has {len(records)} records, expected {header.base_count + header.events_count}")
-    snapshot = StateSnapshot(header.revision, header.compacted, header.leases, records[: header.base_count], records[header.base_count :])
+    snapshot = StateSnapshot(
+        header.revision, header.compacted, header.leases, records[: header.base_count], records[header.base_count :]
+    )
     if inconsistency := _find_inconsistency(snapshot):
         raise CodecError(f"snapshot is inconsistent: {inconsistency}")
     return snapshot

@@ -22,25 +22,25 @@ from discovery.store.operations import (
     INVALID_ARGUMENT,
     NOT_FOUND,
     OUT_OF_RANGE,
-    Operation,
     Compact,
     CompareClause,
     DeleteRequest,
     DeleteResult,
     KeyEvent,
-    StateSnapshot,
+    KeyVersion,
     Lease,
     LeaseGrant,
     LeaseResult,
     LeaseRevoke,
+    Operation,
     Outcome,
     PutRequest,
     PutResult,
     RangeRequest,
     RangeResult,
-    KeyVersion,
     RequestRefused,
     Result,
+    StateSnapshot,
     TxnOp,
     TxnRequest,
     TxnResult,
@@ -132,7 +132,7 @@ class State:
         return len(self._events)
 
     def compaction_revision(self, events_max: int, bytes_max: int) -> int:
-        """Return the revision to compact to in order to fit the history within these limits, or 0 if it already fits."""
+        """Return the compaction revision that fits the history within these limits, or 0 if it already fits."""
         retained_bytes = 0
         for count, event in enumerate(reversed(self._events)):
             retained_bytes += _size(event.record)
@@ -175,7 +175,9 @@ class State:
     def snapshot(self) -> StateSnapshot:
         """Return a snapshot of the state. Later changes do not affect it."""
         base = [versions[0] for versions in self._versions.values() if versions[0].mod_revision < self.compacted]
-        return StateSnapshot(self.revision, self.compacted, self.leases(), base, [event.record for event in self._events])
+        return StateSnapshot(
+            self.revision, self.compacted, self.leases(), base, [event.record for event in self._events]
+        )
 
     @classmethod
     def from_snapshot(cls, snapshot: StateSnapshot) -> State:
@@ -275,7 +277,9 @@ class State:
     def _choose_branch(self, txn: TxnRequest) -> _Branch:
         succeeded = all(self._holds(clause) for clause in txn.compare)
         steps = txn.success if succeeded else txn.failure
-        return _Branch(succeeded, [self._choose_branch(step) if isinstance(step, TxnRequest) else step for step in steps])
+        return _Branch(
+            succeeded, [self._choose_branch(step) if isinstance(step, TxnRequest) else step for step in steps]
+        )
 
     def _holds(self, clause: CompareClause) -> bool:
         low, high = _span(self._live_keys, clause.key, clause.range_end)

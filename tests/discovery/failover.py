@@ -17,7 +17,7 @@ from pathlib import Path
 
 from discovery.client import Store
 from discovery.wire.errors import ServiceError
-from tests.discovery.raft.test_cluster import Cluster
+from tests.discovery.raft.test_cluster import DaemonCluster
 
 _PAUSE_S = 0.01
 _ANSWER_S = 2.0
@@ -32,7 +32,7 @@ async def _until_written(address: str, key: str) -> None:
         await asyncio.sleep(_PAUSE_S)
 
 
-async def _run_once(cluster: Cluster, number: int) -> float:
+async def _run_once(cluster: DaemonCluster, number: int) -> float:
     await cluster.put("before", b"x")
     leader = cluster.leader()
     cluster.processes[leader].kill()
@@ -56,7 +56,7 @@ async def _run_once(cluster: Cluster, number: int) -> float:
 async def measure(runs: int, limit_s: float) -> list[float]:
     """Return the times of up to `runs` failovers, in seconds, sorted."""
     with tempfile.TemporaryDirectory() as folder:
-        cluster = Cluster(Path(folder))
+        cluster = DaemonCluster(Path(folder))
         end_s = time.monotonic() + limit_s
         try:
             cluster.start()

@@ -127,7 +127,7 @@ async def test_damage_is_refused_with_a_clear_message(process: Process) -> None:
     process.start(is_expected_up=False)
     assert process.child is not None
     assert process.child.wait(DEADLINE_S) == Internal.exit_code
-    assert "is damaged at byte" in process.log
+    assert "is corrupt at byte" in process.log
     assert "Traceback" not in process.log
 
 

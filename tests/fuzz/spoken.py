@@ -9,26 +9,26 @@ from collections.abc import Iterable
 from discovery.etcd.jsonstream import JsonSplitter
 from discovery.raft.transport import messages as peerwire
 from discovery.raft.transport.messages import (
-    RpcRequest,
-    MembershipChange,
-    OkReply,
-    Join,
-    RenewLeases,
-    Message,
-    LeaseTtls,
-    Propose,
     ErrorReply,
+    Join,
+    LeaseTtls,
+    MembershipChange,
+    Message,
+    OkReply,
+    Propose,
+    RenewLeases,
+    RpcRequest,
     RpcResponse,
 )
 from discovery.store import codec
 from discovery.store.codec import CodecError
-from discovery.store.operations import StoreCommand, PutRequest, RequestRefused
+from discovery.store.operations import PutRequest, RequestRefused, StoreCommand
 from tests.fuzz import mutation
 from tests.fuzz.harness import Violation
 
 
 class PeerMessages:
-    """Decode what another member sends: a message that comes back the same, or `Unreadable`."""
+    """Decode what another member sends: a message that comes back the same, or `InvalidPeerMessage`."""
 
     def open(self) -> None: ...
     def close(self) -> None: ...
@@ -63,7 +63,7 @@ class PeerMessages:
                 codec.decode_command(message.call.command)
             except CodecError:
                 return "Ask Propose of nonsense"
-        inner = getattr(message, "question", None) or getattr(message, "answer", None)
+        inner = getattr(message, "call", None) or getattr(message, "result", None)
         return f"{type(message).__name__} {type(inner).__name__ if inner is not None else ''}"
 
 

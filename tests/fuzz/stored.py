@@ -18,14 +18,14 @@ from discovery.registry.services import INSTANCES, LEADERS, SERVICES, Directory,
 from discovery.store import codec
 from discovery.store.codec import CodecError
 from discovery.store.operations import (
-    Operation,
-    StoreCommand,
     CompareClause,
     DeleteRequest,
     LeaseGrant,
+    Operation,
     PutRequest,
     RangeRequest,
     RequestRefused,
+    StoreCommand,
     TxnRequest,
 )
 from discovery.store.state import State
@@ -250,7 +250,7 @@ class ServiceDocuments:
 
 
 class StoredBytes:
-    """Read a log or a snapshot back from its frames: what comes out was put in, all else is `Damaged` or `Unreadable`."""
+    """Read a log or a snapshot back from its frames: what comes out was put in, all else is `CorruptFile` or `CodecError`."""
 
     def open(self) -> None: ...
     def close(self) -> None: ...
@@ -263,10 +263,14 @@ class StoredBytes:
             LeaseGrant(id=7, ttl_s=10),
             TxnRequest(compare=(clause,), success=(put, DeleteRequest(key=b"b"))),
         )
-        payloads = [codec.encode_command(StoreCommand(id=n, time_ms=n, operation=body)) for n, body in enumerate(bodies)]
+        payloads = [
+            codec.encode_command(StoreCommand(id=n, time_ms=n, operation=body)) for n, body in enumerate(bodies)
+        ]
         yield frames.header(b"JRN") + b"".join(map(frames.encode, payloads))
         yield frames.header(b"JRN") + frames.encode(payloads[0]) + frames.encode(payloads[1], durable=40)
-        yield frames.header(b"SNP") + b"".join(frames.encode(chunk) for chunk in codec.encode_state(filled().snapshot()))
+        yield frames.header(b"SNP") + b"".join(
+            frames.encode(chunk) for chunk in codec.encode_state(filled().snapshot())
+        )
 
     def mutate(self, data: bytes, dice: random.Random) -> bytes:
         if dice.random() < 0.4:

@@ -58,7 +58,7 @@ def test_no_minority_acts_and_all_heals_by_itself(lab: Lab, witness: Witness, pa
 
     done = {machine.name for machine, each in zip(machines, said, strict=True) if each.status == 0}
     assert in_majority <= done <= {*NODES} - alone, said
-    assert all("no majority" in each.text for each in said if each.status), said
+    assert all("quorum" in each.text for each in said if each.status), said
     there = {app["name"] for app in json.loads(lab["a"].run("flynn", "apps", "--json"))}
     assert done == {name for name, app in apps.items() if app in there}
     assert not [visit for visit in visits if visit.failure and visit.at_s > cut_at]

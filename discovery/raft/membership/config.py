@@ -116,7 +116,9 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
         if any(id == peer.id or address == peer.address for peer in self.peers):
             raise AlreadyExists(f"a member with ID {id} or address {address} already exists")
         if len(self.peers) >= MEMBERS_MAX:
-            raise Invalid(f"the store cannot have more than {MEMBERS_MAX} members", hint="additional hosts run as proxies")
+            raise Invalid(
+                f"the store cannot have more than {MEMBERS_MAX} members", hint="additional hosts run as proxies"
+            )
         former = tuple(peer for peer in self.former if (peer.uuid != uuid if uuid else peer.id != id))
         return msgspec.structs.replace(self, former=former).with_peer(Peer(id, address, uuid=uuid))
 
@@ -143,7 +145,7 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
 
     def with_promotable(self, id: str) -> Membership:
         """Return the membership with a member marked as eligible for promotion. Raises `NotFound`."""
-        return self.with_peer(msgspec.structs.replace(self._get(id), is_wanted=True))
+        return self.with_peer(msgspec.structs.replace(self._get(id), is_promotable=True))
 
     def demoted(self, id: str) -> Membership:
         """Return the membership with a member demoted to a learner that is not promoted automatically.
@@ -152,7 +154,9 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
             NotFound: `id` is not a member.
             Conflict: it is the sole voter.
         """
-        return self.with_peer(msgspec.structs.replace(self._get_unless_sole_voter(id), is_voter=False, is_wanted=False))
+        return self.with_peer(
+            msgspec.structs.replace(self._get_unless_sole_voter(id), is_voter=False, is_promotable=False)
+        )
 
     def with_vote(self, id: str, *, is_voter: bool) -> Membership:
         """Return the membership with a member's voter flag changed. Its eligibility for promotion stays the same.
@@ -177,7 +181,7 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
-    """This member's persistent identity.
+    """A member's persistent identity.
 
     `cluster_id` is the cluster that it belongs to or is joining. `lost_cluster_id` is the cluster whose log an earlier
     incarnation lost. The member does not bootstrap a new cluster until it has caught up with that one. Both are 0 if

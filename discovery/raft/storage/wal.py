@@ -64,8 +64,8 @@ _RESERVE_BYTES = 1024 * 1024
 _PREALLOCATE_BYTES = 1024 * 1024
 _FAST_SYNC_S = 0.001
 _CLOSED = ".closed"
-_HEAD_COMMAND = b"\x01"
-"""A no-op command for the first entry in memory, which only provides the index and term that the log starts from."""
+NO_OP_COMMAND = b"\x01"
+"""The command of the first entry in memory, which only provides the index and term that the log starts from."""
 
 _SYNC_BUCKETS_S = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0)
 _SYNCED_PAYLOAD = bytes((_SYNCED,))
@@ -130,7 +130,9 @@ class WriteAheadLog:
         OSError: a disk operation failed.
     """
 
-    def __init__(self, directory: Path, *, snapshot_index: int = 0, snapshot_term: int = 0, disk: DiskIO = DISK) -> None:
+    def __init__(
+        self, directory: Path, *, snapshot_index: int = 0, snapshot_term: int = 0, disk: DiskIO = DISK
+    ) -> None:
         self._directory = directory
         self._disk = disk
         self._writer = ThreadPoolExecutor(1, "wal")
@@ -162,7 +164,7 @@ class WriteAheadLog:
         self.entries = recovered.entries
         """The entries in memory, oldest first. Callers must not modify the list."""
         if snapshot_index:
-            self.entries.insert(0, (_HEAD_COMMAND, snapshot_index, snapshot_term))
+            self.entries.insert(0, (NO_OP_COMMAND, snapshot_index, snapshot_term))
         self.term = max(recovered.term, snapshot_term)
         self.vote = recovered.vote if self.term == recovered.term else None
         if self._segments and self._segments[-1].path.suffix == _CLOSED:
@@ -239,7 +241,7 @@ class WriteAheadLog:
         self._durable = max(self._durable, offset + len(raw))
 
     def sync_now(self) -> None:
-        """Like `sync`, but block the event loop. Use it for rare writes that must be durable before anything else runs."""
+        """Like `sync`, but block the event loop. For rare writes that must be durable immediately."""
         assert not self._is_syncing, "a sync is in progress in the worker thread"
         raw, offset = self._take_pending()
         self._write(raw, offset)
@@ -293,7 +295,7 @@ class WriteAheadLog:
         Raises:
             OSError: a disk operation failed.
         """
-        self.entries = [(_HEAD_COMMAND, index, term)]
+        self.entries = [(NO_OP_COMMAND, index, term)]
         self._append_record(_POSITION.pack(_RESET, index, term))
         self.sync_now()
         self.rotate()
@@ -335,7 +337,9 @@ class WriteAheadLog:
 
     def _write_durably(self, raw: bytes, offset: int, *, is_disk_full: bool = False) -> None:
         end = offset + len(raw)
-        written = self._disk.write_all(self._fd, raw + bytes(_SYNCED_BYTES), offset)  # Leave space for the `synced` record.
+        written = self._disk.write_all(
+            self._fd, raw + bytes(_SYNCED_BYTES), offset
+        )  # Leave space for the `synced` record.
         if written > self._allocated:
             self._allocated = written
             if not is_disk_full:
@@ -392,7 +396,7 @@ class WriteAheadLog:
         self._segments.append(_Segment(path, last_index))
 
     def _open_last(self) -> None:
-        """Open the last segment for writing. Sync it first, because the recovered data may only be in the page cache."""
+        """Open the last segment for writing. Sync it first, because recovered data may only be in the page cache."""
         path = self._segments[-1].path
         self._fd = self._disk.open(path, os.O_RDWR)
         self._disk.fsync(self._fd)

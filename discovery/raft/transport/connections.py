@@ -28,8 +28,8 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from discovery.raft.transport import messages as peerwire
-from discovery.raft.transport.messages import LENGTH, Hello, Message, Ping, InvalidPeerMessage
+from discovery.raft.transport import messages
+from discovery.raft.transport.messages import LENGTH, Hello, InvalidPeerMessage, Message, Ping
 from discovery.wire import acceptor, clock
 from discovery.wire.acceptor import Acceptor
 from discovery.wire.errors import Unavailable
@@ -113,11 +113,11 @@ class _FrameDecoder:
         offset = 0
         while len(buffer) - offset >= 4:
             (length,) = LENGTH.unpack_from(buffer, offset)
-            if length > peerwire.FRAME_BYTES_MAX:
+            if length > messages.FRAME_BYTES_MAX:
                 raise InvalidPeerMessage(f"frame of {length} bytes exceeds the size limit")
             if len(buffer) - offset - 4 < length:
                 break
-            decoded.append(peerwire.decode(buffer[offset + 4 : offset + 4 + length]))
+            decoded.append(messages.decode(buffer[offset + 4 : offset + 4 + length]))
             offset += 4 + length
         if offset:
             del buffer[:offset]
@@ -191,7 +191,7 @@ class _Connection(asyncio.Protocol):
             return False
         if not self._unsent:
             self.peers.batch.add(self)
-        self._unsent.append(peerwire.encode(message))
+        self._unsent.append(messages.encode(message))
         return True
 
     def flush(self) -> None:
@@ -212,8 +212,8 @@ class _Connection(asyncio.Protocol):
 
     def _handle(self, message: Message) -> None:
         if isinstance(message, Hello):
-            if message.version != peerwire.VERSION:
-                raise InvalidPeerMessage(f"protocol version {message.version} is not the supported {peerwire.VERSION}")
+            if message.version != messages.VERSION:
+                raise InvalidPeerMessage(f"protocol version {message.version} is not the supported {messages.VERSION}")
             if message.uuid != self.uuid:
                 raise InvalidPeerMessage("its Hello and its certificate name different nodes")
             self.hello = message
@@ -387,7 +387,12 @@ class PeerTransport:
     def _acceptor(self, listening: socket.socket) -> Acceptor:
         protocol_factory = partial(_Connection, self, None)
         return Acceptor(
-            listening, self._server, protocol_factory, HANDSHAKES_MAX, configure_socket=_set_socket_options, on_connected=self._server.track
+            listening,
+            self._server,
+            protocol_factory,
+            HANDSHAKES_MAX,
+            configure_socket=_set_socket_options,
+            on_connected=self._server.track,
         )
 
     async def _dial(self, id: str, address: str) -> None:
@@ -450,7 +455,11 @@ class PeerTransport:
             for connection in list(self._incoming.values()):
                 limit_s = IDLE_TIMEOUT_S if connection.hello is not None else acceptor.HANDSHAKE_TIMEOUT_S
                 if now - connection.last_received_s > limit_s:
-                    log.info("disconnecting %s after %.0f s without a message", connection.id, now - connection.last_received_s)
+                    log.info(
+                        "disconnecting %s after %.0f s without a message",
+                        connection.id,
+                        now - connection.last_received_s,
+                    )
                     connection.close()
             for connection in list(self._outgoing.values()):
                 if connection.hello is None and now - connection.start_s > acceptor.HANDSHAKE_TIMEOUT_S:

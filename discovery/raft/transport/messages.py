@@ -198,7 +198,9 @@ class RpcResponse(_Message, frozen=True, tag=31):
     result: RpcResult
 
 
-RaftMessage = AppendEntries | AppendEntriesReply | VoteRequest | VoteReply | TimeoutNow | SnapshotChunk | SnapshotChunkReply
+RaftMessage = (
+    AppendEntries | AppendEntriesReply | VoteRequest | VoteReply | TimeoutNow | SnapshotChunk | SnapshotChunkReply
+)
 Message = Hello | Ping | RaftMessage | RpcRequest | RpcResponse
 
 _encoder = msgspec.msgpack.Encoder()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from discovery.raft.transport.messages import RpcResult, RpcRequest, Message, RpcCall, RpcResponse
+from discovery.raft.transport.messages import Message, RpcCall, RpcRequest, RpcResponse, RpcResult
 
 ResultCallback = Callable[[RpcResult | None], None]
 

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable
 
 from discovery.raft.core import Core
-from discovery.raft.dedup import DedupWindow
+from discovery.raft.fsm import DedupWindow
 from discovery.raft.leases import Leases
 from discovery.raft.member import Member
 from discovery.raft.proposals import Proposals, _Proposal

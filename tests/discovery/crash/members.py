@@ -21,9 +21,9 @@ from tests.discovery.crash.store import NotAnswered, Store
 TOLD = {
     "compactions": r"snapshot at log index \d+, revision",
     "snapshots received": r"snapshot at log index \d+ from",
-    "torn tails": "cut a torn tail",
-    "uncommitted entries replaced": "were never committed",
-    "elections": "this member leads now",
+    "torn tails": "truncating a torn tail",
+    "uncommitted entries replaced": "replacing uncommitted entries",
+    "elections": "this member is the leader",
 }
 """What is counted in the logs: a crash test in which these do not happen shows little."""
 STARTS_MAX = 3

@@ -1,6 +1,6 @@
 """A disk that can lose its power: whatever was not synced is lost, in part, and in no order.
 
-Two halves. In the member's process `taping.TapingDisk` stands in for `discovery.raft.storage.disk.Disk`: it does
+Two halves. In the member's process `taping.TapingDisk` stands in for `discovery.raft.storage.disk.DiskIO`: it does
 everything for
 real and writes each step to a tape outside the state directory; a sync is on the tape before its caller hears of it.
 In the driver's process `Platter` follows the tape and knows at any moment what a disk had to keep: of each file what

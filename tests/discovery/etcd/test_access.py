@@ -17,7 +17,15 @@ import pytest
 from discovery.daemon import Daemon
 from discovery.etcd import tls_listener
 from discovery.etcd.access import CONTROLLER, NO_ACCESS, READ_ONLY, role_of
-from discovery.store.operations import CompareClause, DeleteRequest, PutRequest, RangeRequest, RequestRefused, TxnOp, TxnRequest
+from discovery.store.operations import (
+    CompareClause,
+    DeleteRequest,
+    PutRequest,
+    RangeRequest,
+    RequestRefused,
+    TxnOp,
+    TxnRequest,
+)
 from discovery.wire.errors import Unavailable
 from discovery.wire.tls.contexts import client_context
 from hostd.node.ca import Authority

@@ -24,7 +24,7 @@ from discovery.etcd import requests as shapes
 from discovery.proxy import encode, mirror
 from discovery.proxy.agent import Agent
 from discovery.proxy.upstream import Upstream
-from discovery.store.operations import Operation, Compact, PutRequest, RangeRequest, RequestRefused, TxnOp
+from discovery.store.operations import Compact, Operation, PutRequest, RangeRequest, RequestRefused, TxnOp
 from discovery.store.state import State
 from discovery.types import Delete, Instance, Put, Service, ServiceMeta
 from discovery.wire.errors import DeadlineExceeded, ServiceError, Unavailable

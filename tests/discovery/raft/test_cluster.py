@@ -1,4 +1,4 @@
-"""Three daemons as processes, killed at will: the cluster forms by itself, goes on, and comes back by itself."""
+"""Three daemon processes form a cluster and recover from kills without intervention."""
 
 from __future__ import annotations
 
@@ -15,23 +15,29 @@ from discovery.wire.errors import ServiceError
 from hostd.node.ca import Authority
 from tests.discovery.conftest import Process
 from tests.discovery.members import certify, free_ports
+from tests.support.waiting import async_wait_until
 
 DEADLINE_S = 60.0
 
 
-class Cluster:
-    """Daemons a, b and c."""
+class DaemonCluster:
+    """One daemon process for each member ID."""
 
-    def __init__(self, folder: Path, ids: str = "abc") -> None:
+    def __init__(self, directory: Path, ids: str = "abc") -> None:
         authority = Authority.make()
         initial = {id: f"127.0.0.1:{port}" for id, port in zip(ids, free_ports(len(ids)), strict=True)}
         self.processes: dict[str, Process] = {}
         for id in ids:
-            ca, bundle = certify(authority, folder / "tls", id)
-            (folder / id).mkdir()
-            flags = {"member-id": id, "raft-address": initial[id], "tls-ca": str(ca), "tls-cert": str(bundle),
-                     "initial-members": ",".join(f"{each}={where}" for each, where in initial.items())}  # fmt: skip
-            self.processes[id] = Process(folder / id, [f"--{name}={text}" for name, text in flags.items()])
+            ca, bundle = certify(authority, directory / "tls", id)
+            (directory / id).mkdir()
+            flags = {
+                "member-id": id,
+                "raft-address": initial[id],
+                "tls-ca": str(ca),
+                "tls-cert": str(bundle),
+                "initial-members": ",".join(f"{member}={address}" for member, address in initial.items()),
+            }
+            self.processes[id] = Process(directory / id, [f"--{name}={text}" for name, text in flags.items()])
 
     def start(self) -> None:
         for process in self.processes.values():
@@ -40,7 +46,7 @@ class Cluster:
             process.wait_ready()
 
     async def put(self, key: str, value: bytes) -> str:
-        """Write through whoever takes it; return through whom."""
+        """Write through the first daemon that accepts the request, and return its ID."""
         deadline = time.monotonic() + DEADLINE_S
         while True:
             for id, process in self.processes.items():
@@ -60,38 +66,42 @@ class Cluster:
         while True:
             try:
                 async with Store(self.processes[id].address) as store:
-                    found = await store.get(key)
-                return None if found is None else found.value
+                    item = await store.get(key)
+                return None if item is None else item.value
             except ServiceError:
                 if time.monotonic() > deadline:
                     raise
                 await asyncio.sleep(0.05)
 
     async def all_voting(self) -> None:
-        """Wait until the founder has made voters of all others."""
-        async with asyncio.timeout(DEADLINE_S):
-            while sum(process.log.count("has caught up") for process in self.processes.values()) < 2:
-                await asyncio.sleep(0.02)
+        """Wait until the first leader has promoted the other two members."""
+        await async_wait_until(
+            "two members are promoted",
+            lambda: sum(process.log.count("was promoted to voter") for process in self.processes.values()) >= 2,
+            DEADLINE_S,
+        )
 
     def leader(self) -> str:
-        """Return who said last in its log that it leads."""
-        said = {id: process.log.rfind("this member leads now") for id, process in self.processes.items()}
-        times = {id: self.processes[id].log[:at].rpartition("\n")[2] for id, at in said.items() if at >= 0}
+        """Return the member that most recently logged that it became the leader."""
+        offsets = {id: process.log.rfind("this member is the leader") for id, process in self.processes.items()}
+        times = {
+            id: self.processes[id].log[:offset].rpartition("\n")[2] for id, offset in offsets.items() if offset >= 0
+        }
         return max(times, key=times.__getitem__)
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    made = Cluster(tmp_path)
+def cluster(tmp_path: Path) -> Iterator[DaemonCluster]:
+    daemons = DaemonCluster(tmp_path)
     try:
-        yield made
+        yield daemons
     finally:
-        for process in made.processes.values():
+        for process in daemons.processes.values():
             if process.child is not None and process.child.poll() is None:
                 process.kill()
 
 
-async def test_it_forms_survives_its_leader_and_everybody_s_death(cluster: Cluster) -> None:
+async def test_cluster_survives_killing_the_leader_and_then_all_members(cluster: DaemonCluster) -> None:
     cluster.start()
     await cluster.put("first", b"1")
     for id in cluster.processes:
@@ -113,11 +123,11 @@ async def test_it_forms_survives_its_leader_and_everybody_s_death(cluster: Clust
         assert await cluster.get(id, "second") == b"2"
 
 
-async def test_an_orderly_stop_of_the_leader_costs_no_election_timeout(cluster: Cluster) -> None:
+async def test_graceful_stop_transfers_leadership(cluster: DaemonCluster) -> None:
     cluster.start()
     await cluster.put("first", b"1")
     await cluster.all_voting()
     leader = cluster.leader()
     assert cluster.processes[leader].stop() == 0
     await cluster.put("second", b"2")
-    assert any(f"{leader} handed over" in process.log for process in cluster.processes.values())
+    assert any(f"leadership transfer from {leader}" in process.log for process in cluster.processes.values())

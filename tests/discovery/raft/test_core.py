@@ -1,6 +1,6 @@
-"""Each defect of pysyncobj that the project's notes list, shown in the library as shipped, and gone in ours.
+"""Demonstrate each known defect of unmodified pysyncobj (`upstream`), and check that `Core` (`node`) is free of it.
 
-Message by message, with a clock of the test's own and no network: `shipped` fails each time, `ours` does not.
+The tests deliver messages by hand, with a fake clock and no network.
 """
 
 from __future__ import annotations
@@ -19,354 +19,349 @@ from discovery.raft.membership.config import Membership
 from discovery.raft.transport.messages import AppendEntries, AppendEntriesReply, TimeoutNow, VoteReply, VoteRequest
 from discovery.wire import clock as clocks
 from tests.discovery.members import free_ports
-from tests.discovery.raft.shipped import Clock, Ours, Shipped, library
+from tests.discovery.raft.harness import CoreNode, FakeClock, UpstreamNode, library
 
 
 @pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    made = Clock()
-    monkeypatch.setattr(clocks, "monotonic_s", made)
-    monkeypatch.setattr(library, "monotonicTime", made)
-    return made
+def clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
+    fake = FakeClock()
+    monkeypatch.setattr(clocks, "monotonic_s", fake)
+    monkeypatch.setattr(library, "monotonicTime", fake)
+    return fake
 
 
 @pytest.fixture
-def ours(tmp_path: Path, clock: Clock) -> Iterator[Ours]:
-    made = Ours(tmp_path / "a", "a", ["b", "c"], clock)
-    yield made
-    made.journal.close()
+def node(tmp_path: Path, clock: FakeClock) -> Iterator[CoreNode]:
+    node = CoreNode(tmp_path / "a", "a", ["b", "c"], clock)
+    yield node
+    node.wal.close()
 
 
 @pytest.fixture
-def shipped(clock: Clock) -> Shipped:
-    return Shipped("a", ["b", "c"], clock)
+def upstream(clock: FakeClock) -> UpstreamNode:
+    return UpstreamNode("a", ["b", "c"], clock)
 
 
-def leads(member: Ours) -> bool:
+def is_leader(member: CoreNode) -> bool:
     return member.core.is_leader
 
 
-def is_settled(member: Ours) -> bool:
+def is_settled(member: CoreNode) -> bool:
     return member.core.is_membership_settled
 
 
-def test_the_library_s_private_names_are_in_one_file() -> None:
+def test_only_the_adapter_uses_private_names_of_pysyncobj() -> None:
     files = Path(cores.__file__).parents[1].rglob("*.py")
-    assert [path.name for path in files if "_SyncObj__" in path.read_text()] == ["library.py"]
+    assert [path.name for path in files if "_SyncObj__" in path.read_text()] == ["pysyncobj_adapter.py"]
 
 
 # Votes
 
 
-def test_shipped_counts_one_voter_twice(clock: Clock) -> None:
-    member = Shipped("a", ["b", "c", "d", "e"], clock)
-    member.stand()
+def test_upstream_counts_one_voter_twice(clock: FakeClock) -> None:
+    member = UpstreamNode("a", ["b", "c", "d", "e"], clock)
+    member.campaign()
     for _ in range(2):
         member.receive("b", type="response_vote", term=member.core.raftCurrentTerm)
-    assert member.core._isLeader(), "two of five have voted"
+    assert member.core._isLeader(), "elected with only two of five votes"
 
 
-def test_ours_counts_each_voter_once(tmp_path: Path, clock: Clock) -> None:
-    member = Ours(tmp_path / "a", "a", ["b", "c", "d", "e"], clock)
-    member.stand()
+def test_each_voter_is_counted_once(tmp_path: Path, clock: FakeClock) -> None:
+    member = CoreNode(tmp_path / "a", "a", ["b", "c", "d", "e"], clock)
+    member.campaign()
     for _ in range(5):
         member.receive("b", VoteReply(member.core.term, True))
-    assert not leads(member)
+    assert not is_leader(member)
     member.receive("c", VoteReply(member.core.term, True))
-    assert leads(member)
-    member.journal.close()
+    assert is_leader(member)
+    member.wal.close()
 
 
-def test_shipped_is_silent_when_a_candidate_asks_again(shipped: Shipped) -> None:
+def test_upstream_ignores_a_repeated_vote_request(upstream: UpstreamNode) -> None:
     for _ in range(2):
-        shipped.receive("b", type="request_vote", term=5, last_log_index=9, last_log_term=4)
-    assert len(shipped.took("response_vote")) == 1
+        upstream.receive("b", type="request_vote", term=5, last_log_index=9, last_log_term=4)
+    assert len(upstream.take_sent("response_vote")) == 1
 
 
-def test_ours_repeats_its_vote_and_gives_no_other_one(ours: Ours) -> None:
+def test_vote_is_repeated_for_the_same_candidate_only(node: CoreNode) -> None:
     for _ in range(2):
-        ours.receive("b", VoteRequest(5, 9, 4))
-    ours.receive("c", VoteRequest(5, 9, 4))
-    assert [reply.is_granted for reply in ours.took(VoteReply)] == [True, True, False]
-    assert ours.journal.vote == "b"
+        node.receive("b", VoteRequest(5, 9, 4))
+    node.receive("c", VoteRequest(5, 9, 4))
+    assert [reply.is_granted for reply in node.take_sent(VoteReply)] == [True, True, False]
+    assert node.wal.vote == "b"
 
 
-def test_ours_knows_its_vote_after_a_restart(ours: Ours, clock: Clock) -> None:
-    ours.receive("b", VoteRequest(5, 9, 4))
-    ours.journal.close()
-    again = Ours(ours.folder, "a", ["b", "c"], clock)
-    again.receive("c", VoteRequest(5, 9, 4))
-    assert [reply.is_granted for reply in again.took(VoteReply)] == [False]
-    again.journal.close()
+def test_vote_survives_a_restart(node: CoreNode, clock: FakeClock) -> None:
+    node.receive("b", VoteRequest(5, 9, 4))
+    node.wal.close()
+    reopened = CoreNode(node.directory, "a", ["b", "c"], clock)
+    reopened.receive("c", VoteRequest(5, 9, 4))
+    assert [reply.is_granted for reply in reopened.take_sent(VoteReply)] == [False]
+    reopened.wal.close()
 
 
-def test_ours_does_not_count_a_life_that_has_forgotten(ours: Ours) -> None:
-    ours.stand()
-    ours.receive("b", VoteReply(ours.core.term, True), incarnation=2)
-    assert not ours.core.is_leader
+def test_vote_from_another_incarnation_is_ignored(node: CoreNode) -> None:
+    node.campaign()
+    node.receive("b", VoteReply(node.core.term, True), incarnation=2)
+    assert not node.core.is_leader
 
 
-def test_shipped_raises_its_term_whenever_it_hears_nothing(shipped: Shipped) -> None:
+def test_upstream_increments_its_term_on_every_timeout(upstream: UpstreamNode) -> None:
     for _ in range(5):
-        shipped.stand()
-    assert shipped.core.raftCurrentTerm == 5, "and deposes the leader when it is back"
+        upstream.campaign()
+    assert upstream.core.raftCurrentTerm == 5, "this term would depose the leader on reconnection"
 
 
-def test_ours_asks_before_it_stands(ours: Ours, clock: Clock) -> None:
-    ours.append("b", 1, (1, 0))
+def test_election_timeout_starts_a_pre_vote_without_changing_the_term(node: CoreNode, clock: FakeClock) -> None:
+    node.append("b", 1, (1, 0))
     for _ in range(5):
         clock.now_s += 2.0
-        ours.step()
-    assert ours.core.term == 1
-    assert all(request.is_trial for request in ours.took(VoteRequest))
+        node.step()
+    assert node.core.term == 1
+    assert all(request.is_pre_vote for request in node.take_sent(VoteRequest))
 
 
-def test_ours_asks_before_it_stands_also_if_its_time_runs_out_within_a_step(
-    ours: Ours, monkeypatch: pytest.MonkeyPatch
+def test_pre_vote_is_not_skipped_if_the_timer_expires_during_a_step(
+    node: CoreNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ours.append("b", 1, (1, 0))
-    times = itertools.count(ours.core.election_due_s - 0.0005, 0.001)
+    node.append("b", 1, (1, 0))
+    times = itertools.count(node.core.election_due_s - 0.0005, 0.001)
     monkeypatch.setattr(clocks, "monotonic_s", lambda: next(times))
     for _ in range(2):
-        ours.step()
-    assert ours.core.term == 1
-    assert [request.is_trial for request in ours.took(VoteRequest)] == [True, True]
+        node.step()
+    assert node.core.term == 1
+    assert [request.is_pre_vote for request in node.take_sent(VoteRequest)] == [True, True]
 
 
-def test_ours_gives_no_trial_vote_while_it_hears_a_leader(ours: Ours, clock: Clock) -> None:
-    ours.append("b", 1, (1, 0))
-    ours.took(AppendEntriesReply)
-    ours.receive("c", VoteRequest(2, 9, 9, True))
-    assert not ours.took(VoteReply)[0].is_granted
+def test_pre_vote_is_refused_while_the_leader_is_active(node: CoreNode, clock: FakeClock) -> None:
+    node.append("b", 1, (1, 0))
+    node.take_sent(AppendEntriesReply)
+    node.receive("c", VoteRequest(2, 9, 9, True))
+    assert not node.take_sent(VoteReply)[0].is_granted
     clock.now_s += 0.6
-    ours.receive("c", VoteRequest(2, 9, 9, True))
-    assert ours.took(VoteReply)[0].is_granted
-    assert ours.core.term == 1
+    node.receive("c", VoteRequest(2, 9, 9, True))
+    assert node.take_sent(VoteReply)[0].is_granted
+    assert node.core.term == 1
 
 
-# Who leads
+# Leadership
 
 
-def test_shipped_believes_for_half_a_minute_that_it_leads(shipped: Shipped, clock: Clock) -> None:
-    shipped.lead()
+def test_upstream_leader_without_quorum_stays_leader_for_25_seconds(upstream: UpstreamNode, clock: FakeClock) -> None:
+    upstream.become_leader()
     clock.now_s += 25.0
-    shipped.tick()
-    assert shipped.core._isLeader()
+    upstream.tick()
+    assert upstream.core._isLeader()
 
 
-def test_ours_steps_down_within_an_election_timeout_of_hearing_nobody(ours: Ours, clock: Clock) -> None:
-    ours.lead()
-    told: list[int | None] = []
-    ours.core.request_read_index(told.append)
+def test_leader_without_quorum_steps_down_after_an_election_timeout(node: CoreNode, clock: FakeClock) -> None:
+    node.become_leader()
+    indexes: list[int | None] = []
+    node.core.request_read_index(indexes.append)
     clock.now_s += 0.51
-    ours.step()
-    assert not ours.core.is_leader
-    assert told == [None]
-    assert "majority" in ours.core.leader_change_reason
+    node.step()
+    assert not node.core.is_leader
+    assert indexes == [None]
+    assert "quorum" in node.core.leader_change_reason
 
 
-def test_ours_hands_over_to_whom_it_says(ours: Ours) -> None:
-    ours.append("b", 1, (1, 0))
-    ours.receive("c", TimeoutNow(1))
-    ours.step()
-    assert ours.core.term == 1, "only the leader may say so"
-    ours.receive("b", TimeoutNow(1))
-    ours.step()
-    assert ours.core.term == 2
-    assert not ours.took(VoteRequest)[-1].is_trial
+def test_timeout_now_from_the_leader_starts_an_election(node: CoreNode) -> None:
+    node.append("b", 1, (1, 0))
+    node.receive("c", TimeoutNow(1))
+    node.step()
+    assert node.core.term == 1, "only the leader may send TimeoutNow"
+    node.receive("b", TimeoutNow(1))
+    node.step()
+    assert node.core.term == 2
+    assert not node.take_sent(VoteRequest)[-1].is_pre_vote
 
 
-# Confirmations
+# Acknowledgements
 
 
-def test_shipped_takes_a_confirmation_of_an_earlier_term(shipped: Shipped) -> None:
-    shipped.lead()
+def test_upstream_accepts_an_acknowledgement_from_an_earlier_term(upstream: UpstreamNode) -> None:
+    upstream.become_leader()
     for value in "xyz":
-        shipped.put(value)
-    shipped.receive("b", type="append_entries", term=9, commit_index=1, entries=[], prevLogIdx=1, prevLogTerm=0)
-    assert shipped.get("raftLog")[-1][1] == 1, "another leader has cut its log"
-    shipped.stand()
+        upstream.put(value)
+    upstream.receive("b", type="append_entries", term=9, commit_index=1, entries=[], prevLogIdx=1, prevLogTerm=0)
+    assert upstream.get("raftLog")[-1][1] == 1, "another leader truncated the log"
+    upstream.campaign()
     for id in "bc":
-        shipped.receive(id, type="response_vote", term=shipped.core.raftCurrentTerm)
-    shipped.put("mine")
-    mine = shipped.get("raftLog")[-1][1]
-    shipped.receive("b", type="next_node_idx", next_node_idx=6, reset=False, success=True)  # late, from the first term
-    shipped.tick()
-    assert shipped.core.raftCommitIndex >= mine, "nobody else has it"
+        upstream.receive(id, type="response_vote", term=upstream.core.raftCurrentTerm)
+    upstream.put("mine")
+    own_index = upstream.get("raftLog")[-1][1]
+    upstream.receive("b", type="next_node_idx", next_node_idx=6, reset=False, success=True)  # Delayed from term 1.
+    upstream.tick()
+    assert upstream.core.raftCommitIndex >= own_index, "committed although no follower has the entry"
 
 
-def test_ours_drops_a_confirmation_of_an_earlier_term(ours: Ours) -> None:
-    ours.lead()
-    first = ours.core.term
-    ours.core.proposals += [b"\x00x", b"\x00y", b"\x00z"]
-    ours.step()
-    ours.append("b", 9, (1, 0), b"other")
-    ours.step()
-    ours.lead()
-    assert ours.core.term > first
-    ours.core.proposals.append(b"\x00mine")
-    ours.step()
-    ours.receive("b", AppendEntriesReply(first, True, 5))
-    ours.step()
-    assert ours.core.commit == 1
-    ours.receive("b", AppendEntriesReply(ours.core.term, True, ours.core.last_index))
-    ours.step()
-    assert ours.core.commit == ours.core.last_index
+def test_acknowledgement_from_an_earlier_term_is_ignored(node: CoreNode) -> None:
+    node.become_leader()
+    first_term = node.core.term
+    node.core.proposals += [b"\x00x", b"\x00y", b"\x00z"]
+    node.step()
+    node.append("b", 9, (1, 0), b"other")
+    node.step()
+    node.become_leader()
+    assert node.core.term > first_term
+    node.core.proposals.append(b"\x00mine")
+    node.step()
+    node.receive("b", AppendEntriesReply(first_term, True, 5))
+    node.step()
+    assert node.core.commit == 1
+    node.receive("b", AppendEntriesReply(node.core.term, True, node.core.last_index))
+    node.step()
+    assert node.core.commit == node.core.last_index
 
 
-def test_ours_commits_nothing_of_an_earlier_term_by_counting(ours: Ours) -> None:
-    ours.append("b", 1, (1, 0), b"old")
-    ours.step()
-    ours.lead()
-    ours.receive("b", AppendEntriesReply(ours.core.term, True, 2))
-    ours.receive("c", AppendEntriesReply(ours.core.term, True, 2))
-    ours.step()
-    assert ours.core.commit == 1
-    ours.receive("c", AppendEntriesReply(ours.core.term, True, 3))
-    ours.step()
-    assert ours.core.commit == 3
+def test_entry_from_an_earlier_term_is_not_committed_by_counting_replicas(node: CoreNode) -> None:
+    node.append("b", 1, (1, 0), b"old")
+    node.step()
+    node.become_leader()
+    node.receive("b", AppendEntriesReply(node.core.term, True, 2))
+    node.receive("c", AppendEntriesReply(node.core.term, True, 2))
+    node.step()
+    assert node.core.commit == 1
+    node.receive("c", AppendEntriesReply(node.core.term, True, 3))
+    node.step()
+    assert node.core.commit == 3
 
 
-def test_shipped_confirms_before_anything_is_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its journal has no fsync at all; the notes measured what a power cut makes of that."""
+def test_upstream_acknowledges_without_syncing() -> None:
+    """The upstream journal never calls fsync, so a power failure loses acknowledged entries."""
     text = Path(library.__file__).with_name("journal.py").read_text()
     assert "fsync" not in text
     assert "fdatasync" not in text
 
 
-def test_ours_confirms_only_what_is_on_disk(ours: Ours) -> None:
-    ours.append("b", 1, (1, 0), b"x")
-    assert ours.journal.is_dirty
-    assert not ours.took(AppendEntriesReply), "it waits in the outbox for the sync"
-    ours.step()
-    assert ours.took(AppendEntriesReply)[0].index == 2
+def test_entries_are_acknowledged_only_after_the_sync(node: CoreNode) -> None:
+    node.append("b", 1, (1, 0), b"x")
+    assert node.wal.is_dirty
+    assert not node.take_sent(AppendEntriesReply), "the reply must stay in the outbox until the sync"
+    node.step()
+    assert node.take_sent(AppendEntriesReply)[0].index == 2
 
 
 # The log
 
 
-def test_shipped_cuts_where_nothing_contradicts(shipped: Shipped) -> None:
-    entries = [(shipped.command(value), index, 1) for index, value in enumerate("xyz", 2)]
-    shipped.receive("b", type="append_entries", term=1, commit_index=4, entries=entries, prevLogIdx=1, prevLogTerm=0)
-    shipped.tick()
-    assert shipped.applied == ["x", "y", "z"]
-    shipped.receive(
+def test_upstream_truncates_matching_entries(upstream: UpstreamNode) -> None:
+    entries = [(upstream.command(value), index, 1) for index, value in enumerate("xyz", 2)]
+    upstream.receive("b", type="append_entries", term=1, commit_index=4, entries=entries, prevLogIdx=1, prevLogTerm=0)
+    upstream.tick()
+    assert upstream.applied == ["x", "y", "z"]
+    upstream.receive(
         "b", type="append_entries", term=1, commit_index=4, entries=entries[:1], prevLogIdx=1, prevLogTerm=0
     )
-    assert shipped.get("raftLog")[-1][1] == 2, "a repeated message undid what was applied"
-    assert shipped.core.raftCommitIndex == 2, "and the commit index went back"
+    assert upstream.get("raftLog")[-1][1] == 2, "a duplicate message removed applied entries"
+    assert upstream.core.raftCommitIndex == 2, "the commit index moved backwards"
 
 
-def test_ours_cuts_nothing_that_agrees(ours: Ours) -> None:
-    ours.append("b", 1, (1, 0), b"x", b"y", b"z", commit=4)
-    ours.step()
-    assert ours.applied == [b"x", b"y", b"z"]
-    ours.append("b", 1, (1, 0), b"x", commit=2)
-    ours.append("b", 1, (2, 1), commit=2)
-    ours.step()
-    assert ours.log == [(1, b"x"), (1, b"y"), (1, b"z")]
-    assert ours.core.commit == 4
-    assert [reply.index for reply in ours.took(AppendEntriesReply)] == [4, 2, 2]
+def test_matching_entries_are_not_truncated(node: CoreNode) -> None:
+    node.append("b", 1, (1, 0), b"x", b"y", b"z", commit=4)
+    node.step()
+    assert node.applied == [b"x", b"y", b"z"]
+    node.append("b", 1, (1, 0), b"x", commit=2)
+    node.append("b", 1, (2, 1), commit=2)
+    node.step()
+    assert node.log == [(1, b"x"), (1, b"y"), (1, b"z")]
+    assert node.core.commit == 4
+    assert [reply.index for reply in node.take_sent(AppendEntriesReply)] == [4, 2, 2]
 
 
-def test_ours_cuts_what_contradicts_and_was_never_committed(ours: Ours) -> None:
-    ours.append("b", 1, (1, 0), b"x", b"y", b"z", commit=2)
-    ours.append("c", 3, (2, 1), b"other")
-    ours.step()
-    assert ours.log == [(1, b"x"), (3, b"other")]
+def test_conflicting_uncommitted_entries_are_truncated(node: CoreNode) -> None:
+    node.append("b", 1, (1, 0), b"x", b"y", b"z", commit=2)
+    node.append("c", 3, (2, 1), b"other")
+    node.step()
+    assert node.log == [(1, b"x"), (3, b"other")]
 
 
-def test_ours_stops_rather_than_undo_what_is_committed(ours: Ours) -> None:
-    ours.append("b", 1, (1, 0), b"x", b"y", commit=3)
+def test_conflict_with_a_committed_entry_raises(node: CoreNode) -> None:
+    node.append("b", 1, (1, 0), b"x", b"y", commit=3)
     with pytest.raises(LogConflict, match="entry 2 is committed"):
-        ours.append("c", 3, (1, 0), b"other")
+        node.append("c", 3, (1, 0), b"other")
 
 
-def test_ours_commits_only_what_the_message_vouches_for(ours: Ours) -> None:
-    """A tail of another history must not be committed because the leader is further."""
-    ours.append("b", 1, (1, 0), b"x", b"stale", b"stale")
-    ours.append("c", 2, (2, 1), commit=4)
-    assert ours.core.commit == 2
+def test_commit_index_does_not_pass_the_last_matched_entry(node: CoreNode) -> None:
+    """Stale entries from an earlier leader must not be committed because the new leader's commit index is higher."""
+    node.append("b", 1, (1, 0), b"x", b"stale", b"stale")
+    node.append("c", 2, (2, 1), commit=4)
+    assert node.core.commit == 2
 
 
-def test_ours_drops_what_a_deposed_leader_still_sends(ours: Ours) -> None:
-    ours.append("b", 5, (1, 0), b"x")
-    ours.append("c", 4, (1, 0), b"late")
-    ours.step()
-    assert ours.log == [(5, b"x")]
-    assert [(reply.is_ok, reply.term) for reply in ours.took(AppendEntriesReply)] == [(True, 5), (False, 5)]
+def test_entries_from_a_deposed_leader_are_rejected(node: CoreNode) -> None:
+    node.append("b", 5, (1, 0), b"x")
+    node.append("c", 4, (1, 0), b"late")
+    node.step()
+    assert node.log == [(5, b"x")]
+    assert [(reply.is_ok, reply.term) for reply in node.take_sent(AppendEntriesReply)] == [(True, 5), (False, 5)]
 
 
-def test_ours_says_where_it_is_when_something_is_missing(ours: Ours) -> None:
-    ours.append("b", 1, (1, 0), b"x", b"y")
-    ours.append("b", 1, (9, 1), b"later")
-    ours.step()
-    assert [(reply.is_ok, reply.index) for reply in ours.took(AppendEntriesReply)] == [(True, 3), (False, 4)]
+def test_gap_is_rejected_with_the_next_expected_index(node: CoreNode) -> None:
+    node.append("b", 1, (1, 0), b"x", b"y")
+    node.append("b", 1, (9, 1), b"later")
+    node.step()
+    assert [(reply.is_ok, reply.index) for reply in node.take_sent(AppendEntriesReply)] == [(True, 3), (False, 4)]
 
 
 # Commands
 
 
-def test_shipped_hangs_on_a_command_that_raises(shipped: Shipped) -> None:
-    entries = [(shipped.command(value), index, 1) for index, value in enumerate(["raise", "after"], 2)]
-    shipped.receive("b", type="append_entries", term=1, commit_index=3, entries=entries, prevLogIdx=1, prevLogTerm=0)
+def test_upstream_never_gets_past_a_command_that_raises(upstream: UpstreamNode) -> None:
+    entries = [(upstream.command(value), index, 1) for index, value in enumerate(["raise", "after"], 2)]
+    upstream.receive("b", type="append_entries", term=1, commit_index=3, entries=entries, prevLogIdx=1, prevLogTerm=0)
     for _ in range(5):
         with pytest.raises(ValueError, match="raise"):
-            shipped.tick()
-    assert shipped.applied == []
+            upstream.tick()
+    assert upstream.applied == []
 
 
-class Bomb:
+class PicklePayload:
     has_run = False
 
     @staticmethod
     def run() -> None:
-        Bomb.has_run = True
+        PicklePayload.has_run = True
 
     def __reduce__(self) -> tuple[object, tuple[()]]:
-        return Bomb.run, ()
+        return PicklePayload.run, ()
 
 
-def test_shipped_runs_what_a_peer_sends(shipped: Shipped) -> None:
-    Bomb.has_run = False
-    raw = pickle.dumps(Bomb())
+def test_upstream_executes_a_pickle_sent_by_a_peer(upstream: UpstreamNode) -> None:
+    PicklePayload.has_run = False
+    raw = pickle.dumps(PicklePayload())
     for transmission, data in (("start", raw[:10]), ("finish", raw[10:])):
         message = {"type": "append_entries", "term": 1, "commit_index": 1, "prevLogIdx": 1, "prevLogTerm": 0}
-        with contextlib.suppress(TypeError):  # what it unpickled is no entry: too late
-            shipped.receive("b", **message, transmission=transmission, data=data)
-    assert Bomb.has_run
+        with contextlib.suppress(TypeError):  # The result is not a valid entry, but the payload has already run.
+            upstream.receive("b", **message, transmission=transmission, data=data)
+    assert PicklePayload.has_run
 
 
-def test_ours_has_no_message_that_runs(ours: Ours) -> None:
-    """The wire knows the messages that there are, of plain data (see `test_peerwire`); the log's kinds as well."""
-    Bomb.has_run = False
-    ours.receive("b", AppendEntries(1, 1, 0, 2, [(1, b"\x03" + pickle.dumps(Bomb()))]))
-    ours.step()
-    assert ours.core.applied == 2
-    assert not Bomb.has_run
+def test_pickle_in_an_entry_is_not_executed(node: CoreNode) -> None:
+    PicklePayload.has_run = False
+    node.receive("b", AppendEntries(1, 1, 0, 2, [(1, b"\x03" + pickle.dumps(PicklePayload()))]))
+    node.step()
+    assert node.core.applied == 2
+    assert not PicklePayload.has_run
 
 
-# Disk and wire: what ours does is in `test_journal`, `test_transport` and `test_members`
+# Storage and transport. The counterparts are in `storage/`, `transport/` and `test_replication`.
 
 
-def test_shipped_forgets_its_log_when_the_dump_is_newer_than_its_head(
-    shipped: Shipped, monkeypatch: pytest.MonkeyPatch
+def test_upstream_discards_entries_after_a_snapshot_on_restart(
+    upstream: UpstreamNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    entries = [(shipped.command(number), number, 1) for number in range(2, 11)]
-    shipped.receive("b", type="append_entries", term=1, commit_index=10, entries=entries, prevLogIdx=1, prevLogTerm=0)
-    shipped.tick()
-    dump: tuple[object, ...] = (
-        None,
-        entries[3],
-        entries[2],
-        set(),
-    )  # written by a fork, after which the log was not yet shortened
-    monkeypatch.setattr(shipped.get("serializer"), "deserialize", lambda: dump)
-    shipped.core._SyncObj__loadDumpFile(clearJournal=False)
-    assert shipped.get("raftLog")[-1][1] == 5, "6 to 10 were acknowledged"
+    entries = [(upstream.command(number), number, 1) for number in range(2, 11)]
+    upstream.receive("b", type="append_entries", term=1, commit_index=10, entries=entries, prevLogIdx=1, prevLogTerm=0)
+    upstream.tick()
+    # The state after a crash between writing the dump and compacting the log.
+    dump: tuple[object, ...] = (None, entries[3], entries[2], set())
+    monkeypatch.setattr(upstream.get("serializer"), "deserialize", lambda: dump)
+    upstream.core._SyncObj__loadDumpFile(clearJournal=False)
+    assert upstream.get("raftLog")[-1][1] == 5, "acknowledged entries 6 to 10 were lost"
 
 
-def test_shipped_believes_a_damaged_log(tmp_path: Path) -> None:
+def test_upstream_does_not_detect_a_corrupt_log(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     log = library.createJournal(str(path))
     log.add(b"command one", 1, 1)
@@ -375,13 +370,13 @@ def test_shipped_believes_a_damaged_log(tmp_path: Path) -> None:
     raw = bytearray(path.read_bytes())
     raw[raw.find(b"two")] ^= 1
     path.write_bytes(raw)
-    again = library.createJournal(str(path))
-    assert again[1] == (b"command uwo", 2, 1)
-    again._destroy()
+    reopened = library.createJournal(str(path))
+    assert reopened[1] == (b"command uwo", 2, 1)
+    reopened._destroy()
 
 
-def test_shipped_listens_everywhere() -> None:
-    """Whatever address it is given; and whoever connects is listened to, for ever."""
+def test_upstream_listens_on_all_addresses() -> None:
+    """By default it binds 0.0.0.0, regardless of the node's own address."""
     port = free_ports(1)[0]
     core = library.SyncObj(f"127.0.0.1:{port}", [f"127.0.0.1:{port + 1}"], library.SyncObjConf(autoTick=False))
     try:
@@ -391,139 +386,139 @@ def test_shipped_listens_everywhere() -> None:
         core.destroy()
 
 
-def test_shipped_carries_out_later_what_it_could_not_promise(shipped: Shipped) -> None:
-    shipped.core.put("given up long ago")
-    shipped.tick()
-    shipped.lead()
-    shipped.tick()
-    shipped.receive("b", type="next_node_idx", next_node_idx=4, reset=False, success=True)
-    shipped.tick()
-    assert shipped.applied == ["given up long ago"]
+def test_upstream_applies_an_abandoned_command_later(upstream: UpstreamNode) -> None:
+    upstream.core.put("given up long ago")
+    upstream.tick()
+    upstream.become_leader()
+    upstream.tick()
+    upstream.receive("b", type="next_node_idx", next_node_idx=4, reset=False, success=True)
+    upstream.tick()
+    assert upstream.applied == ["given up long ago"]
 
 
-def test_ours_takes_nothing_that_it_cannot_put_into_the_log(ours: Ours) -> None:
-    """`Member` takes back what is left here, and answers that it is certainly not done (`test_members`)."""
-    ours.core.proposals.append(b"\x00x")
-    ours.step()
-    assert ours.core.proposals == [b"\x00x"]
-    assert ours.log == []
+def test_follower_does_not_append_proposals(node: CoreNode) -> None:
+    """`Member` removes the proposals left in the queue and reports their outcome (see `test_replication`)."""
+    node.core.proposals.append(b"\x00x")
+    node.step()
+    assert node.core.proposals == [b"\x00x"]
+    assert node.log == []
 
 
-# Members
+# Membership changes
 
 
-def test_shipped_takes_two_changes_at_once(shipped: Shipped) -> None:
-    shipped.lead()
-    shipped.receive("b", type="next_node_idx", next_node_idx=3, reset=False, success=True)
-    shipped.tick()
+def test_upstream_allows_overlapping_membership_changes(upstream: UpstreamNode) -> None:
+    upstream.become_leader()
+    upstream.receive("b", type="next_node_idx", next_node_idx=3, reset=False, success=True)
+    upstream.tick()
     for id in ("d", "e"):
-        shipped.core._applyCommand(b"\x02" + pickle.dumps(["add", id]), None)
-        shipped.tick()
-    assert len(shipped.core.otherNodes) == 4, "neither is committed, both count"
+        upstream.core._applyCommand(b"\x02" + pickle.dumps(["add", id]), None)
+        upstream.tick()
+    assert len(upstream.core.otherNodes) == 4, "two uncommitted changes are in effect"
 
 
-def test_ours_takes_one_change_at_a_time(ours: Ours) -> None:
-    ours.lead()
-    assert not is_settled(ours), "first an entry of its own term"
-    ours.receive("b", AppendEntriesReply(ours.core.term, True, ours.core.last_index))
-    ours.step()
-    assert is_settled(ours)
-    current = ours.core.membership
+def test_membership_changes_do_not_overlap(node: CoreNode) -> None:
+    node.become_leader()
+    assert not is_settled(node), "an entry of the current term must be committed first"
+    node.receive("b", AppendEntriesReply(node.core.term, True, node.core.last_index))
+    node.step()
+    assert is_settled(node)
+    current = node.core.membership
     assert isinstance(current, Membership)
-    ours.core.propose_membership(current.added("d", "d:1"))
-    ours.step()
-    assert not is_settled(ours)
-    with pytest.raises(AssertionError, match="one change"):
-        ours.core.propose_membership(current.added("e", "e:1"))
-    ours.receive("b", AppendEntriesReply(ours.core.term, True, ours.core.last_index))
-    ours.step()
-    assert is_settled(ours)
+    node.core.propose_membership(current.added("d", "d:1"))
+    node.step()
+    assert not is_settled(node)
+    with pytest.raises(AssertionError, match="previous membership change"):
+        node.core.propose_membership(current.added("e", "e:1"))
+    node.receive("b", AppendEntriesReply(node.core.term, True, node.core.last_index))
+    node.step()
+    assert is_settled(node)
 
 
-def test_ours_takes_a_membership_back_that_was_cut(ours: Ours) -> None:
-    ours.lead()
-    ours.receive("b", AppendEntriesReply(ours.core.term, True, ours.core.last_index))
-    ours.step()
-    current = ours.core.membership
+def test_truncated_membership_change_is_undone(node: CoreNode) -> None:
+    node.become_leader()
+    node.receive("b", AppendEntriesReply(node.core.term, True, node.core.last_index))
+    node.step()
+    current = node.core.membership
     assert current is not None
-    ours.core.propose_membership(current.removed("c"))
-    ours.step()
-    assert ours.core.membership == current.removed("c")
-    ours.append("b", 9, (2, 1), b"other")
-    assert ours.core.membership == current
+    node.core.propose_membership(current.removed("c"))
+    node.step()
+    assert node.core.membership == current.removed("c")
+    node.append("b", 9, (2, 1), b"other")
+    assert node.core.membership == current
 
 
 # Reads
 
 
-def test_many_reads_share_one_round(ours: Ours) -> None:
-    ours.lead()
-    ours.receive("b", AppendEntriesReply(ours.core.term, True, ours.core.last_index))
-    ours.step()
-    ours.took(AppendEntries)
-    told: list[int | None] = []
+def test_many_reads_share_one_round(node: CoreNode) -> None:
+    node.become_leader()
+    node.receive("b", AppendEntriesReply(node.core.term, True, node.core.last_index))
+    node.step()
+    node.take_sent(AppendEntries)
+    indexes: list[int | None] = []
     for _ in range(100):
-        ours.core.request_read_index(told.append)
-    ours.step()
-    asked = ours.took(AppendEntries)
-    assert len(asked) == 2
-    ours.receive("b", AppendEntriesReply(ours.core.term, True, 2, asked[0].round - 1))
-    ours.step()
-    assert told == [], "that answer was to an earlier question"
-    ours.receive("b", AppendEntriesReply(ours.core.term, True, 2, asked[0].round))
-    ours.step()
-    assert told == [2] * 100
+        node.core.request_read_index(indexes.append)
+    node.step()
+    heartbeats = node.take_sent(AppendEntries)
+    assert len(heartbeats) == 2
+    node.receive("b", AppendEntriesReply(node.core.term, True, 2, heartbeats[0].round - 1))
+    node.step()
+    assert indexes == [], "that reply belongs to an earlier round"
+    node.receive("b", AppendEntriesReply(node.core.term, True, 2, heartbeats[0].round))
+    node.step()
+    assert indexes == [2] * 100
 
 
-def test_a_new_leader_reads_only_after_an_entry_of_its_own(ours: Ours) -> None:
-    ours.append("b", 1, (1, 0), b"x")
-    ours.step()
-    ours.lead()
-    told: list[int | None] = []
-    ours.core.request_read_index(told.append)
-    ours.step()
-    ours.receive("b", AppendEntriesReply(ours.core.term, True, 0, ours.core._round))
-    ours.step()
-    assert told == []
-    assert cores.NO_OP == ours.journal.entries[-1][0][0]
+def test_new_leader_serves_reads_only_after_committing_in_its_term(node: CoreNode) -> None:
+    node.append("b", 1, (1, 0), b"x")
+    node.step()
+    node.become_leader()
+    indexes: list[int | None] = []
+    node.core.request_read_index(indexes.append)
+    node.step()
+    node.receive("b", AppendEntriesReply(node.core.term, True, 0, node.core._round))
+    node.step()
+    assert indexes == []
+    assert cores.NO_OP == node.wal.entries[-1][0][0]
 
 
-# Votes
+# Promotion of a second voter
 
 
-def two(folder: Path, clock: Clock) -> Ours:
-    """Return the only voter of a cluster, which has just given a second vote to `b`."""
-    member = Ours(folder, "a", [], clock)
+def start_promotion(directory: Path, clock: FakeClock) -> CoreNode:
+    """Return a former sole voter that has just appended the promotion of `b`."""
+    member = CoreNode(directory, "a", [], clock)
     member.step()
-    now = member.core.membership
-    assert now is not None
-    added = now.added("b", "b:1")
+    current = member.core.membership
+    assert current is not None
+    added = current.added("b", "b:1")
     joined = added.joined("b", "b:1", 1)
-    for following in (added, joined, joined.with_vote("b", is_voter=True)):
+    for proposed in (added, joined, joined.with_vote("b", is_voter=True)):
         member.step()
         assert is_settled(member)
-        member.core.propose_membership(following)
+        member.core.propose_membership(proposed)
         member.step()
     member.core.connected("b", 1)
     assert not is_settled(member)
     return member
 
 
-def test_a_second_voter_that_dies_before_it_knows_does_not_stop_the_first(tmp_path: Path, clock: Clock) -> None:
-    member = two(tmp_path / "a", clock)
+def test_unacknowledged_promotion_of_a_second_voter_is_reverted(tmp_path: Path, clock: FakeClock) -> None:
+    member = start_promotion(tmp_path / "a", clock)
     member.core.proposals.append(b"\x00x")
     for _ in range(8):
         clock.now_s += 0.1
         member.step()
-    assert leads(member)
+    assert is_leader(member)
     assert member.core.is_sole_voter
     assert member.applied == [b"x"]
-    member.journal.close()
+    member.wal.close()
 
 
-def test_a_second_voter_that_has_confirmed_keeps_its_vote(tmp_path: Path, clock: Clock) -> None:
-    """From then on it may have what no third one has: the store waits for it."""
-    member = two(tmp_path / "a", clock)
+def test_acknowledged_promotion_of_a_second_voter_is_not_reverted(tmp_path: Path, clock: FakeClock) -> None:
+    """Once the promotion is committed, the second voter is required for a quorum."""
+    member = start_promotion(tmp_path / "a", clock)
     member.receive("b", AppendEntriesReply(member.core.term, True, member.core.last_index))
     member.step()
     assert is_settled(member)
@@ -531,21 +526,21 @@ def test_a_second_voter_that_has_confirmed_keeps_its_vote(tmp_path: Path, clock:
     for _ in range(8):
         clock.now_s += 0.1
         member.step()
-    assert not leads(member)
+    assert not is_leader(member)
     assert not member.core.is_sole_voter
     assert member.applied == []
-    member.journal.close()
+    member.wal.close()
 
 
-def test_a_vote_that_an_earlier_term_gave_is_not_taken_back(tmp_path: Path, clock: Clock) -> None:
-    """The second voter may have led since, and given votes to others: they could elect a leader of their own."""
-    member = two(tmp_path / "a", clock)
-    member.journal.close()
-    again = Ours(member.folder, "a", ["b"], clock)
-    again.lead()
+def test_promotion_from_an_earlier_term_is_not_reverted(tmp_path: Path, clock: FakeClock) -> None:
+    """The second voter may have been the leader since and promoted others, which could elect their own leader."""
+    member = start_promotion(tmp_path / "a", clock)
+    member.wal.close()
+    reopened = CoreNode(member.directory, "a", ["b"], clock)
+    reopened.become_leader()
     for _ in range(8):
         clock.now_s += 0.1
-        again.step()
-    assert not leads(again)
-    assert not again.core.is_sole_voter
-    again.journal.close()
+        reopened.step()
+    assert not is_leader(reopened)
+    assert not reopened.core.is_sole_voter
+    reopened.wal.close()

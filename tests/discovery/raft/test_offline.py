@@ -1,4 +1,4 @@
-"""Snapshots as files: saved from a running daemon, checked, restored so that no crash leaves less than a store."""
+"""Save, verify and restore snapshot files, including crashes during a restore."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ from discovery.wire.errors import Conflict, Invalid, NotFound
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.cli import main as cli
 from tests.discovery.conftest import Process
-from tests.discovery.proxy.test_agent import following, until
+from tests.discovery.proxy.test_agent import following
+from tests.support.waiting import async_wait_until
 
 
 @pytest.fixture
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Process]:
-    """A discovery daemon where a node would have it, so that the operator's commands find it."""
+    """Run a discovery daemon at the paths where the `hostd` commands expect it."""
     monkeypatch.setenv("HOSTD_STATE_DIR", str(tmp_path / "lib"))
     monkeypatch.setenv("HOSTD_RUN_DIR", str(tmp_path / "run"))
     (tmp_path / "run" / "discovery").mkdir(parents=True)
@@ -49,8 +50,8 @@ async def keys(process: Process) -> list[str]:
         return [item.key for item in (await store.range("")).items]
 
 
-def run(*words: str) -> int:
-    return cli.main(["discovery", *words])
+def run(*args: str) -> int:
+    return cli.main(["discovery", *args])
 
 
 async def test_save_and_restore_through_the_command(
@@ -59,8 +60,8 @@ async def test_save_and_restore_through_the_command(
     await write(node, "a", "b")
     file = tmp_path / "store.snapshot"
     assert run("snapshot", "save", str(file), "--json") == 0
-    told = json.loads(capsys.readouterr().out)
-    assert (told["keys"], told["revision"], told["size_bytes"]) == (2, 3, file.stat().st_size)
+    summary = json.loads(capsys.readouterr().out)
+    assert (summary["keys"], summary["revision"], summary["size_bytes"]) == (2, 3, file.stat().st_size)
     assert file.stat().st_mode & 0o077 == 0
     assert run("snapshot", "save", str(file)) == Conflict.exit_code
     assert "--replace" in capsys.readouterr().err
@@ -80,10 +81,10 @@ async def test_save_and_restore_through_the_command(
     assert await keys(node) == ["a", "b", "d"]
     async with Store(node.address) as store:
         assert (await store.range("")).revision == 3 + offline.REVISION_BUMP + 1
-        with pytest.raises(Compacted):  # noqa: PT012 — who has seen "c" as revision 4 must not go on from there
+        with pytest.raises(Compacted):  # noqa: PT012 — a client that saw "c" at revision 4 must not resume
             async for event in store.watch("", from_revision=5):
                 assert event.is_current
-    # what was there before is whole, and can be gone back to
+    # The replaced store is intact and can be moved back.
     node.stop()
     shutil.rmtree(tmp_path / "lib" / "discovery")
     (tmp_path / "lib" / "discovery.before-1").rename(tmp_path / "lib" / "discovery")
@@ -91,8 +92,8 @@ async def test_save_and_restore_through_the_command(
     assert await keys(node) == ["a", "b", "c"]
 
 
-async def test_a_running_daemon_takes_the_restored_store_when_it_starts(node: Process, tmp_path: Path) -> None:
-    """hostd starts it again; here the test does."""
+async def test_running_daemon_switches_to_the_restored_store_on_restart(node: Process, tmp_path: Path) -> None:
+    """In production, hostd restarts the daemon."""
     await write(node, "a")
     file = tmp_path / "store.snapshot"
     assert run("snapshot", "save", str(file)) == 0
@@ -104,7 +105,7 @@ async def test_a_running_daemon_takes_the_restored_store_when_it_starts(node: Pr
     node.kill()
     node.start()
     assert await keys(node) == ["a"]
-    assert "another store was put in place" in node.log
+    assert "switched to the staged store" in node.log
 
 
 async def test_status_and_members(node: Process, capsys: pytest.CaptureFixture[str]) -> None:
@@ -128,28 +129,28 @@ async def test_status_and_members(node: Process, capsys: pytest.CaptureFixture[s
     assert SyncHttpClient(node.address).request("GET", "/status", into=StoreStatus).leases == 0
 
 
-def test_without_a_daemon_it_says_what_to_do(
+def test_commands_give_a_hint_when_the_daemon_is_not_running(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("HOSTD_STATE_DIR", str(tmp_path))
     monkeypatch.setenv("HOSTD_RUN_DIR", str(tmp_path))
-    for words in (("status",), ("members",), ("snapshot", "save", str(tmp_path / "x"))):
-        assert run(*words) == 69
+    for args in (("status",), ("members",), ("snapshot", "save", str(tmp_path / "x"))):
+        assert run(*args) == 69
         assert "sudo hostd up" in capsys.readouterr().err
     assert run("snapshot", "restore", str(tmp_path / "nothing")) == NotFound.exit_code
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_a_damaged_snapshot_is_refused_at_every_byte(node: Process, tmp_path: Path) -> None:
+async def test_snapshot_truncated_or_corrupted_at_any_byte_is_refused(node: Process, tmp_path: Path) -> None:
     await write(node, "a", "b")
     file, directory = tmp_path / "store.snapshot", tmp_path / "other"
     assert run("snapshot", "save", str(file)) == 0
-    whole = file.read_bytes()
-    for at in range(len(whole)):
-        file.write_bytes(whole[:at])
+    original = file.read_bytes()
+    for offset in range(len(original)):
+        file.write_bytes(original[:offset])
         with pytest.raises(Invalid):
             offline.read_snapshot(file)
-        file.write_bytes(whole[:at] + bytes([whole[at] ^ 0x10]) + whole[at + 1 :])
+        file.write_bytes(original[:offset] + bytes([original[offset] ^ 0x10]) + original[offset + 1 :])
         with pytest.raises(Invalid):
             offline.stage_snapshot(file, directory, may_discard=True)
     assert not directory.exists()
@@ -157,11 +158,11 @@ async def test_a_damaged_snapshot_is_refused_at_every_byte(node: Process, tmp_pa
 
 
 class Crash(BaseException):
-    """The power went."""
+    """Simulates a power failure."""
 
 
 @pytest.mark.parametrize("step", range(12))
-async def test_a_crash_between_any_two_steps_leaves_the_old_store_or_the_new_one(
+async def test_crash_at_any_step_leaves_the_old_store_or_the_new_one(
     node: Process, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:
     await write(node, "a")
@@ -169,15 +170,15 @@ async def test_a_crash_between_any_two_steps_leaves_the_old_store_or_the_new_one
     assert run("snapshot", "save", str(file)) == 0
     await write(node, "b")
     node.stop()
-    left = step
+    remaining = step
 
     def counted(real: object) -> object:
-        def call(*words: object, **named: object) -> object:
-            nonlocal left
-            if left == 0:
+        def call(*args: object, **kwargs: object) -> object:
+            nonlocal remaining
+            if remaining == 0:
                 raise Crash
-            left -= 1
-            return real(*words, **named)  # type: ignore[operator]
+            remaining -= 1
+            return real(*args, **kwargs)  # type: ignore[operator]
 
         return call
 
@@ -194,21 +195,23 @@ async def test_a_crash_between_any_two_steps_leaves_the_old_store_or_the_new_one
             pass
     node.start()
     assert await keys(node) in (["a"], ["a", "b"])
-    if left:
-        assert await keys(node) == ["a"], "there was no crash after all"
+    if remaining:
+        assert await keys(node) == ["a"], "without a crash the restore must complete"
 
 
-async def test_an_agent_that_has_seen_what_is_lost_looks_anew(node: Process, tmp_path: Path) -> None:
+async def test_proxy_that_saw_lost_revisions_resyncs(node: Process, tmp_path: Path) -> None:
     file, directory = tmp_path / "store.snapshot", tmp_path / "lib" / "discovery"
     await write(node, "a")
     assert run("snapshot", "save", str(file)) == 0
     async with following(tmp_path / "a.sock", node.address) as agent:
         await write(node, "lost-1", "lost-2")
-        await until(lambda: agent.mirror.state.revision == 4)
+        await async_wait_until("the proxy has the writes", lambda: agent.mirror.state.revision == 4)
         node.stop()
         offline.stage_snapshot(file, directory, may_discard=True)
         node.start()
         await write(node, "b", "c", "d")
-        await until(lambda: agent.mirror.is_connected and agent.mirror.state.key_count == 4)
-        found = agent.mirror.state.read(RangeRequest(key=b"\0", range_end=b"\0", keys_only=True))
-        assert [record.key for record in found.records] == [b"a", b"b", b"c", b"d"]
+        await async_wait_until(
+            "the proxy has resynced", lambda: agent.mirror.is_connected and agent.mirror.state.key_count == 4
+        )
+        result = agent.mirror.state.read(RangeRequest(key=b"\0", range_end=b"\0", keys_only=True))
+        assert [record.key for record in result.records] == [b"a", b"b", b"c", b"d"]

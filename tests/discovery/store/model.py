@@ -1,6 +1,6 @@
-"""The store as one would write it without any thought of speed: a copy of everything for every revision.
+"""A naive reference model of the store, which keeps a full copy of the keys for every revision.
 
-What `discovery.store.state` must be equal to. Nothing is shared with it but the shapes of requests and records.
+It shares only the request and record types with `discovery.store.state`, which must behave identically.
 """
 
 from __future__ import annotations
@@ -9,19 +9,19 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from discovery.store.operations import (
-    Operation,
     Compact,
     CompareClause,
     DeleteRequest,
     DeleteResult,
+    KeyVersion,
     LeaseGrant,
     LeaseResult,
     LeaseRevoke,
+    Operation,
     PutRequest,
     PutResult,
     RangeRequest,
     RangeResult,
-    KeyVersion,
     Result,
     TxnRequest,
     TxnResult,
@@ -30,14 +30,14 @@ from discovery.store.operations import (
 Changes = list[tuple[KeyVersion, KeyVersion | None]]
 
 
-class No(Exception):
-    """The request is refused."""
+class ModelRefused(Exception):
+    """The model refuses the request."""
 
 
 Keys = dict[bytes, KeyVersion]
 
 
-def is_in(key: bytes, start: bytes, end: bytes) -> bool:
+def in_range(key: bytes, start: bytes, end: bytes) -> bool:
     return key == start if not end else start <= key and (end == b"\0" or key < end)
 
 
@@ -46,52 +46,52 @@ class Model:
     revision: int = 1
     compacted: int = 0
     keys: Keys = field(default_factory=dict)
-    before: dict[int, Keys] = field(default_factory=lambda: {1: {}})
+    history: dict[int, Keys] = field(default_factory=lambda: {1: {}})
     leases: dict[int, int] = field(default_factory=dict)
     events: Changes = field(default_factory=list)
 
-    def apply(self, body: Operation) -> Result:
-        """Carry out a command on a copy, and make it the present if it was not refused."""
+    def apply(self, operation: Operation) -> Result:
+        """Apply an operation to a copy of the state, and adopt the copy unless the operation is refused."""
         keys, leases, events = dict(self.keys), dict(self.leases), list(self.events)
         result: Result
-        match body:
+        match operation:
             case PutRequest() | DeleteRequest() | TxnRequest():
-                if isinstance(body, TxnRequest):
-                    check_shape(body)
-                result = self._step(body, keys, events)
+                if isinstance(operation, TxnRequest):
+                    validate_txn(operation)
+                result = self._step(operation, keys, events)
             case LeaseGrant(id=id, ttl_s=ttl_s):
                 if id == 0 or ttl_s <= 0 or ttl_s > 9_000_000_000 or id in leases:
-                    raise No
+                    raise ModelRefused
                 leases[id] = ttl_s
                 result = LeaseResult(id, ttl_s)
             case LeaseRevoke(id=id):
                 if leases.pop(id, None) is None:
-                    raise No
+                    raise ModelRefused
                 for key in sorted(key for key in keys if keys[key].lease == id):
                     self._remove(key, keys, events)
                 result = None
             case Compact(revision=revision):
                 if not self.compacted < revision <= self.revision:
-                    raise No
+                    raise ModelRefused
                 self.compacted = revision
-                self.before = {at: past for at, past in self.before.items() if at >= revision}
+                self.history = {at: past for at, past in self.history.items() if at >= revision}
                 events = [event for event in events if event[0].mod_revision >= revision]
                 result = None
         if len(events) > len(self.events):
             self.revision += 1
-            self.before[self.revision] = keys
+            self.history[self.revision] = keys
         self.keys, self.leases, self.events = keys, leases, events
         return result
 
     def read(self, request: RangeRequest, keys: Keys | None = None) -> RangeResult:
         if request.revision > self.revision or 0 < request.revision < self.compacted:
-            raise No
-        present = self.keys if keys is None else keys
-        source = self.before[request.revision] if request.revision else present
-        found = [source[key] for key in sorted(source) if is_in(key, request.key, request.range_end)]
+            raise ModelRefused
+        current = self.keys if keys is None else keys
+        source = self.history[request.revision] if request.revision else current
+        records = [source[key] for key in sorted(source) if in_range(key, request.key, request.range_end)]
         if request.count_only:
-            return RangeResult([], len(found))
-        shown = [record for record in found if within(record, request)]
+            return RangeResult([], len(records))
+        selected = [record for record in records if within(record, request)]
         order = {
             "KEY": lambda record: record.key,
             "VERSION": lambda record: record.version,
@@ -99,11 +99,11 @@ class Model:
             "MOD": lambda record: record.mod_revision,
             "VALUE": lambda record: record.value,
         }[request.sort_target]
-        shown = sorted(shown, key=order)
+        selected = sorted(selected, key=order)
         if request.sort_order == "DESCEND":
-            shown = shown[::-1]
-        limited = shown[: request.limit] if request.limit > 0 else shown
-        return RangeResult([bare(record, request) for record in limited], len(found), len(limited) < len(shown))
+            selected = selected[::-1]
+        limited = selected[: request.limit] if request.limit > 0 else selected
+        return RangeResult([project(record, request) for record in limited], len(records), len(limited) < len(selected))
 
     def _step(
         self,
@@ -116,24 +116,24 @@ class Model:
                 return self._put(step, keys, events)
             case DeleteRequest():
                 if not step.key:
-                    raise No
-                gone = sorted(key for key in keys if is_in(key, step.key, step.range_end))
-                return DeleteResult([self._remove(key, keys, events) for key in gone], step.prev_kv)
+                    raise ModelRefused
+                deletion = sorted(key for key in keys if in_range(key, step.key, step.range_end))
+                return DeleteResult([self._remove(key, keys, events) for key in deletion], step.prev_kv)
             case RangeRequest():
                 return self.read(step, keys)
             case TxnRequest():
                 succeeded = all(self._holds(clause) for clause in step.compare)
                 branch = step.success if succeeded else step.failure
-                return TxnResult(succeeded, [self._step(one, keys, events) for one in branch])
+                return TxnResult(succeeded, [self._step(child, keys, events) for child in branch])
 
     def _put(self, put: PutRequest, keys: Keys, events: Changes) -> PutResult:
         previous = keys.get(put.key)
         if not put.key or (put.ignore_value and put.value) or (put.ignore_lease and put.lease):
-            raise No
+            raise ModelRefused
         if put.lease and put.lease not in self.leases:
-            raise No
+            raise ModelRefused
         if (put.ignore_value or put.ignore_lease) and previous is None:
-            raise No
+            raise ModelRefused
         record = KeyVersion(
             put.key,
             previous.value if put.ignore_value and previous else put.value,
@@ -152,11 +152,11 @@ class Model:
         return previous
 
     def _holds(self, clause: CompareClause) -> bool:
-        """Compare with what was before the transaction, also in a nested one."""
-        found = [record for key, record in self.keys.items() if is_in(key, clause.key, clause.range_end)]
-        if not found:
+        """Evaluate a condition against the state before the transaction, even in a nested transaction."""
+        records = [record for key, record in self.keys.items() if in_range(key, clause.key, clause.range_end)]
+        if not records:
             return clause.target != "VALUE" and compares(KeyVersion(clause.key, b"", 0, 0, 0), clause)
-        return all(compares(record, clause) for record in found)
+        return all(compares(record, clause) for record in records)
 
 
 def within(record: KeyVersion, request: RangeRequest) -> bool:
@@ -167,14 +167,14 @@ def within(record: KeyVersion, request: RangeRequest) -> bool:
     return all(value >= low and (high == 0 or value <= high) for value, low, high in bounds)
 
 
-def bare(record: KeyVersion, request: RangeRequest) -> KeyVersion:
+def project(record: KeyVersion, request: RangeRequest) -> KeyVersion:
     if not request.keys_only:
         return record
     return KeyVersion(record.key, b"", record.create_revision, record.mod_revision, record.version, record.lease)
 
 
 def compares(record: KeyVersion, clause: CompareClause) -> bool:
-    seen: object = {
+    actual: object = {
         "VERSION": record.version,
         "CREATE": record.create_revision,
         "MOD": record.mod_revision,
@@ -182,29 +182,29 @@ def compares(record: KeyVersion, clause: CompareClause) -> bool:
         "VALUE": record.value,
     }[clause.target]
     return {
-        "EQUAL": seen == clause.value,
-        "NOT_EQUAL": seen != clause.value,
-        "GREATER": seen > clause.value,  # type: ignore[operator]
-        "LESS": seen < clause.value,  # type: ignore[operator]
+        "EQUAL": actual == clause.value,
+        "NOT_EQUAL": actual != clause.value,
+        "GREATER": actual > clause.value,  # type: ignore[operator]
+        "LESS": actual < clause.value,  # type: ignore[operator]
     }[clause.result]
 
 
-def check_shape(txn: TxnRequest) -> None:
-    """Refuse what no branch may be: a key written twice, or written and deleted, and empty keys."""
+def validate_txn(txn: TxnRequest) -> None:
+    """Refuse a transaction with an empty key, or with a branch that puts a key twice or both puts and deletes it."""
     if any(not clause.key for clause in txn.compare):
-        raise No
+        raise ModelRefused
     for steps in (txn.success, txn.failure):
         written = [key for step in steps for key in puts(step)]
-        deleted = [gone for step in steps for gone in deletes(step)]
+        deleted = [deletion for step in steps for deletion in deletes(step)]
         if len(set(written)) < len(written):
-            raise No
-        if any(is_in(key, gone.key, gone.range_end) for key in written for gone in deleted):
-            raise No
+            raise ModelRefused
+        if any(in_range(key, deletion.key, deletion.range_end) for key in written for deletion in deleted):
+            raise ModelRefused
         for step in steps:
             if isinstance(step, TxnRequest):
-                check_shape(step)
+                validate_txn(step)
             elif not step.key:
-                raise No
+                raise ModelRefused
 
 
 def puts(step: object) -> Iterable[bytes]:

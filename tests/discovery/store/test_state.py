@@ -1,4 +1,4 @@
-"""The state machine against a plain model, and the corners of etcd's semantics."""
+"""Compare the store with a simple model, and test the edge cases of etcd's semantics."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from msgspec.structs import replace
 
 from discovery.store import codec
 from discovery.store.operations import (
-    Operation,
-    StoreCommand,
     Compact,
     CompareClause,
     DeleteRequest,
     DeleteResult,
     LeaseGrant,
     LeaseRevoke,
+    Operation,
     PutRequest,
     PutResult,
     RangeRequest,
     RangeResult,
     RequestRefused,
+    StoreCommand,
     TxnRequest,
     TxnResult,
     prefix_end,
@@ -41,21 +41,21 @@ def keys_of(result: RangeResult) -> list[bytes]:
 
 @dataclass
 class Model:
-    """The store as a list of whole pictures, one per revision: slow, and plain to see."""
+    """A simple model of the store: the complete contents at each revision."""
 
-    pictures: dict[int, dict[bytes, bytes]] = field(default_factory=lambda: {1: {}})
+    history: dict[int, dict[bytes, bytes]] = field(default_factory=lambda: {1: {}})
     revision: int = 1
     compacted: int = 0
     leases: dict[int, set[bytes]] = field(default_factory=dict)
 
-    def change(self, picture: dict[bytes, bytes], is_changed: bool) -> None:
+    def change(self, contents: dict[bytes, bytes], is_changed: bool) -> None:
         if is_changed:
             self.revision += 1
-            self.pictures[self.revision] = picture
+            self.history[self.revision] = contents
 
     @property
-    def now(self) -> dict[bytes, bytes]:
-        return dict(self.pictures[self.revision])
+    def current(self) -> dict[bytes, bytes]:
+        return dict(self.history[self.revision])
 
 
 KEYS = st.sampled_from([b"a", b"a/1", b"a/2", b"b", b"b/x", b"c"])
@@ -71,7 +71,7 @@ ACTIONS = st.one_of(
 )
 
 
-def to_body(action: tuple[object, ...]) -> Operation:
+def to_operation(action: tuple[object, ...]) -> Operation:
     match action:
         case ("put", bytes(key), bytes(value), int(lease)):
             return put(key, value, lease)
@@ -92,27 +92,29 @@ def to_body(action: tuple[object, ...]) -> Operation:
 
 
 def model_apply(model: Model, action: tuple[object, ...]) -> bool:
-    """Do to the model what the action says; tell whether it is allowed."""
-    picture = model.now
+    """Apply an action to the model, and return whether it is allowed."""
+    contents = model.current
     match action:
         case ("put", bytes(key), bytes(value), int(lease)):
             if lease and lease not in model.leases:
                 return False
-            picture[key] = value
+            contents[key] = value
             for bound in model.leases.values():
                 bound.discard(key)
             if lease:
                 model.leases[lease].add(key)
-            model.change(picture, True)
+            model.change(contents, True)
         case ("delete" | "delete_prefix" as kind, bytes(key)):
-            gone = {known for known in picture if known == key or (kind == "delete_prefix" and known.startswith(key))}
-            drop(model, picture, gone)
+            deleted = {
+                known for known in contents if known == key or (kind == "delete_prefix" and known.startswith(key))
+            }
+            drop(model, contents, deleted)
         case ("swap", bytes(key), bytes(old), bytes(new)):
-            if picture.get(key) == old:
-                picture[key] = new
+            if contents.get(key) == old:
+                contents[key] = new
                 for bound in model.leases.values():
                     bound.discard(key)
-                model.change(picture, True)
+                model.change(contents, True)
         case ("grant", int(id)):
             if id in model.leases:
                 return False
@@ -120,7 +122,7 @@ def model_apply(model: Model, action: tuple[object, ...]) -> bool:
         case ("revoke", int(id)):
             if id not in model.leases:
                 return False
-            drop(model, picture, model.leases.pop(id))
+            drop(model, contents, model.leases.pop(id))
         case ("compact", int(revision)):
             if not model.compacted < revision <= model.revision:
                 return False
@@ -128,29 +130,29 @@ def model_apply(model: Model, action: tuple[object, ...]) -> bool:
     return True
 
 
-def drop(model: Model, picture: dict[bytes, bytes], gone: set[bytes]) -> None:
-    for key in set(gone):
-        picture.pop(key)
+def drop(model: Model, contents: dict[bytes, bytes], deleted: set[bytes]) -> None:
+    for key in set(deleted):
+        contents.pop(key)
         for bound in model.leases.values():
             bound.discard(key)
-    model.change(picture, bool(gone))
+    model.change(contents, bool(deleted))
 
 
-def check_same(state: State, model: Model) -> None:
+def assert_matches_model(state: State, model: Model) -> None:
     everything = RangeRequest(key=b"\x00", range_end=b"\x00")
-    assert {r.key: r.value for r in state.read(everything).records} == model.now
+    assert {r.key: r.value for r in state.read(everything).records} == model.current
     assert state.revision == model.revision
     for revision in range(max(model.compacted, 1), model.revision + 1):
         past = state.read(RangeRequest(key=b"\x00", range_end=b"\x00", revision=revision))
-        assert {r.key: r.value for r in past.records} == model.pictures[revision], revision
+        assert {r.key: r.value for r in past.records} == model.history[revision], revision
     for id, bound in model.leases.items():
         assert set(state.lease_keys(id)) == bound
 
 
-def check_events_tell_the_story(state: State, model: Model) -> None:
-    """Replaying the retained changes over the picture before them gives every later picture."""
+def assert_events_replay(state: State, model: Model) -> None:
+    """Check that replaying the retained events reproduces the contents at every later revision."""
     first = max(model.compacted, 1)
-    picture = dict(model.pictures[first])
+    contents = dict(model.history[first])
     by_revision: dict[int, list[tuple[bytes, bytes | None]]] = {}
     for event in state.events_from(first + 1):
         record = event.record
@@ -158,34 +160,36 @@ def check_events_tell_the_story(state: State, model: Model) -> None:
     for revision in range(first + 1, model.revision + 1):
         for key, value in by_revision.get(revision, []):
             if value is None:
-                del picture[key]
+                del contents[key]
             else:
-                picture[key] = value
-        assert picture == model.pictures[revision]
+                contents[key] = value
+        assert contents == model.history[revision]
 
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(ACTIONS, max_size=40))
-def test_behaves_like_a_list_of_pictures(actions: list[tuple[object, ...]]) -> None:
+def test_state_matches_the_model(actions: list[tuple[object, ...]]) -> None:
     state, model = State(), Model()
     for action in actions:
         if action[0] == "reload":
             state = State.from_snapshot(codec.decode_state(codec.encode_state(state.snapshot())))
         else:
             before = state.snapshot()
-            command = codec.decode_command(codec.encode_command(StoreCommand(id=1, time_ms=2, operation=to_body(action))))
+            command = codec.decode_command(
+                codec.encode_command(StoreCommand(id=1, time_ms=2, operation=to_operation(action)))
+            )
             try:
                 state.apply(command.operation)
                 is_allowed = True
             except RequestRefused:
                 is_allowed = False
-                assert state.snapshot() == before, "a refused command changed something"
+                assert state.snapshot() == before, "a refused command changed the state"
             assert is_allowed == model_apply(model, action), action
-        check_same(state, model)
-    check_events_tell_the_story(state, model)
+        assert_matches_model(state, model)
+    assert_events_replay(state, model)
 
 
-def test_revision_starts_at_one_and_transactions_share_theirs() -> None:
+def test_revision_starts_at_one_and_increases_once_per_transaction() -> None:
     state = State()
     outcome = state.apply(TxnRequest(success=(put(b"a"), put(b"b"), DeleteRequest(key=b"nothing"))))
     assert outcome.revision == state.revision == 2
@@ -195,8 +199,8 @@ def test_revision_starts_at_one_and_transactions_share_theirs() -> None:
 
 def test_versions_restart_after_a_deletion() -> None:
     state = State()
-    for body in (put(b"a"), put(b"a"), DeleteRequest(key=b"a"), put(b"a")):
-        state.apply(body)
+    for operation in (put(b"a"), put(b"a"), DeleteRequest(key=b"a"), put(b"a")):
+        state.apply(operation)
     (record,) = state.read(RangeRequest(key=b"a")).records
     assert (record.version, record.create_revision, record.mod_revision) == (1, 5, 5)
 
@@ -209,7 +213,7 @@ def test_reads_inside_a_transaction_see_its_earlier_writes() -> None:
     assert read.records[0].value == b"1"
 
 
-def test_nested_transactions_choose_before_anything_is_written() -> None:
+def test_nested_transactions_are_evaluated_before_any_write() -> None:
     is_missing = CompareClause(key=b"a", target="CREATE", result="EQUAL", value=0)
     nested = TxnRequest(compare=(is_missing,), success=(put(b"chosen"),))
     state = State()
@@ -217,7 +221,7 @@ def test_nested_transactions_choose_before_anything_is_written() -> None:
     assert keys_of(state.read(RangeRequest(key=b"\x00", range_end=b"\x00"))) == [b"a", b"chosen"]
 
 
-def test_one_key_is_not_written_twice_in_a_branch() -> None:
+def test_duplicate_key_in_a_branch_is_refused() -> None:
     state = State()
     for steps in ((put(b"a"), put(b"a")), (put(b"a/1"), DeleteRequest(key=b"a", range_end=b"b"))):
         with pytest.raises(RequestRefused, match="duplicate key"):
@@ -265,7 +269,7 @@ def test_limit_counts_sort_and_bounds() -> None:
     assert state.read(replace(span, keys_only=True)).records[0].value == b""
 
 
-def test_the_whole_store_is_from_zero_byte_to_zero_byte() -> None:
+def test_zero_byte_range_end_has_no_upper_bound() -> None:
     state = State()
     state.apply(put(b"\xff\xff"))
     state.apply(put(b"a"))
@@ -275,7 +279,7 @@ def test_the_whole_store_is_from_zero_byte_to_zero_byte() -> None:
     assert prefix_end(b"\xff") == b"\x00"
 
 
-def test_revisions_outside_the_retained_are_refused() -> None:
+def test_compacted_and_future_revisions_are_refused() -> None:
     state = State()
     for _ in range(4):
         state.apply(put(b"a"))
@@ -291,7 +295,7 @@ def test_revisions_outside_the_retained_are_refused() -> None:
     assert len(state.events_from(4)) == 2
 
 
-def test_compaction_forgets_deleted_keys_altogether() -> None:
+def test_compaction_removes_deleted_keys_entirely() -> None:
     state = State()
     for number in range(100):
         state.apply(put(b"%d" % number))
@@ -303,7 +307,7 @@ def test_compaction_forgets_deleted_keys_altogether() -> None:
     assert state.history_events == 1
 
 
-def test_a_key_follows_its_newest_lease() -> None:
+def test_key_belongs_to_its_latest_lease() -> None:
     state = State()
     for id in (1, 2):
         state.apply(LeaseGrant(id=id, ttl_s=5))
@@ -313,7 +317,7 @@ def test_a_key_follows_its_newest_lease() -> None:
     assert [event.record.key for event in state.apply(LeaseRevoke(id=2)).events] == [b"a"]
 
 
-def test_previous_values_and_ignored_ones() -> None:
+def test_prev_kv_ignore_value_and_ignore_lease() -> None:
     state = State()
     state.apply(LeaseGrant(id=1, ttl_s=5))
     state.apply(put(b"a", b"old", lease=1))
@@ -332,7 +336,7 @@ def test_previous_values_and_ignored_ones() -> None:
         state.apply(PutRequest(key=b"a", ignore_value=True))
 
 
-def test_values_of_a_mebibyte_and_no_more() -> None:
+def test_oversized_value_and_empty_key_are_refused() -> None:
     state = State()
     state.apply(put(b"a", bytes(1024 * 1024)))
     with pytest.raises(RequestRefused, match="too large"):
@@ -341,8 +345,8 @@ def test_values_of_a_mebibyte_and_no_more() -> None:
         state.apply(put(b""))
 
 
-def test_a_read_at_the_present_revision_does_not_see_what_its_transaction_writes() -> None:
-    """etcd's way: only a read without a revision sees the transaction's own writes. Found by `test_state_model`."""
+def test_read_at_an_explicit_revision_does_not_see_writes_of_its_transaction() -> None:
+    """As in etcd, only a read without a revision sees the transaction's own writes."""
     state = State()
     state.apply(put(b"a", b"old"))
     reads = (RangeRequest(key=b"a", revision=state.revision), RangeRequest(key=b"a"))

@@ -1,7 +1,7 @@
-"""Any sequence of commands leaves the store and a plain model of it equal, in every answer and every change.
+"""Check that the store and its reference model produce the same results and events for any command sequence.
 
-A few seconds here; `python -m tests.discovery.store.test_state_model --examples 5000 --seed 1` for as long as one
-likes.
+The test takes a few seconds. For a longer run, use
+`python -m tests.discovery.store.test_state_model --examples 5000 --seed 1`.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from discovery.store import codec
 from discovery.store.operations import (
-    Operation,
     Compact,
     CompareClause,
     DeleteRequest,
     KeyEvent,
     LeaseGrant,
     LeaseRevoke,
+    Operation,
     PutRequest,
     RangeRequest,
     RequestRefused,
@@ -33,7 +33,7 @@ from discovery.store.operations import (
 )
 from discovery.store.state import State
 from discovery.store.watches import Watch, WatchRegistry
-from tests.discovery.store.model import Model, No, is_in
+from tests.discovery.store.model import Model, ModelRefused, in_range
 
 KEYS = st.sampled_from([b"a", b"a/1", b"a/2", b"a/3", b"b", b"b/1", b"c", b"\xff", b"\xff\xff"])
 ENDS = st.sampled_from([b"", b"", b"\0", b"a0", b"a/3", b"b", b"c", b"\xff", b"\xff\xff\xff"])
@@ -84,11 +84,11 @@ def transactions(steps: st.SearchStrategy[object]) -> st.SearchStrategy[TxnReque
 
 
 def near(step: Any, now: int) -> Any:
-    """Read at revisions about the present: that 1 is the next one, 2 this one, and so on back."""
+    """Make read revisions relative to `now`: 1 becomes the next revision, 2 the current one, and so on backwards."""
     if isinstance(step, RangeRequest) and step.revision:
         return msgspec.structs.replace(step, revision=max(1, now + 2 - step.revision))
     if isinstance(step, TxnRequest):
-        success, failure = (tuple(near(one, now) for one in branch) for branch in (step.success, step.failure))
+        success, failure = (tuple(near(child, now) for child in branch) for branch in (step.success, step.failure))
         return msgspec.structs.replace(step, success=success, failure=failure)
     return step
 
@@ -97,15 +97,15 @@ FLAT = PUTS | DELETES | RANGES
 TRANSACTIONS = transactions(FLAT | transactions(FLAT))
 
 
-class Follower:
-    """Somebody who watches a range, takes when it suits, and must have missed nothing."""
+class Watcher:
+    """A watch consumer that reads at arbitrary times and must not miss an event."""
 
     def __init__(self, watch: Watch, key: bytes, range_end: bytes, start: int) -> None:
         self.watch, self.key, self.range_end, self.next_revision = watch, key, range_end, start
 
 
 class StoreMachine(RuleBasedStateMachine):
-    """Commands go to both; what they answer and leave behind is compared."""
+    """Applies each command to the store and to the model, and compares their results and states."""
 
     @initialize()
     def begin(self) -> None:
@@ -113,22 +113,22 @@ class StoreMachine(RuleBasedStateMachine):
         self.state = State()
         self.watches = WatchRegistry(self.state)
         self.open = ExitStack()
-        self.followers: list[Follower] = []
+        self.watchers: list[Watcher] = []
 
-    def apply(self, body: Operation) -> None:
+    def apply(self, operation: Operation) -> None:
         before = self.state.snapshot()
         try:
-            outcome = self.state.apply(body)
+            outcome = self.state.apply(operation)
         except RequestRefused:
-            assert self.state.snapshot() == before, "a refused command left a trace"
-            with pytest.raises(No):
-                self.model.apply(body)
+            assert self.state.snapshot() == before, "a refused command changed the state"
+            with pytest.raises(ModelRefused):
+                self.model.apply(operation)
             return
-        seen = len(self.model.events) if not isinstance(body, Compact) else 0
-        assert outcome.result == self.model.apply(body)
+        known_events = len(self.model.events) if not isinstance(operation, Compact) else 0
+        assert outcome.result == self.model.apply(operation)
         assert outcome.revision == self.model.revision
-        if not isinstance(body, Compact):
-            assert outcome.events == [KeyEvent(*event) for event in self.model.events[seen:]]
+        if not isinstance(operation, Compact):
+            assert outcome.events == [KeyEvent(*event) for event in self.model.events[known_events:]]
         if outcome.events:
             self.watches.on_applied(outcome.events)
 
@@ -162,51 +162,51 @@ class StoreMachine(RuleBasedStateMachine):
 
     def compare_read(self, request: RangeRequest) -> None:
         try:
-            found = self.state.read(request)
+            result = self.state.read(request)
         except RequestRefused:
-            with pytest.raises(No):
+            with pytest.raises(ModelRefused):
                 self.model.read(request)
             return
-        assert found == self.model.read(request)
+        assert result == self.model.read(request)
 
     @rule(back=st.integers(0, 10))
-    def read_all_of_the_past(self, back: int) -> None:
+    def read_past_revision(self, back: int) -> None:
         self.compare_read(RangeRequest(key=b"\0", range_end=b"\0", revision=max(1, self.state.revision - back)))
 
     @rule(key=KEYS, range_end=ENDS, back=st.integers(-2, 8))
     def watch(self, key: bytes, range_end: bytes, back: int) -> None:
         start = max(1, self.state.revision + 1 - back)
         watch = self.open.enter_context(self.watches.open(key, range_end, start))
-        self.followers.append(Follower(watch, key, range_end, start))
+        self.watchers.append(Watcher(watch, key, range_end, start))
 
-    @precondition(lambda self: self.followers)
-    @rule(which=st.integers(0, 100))
-    def take(self, which: int) -> None:
-        follower = self.followers[which % len(self.followers)]
-        wanted = [
+    @precondition(lambda self: self.watchers)
+    @rule(choice=st.integers(0, 100))
+    def take(self, choice: int) -> None:
+        watcher = self.watchers[choice % len(self.watchers)]
+        expected = [
             KeyEvent(*event)
             for event in self.model.events
-            if event[0].mod_revision >= follower.next_revision and is_in(event[0].key, follower.key, follower.range_end)
+            if event[0].mod_revision >= watcher.next_revision and in_range(event[0].key, watcher.key, watcher.range_end)
         ]
         try:
-            taken = follower.watch.next_batch()
+            batch = watcher.watch.next_batch()
         except RequestRefused:
-            assert follower.next_revision < self.model.compacted
-            self.followers.remove(follower)
+            assert watcher.next_revision < self.model.compacted
+            self.watchers.remove(watcher)
             return
-        assert taken == wanted
-        follower.next_revision = max(follower.next_revision, self.state.revision + 1)
+        assert batch == expected
+        watcher.next_revision = max(watcher.next_revision, self.state.revision + 1)
 
     @rule()
     def restart(self) -> None:
-        """What a snapshot holds is all that there is; watchers come again from where they were."""
+        """Restore the state from a snapshot, and resume each watch where it stopped."""
         self.open.close()
         chunks = list(codec.encode_state(self.state.snapshot()))
         self.state = State.from_snapshot(codec.decode_state(chunks))
         self.watches, self.open = WatchRegistry(self.state), ExitStack()
-        for follower in self.followers:
-            opened = self.watches.open(follower.key, follower.range_end, follower.next_revision)
-            follower.watch = self.open.enter_context(opened)
+        for watcher in self.watchers:
+            opened = self.watches.open(watcher.key, watcher.range_end, watcher.next_revision)
+            watcher.watch = self.open.enter_context(opened)
 
     @invariant()
     def equal(self) -> None:
@@ -248,12 +248,12 @@ def main() -> None:
     parser.add_argument("--examples", type=int, default=5000)
     parser.add_argument("--steps", type=int, default=80)
     parser.add_argument("--seed", type=int, default=1)
-    given = parser.parse_args()
-    case = machine(given.examples, given.steps)
+    options = parser.parse_args()
+    case = machine(options.examples, options.steps)
     case.settings = settings(case.settings, derandomize=False, database=None)  # type: ignore[attr-defined]
-    seed(given.seed)(case.runTest)  # type: ignore[attr-defined]
+    seed(options.seed)(case.runTest)  # type: ignore[attr-defined]
     result = unittest.TextTestRunner().run(unittest.defaultTestLoader.loadTestsFromTestCase(case))
-    print(f"{given.examples} sequences of up to {given.steps} commands, seed {given.seed}")
+    print(f"{options.examples} sequences of up to {options.steps} commands, seed {options.seed}")
     raise SystemExit(0 if result.wasSuccessful() else 1)
 
 

@@ -12,7 +12,7 @@ def apply(state: State, watches: WatchRegistry, *keys: bytes, size: int = 1) -> 
     watches.on_applied(state.apply(TxnRequest(success=steps)).events)
 
 
-def test_a_watch_sees_its_keys_only_and_each_change_once() -> None:
+def test_watch_receives_each_event_for_its_keys_once() -> None:
     state = State()
     watches = WatchRegistry(state)
     with watches.open(b"a", b"", 2) as one, watches.open(b"a", b"b", 2) as many:
@@ -25,21 +25,21 @@ def test_a_watch_sees_its_keys_only_and_each_change_once() -> None:
     assert not watches._ranges
 
 
-def test_much_is_handed_out_in_groups_that_split_no_revision() -> None:
+def test_large_backlog_is_batched_without_splitting_revisions() -> None:
     state = State()
     watches = WatchRegistry(state)
     with watches.open(b"a", b"b", 2) as watch:
         for _ in range(6):
             apply(state, watches, b"a1", b"a2", size=400_000)
-        groups = []
-        while group := watch.next_batch():
-            groups.append([event.record.mod_revision for event in group])
-    assert len(groups) > 1
-    assert [revision for group in groups for revision in group] == sorted([2, 3, 4, 5, 6, 7] * 2)
-    assert not set(groups[0]) & set(groups[1])
+        batches = []
+        while batch := watch.next_batch():
+            batches.append([event.record.mod_revision for event in batch])
+    assert len(batches) > 1
+    assert [revision for batch in batches for revision in batch] == sorted([2, 3, 4, 5, 6, 7] * 2)
+    assert not set(batches[0]) & set(batches[1])
 
 
-def test_an_idle_watch_is_not_harmed_by_compaction_but_a_lagging_one_is() -> None:
+def test_compaction_fails_a_lagging_watch_but_not_an_idle_one() -> None:
     state = State()
     watches = WatchRegistry(state)
     with watches.open(b"idle", b"", 2) as idle, watches.open(b"a", b"", 2) as lagging:

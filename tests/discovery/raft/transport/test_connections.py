@@ -1,4 +1,4 @@
-"""Connections between members: only members get in, strangers cost little, and whoever talks nonsense is sent away."""
+"""Connections between members: authentication, connection limits and invalid input."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import contextlib
 import random
 import socket
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -16,65 +16,64 @@ import msgspec
 import pytest
 
 from discovery.raft.transport import connections as transport
-from discovery.raft.transport import messages as peerwire
+from discovery.raft.transport import messages
 from discovery.raft.transport.connections import MemberCredentials, PeerTransport
-from discovery.raft.transport.messages import VERSION, AppendEntries, RpcRequest, Hello, Message, Propose, InvalidPeerMessage
+from discovery.raft.transport.messages import (
+    VERSION,
+    AppendEntries,
+    Hello,
+    InvalidPeerMessage,
+    Message,
+    Propose,
+    RpcRequest,
+)
 from discovery.wire import acceptor
 from hostd.node.ca import Authority
 from tests.discovery.members import certify, free_ports
+from tests.support.waiting import async_wait_until
 
 DEADLINE_S = 10.0
 
 
-class Listener:
-    """Remembers what it is told."""
+class RecordingHandler:
+    """Records the transport's callbacks."""
 
     def __init__(self, cluster_id: int = 7) -> None:
         self.hello = Hello(VERSION, cluster_id, 1)
         self.connected: list[str] = []
-        self.gone: list[str] = []
-        self.said: list[tuple[str, Message]] = []
-        self._something = asyncio.Event()
+        self.disconnected: list[str] = []
+        self.received: list[tuple[str, Message]] = []
 
-    def own_hello(self) -> Hello:
+    def local_hello(self) -> Hello:
         return self.hello
 
     def peer_connected(self, id: str, hello: Hello) -> None:
         self.connected.append(id)
-        self._something.set()
 
     def peer_disconnected(self, id: str) -> None:
-        self.gone.append(id)
-        self._something.set()
+        self.disconnected.append(id)
 
-    def peer_said(self, id: str, hello: Hello, message: Message) -> None:
-        self.said.append((id, message))
-        self._something.set()
-
-    async def until(self, holds: Callable[[], bool]) -> None:
-        async with asyncio.timeout(DEADLINE_S):
-            while not holds():
-                self._something.clear()
-                await self._something.wait()
+    def message_received(self, id: str, hello: Hello, message: Message) -> None:
+        self.received.append((id, message))
 
 
 @asynccontextmanager
 async def serving(
-    folder: Path, authority: Authority, id: str, addresses: dict[str, str]
-) -> AsyncIterator[tuple[PeerTransport, Listener]]:
-    ca, bundle = certify(authority, folder, id)
-    listener = Listener()
-    peers = PeerTransport(addresses[id], MemberCredentials(ca, bundle, bundle), listener)
+    directory: Path, authority: Authority, id: str, addresses: dict[str, str]
+) -> AsyncIterator[tuple[PeerTransport, RecordingHandler]]:
+    ca, bundle = certify(authority, directory, id)
+    handler = RecordingHandler()
+    peers = PeerTransport(addresses[id], MemberCredentials(ca, bundle, bundle), handler)
     peers.set_peers({other: address for other, address in addresses.items() if other != id})
     async with asyncio.TaskGroup() as tasks:
         running = tasks.create_task(peers.run())
         try:
-            yield peers, listener
+            yield peers, handler
         finally:
             running.cancel()
 
 
-def two() -> dict[str, str]:
+def two_addresses() -> dict[str, str]:
     return {id: f"127.0.0.1:{port}" for id, port in zip("ab", free_ports(2), strict=True)}
 
 
@@ -85,11 +84,11 @@ async def dial(address: str, context: ssl.SSLContext) -> tuple[asyncio.StreamRea
             try:
                 return await asyncio.open_connection(host, port, ssl=context)
             except ConnectionRefusedError:
-                await asyncio.sleep(0.01)  # it does not listen yet
+                await asyncio.sleep(0.01)  # The listener has not started yet.
 
 
-async def is_sent_away(reader: asyncio.StreamReader) -> bool:
-    """Wait for the end of a connection."""
+async def is_disconnected(reader: asyncio.StreamReader) -> bool:
+    """Read until the peer closes the connection, and return whether it did."""
     with contextlib.suppress(OSError):
         async with asyncio.timeout(DEADLINE_S):
             while await reader.read(65536):
@@ -97,31 +96,33 @@ async def is_sent_away(reader: asyncio.StreamReader) -> bool:
     return True
 
 
-async def test_messages_come_in_order_from_whom_the_certificate_names(tmp_path: Path) -> None:
-    authority, addresses = Authority.make(), two()
+async def test_messages_arrive_in_order_from_the_member_in_the_certificate(tmp_path: Path) -> None:
+    authority, addresses = Authority.make(), two_addresses()
     async with (
-        serving(tmp_path, authority, "a", addresses) as (a, told_a),
-        serving(tmp_path, authority, "b", addresses) as (_, told_b),
+        serving(tmp_path, authority, "a", addresses) as (a, handler_a),
+        serving(tmp_path, authority, "b", addresses) as (_, handler_b),
     ):
-        await told_a.until(lambda: told_a.connected == ["b"])
+        await async_wait_until("a is connected to b", lambda: handler_a.connected == ["b"])
         for number in range(2000):
             assert a.send("b", AppendEntries(1, number, 1, 1, [(1, b"x" * 500)]))
-        await told_b.until(lambda: len(told_b.said) == 2000)
-        assert [message.prev_index for _, message in told_b.said if isinstance(message, AppendEntries)] == list(range(2000))
-        assert {id for id, _ in told_b.said} == {"a"}
+        await async_wait_until("b has all messages", lambda: len(handler_b.received) == 2000)
+        assert [message.prev_index for _, message in handler_b.received if isinstance(message, AppendEntries)] == list(
+            range(2000)
+        )
+        assert {id for id, _ in handler_b.received} == {"a"}
 
 
-async def test_a_member_that_goes_is_noticed_and_dialled_again(tmp_path: Path) -> None:
-    authority, addresses = Authority.make(), two()
-    async with serving(tmp_path, authority, "a", addresses) as (a, told):
-        for round in range(2):
+async def test_disconnected_member_is_reported_and_redialled(tmp_path: Path) -> None:
+    authority, addresses = Authority.make(), two_addresses()
+    async with serving(tmp_path, authority, "a", addresses) as (a, handler):
+        for attempt in (1, 2):
             async with serving(tmp_path, authority, "b", addresses):
-                await told.until(lambda round=round: len(told.connected) == round + 1)  # type: ignore[misc]
-            await told.until(lambda round=round: len(told.gone) == round + 1)  # type: ignore[misc]
+                await async_wait_until("b connects", lambda count=attempt: len(handler.connected) == count)  # type: ignore[misc]
+            await async_wait_until("b disconnects", lambda count=attempt: len(handler.disconnected) == count)  # type: ignore[misc]
             assert not a.send("b", RpcRequest(1, Propose(b"x")))
 
 
-async def test_it_listens_where_it_is_told_and_nowhere_else(tmp_path: Path) -> None:
+async def test_transport_listens_only_on_the_configured_address(tmp_path: Path) -> None:
     addresses = {"a": f"127.0.0.1:{free_ports(1)[0]}"}
     async with serving(tmp_path, Authority.make(), "a", addresses):
         await asyncio.sleep(0)
@@ -130,7 +131,7 @@ async def test_it_listens_where_it_is_told_and_nowhere_else(tmp_path: Path) -> N
             await asyncio.open_connection("127.0.0.2", port)
 
 
-def context_of(bundle: Path | None, ca: Path) -> ssl.SSLContext:
+def client_context(bundle: Path | None, ca: Path) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.load_verify_locations(ca)
@@ -139,11 +140,11 @@ def context_of(bundle: Path | None, ca: Path) -> ssl.SSLContext:
     return context
 
 
-@pytest.mark.parametrize("who", ["nobody", "other authority", "expired", "client", "server"])
-async def test_strangers_hear_nothing_and_say_nothing(tmp_path: Path, who: str) -> None:
+@pytest.mark.parametrize("certificate", ["none", "other authority", "expired", "client", "server"])
+async def test_client_without_a_member_certificate_is_rejected(tmp_path: Path, certificate: str) -> None:
     authority, addresses = Authority.make(), {"a": f"127.0.0.1:{free_ports(1)[0]}"}
-    bundle = tmp_path / "stranger.pem"
-    match who:
+    bundle = tmp_path / "client.pem"
+    match certificate:
         case "other authority":
             bundle.write_bytes(Authority.make().member("b"))
         case "expired":
@@ -152,104 +153,110 @@ async def test_strangers_hear_nothing_and_say_nothing(tmp_path: Path, who: str) 
             bundle.write_bytes(authority.client("b"))
         case "server":
             bundle.write_bytes(authority.server(["127.0.0.1"]))
-    async with serving(tmp_path, authority, "a", addresses) as (_, told):
-        context = context_of(None if who == "nobody" else bundle, tmp_path / "ca.pem")
+    async with serving(tmp_path, authority, "a", addresses) as (_, handler):
+        context = client_context(None if certificate == "none" else bundle, tmp_path / "ca.pem")
         with contextlib.suppress(OSError):
             reader, writer = await dial(addresses["a"], context)
-            writer.write(peerwire.encode(told.hello) + peerwire.encode(AppendEntries(9, 1, 1, 1, [])))
-            assert await is_sent_away(reader)
+            writer.write(messages.encode(handler.hello) + messages.encode(AppendEntries(9, 1, 1, 1, [])))
+            assert await is_disconnected(reader)
             writer.close()
-        assert told.said == []
+        assert handler.received == []
 
 
-BOMBS = {
+INVALID_STREAMS = {
     "length": b"\xff\xff\xff\xff" + b"x" * 100,
-    "no hello": peerwire.encode(AppendEntries(9, 1, 1, 1, [])),
-    "version": peerwire.encode(Hello(VERSION + 1, 7, 1)),
-    "garbage": peerwire.encode(Hello(VERSION, 7, 1)) + b"\0\0\0\x05hello",
-    "deep": peerwire.encode(Hello(VERSION, 7, 1)) + b"\0\x01\0\0" + b"\x91" * 65536,
+    "no hello": messages.encode(AppendEntries(9, 1, 1, 1, [])),
+    "version": messages.encode(Hello(VERSION + 1, 7, 1)),
+    "garbage": messages.encode(Hello(VERSION, 7, 1)) + b"\0\0\0\x05hello",
+    "deep": messages.encode(Hello(VERSION, 7, 1)) + b"\0\x01\0\0" + b"\x91" * 65536,
 }
 
 
-@pytest.mark.parametrize("bomb", BOMBS)
-async def test_a_member_that_talks_nonsense_is_sent_away(tmp_path: Path, bomb: str) -> None:
-    authority, addresses = Authority.make(), two()
+@pytest.mark.parametrize("case", INVALID_STREAMS)
+async def test_member_that_sends_invalid_data_is_disconnected(tmp_path: Path, case: str) -> None:
+    authority, addresses = Authority.make(), two_addresses()
     ca, bundle = certify(authority, tmp_path, "b")
-    async with serving(tmp_path, authority, "a", {"a": addresses["a"]}) as (_, told):
-        reader, writer = await dial(addresses["a"], context_of(bundle, ca))
-        writer.write(BOMBS[bomb])
-        assert await is_sent_away(reader)
+    async with serving(tmp_path, authority, "a", {"a": addresses["a"]}) as (_, handler):
+        reader, writer = await dial(addresses["a"], client_context(bundle, ca))
+        writer.write(INVALID_STREAMS[case])
+        assert await is_disconnected(reader)
         writer.close()
-        assert told.said == []
+        assert handler.received == []
 
 
-async def test_a_crowd_of_idle_strangers_keeps_no_member_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_unauthenticated_clients_do_not_block_members(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(acceptor, "HANDSHAKE_TIMEOUT_S", 2.0)
-    authority, addresses = Authority.make(), two()
+    authority, addresses = Authority.make(), two_addresses()
     async with serving(tmp_path, authority, "b", addresses):
-        crowd = []
-        async with serving(tmp_path, authority, "a", addresses) as (_, told):
+        clients = []
+        async with serving(tmp_path, authority, "a", addresses) as (_, handler):
             await asyncio.sleep(0)
             host, port = transport.split_address(addresses["a"])
             for _ in range(300):
                 with contextlib.suppress(OSError):
-                    crowd.append(await asyncio.to_thread(socket.create_connection, (host, port), 5))
-            await told.until(lambda: told.connected == ["b"])
-            for each in crowd:
-                each.settimeout(DEADLINE_S)
+                    clients.append(await asyncio.to_thread(socket.create_connection, (host, port), 5))
+            await async_wait_until("a is connected to b", lambda: handler.connected == ["b"])
+            for client in clients:
+                client.settimeout(DEADLINE_S)
                 with contextlib.suppress(ConnectionResetError):
-                    assert await asyncio.to_thread(each.recv, 1) == b""
-        for each in crowd:
-            each.close()
+                    assert await asyncio.to_thread(client.recv, 1) == b""
+        for client in clients:
+            client.close()
 
 
-async def test_a_silent_member_is_disconnected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transport, "IDLE_S", 0.5)
-    authority, addresses = Authority.make(), two()
+async def test_idle_member_is_disconnected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transport, "IDLE_TIMEOUT_S", 0.5)
+    authority, addresses = Authority.make(), two_addresses()
     ca, bundle = certify(authority, tmp_path, "b")
     async with serving(tmp_path, authority, "a", {"a": addresses["a"]}):
-        reader, writer = await dial(addresses["a"], context_of(bundle, ca))
-        writer.write(peerwire.encode(Hello(VERSION, 7, 1)))
-        assert await is_sent_away(reader)
+        reader, writer = await dial(addresses["a"], client_context(bundle, ca))
+        writer.write(messages.encode(Hello(VERSION, 7, 1)))
+        assert await is_disconnected(reader)
         writer.close()
 
 
-def test_random_bytes_are_no_message() -> None:
-    dice = random.Random(5)
-    valid = [peerwire.encode(each)[4:] for each in (AppendEntries(1, 2, 3, 4, [(1, b"x")]), RpcRequest(1, Propose(b"y")))]
+def test_random_bytes_decode_or_raise_invalid_peer_message() -> None:
+    rng = random.Random(5)
+    valid = [
+        messages.encode(message)[4:]
+        for message in (AppendEntries(1, 2, 3, 4, [(1, b"x")]), RpcRequest(1, Propose(b"y")))
+    ]
     for _ in range(20_000):
-        raw = bytearray(dice.choice(valid)) if dice.random() < 0.5 else bytearray(dice.randbytes(dice.randrange(60)))
-        for _ in range(dice.randrange(3)):
+        raw = bytearray(rng.choice(valid)) if rng.random() < 0.5 else bytearray(rng.randbytes(rng.randrange(60)))
+        for _ in range(rng.randrange(3)):
             if raw:
-                raw[dice.randrange(len(raw))] = dice.randrange(256)
+                raw[rng.randrange(len(raw))] = rng.randrange(256)
         with contextlib.suppress(InvalidPeerMessage):
-            assert isinstance(peerwire.decode(bytes(raw)), msgspec.Struct)
+            assert isinstance(messages.decode(bytes(raw)), msgspec.Struct)
 
 
 async def test_dropping_a_ca_closes_its_connections(tmp_path: Path) -> None:
-    old, new, addresses = Authority.make(), Authority.make(), two()
+    old, new, addresses = Authority.make(), Authority.make(), two_addresses()
     for id in "ab":
         (tmp_path / id).mkdir()
     async with (
-        serving(tmp_path / "a", old, "a", addresses) as (_, told_a),
-        serving(tmp_path / "b", old, "b", addresses) as (_, told_b),
+        serving(tmp_path / "a", old, "a", addresses) as (_, handler_a),
+        serving(tmp_path / "b", old, "b", addresses) as (_, handler_b),
     ):
-        await told_a.until(lambda: told_a.connected == ["b"])
-        await told_b.until(lambda: told_b.connected == ["a"])
+        await async_wait_until("a is connected to b", lambda: handler_a.connected == ["b"])
+        await async_wait_until("b is connected to a", lambda: handler_b.connected == ["a"])
         certify(new, tmp_path / "a", "a")
-        await told_a.until(lambda: told_a.gone == ["b"])
-        await told_b.until(lambda: told_b.gone == ["a"])
+        await async_wait_until("a loses its connection", lambda: handler_a.disconnected == ["b"])
+        await async_wait_until("b loses its connection", lambda: handler_b.disconnected == ["a"])
         certify(new, tmp_path / "b", "b")
-        await told_a.until(lambda: told_a.connected == ["b", "b"])
+        await async_wait_until("a reconnects to b", lambda: handler_a.connected == ["b", "b"])
 
 
 async def test_log_names_the_clock_when_a_certificate_is_out_of_date(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    authority, addresses = Authority.make(), two()
+    authority, addresses = Authority.make(), two_addresses()
     async with serving(tmp_path, authority, "b", addresses):
         _, bundle = certify(authority, tmp_path, "b")
         bundle.write_bytes(authority.member("b", begin=datetime.now(UTC) + timedelta(days=2)))
-        async with serving(tmp_path, authority, "a", addresses), asyncio.timeout(DEADLINE_S):
-            while "not yet valid; check this node's clock" not in caplog.text:
-                await asyncio.sleep(0.05)
+        async with serving(tmp_path, authority, "a", addresses):
+            await async_wait_until(
+                "the clock hint is logged", lambda: "not yet valid; check this node's clock" in caplog.text
+            )

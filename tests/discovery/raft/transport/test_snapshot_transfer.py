@@ -1,4 +1,4 @@
-"""A snapshot on its way, while newer ones take its place on the disk."""
+"""Snapshot transfer while a newer snapshot replaces the file."""
 
 from __future__ import annotations
 
@@ -11,39 +11,42 @@ from discovery.raft.storage.disk import DISK, DiskIO
 from discovery.raft.transport.snapshot_transfer import SnapshotReceiver, SnapshotSender
 
 
-class Replacing(DiskIO):
-    """A disk on which a newer snapshot takes the place of the one that is just looked for."""
+class ReplacingDisk(DiskIO):
+    """A disk that replaces the snapshot with a newer one at a chosen stage of the transfer."""
 
-    def __init__(self, directory: Path, at: str) -> None:
+    def __init__(self, directory: Path, stage: str) -> None:
         self._directory = directory
-        self._at = at
+        self._stage = stage
 
-    def _replace(self, at: str) -> None:
-        if self._at == at:
-            self._at = ""
+    def _replace(self, stage: str) -> None:
+        if self._stage == stage:
+            self._stage = ""
             snapshot.save(self._directory, 9, 2, [b"newer" * 100])
 
     def size(self, path: Path) -> int:
-        self._replace("before its size")
+        self._replace("before stat")
         size = super().size(path)
-        self._replace("before it is open")
+        self._replace("before open")
         return size
 
-    def read(self, fd: int, count: int, at: int) -> bytes:
-        self._replace("before it is read")
-        return super().read(fd, count, at)
+    def read(self, fd: int, count: int, offset: int) -> bytes:
+        self._replace("before read")
+        return super().read(fd, count, offset)
 
 
-@pytest.mark.parametrize("at", ["before its size", "before it is open", "before it is read"])
-def test_a_snapshot_that_is_replaced_while_it_is_sent_stops_nobody(tmp_path: Path, at: str) -> None:
-    ours, theirs = tmp_path / "leader", tmp_path / "follower"
-    ours.mkdir()
-    theirs.mkdir()
-    snapshot.save(ours, 5, 1, [b"old" * 100])
-    sender, receiver = SnapshotSender(ours, Replacing(ours, at)), SnapshotReceiver(theirs, DISK)
+@pytest.mark.parametrize("stage", ["before stat", "before open", "before read"])
+def test_transfer_succeeds_if_the_snapshot_is_replaced(tmp_path: Path, stage: str) -> None:
+    leader_dir, follower_dir = tmp_path / "leader", tmp_path / "follower"
+    leader_dir.mkdir()
+    follower_dir.mkdir()
+    snapshot.save(leader_dir, 5, 1, [b"old" * 100])
+    sender, receiver = (
+        SnapshotSender(leader_dir, ReplacingDisk(leader_dir, stage)),
+        SnapshotReceiver(follower_dir, DISK),
+    )
     chunk = sender.next_chunk("b", 3, (5, 1))
-    if at == "before it is read":
-        assert chunk is not None, "what is open can be read to its end"
+    if stage == "before read":
+        assert chunk is not None, "an open file stays readable after it is deleted"
         assert chunk.index == 5
     else:
         assert chunk is None

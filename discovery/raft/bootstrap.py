@@ -17,13 +17,16 @@ import contextlib
 import logging
 import secrets
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgspec
 
+from discovery.raft.core import Core
 from discovery.raft.membership import voters
-from discovery.raft.membership.config import RaftConfig, Membership, Peer
-from discovery.raft.transport.messages import RpcResult, MembershipChange, OkReply, Join, ProbeReply, Probe, ErrorReply
+from discovery.raft.membership.config import Identity, Membership, Peer, RaftConfig
+from discovery.raft.proposals import Proposals, not_leader
+from discovery.raft.transport.messages import ErrorReply, Join, MembershipChange, OkReply, Probe, ProbeReply, RpcResult
+from discovery.raft.transport.rpc import RpcClient
 from discovery.wire import clock
 from discovery.wire.errors import (
     Conflict,
@@ -36,9 +39,6 @@ from discovery.wire.errors import (
     Unavailable,
 )
 
-if TYPE_CHECKING:
-    from discovery.raft.member import Member
-
 log = logging.getLogger(__name__)
 
 _POLL_INTERVAL_S, _IDLE_POLL_INTERVAL_S = 0.2, 1.0
@@ -48,10 +48,27 @@ _LOG_DELAY_S, _LOG_INTERVAL_S = 2.0, 60.0
 """When to first log that this member is waiting for a lost cluster, and how often. Peers need a moment to connect."""
 
 
+class LocalMember(Protocol):
+    """The parts of `member.Member` that `MembershipManager` uses."""
+
+    member_id: str
+    identity: Identity
+    core: Core
+    rpc: RpcClient
+    proposals: Proposals
+    not_ready_reason: str
+
+    def save_identity(self) -> None: ...
+    def between_turns(self, callback: Callable[[], None]) -> None: ...
+    def wake(self) -> None: ...
+    async def wait_applied(self, index: int) -> None: ...
+    async def transfer_leadership(self) -> None: ...
+
+
 class MembershipManager:
     """Joins or bootstraps the cluster and, on the leader, carries out membership changes."""
 
-    def __init__(self, member: Member, cluster: RaftConfig) -> None:
+    def __init__(self, member: LocalMember, cluster: RaftConfig) -> None:
         self._member = member
         self._cluster = cluster
         self._change_lock = asyncio.Lock()
@@ -135,7 +152,7 @@ class MembershipManager:
         core = self._member.core
         self._member.not_ready_reason = ""
         lost = 0 if core.is_voter else self._member.identity.lost_cluster_id
-        self._update_identity(cluster_id=current.cluster_id, lost_cluster_id=lost, has_only_vote=core.is_sole_voter)
+        self._update_identity(cluster_id=current.cluster_id, lost_cluster_id=lost, is_sole_voter=core.is_sole_voter)
 
     def _log_lost(self, lost_log_ids: list[str], unreachable: set[str]) -> None:
         """Log periodically that this member is waiting for a cluster whose log was lost."""
@@ -164,13 +181,17 @@ class MembershipManager:
         if member.member_id != (with_data or [min(self._cluster.initial)])[0]:
             return
         peers = [Peer(id, address) for id, address in sorted(self._cluster.initial.items())]
-        local_peer = Peer(member.member_id, self._cluster.address, member.identity.incarnation, True, True, self._cluster.uuid)
+        local_peer = Peer(
+            member.member_id, self._cluster.address, member.identity.incarnation, True, True, self._cluster.uuid
+        )
         initial = Membership(secrets.randbits(62) + 1, tuple(peers)).with_peer(local_peer)
         log.info("bootstrapping a cluster of %s", ", ".join(peer.id for peer in initial.peers))
 
         def bootstrap() -> None:
             if member.core.membership is None:
-                self._update_identity(cluster_id=initial.cluster_id)  # Persist it before the log does (see `_record_cluster`).
+                self._update_identity(
+                    cluster_id=initial.cluster_id
+                )  # Persist it before the log does (see `_record_cluster`).
                 member.core.bootstrap(initial)
 
         member.between_turns(bootstrap)
@@ -225,10 +246,14 @@ class MembershipManager:
             if isinstance(result, ErrorReply) and result.code != NotLeader.code:
                 raise _error(result)
             if clock.monotonic_s() > deadline_s:
-                raise DeadlineExceeded("no leader confirmed the membership change", hint="it may have been applied; check the member list")
+                raise DeadlineExceeded(
+                    "no leader confirmed the membership change", hint="it may have been applied; check the member list"
+                )
             await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def handle_request(self, id: str, uuid: str, request: Join | MembershipChange, reply: Callable[[RpcResult], None]) -> None:
+    async def handle_request(
+        self, id: str, uuid: str, request: Join | MembershipChange, reply: Callable[[RpcResult], None]
+    ) -> None:
         """Handle a peer's join or membership change request. `id` and `uuid` come from the peer's certificate."""
         core = self._member.core
         try:
@@ -321,7 +346,9 @@ class MembershipManager:
                 if core.membership == current:
                     raise Unavailable("the new voter stopped responding", hint="nothing was changed")
         except TimeoutError as error:
-            raise Unavailable("no quorum confirmed the membership change in time", hint="it may have been applied") from error
+            raise Unavailable(
+                "no quorum confirmed the membership change in time", hint="it may have been applied"
+            ) from error
         self.wake()
 
     # Promotion and demotion
@@ -332,7 +359,9 @@ class MembershipManager:
         current = core.membership
         if current is None or not core.is_membership_settled or self._is_stepping_down:
             return
-        peer = voters.next_change(current, self._member.member_id, core.ready_peers(_CAUGHT_UP_ENTRIES), core.lost_peers())
+        peer = voters.next_change(
+            current, self._member.member_id, core.ready_peers(_CAUGHT_UP_ENTRIES), core.lost_peers()
+        )
         if peer is not None:
             await self._toggle_voter(current, peer)
 

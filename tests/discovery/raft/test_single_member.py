@@ -1,4 +1,4 @@
-"""A cluster of one member: it keeps the store of the time before, waits for nobody, and lets others come."""
+"""Convert a standalone member into a single-member cluster."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ from discovery.raft.membership.config import Timing
 from discovery.raft.snapshotter import SnapshotLimits
 from discovery.store.operations import PutRequest, RangeRequest
 from discovery.wire.errors import Conflict
-from tests.discovery.members import DEADLINE_S, Members, free_ports
+from tests.discovery.members import Members, free_ports
+from tests.support.waiting import async_wait_until
 
 SLOW = Timing(heartbeat_s=1.0, election_s=20.0)
-"""With these, whoever waits for an election is found out."""
+"""Timeouts long enough to reveal a member that waits for an election."""
 
 
-async def _write_alone(directory: Path, *, has_snapshot: bool) -> tuple[int, object]:
-    """Write keys, one of them under a lease, as a member without a cluster; return the lease and everything."""
+async def _write_standalone(directory: Path, *, has_snapshot: bool) -> tuple[int, object]:
+    """Write keys to a standalone member, one of them with a lease. Return the lease ID and the state."""
     member = Member(directory, "a")
     member.snapshotter.limits = SnapshotLimits(10 if has_snapshot else 10**6, 2**40, 0)
     leases = Leases(member)
@@ -32,9 +33,9 @@ async def _write_alone(directory: Path, *, has_snapshot: bool) -> tuple[int, obj
         lease = await leases.grant(3600)
         for n in range(30):
             await member.propose(PutRequest(key=b"k%d" % n, value=b"%d" % n, lease=lease.id if n == 7 else 0))
-        async with asyncio.timeout(DEADLINE_S):
-            while bool(list(directory.glob("snapshot-*[0-9a-f]"))) != has_snapshot:
-                await asyncio.sleep(0.01)
+        if has_snapshot:
+            await async_wait_until("a snapshot is written", lambda: list(directory.glob("snapshot-*[0-9a-f]")))
+        assert bool(list(directory.glob("snapshot-*[0-9a-f]"))) == has_snapshot
         for task in running:
             task.cancel()
     member.close()
@@ -42,22 +43,24 @@ async def _write_alone(directory: Path, *, has_snapshot: bool) -> tuple[int, obj
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])
-async def test_a_store_without_a_cluster_becomes_a_cluster_of_one(tmp_path: Path, *, has_snapshot: bool) -> None:
-    lease, before = await _write_alone(tmp_path / "a", has_snapshot=has_snapshot)
+async def test_standalone_store_becomes_a_single_member_cluster(tmp_path: Path, *, has_snapshot: bool) -> None:
+    lease, before = await _write_standalone(tmp_path / "a", has_snapshot=has_snapshot)
     async with asyncio.TaskGroup() as tasks:
-        made = Members(tmp_path, tasks, {"a": f"127.0.0.1:{free_ports(1)[0]}"}, SLOW)
-        for _ in range(2):  # as a cluster for the first time, and again
-            began_s = time.monotonic()
-            member = made.start("a")
+        cluster = Members(tmp_path, tasks, {"a": f"127.0.0.1:{free_ports(1)[0]}"}, SLOW)
+        for _ in range(2):  # The first start bootstraps the cluster, and the second is a restart.
+            start_s = time.monotonic()
+            member = cluster.start("a")
             await member.wait_ready()
-            assert time.monotonic() - began_s < SLOW.election_s / 4, "there is nobody to wait for"
+            assert time.monotonic() - start_s < SLOW.election_s / 4, (
+                "a sole voter must not wait for an election timeout"
+            )
             assert member.state.snapshot() == before
             assert await Leases(member).keep_alive(lease) == 3600
-            await made.stop("a")
-        with pytest.raises(Conflict, match="only vote"):
+            await cluster.stop("a")
+        with pytest.raises(Conflict, match="sole voter"):
             rebuild.move_aside(tmp_path / "a")
-        member = made.start("a")
+        member = cluster.start("a")
         await member.propose(PutRequest(key=b"new"))
         assert (await member.read(RangeRequest(key=b"k", range_end=b"l"))).count == 30
         assert [peer.is_voter for peer in member.status().members] == [True]
-        await made.stop("a")
+        await cluster.stop("a")

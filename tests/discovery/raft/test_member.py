@@ -1,4 +1,4 @@
-"""The fence around pysyncobj: what it loses, hangs on or runs as shipped, ours does not."""
+"""A standalone member: durability, snapshots and failure handling."""
 
 from __future__ import annotations
 
@@ -14,13 +14,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import pysyncobj.syncobj
 import pytest
 
 from discovery.raft import proposals
 from discovery.raft.core import MEMBERSHIP
 from discovery.raft.member import Member
-from discovery.raft.membership.config import RaftConfig, Membership, Peer, encode
+from discovery.raft.membership.config import Membership, Peer, RaftConfig, encode
 from discovery.raft.snapshotter import SnapshotLimits
 from discovery.raft.storage import snapshot
 from discovery.raft.storage.disk import DiskIO
@@ -45,68 +44,66 @@ from hostd.node.ca import Authority
 from tests.discovery.conftest import DEADLINE_S, running
 from tests.discovery.crash.damage import RefusingDisk
 from tests.discovery.members import certify
+from tests.support.waiting import async_wait_until
 
 
 def put(key: str, value: bytes = b"v") -> PutRequest:
     return PutRequest(key=key.encode(), value=value)
 
 
-async def value(member: Member, key: str) -> bytes | None:
+async def read_value(member: Member, key: str) -> bytes | None:
     records = (await member.read(RangeRequest(key=key.encode()))).records
     return records[0].value if records else None
 
 
-async def test_what_was_answered_is_there_after_a_restart(tmp_path: Path) -> None:
+async def test_acknowledged_writes_survive_a_restart(tmp_path: Path) -> None:
     async with running(tmp_path) as daemon:
         await asyncio.gather(*(daemon.member.propose(put(f"k{n}", b"%d" % n)) for n in range(200)))
         await daemon.member.propose(DeleteRequest(key=b"k7"))
         before = daemon.member.state.snapshot()
     async with running(tmp_path) as daemon:
         assert daemon.member.state.snapshot() == before
-        assert await value(daemon.member, "k199") == b"199"
+        assert await read_value(daemon.member, "k199") == b"199"
         assert daemon.member.term == 2
 
 
-async def test_an_answer_comes_after_the_sync_of_what_it_answers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Whatever is acknowledged could be read from the synced part of the file at that moment."""
+async def test_write_is_acknowledged_after_its_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced = bytearray()
     write = WriteAheadLog._write_durably
 
-    def remember(journal: WriteAheadLog, raw: bytes, at: int, *, is_tight: bool = False) -> None:
-        write(journal, raw, at, is_disk_full=is_tight)
+    def record_write(wal: WriteAheadLog, raw: bytes, offset: int, *, is_disk_full: bool = False) -> None:
+        write(wal, raw, offset, is_disk_full=is_disk_full)
         synced.extend(raw)
 
     async with running(tmp_path) as daemon:
-        monkeypatch.setattr(WriteAheadLog, "_write_durably", remember)
+        monkeypatch.setattr(WriteAheadLog, "_write_durably", record_write)
         for number in range(30):
             key = f"key-{number}-end"
             await daemon.member.propose(put(key))
             assert key.encode() in synced
 
 
-async def test_a_group_of_proposals_shares_its_syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_proposals_share_syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with running(tmp_path) as daemon:
         calls = 0
         write = WriteAheadLog._write_durably
 
-        def count(journal: WriteAheadLog, raw: bytes, at: int, *, is_tight: bool = False) -> None:
+        def count(wal: WriteAheadLog, raw: bytes, offset: int, *, is_disk_full: bool = False) -> None:
             nonlocal calls
             calls += 1
-            write(journal, raw, at, is_disk_full=is_tight)
+            write(wal, raw, offset, is_disk_full=is_disk_full)
 
         monkeypatch.setattr(WriteAheadLog, "_write_durably", count)
         await asyncio.gather(*(daemon.member.propose(put(f"k{n}")) for n in range(500)))
         assert calls < 20
 
 
-async def test_a_failing_disk_stops_the_member_and_answers_unknown(
+async def test_disk_error_stops_the_member_and_reports_an_unknown_outcome(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     member = Member(tmp_path, "test")
 
-    def fail(journal: WriteAheadLog, raw: bytes, at: int, *, is_tight: bool = False) -> None:
+    def fail(wal: WriteAheadLog, raw: bytes, offset: int, *, is_disk_full: bool = False) -> None:
         raise OSError(5, "Input/output error")
 
     with pytest.RaisesGroup(OSError, flatten_subgroups=True):
@@ -114,34 +111,32 @@ async def test_a_failing_disk_stops_the_member_and_answers_unknown(
             tasks.create_task(member.run())
             await member.wait_ready()
             monkeypatch.setattr(WriteAheadLog, "_write_durably", fail)
-            with pytest.raises(DeadlineExceeded, match="disk failed"):
+            with pytest.raises(DeadlineExceeded, match="disk error"):
                 await member.propose(put("a"))
-            with pytest.raises(Unavailable, match="disk failed"):
+            with pytest.raises(Unavailable, match="disk error"):
                 await member.propose(put("b"))
     member.close()
 
 
-async def test_a_full_disk_refuses_writes_and_still_reads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_disk_refuses_writes_but_serves_reads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with running(tmp_path) as daemon:
         await daemon.member.propose(put("a"))
         monkeypatch.setattr(proposals, "DISK_RESERVE_BYTES", 2**62)
         daemon.member.proposals._disk_checked_s = 0.0
         with pytest.raises(Unavailable, match="full"):
             await daemon.member.propose(put("b"))
-        assert await value(daemon.member, "a") == b"v"
+        assert await read_value(daemon.member, "a") == b"v"
 
 
-async def test_refused_commands_are_answered_and_the_next_goes_on(tmp_path: Path) -> None:
+async def test_refused_command_does_not_block_the_next_one(tmp_path: Path) -> None:
     async with running(tmp_path) as daemon:
         with pytest.raises(RequestRefused, match="lease not found"):
             await daemon.member.propose(PutRequest(key=b"a", lease=99))
         await daemon.member.propose(put("a"))
 
 
-async def test_a_command_that_trips_over_a_bug_does_not_hang_the_store(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As shipped, one raising command wedges the library for ever."""
+async def test_command_that_raises_does_not_block_the_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In unmodified pysyncobj, one such command blocks the state machine forever."""
     async with running(tmp_path) as daemon:
         with monkeypatch.context() as patch:
             patch.setattr(State, "_grant", lambda *_: 1 // 0)
@@ -150,32 +145,32 @@ async def test_a_command_that_trips_over_a_bug_does_not_hang_the_store(
         await daemon.member.propose(put("a"))
 
 
-async def test_a_listener_that_raises_harms_nobody(tmp_path: Path) -> None:
+async def test_failing_listener_does_not_affect_other_listeners(tmp_path: Path) -> None:
     async with running(tmp_path) as daemon:
-        told: list[KeyEvent] = []
+        events: list[KeyEvent] = []
 
         def fail(_: list[KeyEvent]) -> None:
             raise ValueError
 
         daemon.member.on_applied(fail)
-        daemon.member.on_applied(told.extend)
+        daemon.member.on_applied(events.extend)
         await daemon.member.propose(put("a"))
-        assert [event.record.key for event in told] == [b"a"]
+        assert [event.record.key for event in events] == [b"a"]
 
 
-class Bomb:
+class PicklePayload:
     def __reduce__(self) -> tuple[object, tuple[str]]:
         return os.system, ("touch /tmp/hostd-discovery-was-unpickled",)
 
 
 @pytest.mark.parametrize("kind", [0, 2, 3])
-async def test_pickles_in_the_log_are_not_run(tmp_path: Path, kind: int) -> None:
-    """As shipped, an entry of any of these kinds is unpickled; ours stops or ignores it."""
-    journal = WriteAheadLog(tmp_path)
-    journal.append(b"\x01", 1, 0)
-    journal.append(bytes((kind,)) + pickle.dumps(Bomb()), 2, 1)
-    journal.sync_now()
-    journal.close()
+async def test_pickles_in_the_log_are_not_executed(tmp_path: Path, kind: int) -> None:
+    """Unmodified pysyncobj unpickles entries of all these types. The member must stop or ignore them."""
+    wal = WriteAheadLog(tmp_path)
+    wal.append(b"\x01", 1, 0)
+    wal.append(bytes((kind,)) + pickle.dumps(PicklePayload()), 2, 1)
+    wal.sync_now()
+    wal.close()
     if kind == 2:
         with pytest.raises(CodecError):
             Member(tmp_path, "test")
@@ -191,40 +186,33 @@ async def test_pickles_in_the_log_are_not_run(tmp_path: Path, kind: int) -> None
     assert not Path("/tmp/hostd-discovery-was-unpickled").exists()
 
 
-def test_the_library_has_no_pickle_left() -> None:
-    for name in ("loads", "dumps", "load", "dump"):
-        with pytest.raises(AssertionError, match="pickle"):
-            getattr(pysyncobj.syncobj.pickle, name)(b"")
-
-
 async def test_no_port_is_opened(tmp_path: Path) -> None:
     def listening() -> set[str]:
         lines = Path("/proc/self/net/tcp").read_text().splitlines()[1:]
         inodes = {line.split()[9] for line in lines if line.split()[3] == "0A"}
-        mine = {os.readlink(f"/proc/self/fd/{fd}") for fd in os.listdir("/proc/self/fd") if fd.isdigit() and
-                os.path.exists(f"/proc/self/fd/{fd}")}  # fmt: skip
-        return {inode for inode in inodes if f"socket:[{inode}]" in mine}
+        open_files = _open_files()
+        return {inode for inode in inodes if f"socket:[{inode}]" in open_files}
 
     before = listening()
     async with running(tmp_path):
         assert listening() == before
 
 
-async def compacted(member: Member) -> None:
-    """Wait until a compaction has ended."""
+async def wait_for_snapshot(member: Member) -> None:
+    """Write until a snapshot is triggered, and wait for it to finish."""
     async with asyncio.timeout(DEADLINE_S):
         while member.snapshotter.save_task is None:
             await member.propose(put("poke"))
         await member.snapshotter.save_task
 
 
-async def test_the_log_is_compacted_and_nothing_is_lost(tmp_path: Path) -> None:
+async def test_log_compaction_preserves_the_state(tmp_path: Path) -> None:
     async with running(tmp_path) as daemon:
         member = daemon.member
         member.snapshotter.limits = SnapshotLimits(50, 2**40, 0)
         for round in range(6):
             await asyncio.gather(*(member.propose(put(f"k{round}-{n}", b"%d" % n)) for n in range(100)))
-            await compacted(member)
+            await wait_for_snapshot(member)
         assert len(member.core.wal.entries) < 400
         assert len(list(tmp_path.glob("snapshot-*"))) == 1
         assert len(list(tmp_path.glob("journal-*"))) <= 3
@@ -233,18 +221,18 @@ async def test_the_log_is_compacted_and_nothing_is_lost(tmp_path: Path) -> None:
         assert daemon.member.state.snapshot() == before
         await daemon.member.propose(put("after"))
     async with running(tmp_path) as daemon:
-        assert await value(daemon.member, "after") == b"v"
+        assert await read_value(daemon.member, "after") == b"v"
 
 
-async def test_a_crash_between_snapshot_and_cutting_the_log_loses_nothing(
+async def test_crash_between_snapshot_and_log_compaction_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As shipped this is where all acknowledged writes after the dump are thrown away."""
-    monkeypatch.setattr(WriteAheadLog, "forget_to", lambda self, index, *, keep: None)
+    """In this case unmodified pysyncobj discards all acknowledged writes after the snapshot."""
+    monkeypatch.setattr(WriteAheadLog, "compact", lambda self, index, *, keep: None)
     async with running(tmp_path) as daemon:
         daemon.member.snapshotter.limits.entries = 20
         await asyncio.gather(*(daemon.member.propose(put(f"k{n}")) for n in range(50)))
-        await compacted(daemon.member)
+        await wait_for_snapshot(daemon.member)
         await asyncio.gather(*(daemon.member.propose(put(f"later{n}")) for n in range(50)))
         before = daemon.member.state.snapshot()
     monkeypatch.undo()
@@ -253,7 +241,7 @@ async def test_a_crash_between_snapshot_and_cutting_the_log_loses_nothing(
         assert daemon.member.state.snapshot() == before
 
 
-async def test_a_failed_snapshot_leaves_the_log_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_snapshot_leaves_the_log_intact(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
@@ -262,7 +250,7 @@ async def test_a_failed_snapshot_leaves_the_log_whole(tmp_path: Path, monkeypatc
             patch.setattr(snapshot, "save", fail)
             daemon.member.snapshotter.limits.entries = 20
             await asyncio.gather(*(daemon.member.propose(put(f"k{n}")) for n in range(50)))
-            await compacted(daemon.member)
+            await wait_for_snapshot(daemon.member)
         before = daemon.member.state.snapshot()
     async with running(tmp_path) as daemon:
         assert daemon.member.state.snapshot() == before
@@ -275,16 +263,16 @@ async def test_history_is_compacted_through_the_log(tmp_path: Path) -> None:
         await daemon.member.propose(Compact(revision=9))
     async with running(tmp_path) as daemon:
         assert daemon.member.state.compacted == 9
-        assert await value(daemon.member, "a") == b"9"
+        assert await read_value(daemon.member, "a") == b"9"
 
 
-async def test_two_daemons_do_not_share_a_folder(tmp_path: Path) -> None:
+async def test_two_daemons_cannot_share_a_directory(tmp_path: Path) -> None:
     async with running(tmp_path):
         with pytest.raises(Conflict, match="in use"):
             Member(tmp_path, "other")
 
 
-async def test_damage_stops_the_start(tmp_path: Path) -> None:
+async def test_corrupt_log_prevents_startup(tmp_path: Path) -> None:
     async with running(tmp_path) as daemon:
         for n in range(5):
             await daemon.member.propose(put(f"k{n}"))
@@ -296,7 +284,7 @@ async def test_damage_stops_the_start(tmp_path: Path) -> None:
         Member(tmp_path, "test")
 
 
-async def test_before_it_is_ready_it_says_so(tmp_path: Path) -> None:
+async def test_member_that_is_not_ready_raises_a_retryable_error(tmp_path: Path) -> None:
     member = Member(tmp_path, "test")
     with pytest.raises(Unavailable, match="starting") as caught:
         await member.propose(put("a"))
@@ -305,7 +293,7 @@ async def test_before_it_is_ready_it_says_so(tmp_path: Path) -> None:
     member.close()
 
 
-async def test_an_idle_member_writes_nothing(tmp_path: Path) -> None:
+async def test_idle_member_writes_nothing(tmp_path: Path) -> None:
     async with running(tmp_path) as daemon:
         outcome = await daemon.member.propose(put("a"))
         assert isinstance(outcome, Outcome)
@@ -314,93 +302,94 @@ async def test_an_idle_member_writes_nothing(tmp_path: Path) -> None:
         assert daemon.member.disk_bytes() == size
 
 
-def _open_files(directory: Path) -> list[str]:
-    found = []
+def _open_files() -> list[str]:
+    """Return the targets of this process's file descriptors."""
+    targets = []
     for link in Path("/proc/self/fd").iterdir():
         with contextlib.suppress(OSError):
-            found.append(str(link.readlink()))
-    return [name for name in found if name.startswith(str(directory))]
+            targets.append(str(link.readlink()))
+    return targets
 
 
-@pytest.mark.parametrize("trouble", ["log", "snapshot", "identity", "another's", "certificate", "cluster", "disk"])
-def test_a_member_that_cannot_be_made_holds_nothing(tmp_path: Path, trouble: str) -> None:
-    """What a failed attempt would keep (the lock, the log) another attempt in the same process could not have."""
-    ca, own = certify(Authority.make(), tmp_path / "tls", "a")
-    cluster = RaftConfig("127.0.0.1:1", {"a": "127.0.0.1:1", "b": "127.0.0.1:2"}, ca, own, own)
+@pytest.mark.parametrize("fault", ["log", "snapshot", "identity", "wrong id", "certificate", "cluster", "disk"])
+def test_failed_constructor_releases_its_resources(tmp_path: Path, fault: str) -> None:
+    """A leaked lock or WAL would make a second attempt in the same process fail."""
+    ca, bundle = certify(Authority.make(), tmp_path / "tls", "a")
+    cluster = RaftConfig("127.0.0.1:1", {"a": "127.0.0.1:1", "b": "127.0.0.1:2"}, ca, bundle, bundle)
     directory = tmp_path / "a"
     Member(directory, "a", cluster=cluster).close()
     healthy = tmp_path / "healthy"
     shutil.copytree(directory, healthy)
-    given: dict[str, Any] = {"cluster": cluster}
-    if trouble == "log":
-        next(directory.glob("journal-*")).write_bytes(b"nonsense")
-        next(directory.glob("journal-*")).open("ab").write(next(healthy.glob("journal-*")).read_bytes())
-    elif trouble == "snapshot":
+    options: dict[str, Any] = {"cluster": cluster}
+    if fault == "log":
+        segment = next(directory.glob("journal-*"))
+        segment.write_bytes(b"nonsense" + (healthy / segment.name).read_bytes())
+    elif fault == "snapshot":
         snapshot.path_of(directory, 5).write_bytes(b"nonsense")
-    elif trouble == "identity":
+    elif fault == "identity":
         (directory / "identity").write_bytes(b"nonsense")
-    elif trouble == "certificate":
-        own.write_bytes(b"nonsense")
-    elif trouble == "cluster":
-        journal = WriteAheadLog(directory)
-        journal.append(bytes((MEMBERSHIP,)) + encode(Membership(7, (Peer("a", "127.0.0.1:1", 1, True),))), 1, 1)
-        journal.sync_now()
-        journal.close()
-        given = {}
-    elif trouble == "disk":
-        given["disk"] = RefusingDisk(1, errno.EIO, stays=True)
+    elif fault == "certificate":
+        bundle.write_bytes(b"nonsense")
+    elif fault == "cluster":
+        wal = WriteAheadLog(directory)
+        wal.append(bytes((MEMBERSHIP,)) + encode(Membership(7, (Peer("a", "127.0.0.1:1", 1, True),))), 1, 1)
+        wal.sync_now()
+        wal.close()
+        options = {}
+    elif fault == "disk":
+        options["disk"] = RefusingDisk(1, errno.EIO, stays=True)
     threads = threading.active_count()
     with pytest.raises((CorruptFile, Conflict, OSError)) as caught:
-        Member(directory, "b" if trouble == "another's" else "a", **given)
+        Member(directory, "b" if fault == "wrong id" else "a", **options)
     assert caught.value is not None
-    assert _open_files(directory) == []
+    assert [name for name in _open_files() if name.startswith(str(directory))] == []
     assert threading.active_count() == threads
     shutil.rmtree(directory)
     healthy.rename(directory)
-    own.write_bytes(certify(Authority.make(), tmp_path / "again", "a")[1].read_bytes())
+    bundle.write_bytes(certify(Authority.make(), tmp_path / "again", "a")[1].read_bytes())
     Member(directory, "a", cluster=cluster).close()
 
 
 class SlowDisk(DiskIO):
-    """A disk whose syncs can be held up; `overlaps` are the changes of the log that came while one was under way."""
+    """A disk whose syncs can be blocked. `overlaps` records WAL operations that started during a sync."""
 
     def __init__(self) -> None:
         self._logs: set[int] = set()
         self._is_syncing = False
         self.overlaps: list[str] = []
-        self.may_go_on = threading.Event()
-        self.may_go_on.set()
-        self.is_held_up = threading.Event()
+        self.released = threading.Event()
+        self.released.set()
+        self.blocked = threading.Event()
 
-    def _changes(self, what: str) -> None:
+    def _record(self, operation: str) -> None:
         if self._is_syncing:
-            self.overlaps.append(what)
+            self.overlaps.append(operation)
 
     def open(self, path: Path, flags: int) -> int:
         fd = super().open(path, flags)
         if path.name.startswith("journal-"):
-            self._changes(f"open {path.name}")
+            self._record(f"open {path.name}")
             self._logs.add(fd)
         return fd
 
-    def write(self, fd: int, raw: bytes | memoryview, at: int) -> int:
+    def write(self, fd: int, raw: bytes | memoryview, offset: int) -> int:
         if fd in self._logs:
-            self._changes("write")
-        return super().write(fd, raw, at)
+            self._record("write")
+        return super().write(fd, raw, offset)
 
     def fdatasync(self, fd: int) -> None:
-        self._changes("sync")
+        self._record("sync")
         self._is_syncing = True
-        if not self.may_go_on.is_set():
-            self.is_held_up.set()
-            assert self.may_go_on.wait(DEADLINE_S)
+        if not self.released.is_set():
+            self.blocked.set()
+            assert self.released.wait(DEADLINE_S)
         time.sleep(0.005)
         super().fdatasync(fd)
         self._is_syncing = False
 
 
-async def test_a_snapshot_takes_the_place_of_the_log_between_two_syncs(tmp_path: Path) -> None:
-    """A slow disk syncs in a thread: the log does not begin anew under its hands."""
+async def test_snapshot_is_not_installed_during_a_sync(tmp_path: Path) -> None:
+    """On a slow disk the sync runs in a thread, and the WAL must not be reset while that thread uses it."""
     disk = SlowDisk()
     member = Member(tmp_path, "test", disk=disk)
     async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as tasks:
@@ -408,34 +397,35 @@ async def test_a_snapshot_takes_the_place_of_the_log_between_two_syncs(tmp_path:
         await member.wait_ready()
         for n in range(3):
             await member.propose(put(f"k{n}"))
-        image, index, term = member.state.snapshot(), member.index + 1000, member.term
-        raw = b"".join(snapshot.encode_file(index, term, codec.encode_snapshot(codec.SnapshotMeta(b"", []), image)))
+        state_snapshot, index, term = member.state.snapshot(), member.index + 1000, member.term
+        raw = b"".join(
+            snapshot.encode_file(index, term, codec.encode_snapshot(codec.SnapshotMeta(b"", []), state_snapshot))
+        )
 
-        disk.may_go_on.clear()
-        writing = tasks.create_task(_refused(member))
-        await asyncio.to_thread(disk.is_held_up.wait, DEADLINE_S)
+        disk.released.clear()
+        writing = tasks.create_task(_propose_ignoring_errors(member))
+        await asyncio.to_thread(disk.blocked.wait, DEADLINE_S)
         read = asyncio.Event()
 
-        def noticed(act: Callable[[], None]) -> None:
+        def on_loaded(callback: Callable[[], None]) -> None:
             read.set()
-            member.between_turns(act)
+            member.between_turns(callback)
 
-        member.snapshotter._between_turns = noticed
+        member.snapshotter._between_turns = on_loaded
         member.snapshotter.handle_chunk("leader", SnapshotChunk(term, index, term, 0, len(raw), raw), tasks)
         await read.wait()
         assert member.index < index
-        disk.may_go_on.set()
-        while member.index < index:
-            await asyncio.sleep(0.005)
+        disk.released.set()
+        await async_wait_until("the snapshot is installed", lambda: member.index >= index)
         assert disk.overlaps == []
         running.cancel()
         await writing
     member.close()
     member = Member(tmp_path, "test")
-    assert (member.index, member.state.snapshot()) == (index, image)
+    assert (member.index, member.state.snapshot()) == (index, state_snapshot)
     member.close()
 
 
-async def _refused(member: Member) -> None:
+async def _propose_ignoring_errors(member: Member) -> None:
     with contextlib.suppress(ServiceError):
         await member.propose(put("overtaken"))

@@ -1,4 +1,4 @@
-"""pysyncobj as it is shipped, beside our fenced one, and both driven message by message with a clock of the test's."""
+"""Harnesses that drive unmodified pysyncobj and `Core` one message at a time, with a fake clock."""
 
 from __future__ import annotations
 
@@ -12,20 +12,19 @@ from types import ModuleType
 from typing import Any
 
 from discovery.raft.core import Core
-from discovery.raft.membership import config as membership
 from discovery.raft.membership.config import Membership, Peer, Timing
 from discovery.raft.storage.wal import WriteAheadLog
-from discovery.raft.transport.messages import AppendEntries, AppendEntriesReply, VoteReply, VoteRequest
+from discovery.raft.transport.messages import AppendEntries, VoteReply
 
 TIMING = Timing(heartbeat_s=0.1, election_s=0.5)
-CLUSTER = 7
+CLUSTER_ID = 7
 
 
 def _load() -> ModuleType:
-    """Import a second copy of the library, which our fence has not touched."""
-    ours = {name: module for name, module in sys.modules.items() if name.split(".")[0] == "pysyncobj"}
+    """Import a second copy of pysyncobj, which is unaffected by the adapter."""
+    loaded = {name: module for name, module in sys.modules.items() if name.split(".")[0] == "pysyncobj"}
     inet = socket.inet_pton, socket.inet_ntop
-    for name in ours:
+    for name in loaded:
         del sys.modules[name]
     try:
         return importlib.import_module("pysyncobj.syncobj")
@@ -33,14 +32,14 @@ def _load() -> ModuleType:
         socket.inet_pton, socket.inet_ntop = inet
         for name in [name for name in sys.modules if name.split(".")[0] == "pysyncobj"]:
             del sys.modules[name]
-        sys.modules.update(ours)
+        sys.modules.update(loaded)
 
 
 library: Any = _load()
 
 
 @dataclass
-class Clock:
+class FakeClock:
     now_s: float = 1000.0
 
     def __call__(self) -> float:
@@ -48,26 +47,25 @@ class Clock:
 
 
 @dataclass
-class Shipped:
-    """One member as shipped, with a transport that only writes down what would be sent."""
+class UpstreamNode:
+    """An unmodified pysyncobj node whose transport records messages instead of sending them."""
 
     id: str
     others: list[str]
-    clock: Clock
+    clock: FakeClock
     sent: list[tuple[str, dict[str, Any]]] = field(default_factory=list)
     applied: list[Any] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         library.monotonicTime = self.clock
-        library.SyncObj.__doc__ = None
         member = self
 
-        class Wire(library.Transport):  # type: ignore[misc]  # the copy has no types
+        class RecordingTransport(library.Transport):  # type: ignore[misc]  # The library is untyped.
             def send(self, node: Any, message: Any) -> bool:
                 member.sent.append((node.id, message))
                 return True
 
-        class Store(library.SyncObj):  # type: ignore[misc]
+        class ReplicatedList(library.SyncObj):  # type: ignore[misc]
             @library.replicated  # type: ignore[untyped-decorator]
             def put(self, value: Any) -> None:
                 if value == "raise":
@@ -76,11 +74,11 @@ class Shipped:
 
         self.nodes = {id: library.Node(id) for id in self.others}
         conf = library.SyncObjConf(autoTick=False, dynamicMembershipChange=True)
-        self.core = Store(
+        self.core = ReplicatedList(
             library.Node(self.id),
             list(self.nodes.values()),
             conf,
-            transport=Wire(None, None, []),
+            transport=RecordingTransport(None, None, []),
             nodeClass=library.Node,
         )
         for node in self.nodes.values():
@@ -95,13 +93,13 @@ class Shipped:
     def tick(self) -> None:
         self.core._onTick(0.0)
 
-    def stand(self) -> None:
+    def campaign(self) -> None:
         """Let the election timeout pass."""
         self.clock.now_s += 2.0
         self.tick()
 
-    def lead(self) -> None:
-        self.stand()
+    def become_leader(self) -> None:
+        self.campaign()
         for id in self.others:
             self.receive(id, type="response_vote", term=self.core.raftCurrentTerm)
         assert self.core._isLeader()
@@ -113,34 +111,34 @@ class Shipped:
     def command(self, value: Any) -> bytes:
         return b"\x00" + pickle.dumps((self.core._methodToID["put_v0"], (value,)))
 
-    def took(self, kind: str) -> list[dict[str, Any]]:
-        found = [message for _, message in self.sent if message["type"] == kind]
+    def take_sent(self, kind: str) -> list[dict[str, Any]]:
+        messages = [message for _, message in self.sent if message["type"] == kind]
         self.sent.clear()
-        return found
+        return messages
 
 
 @dataclass
-class Ours:
-    """One member of ours, its messages written down, its disk real."""
+class CoreNode:
+    """A `Core` with a real WAL. Its messages are recorded instead of sent."""
 
-    folder: Path
+    directory: Path
     id: str
     others: list[str]
-    clock: Clock
+    clock: FakeClock
     sent: list[tuple[str, Any]] = field(default_factory=list)
     applied: list[bytes] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.folder.mkdir(exist_ok=True)
-        self.journal = WriteAheadLog(self.folder)
+        self.directory.mkdir(exist_ok=True)
+        self.wal = WriteAheadLog(self.directory)
         peers = tuple(Peer(id, f"{id}:1", 1, True, True) for id in sorted([self.id, *self.others]))
         self.core = Core(
             self.id,
-            self.journal,
+            self.wal,
             lambda payload, _: self.applied.append(payload),
             lambda id, message: self.sent.append((id, message)),
             TIMING,
-            base=Membership(CLUSTER, peers),
+            base=Membership(CLUSTER_ID, peers),
             incarnation=1,
         )
         for id in self.others:
@@ -150,22 +148,22 @@ class Ours:
         self.core.receive(sender, incarnation, message)
 
     def step(self) -> None:
-        """Do what `Member` does in a turn."""
+        """Run one turn, as `Member` would."""
         self.core.step()
-        self.journal.sync_now()
+        self.wal.sync_now()
         self.sent += self.core.outbox
         self.core.outbox.clear()
 
-    def stand(self) -> None:
-        """Let the election timeout pass, and win the trial."""
+    def campaign(self) -> None:
+        """Let the election timeout pass, and win the pre-vote."""
         self.clock.now_s += 2.0
         self.step()
         for id in self.others[: (len(self.others) + 1) // 2]:
             self.receive(id, VoteReply(self.core.term + 1, True, True))
         self.step()
 
-    def lead(self) -> None:
-        self.stand()
+    def become_leader(self) -> None:
+        self.campaign()
         for id in self.others:
             self.receive(id, VoteReply(self.core.term, True))
         assert self.core.is_leader
@@ -175,14 +173,11 @@ class Ours:
         entries = [(term, b"\x00" + command) for command in commands]
         self.receive(sender, AppendEntries(term, *previous, commit, entries))
 
-    def took(self, kind: type) -> list[Any]:
-        found = [message for _, message in self.sent if isinstance(message, kind)]
+    def take_sent(self, kind: type) -> list[Any]:
+        messages = [message for _, message in self.sent if isinstance(message, kind)]
         self.sent.clear()
-        return found
+        return messages
 
     @property
     def log(self) -> list[tuple[int, bytes]]:
-        return [(term, command[1:]) for command, _, term in self.journal.entries[1:] if command[0] != 1]
-
-
-__all__ = ["Append", "AppendReply", "Clock", "Ours", "Shipped", "VoteReply", "VoteRequest", "membership"]
+        return [(term, command[1:]) for command, _, term in self.wal.entries[1:] if command[0] != 1]
