@@ -64,10 +64,7 @@ class SyncHttpClient:
         context = self._context() if parts.scheme == "https" else None  # first: servers do not wait long for a hello
         try:
             if parts.scheme == "unix":
-                plain = socket.socket(socket.AF_UNIX)
-                plain.settimeout(self.timeout_s)
-                plain.connect(parts.path)
-                return plain
+                return _connect_unix(parts.path, self.timeout_s)
             port = parts.port or (443 if parts.scheme == "https" else 80)
             plain = socket.create_connection((self.connect_to or parts.hostname or "", port), self.connect_timeout_s)
         except OSError as error:
@@ -181,3 +178,14 @@ class SyncHttpClient:
         with self._response("GET", path, None, query, _READ_TIMEOUT_S) as response:
             while part := response.read1(_STREAM_BYTES):
                 yield part
+
+
+def _connect_unix(path: str, timeout_s: float) -> socket.socket:
+    sock = socket.socket(socket.AF_UNIX)
+    try:
+        sock.settimeout(timeout_s)
+        sock.connect(path)
+    except OSError:
+        sock.close()
+        raise
+    return sock
