@@ -26,7 +26,7 @@ from controller.types import ActualJob, App, NewJob, Release
 from discovery.wire import clock
 from discovery.wire.attach import frames as attach
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
-from discovery.wire.http.server import MessageSocket, messages
+from discovery.wire.http.server import MessageSocket, iter_messages
 from hostd.errors import HostFull
 from hostd.types import BUILD_CACHE, ENDED, Job, JobSpec, VolumeMount
 
@@ -217,7 +217,7 @@ async def _relay_both(client: MessageSocket, host: MessageSocket) -> int | None:
 
     async def to_client() -> None:
         with suppress(OSError, WebSocketDisconnect):  # the other direction notices too
-            async for message in messages(host):
+            async for message in iter_messages(host):
                 await client.send_bytes(message)
 
     async def to_host() -> int:

@@ -1,7 +1,7 @@
-"""The HTTP face of discovery: etcd v3's JSON gateway, and our services; shapes and errors only.
+"""The HTTP API of discovery: etcd v3's JSON gateway and the service registry.
 
-Under `/v3` (and `/v3beta`, `/v3alpha`) errors are the gateway's (`error`, `message`, `code` with
-gRPC's numbers), everywhere else ours.
+Under `/v3`, `/v3beta` and `/v3alpha`, errors have the gateway's format (`error`, `message` and a gRPC `code`). All
+other paths use `ErrorBody`.
 """
 
 from __future__ import annotations
@@ -38,20 +38,20 @@ from discovery.wire.http.server import (
     send_events,
     transport_of,
 )
-from discovery.wire.tls import identity as roles
+from discovery.wire.tls import identity
 from discovery.wire.version import VERSION
 
 _JSON = "application/json"
 
 
 class EtcdApi:
-    """etcd's endpoints on HTTP."""
+    """The HTTP endpoints of the etcd gateway."""
 
     def __init__(self, gateway: Gateway, member: Replica, watches: WatchRegistry) -> None:
         self._gateway = gateway
         self._member = member
         self._watches = watches
-        self._lines = EventLineCache()
+        self._line_cache = EventLineCache()
         self._streams: set[WatchStream] = set()
 
     def add_to(self, app: Application) -> None:
@@ -63,18 +63,18 @@ class EtcdApi:
         app.router.routes += [Route("/version", self.version), Route("/health", self.health)]
         app.on_stop.append(self._stop)
 
-    async def handle(self, call: RequestContext) -> Response:
-        """Answer any request but a watch."""
-        path = call.target
+    async def handle(self, ctx: RequestContext) -> Response:
+        """Handle any gateway request except a watch."""
+        path = ctx.target
         if path not in self._gateway.handlers:
             raise NotFound(f"no endpoint POST {path}")
         try:
-            raw = await read_body(call.raw)
+            raw = await read_body(ctx.raw)
         except Invalid:
-            return _refusal(RequestRefused(INVALID_ARGUMENT, "request is too large"))
+            return _error_response(RequestRefused(INVALID_ARGUMENT, "request is too large"))
         except DeadlineExceeded as error:
-            return _refusal(error)
-        status, body = await self._gateway.handle(path, raw, request_role(call.raw))
+            return _error_response(error)
+        status, body = await self._gateway.handle(path, raw, request_role(ctx.raw))
         return Response(body, status, media_type=_JSON)
 
     async def version(self, _: Request) -> Response:
@@ -83,32 +83,32 @@ class EtcdApi:
     async def health(self, _: Request) -> Response:
         return json_response({"health": "true" if self._member.status().leader_id else "false"})
 
-    async def watch(self, call: RequestContext) -> Response:
-        """Stream changes as lines of JSON, until the client goes."""
+    async def watch(self, ctx: RequestContext) -> Response:
+        """Stream changes as JSON lines until the client disconnects."""
         stream = WatchStream(
-            self._watches, self._member.state, request_role(call.raw), self._gateway.header, self._lines
+            self._watches, self._member.state, request_role(ctx.raw), self._gateway.header, self._line_cache
         )
-        chunks, messages = iter_body(call), JsonSplitter()
+        chunks, splitter = iter_body(ctx), JsonSplitter()
         try:
             self._member.check_ready()
             async with asyncio.timeout(BODY_TIMEOUT_S):
-                await stream.read_first(chunks, messages)
+                await stream.read_first(chunks, splitter)
         except (RequestRefused, ServiceError) as error:
-            return _refusal(error)
+            return _error_response(error)
         except TimeoutError:
-            return _refusal(DeadlineExceeded(f"no message came within {BODY_TIMEOUT_S:g} s"))
-        await call.start_response(_JSON)
+            return _error_response(DeadlineExceeded(f"no watch request arrived within {BODY_TIMEOUT_S:g} s"))
+        await ctx.start_response(_JSON)
         self._streams.add(stream)
         try:
             async with asyncio.TaskGroup() as tasks:
-                reading = tasks.create_task(stream.read(chunks, messages))
+                reading = tasks.create_task(stream.read(chunks, splitter))
                 async for line in stream.lines():
-                    await call.write(line)
+                    await ctx.write(line)
                 reading.cancel()
         finally:
             self._streams.discard(stream)
             stream.close()
-        return await call.end_response()
+        return await ctx.end_response()
 
     def _stop(self) -> None:
         self._watches.close()
@@ -117,118 +117,118 @@ class EtcdApi:
 
 
 class ServicesApi:
-    """Our own endpoints."""
+    """The HTTP endpoints of the service registry."""
 
     def __init__(self, services: Services, directory: ServiceDirectory) -> None:
         self._services = services
         self._directory = directory
 
     def endpoints(self) -> list[Endpoint]:
-        """Return the table that `wire.serve` serves and documents."""
-        follow = {"follow": "stream events: the instances there are, `current`, then changes"}
-        one, instances, each = "/services/{service}", "/services/{service}/instances", list[Instance]
+        """Return the endpoint table."""
+        follow = {"follow": "stream events: the existing instances, `current`, then changes"}
+        service, instances, instance_list = "/services/{service}", "/services/{service}/instances", list[Instance]
         instance = instances + "/{id}"
-        leader = {"follow": "stream events: who leads, `current`, then whoever does after that"}
-        lease = {"lease": "the lease that it ends with"}
+        leader = {"follow": "stream events: the leader, `current`, then each new leader"}
+        lease = {"lease": "remove the instance when this lease ends"}
         return [
             Endpoint("GET", "/services", self.list, "List services", list[Service]),
-            Endpoint("PUT", one, self.create, "Create a service", Service, request=Service),
-            Endpoint("GET", one, self.get, "Show a service", Service),
-            Endpoint("DELETE", one, self.remove, "Remove a service and its instances"),
-            Endpoint("GET", "/instances", self.instances, "List the instances of all services", each, query=follow),
-            Endpoint("GET", instances, self.instances, "List instances, oldest first", each, query=follow),
+            Endpoint("PUT", service, self.create, "Create a service", Service, request=Service),
+            Endpoint("GET", service, self.get, "Show a service", Service),
+            Endpoint("DELETE", service, self.remove, "Remove a service and its instances"),
+            Endpoint(
+                "GET", "/instances", self.instances, "List the instances of all services", instance_list, query=follow
+            ),
+            Endpoint("GET", instances, self.instances, "List instances, oldest first", instance_list, query=follow),
             Endpoint("PUT", instance, self.register, "Register an instance", Instance, request=Instance, query=lease),
             Endpoint("DELETE", instance, self.deregister, "Remove an instance"),
-            Endpoint("GET", one + "/leader", self.leader, "Show who leads", Instance, query=leader),
-            Endpoint("PUT", one + "/leader", self.set_leader, "Say who leads", request=LeaderChoice),
-            Endpoint("GET", one + "/meta", self.meta, "Show metadata", ServiceMeta),
+            Endpoint("GET", service + "/leader", self.leader, "Show the leader", Instance, query=leader),
+            Endpoint("PUT", service + "/leader", self.set_leader, "Set the leader", request=LeaderChoice),
+            Endpoint("GET", service + "/meta", self.meta, "Show metadata", ServiceMeta),
             Endpoint(
-                "PUT", one + "/meta", self.set_meta, "Change metadata at an index", ServiceMeta, request=ServiceMeta
+                "PUT", service + "/meta", self.set_meta, "Change metadata at an index", ServiceMeta, request=ServiceMeta
             ),
         ]
 
     async def list(self, _: RequestContext) -> list[Service]:
         return self._directory.services()
 
-    async def create(self, call: RequestContext) -> Service:
-        name = call.path["service"]
-        if call.body.name not in ("", name):
-            raise Invalid(f"the path says {name[:80]}, the body {call.body.name[:80]}")
-        return await self._services.create(Service(name=name, leader_type=call.body.leader_type))
+    async def create(self, ctx: RequestContext) -> Service:
+        name = ctx.path["service"]
+        if ctx.body.name not in ("", name):
+            raise Invalid(f"the path names service {name[:80]}, but the body names {ctx.body.name[:80]}")
+        return await self._services.create(Service(name=name, leader_type=ctx.body.leader_type))
 
-    async def get(self, call: RequestContext) -> Service:
-        return self._services.get(call.path["service"])
+    async def get(self, ctx: RequestContext) -> Service:
+        return self._services.get(ctx.path["service"])
 
-    async def remove(self, call: RequestContext) -> None:
-        await self._services.remove(call.path["service"])
+    async def remove(self, ctx: RequestContext) -> None:
+        await self._services.remove(ctx.path["service"])
 
-    async def instances(self, call: RequestContext) -> Any:
-        service = call.path.get("service", "")
+    async def instances(self, ctx: RequestContext) -> Any:
+        service = ctx.path.get("service", "")
         if service:
             check_label(service, "service")
-        if _is_follow(call):
-            return await send_events(call, self._services.follow(service))
-        names = [service] if service else [known.name for known in self._directory.services()]
+        if _is_follow(ctx):
+            return await send_events(ctx, self._services.follow(service))
+        names = [service] if service else [service_record.name for service_record in self._directory.services()]
         return [instance for name in names for instance in self._directory.instances(name)]
 
-    async def register(self, call: RequestContext) -> Instance:
-        instance: Instance = call.body
-        if (instance.service, instance.id) != (call.path["service"], call.path["id"]):
+    async def register(self, ctx: RequestContext) -> Instance:
+        instance: Instance = ctx.body
+        if (instance.service, instance.id) != (ctx.path["service"], ctx.path["id"]):
             raise Invalid("the path and the body name different instances")
-        return await self._services.register(instance, call.query_int("lease", 0, high=2**63 - 1))
+        return await self._services.register(instance, ctx.query_int("lease", 0, high=2**63 - 1))
 
-    async def deregister(self, call: RequestContext) -> None:
-        await self._services.deregister(call.path["service"], call.path["id"])
+    async def deregister(self, ctx: RequestContext) -> None:
+        await self._services.deregister(ctx.path["service"], ctx.path["id"])
 
-    async def leader(self, call: RequestContext) -> Any:
-        if _is_follow(call):
-            check_label(call.path["service"], "service")
-            return await send_events(call, self._services.follow_leader(call.path["service"]))
-        leader = self._directory.leader(self._services.get(call.path["service"]).name)
+    async def leader(self, ctx: RequestContext) -> Any:
+        if _is_follow(ctx):
+            check_label(ctx.path["service"], "service")
+            return await send_events(ctx, self._services.follow_leader(ctx.path["service"]))
+        leader = self._directory.leader(self._services.get(ctx.path["service"]).name)
         if leader is None:
-            raise NotFound(f"service {call.path['service']} has no leader", hint="it has no instance, or none is set")
+            raise NotFound(f"service {ctx.path['service']} has no leader", hint="register an instance or set a leader")
         return leader
 
-    async def set_leader(self, call: RequestContext) -> None:
-        await self._services.set_leader(call.path["service"], call.body.id)
+    async def set_leader(self, ctx: RequestContext) -> None:
+        await self._services.set_leader(ctx.path["service"], ctx.body.id)
 
-    async def meta(self, call: RequestContext) -> ServiceMeta:
-        return await self._services.meta(call.path["service"])
+    async def meta(self, ctx: RequestContext) -> ServiceMeta:
+        return await self._services.meta(ctx.path["service"])
 
-    async def set_meta(self, call: RequestContext) -> ServiceMeta:
-        return await self._services.set_meta(call.path["service"], call.body)
-
-
-def _is_follow(call: RequestContext) -> bool:
-    return "follow" in call.query or call.raw.headers.get("Accept") == "text/event-stream"
+    async def set_meta(self, ctx: RequestContext) -> ServiceMeta:
+        return await self._services.set_meta(ctx.path["service"], ctx.body)
 
 
-def make_application(etcd: EtcdApi, services: ServicesApi, operating: MaintenanceApi) -> Application:
-    """Return the application with all faces."""
-    endpoints = services.endpoints() + operating.endpoints()
+def _is_follow(ctx: RequestContext) -> bool:
+    return "follow" in ctx.query or ctx.raw.headers.get("Accept") == "text/event-stream"
+
+
+def make_application(etcd: EtcdApi, services: ServicesApi, maintenance: MaintenanceApi) -> Application:
+    """Return the application that serves all three APIs."""
+    endpoints = services.endpoints() + maintenance.endpoints()
     app = application("discovery", VERSION, endpoints, authorize)
     etcd.add_to(app)
     return app
 
 
-async def authorize(request: HTTPConnection) -> str:
-    """Return the role of who asks for services.
-
-    Raises:
-        Forbidden: it does not allow that.
-    """
+async def authorize(request: HTTPConnection) -> None:
+    """Raise `Forbidden` unless the client's role may read the registry (GET, HEAD) or change it (other methods)."""
     role = request_role(request)
-    is_looking = request.scope.get("method") in ("GET", "HEAD")
-    if not (role.may_read_services if is_looking else role.may_write_services):
-        raise Forbidden(f"a certificate of role {role.name!r} may not do this", hint="hostd tls client --role")
-    return role.name
+    is_read = request.scope.get("method") in ("GET", "HEAD")
+    if not (role.may_read_services if is_read else role.may_write_services):
+        raise Forbidden(
+            f"role {role.name!r} is not allowed to make this request",
+            hint="issue a certificate with another role: hostd tls client --role",
+        )
 
 
 def request_role(request: HTTPConnection) -> Role:
-    """Return the role of who asks."""
-    return role_of(roles.peer_certificate(transport_of(request)))
+    """Return the role of the request's client."""
+    return role_of(identity.peer_certificate(transport_of(request)))
 
 
-def _refusal(error: RequestRefused | ServiceError) -> Response:
+def _error_response(error: RequestRefused | ServiceError) -> Response:
     status, body = encode_error(error)
     return Response(body, status, media_type=_JSON)

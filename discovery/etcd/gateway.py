@@ -1,9 +1,10 @@
-"""etcd v3's JSON gateway over one member: a request's path and body in, an answer's bytes out, whatever carries them.
+"""The unary operations of etcd v3's JSON gateway, independent of the HTTP server.
 
-It speaks as etcd 3.4 does, and is compared with it by a test (`tests/discovery/etcd/test_etcd_differential.py`). Where
-the two differ on purpose: what would make etcd itself panic is refused, as is anything after a request's JSON; there is
-no user database, since access is by certificate (`access`), so whatever would make users or roles is refused.
-`api` puts it on HTTP, `lane` calls it for the requests that have to be fast; watches are in `watchstream`.
+The behaviour matches etcd 3.4, and `tests/discovery/etcd/test_etcd_differential.py` compares the two. These differences
+are deliberate:
+
+- Requests that would make etcd panic are rejected, as is trailing data after the JSON.
+- Users and roles cannot be created, because clients are authorized by certificate (see `access`).
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import cast
 
 import msgspec
 
-from discovery.etcd import requests as shapes
+from discovery.etcd import requests
 from discovery.etcd.access import CONTROLLER, Role
 from discovery.etcd.jsonstream import JsonSplitter
 from discovery.etcd.requests import Json
@@ -52,12 +53,12 @@ from discovery.wire.errors import AlreadyExists, Conflict, DeadlineExceeded, Inv
 log = logging.getLogger(__name__)
 
 ETCD_VERSION, ETCD_CLUSTER_VERSION = "3.4.23", "3.4.0"
-"""The release of etcd whose gateway this speaks (and is compared with); clients choose their dialect by it."""
+"""The etcd release that the gateway is compatible with. Clients select their API variant by it."""
 LEASE_TTL_S_MIN = 2
 PREFIXES = ("/v3", "/v3beta", "/v3alpha")
 
 _PEER_URL = re.compile(r"https?://([^/\s@]+:\d+)/?")
-_ALONE = "hostd"
+_STANDALONE_CLUSTER_NAME = "hostd"
 _STATUS = {
     INVALID_ARGUMENT: 400,
     DEADLINE_EXCEEDED: 504,
@@ -73,14 +74,14 @@ Handler = Callable[[bytes, Role], Awaitable[bytes]]
 
 
 class Gateway:
-    """etcd's endpoints over one member; `handlers` is all of them but the watch, by path."""
+    """The gateway of one replica. `handlers` maps the path of each endpoint except the watch to its handler."""
 
     def __init__(self, member: Replica, leases: Leases | None) -> None:
         self._member = member
-        self._leases = cast(Leases, leases)  # an agent has none, and no handler that would use them
+        self._leases = cast(Leases, leases)  # An agent has no leases, and no handler that uses them.
         self.member_id = numeric_id(member.member_id)
         self._head = (0, b"")
-        plain: dict[str, Handler] = {
+        handlers: dict[str, Handler] = {
             "/kv/range": self._range,
             "/kv/put": self._put,
             "/kv/deleterange": self._delete_range,
@@ -98,29 +99,29 @@ class Gateway:
             "/maintenance/alarm": self._alarm,
             "/maintenance/hash": self._hash,
             "/maintenance/defragment": self._defragment,
-            "/maintenance/snapshot": self._not_here,
-            "/maintenance/transfer-leadership": self._not_here,
+            "/maintenance/snapshot": self._unsupported,
+            "/maintenance/transfer-leadership": self._unsupported,
             "/cluster/member/list": self._members,
             "/cluster/member/add": self._member_add,
             "/cluster/member/remove": self._member_remove,
             "/cluster/member/update": self._member_update,
             "/cluster/member/promote": self._member_promote,
-            "/auth/enable": _refusing(FAILED_PRECONDITION, "root user does not exist"),
-            "/auth/disable": self._nothing_to_do,
-            "/auth/authenticate": _refusing(FAILED_PRECONDITION, "authentication is not enabled"),
-            "/auth/user/list": self._nothing_to_do,
-            "/auth/role/list": self._nothing_to_do,
+            "/auth/enable": _rejecting_handler(FAILED_PRECONDITION, "root user does not exist"),
+            "/auth/disable": self._no_op,
+            "/auth/authenticate": _rejecting_handler(FAILED_PRECONDITION, "authentication is not enabled"),
+            "/auth/user/list": self._no_op,
+            "/auth/role/list": self._no_op,
         }
         for verb in ("get", "delete", "changepw", "grant", "revoke"):
-            plain["/auth/user/" + verb] = _refusing(FAILED_PRECONDITION, "user name not found")
+            handlers["/auth/user/" + verb] = _rejecting_handler(FAILED_PRECONDITION, "user name not found")
         for verb in ("get", "delete", "grant", "revoke"):
-            plain["/auth/role/" + verb] = _refusing(FAILED_PRECONDITION, "role name not found")
+            handlers["/auth/role/" + verb] = _rejecting_handler(FAILED_PRECONDITION, "role name not found")
         for path in ("/auth/user/add", "/auth/role/add"):
-            plain[path] = _refusing(UNIMPLEMENTED, "there are no users: access is by certificate")
-        self.handlers = {prefix + path: handler for prefix in PREFIXES for path, handler in plain.items()}
+            handlers[path] = _rejecting_handler(UNIMPLEMENTED, "users are not supported; use client certificates")
+        self.handlers = {prefix + path: handler for prefix in PREFIXES for path, handler in handlers.items()}
 
     async def handle(self, path: str, raw: bytes, role: Role = CONTROLLER) -> tuple[int, bytes]:
-        """Answer one request; return the HTTP status and the JSON. `path` is one of `handlers`; never raises."""
+        """Handle a request and return the HTTP status and JSON body. `path` must be in `handlers`. Never raises."""
         if role.grant is not None:
             role = role.effective(self._member.state.value)
         try:
@@ -132,54 +133,57 @@ class Gateway:
             return encode_error(RequestRefused(INTERNAL, "internal error"))
 
     def header(self, revision: int | None = None) -> Json:
-        """Return what stands at the head of every message of a stream; revision 0 is left out, as etcd does."""
+        """Return the `header` field of a stream message. As in etcd, revision 0 is omitted."""
         return {"header": msgspec.Raw(self._header_of(revision))}
 
     def _header_of(self, revision: int | None) -> bytes:
         if revision is None:
             revision = self._member.state.revision
         cluster, head = self._head
-        if cluster != self._member.cluster_id or not head:  # it becomes known when the member has joined
+        if cluster != self._member.cluster_id or not head:  # The cluster ID is only known after the member has joined.
             cluster = self._member.cluster_id
-            head = b'{"cluster_id":"%d","member_id":"%d",' % (cluster or numeric_id(_ALONE), self.member_id)
+            head = b'{"cluster_id":"%d","member_id":"%d",' % (
+                cluster or numeric_id(_STANDALONE_CLUSTER_NAME),
+                self.member_id,
+            )
             self._head = cluster, head
-        shown = b'"revision":"%d",' % revision if revision else b""
-        return head + shown + b'"raft_term":"%d"}' % self._member.term
+        revision_field = b'"revision":"%d",' % revision if revision else b""
+        return head + revision_field + b'"raft_term":"%d"}' % self._member.term
 
-    def _answer(self, body: Json, revision: int | None = None) -> bytes:
+    def _encode_reply(self, body: Json, revision: int | None = None) -> bytes:
         head = b'{"header":' + self._header_of(revision)
         return head + b"," + msgspec.json.encode(body)[1:] if body else head + b"}"
 
     # Keys
 
     async def _range(self, raw: bytes, role: Role) -> bytes:
-        request = shapes.decode(raw, shapes.RangeJson)
+        request = requests.decode(raw, requests.RangeJson)
         operation = request.to_operation()
         if role is not CONTROLLER:
             role.check_range(operation.key, operation.range_end)
         result = await self._member.read(operation, serializable=request.serializable)
-        return self._answer(shapes.encode_range(result))
+        return self._encode_reply(requests.encode_range(result))
 
     async def _put(self, raw: bytes, role: Role) -> bytes:
-        done = await self._propose(shapes.decode(raw, shapes.PutJson).to_operation(), role)
-        if isinstance(done.result, PutResult) and done.result.previous is None:
-            return self._answer({}, done.revision)
-        return self._answer(shapes.encode_outcome(done), done.revision)
+        outcome = await self._propose(requests.decode(raw, requests.PutJson).to_operation(), role)
+        if isinstance(outcome.result, PutResult) and outcome.result.previous is None:
+            return self._encode_reply({}, outcome.revision)
+        return self._encode_reply(requests.encode_outcome(outcome), outcome.revision)
 
     async def _delete_range(self, raw: bytes, role: Role) -> bytes:
-        done = await self._propose(shapes.decode(raw, shapes.DeleteJson).to_operation(), role)
-        return self._answer(shapes.encode_outcome(done), done.revision)
+        outcome = await self._propose(requests.decode(raw, requests.DeleteJson).to_operation(), role)
+        return self._encode_reply(requests.encode_outcome(outcome), outcome.revision)
 
     async def _txn(self, raw: bytes, role: Role) -> bytes:
-        done = await self._propose(shapes.decode(raw, shapes.TxnJson).to_operation(), role)
-        return self._answer(shapes.encode_outcome(done), done.revision)
+        outcome = await self._propose(requests.decode(raw, requests.TxnJson).to_operation(), role)
+        return self._encode_reply(requests.encode_outcome(outcome), outcome.revision)
 
     async def _compaction(self, raw: bytes, role: Role) -> bytes:
         role.check_operator()
-        revision = shapes.decode(raw, shapes.CompactJson).revision
+        revision = requests.decode(raw, requests.CompactJson).revision
         if revision or self._member.state.compacted:
             await self._member.propose(Compact(revision=revision))
-        return self._answer({})
+        return self._encode_reply({})
 
     async def _propose(self, operation: PutRequest | DeleteRequest | TxnRequest, role: Role) -> Outcome:
         if role is not CONTROLLER:
@@ -190,66 +194,66 @@ class Gateway:
 
     async def _lease_grant(self, raw: bytes, role: Role) -> bytes:
         role.check_lease()
-        request = shapes.decode(raw, shapes.GrantJson)
+        request = requests.decode(raw, requests.GrantJson)
         lease = await self._leases.grant(max(request.TTL, LEASE_TTL_S_MIN), request.ID)
-        return self._answer({"ID": str(lease.id), "TTL": str(lease.ttl_s)})
+        return self._encode_reply({"ID": str(lease.id), "TTL": str(lease.ttl_s)})
 
     async def _lease_revoke(self, raw: bytes, role: Role) -> bytes:
-        id = shapes.decode(raw, shapes.LeaseJson).ID
+        id = requests.decode(raw, requests.LeaseJson).ID
         role.check_lease(self._member.state.lease_keys(id))
         outcome = await self._leases.revoke(id)
-        return self._answer({}, outcome.revision)
+        return self._encode_reply({}, outcome.revision)
 
     async def _lease_keep_alive(self, raw: bytes, role: Role) -> bytes:
-        """Renew one lease after the other; body and answer are streams of messages, and what is renewed stays so."""
+        """Renew each lease in a stream of messages. If a later message is invalid, return the replies so far."""
         role.check_lease()
-        answers: list[bytes] = []
-        messages = JsonSplitter()
-        messages.feed(raw)
+        replies: list[bytes] = []
+        splitter = JsonSplitter()
+        splitter.feed(raw)
         try:
-            for message in messages.take():
-                answers.append(await self._renew(shapes.decode(message, shapes.LeaseJson).ID))
-            if messages.has_partial:
+            for message in splitter.take():
+                replies.append(await self._renew(requests.decode(message, requests.LeaseJson).ID))
+            if splitter.has_partial:
                 raise RequestRefused(INVALID_ARGUMENT, "unexpected EOF")
         except RequestRefused:
-            if not answers:
+            if not replies:
                 raise
-        return b"".join(answers)
+        return b"".join(replies)
 
     async def _renew(self, id: int) -> bytes:
         remaining = await self._leases.keep_alive(id)
-        answer = self.header() | ({"ID": str(id)} if id else {}) | ({"TTL": str(remaining)} if remaining > 0 else {})
-        return msgspec.json.encode({"result": answer}) + b"\n"
+        reply = self.header() | ({"ID": str(id)} if id else {}) | ({"TTL": str(remaining)} if remaining > 0 else {})
+        return msgspec.json.encode({"result": reply}) + b"\n"
 
     async def _lease_time_to_live(self, raw: bytes, role: Role) -> bytes:
-        request = shapes.decode(raw, shapes.LeaseJson)
+        request = requests.decode(raw, requests.LeaseJson)
         keys = self._member.state.lease_keys(request.ID)
         role.check_lease_read(keys if request.keys else ())
-        answer: Json = {"ID": str(request.ID)} if request.ID else {}
+        reply: Json = {"ID": str(request.ID)} if request.ID else {}
         if remaining := (await self._leases.remaining_s([request.ID]))[0]:
-            answer["TTL"] = str(remaining)
+            reply["TTL"] = str(remaining)
         lease = self._member.state.lease(request.ID)
         if lease is not None:
-            answer["grantedTTL"] = str(lease.ttl_s)
+            reply["grantedTTL"] = str(lease.ttl_s)
         if request.keys and keys:
-            answer["keys"] = keys
-        return self._answer(answer)
+            reply["keys"] = keys
+        return self._encode_reply(reply)
 
     async def _lease_list(self, raw: bytes, role: Role) -> bytes:
-        """List the leases, the one that ends first at the head."""
-        shapes.decode(raw, shapes.EmptyJson)
-        role.check_range(b"\x00", b"\x00")  # of everybody: as good as reading everything
+        """List the leases in order of expiry."""
+        requests.decode(raw, requests.EmptyJson)
+        role.check_range(b"\x00", b"\x00")  # This reveals other clients' leases, so it requires full read access.
         ids = [lease.id for lease in self._member.state.leases()]
-        ends = dict(zip(ids, await self._leases.remaining_s(ids), strict=True))
-        ids.sort(key=ends.__getitem__)
-        return self._answer({"leases": [{"ID": str(id)} for id in ids]} if ids else {})
+        remaining_s = dict(zip(ids, await self._leases.remaining_s(ids), strict=True))
+        ids.sort(key=remaining_s.__getitem__)
+        return self._encode_reply({"leases": [{"ID": str(id)} for id in ids]} if ids else {})
 
-    # The cluster
+    # Cluster
 
     async def _status(self, raw: bytes, _: Role) -> bytes:
-        shapes.decode(raw, shapes.EmptyJson)
+        requests.decode(raw, requests.EmptyJson)
         status, size = self._member.status(), str(self._member.disk_bytes())
-        answer: Json = {
+        reply: Json = {
             "version": ETCD_VERSION,
             "dbSize": size,
             "raftIndex": str(status.index),
@@ -258,31 +262,31 @@ class Gateway:
             "dbSizeInUse": size,
         }
         if status.leader_id:
-            answer["leader"] = str(numeric_id(status.leader_id))
+            reply["leader"] = str(numeric_id(status.leader_id))
         else:
-            answer["errors"] = ["etcdserver: no leader"]
-        return self._answer(answer | ({"isLearner": True} if status.is_learner else {}))
+            reply["errors"] = ["etcdserver: no leader"]
+        return self._encode_reply(reply | ({"isLearner": True} if status.is_learner else {}))
 
-    def _shown(self, peer: Peer) -> Json:
-        shown: Json = {"ID": str(numeric_id(peer.id)), "name": peer.id}
+    def _encode_member(self, peer: Peer) -> Json:
+        encoded: Json = {"ID": str(numeric_id(peer.id)), "name": peer.id}
         if peer.address:
-            shown["peerURLs"] = ["https://" + peer.address]
+            encoded["peerURLs"] = ["https://" + peer.address]
         if urls := client_urls(self._member, peer.id):
-            shown["clientURLs"] = urls
-        return shown if peer.is_voter else shown | {"isLearner": True}
+            encoded["clientURLs"] = urls
+        return encoded if peer.is_voter else encoded | {"isLearner": True}
 
-    def _all_shown(self) -> Json:
+    def _encode_members(self) -> Json:
         peers = sorted(self._member.status().members, key=lambda peer: numeric_id(peer.id))
-        return {"members": [self._shown(peer) for peer in peers]}
+        return {"members": [self._encode_member(peer) for peer in peers]}
 
     async def _members(self, raw: bytes, _: Role) -> bytes:
-        shapes.decode(raw, shapes.EmptyJson)
-        return self._answer(self._all_shown(), 0)
+        requests.decode(raw, requests.EmptyJson)
+        return self._encode_reply(self._encode_members(), 0)
 
     async def _member_add(self, raw: bytes, role: Role) -> bytes:
-        """Let a new member come; it has to be started under the name `host:port`, as in its URL."""
+        """Add a member. It must then be started with the `host:port` of its peer URL as its name."""
         role.check_operator()
-        request = shapes.decode(raw, shapes.MemberJson)
+        request = requests.decode(raw, requests.MemberJson)
         matches = [_PEER_URL.fullmatch(url) for url in request.peerURLs]
         if not matches or matches[0] is None or not all(matches):
             raise RequestRefused(INVALID_ARGUMENT, "given member URLs are invalid")
@@ -291,27 +295,27 @@ class Gateway:
         if request.isLearner:
             await self._change(MembershipChange("demote", name))
         added = next((peer for peer in self._member.status().members if peer.id == name), Peer(name, name))
-        return self._answer({"member": self._shown(added)} | self._all_shown(), 0)
+        return self._encode_reply({"member": self._encode_member(added)} | self._encode_members(), 0)
 
     async def _member_remove(self, raw: bytes, role: Role) -> bytes:
-        await self._change(MembershipChange("remove", self._named(raw, role).id))
-        return self._answer(self._all_shown(), 0)
+        await self._change(MembershipChange("remove", self._requested_member(raw, role).id))
+        return self._encode_reply(self._encode_members(), 0)
 
     async def _member_promote(self, raw: bytes, role: Role) -> bytes:
-        peer = self._named(raw, role)
+        peer = self._requested_member(raw, role)
         if peer.is_voter:
             raise RequestRefused(FAILED_PRECONDITION, "can only promote a learner member")
         await self._change(MembershipChange("promote", peer.id))
-        return self._answer(self._all_shown(), 0)
+        return self._encode_reply(self._encode_members(), 0)
 
     async def _member_update(self, raw: bytes, role: Role) -> bytes:
-        self._named(raw, role)
-        raise RequestRefused(UNIMPLEMENTED, "a member with another address is another member: add it, remove this one")
+        self._requested_member(raw, role)
+        raise RequestRefused(UNIMPLEMENTED, "cannot change a member's address; add a new member and remove this one")
 
-    def _named(self, raw: bytes, role: Role) -> Peer:
-        """Return the member that a request means. Raises `Refused`."""
+    def _requested_member(self, raw: bytes, role: Role) -> Peer:
+        """Return the member that a request refers to. Raises `Refused`."""
         role.check_operator()
-        id = shapes.decode(raw, shapes.MemberJson).ID
+        id = requests.decode(raw, requests.MemberJson).ID
         for peer in self._member.status().members:
             if numeric_id(peer.id) == id:
                 return peer
@@ -328,33 +332,33 @@ class Gateway:
             raise RequestRefused(FAILED_PRECONDITION, error.message) from error
 
     async def _alarm(self, raw: bytes, role: Role) -> bytes:
-        """There is nothing to raise or to clear: a full disk is noticed, and noticed to be over, by itself."""
-        if shapes.decode(raw, shapes.AlarmJson).action in (1, "ACTIVATE"):
+        """Report no alarms. The store detects a full disk, and recovers from it, without them."""
+        if requests.decode(raw, requests.AlarmJson).action in (1, "ACTIVATE"):
             role.check_operator()
-            return await self._not_here(raw, role)
+            return await self._unsupported(raw, role)
         return b"{}"
 
     async def _hash(self, raw: bytes, role: Role) -> bytes:
-        """Say the checksum of the whole state: the same on members that have applied the same."""
+        """Return a checksum of the whole state, which is equal on members that have applied the same entries."""
         role.check_range(b"\x00", b"\x00")
-        shapes.decode(raw, shapes.CompactJson)
+        requests.decode(raw, requests.CompactJson)
         revision, image = self._member.state.revision, self._member.state.snapshot()
-        return self._answer({"hash": await asyncio.to_thread(_checksum, image)}, revision)
+        return self._encode_reply({"hash": await asyncio.to_thread(_checksum, image)}, revision)
 
     async def _defragment(self, _: bytes, role: Role) -> bytes:
         role.check_operator()
-        return b"{}"  # nothing to do: compaction gives the space back by itself
+        return b"{}"  # Compaction already frees the space.
 
-    async def _nothing_to_do(self, _: bytes, role: Role) -> bytes:
+    async def _no_op(self, _: bytes, role: Role) -> bytes:
         role.check_operator()
-        return self._answer({})
+        return self._encode_reply({})
 
-    async def _not_here(self, _: bytes, role: Role) -> bytes:
+    async def _unsupported(self, _: bytes, role: Role) -> bytes:
         role.check_operator()
         raise RequestRefused(UNIMPLEMENTED, "not supported")
 
 
-def _refusing(code: int, message: str) -> Handler:
+def _rejecting_handler(code: int, message: str) -> Handler:
     async def refuse(_: bytes, __: Role) -> bytes:
         raise RequestRefused(code, message)
 
@@ -362,19 +366,19 @@ def _refusing(code: int, message: str) -> Handler:
 
 
 def _checksum(image: StateSnapshot) -> int:
-    found = 0
+    crc = 0
     for chunk in codec.encode_state(image):
-        found = zlib.crc32(chunk, found)
-    return found
+        crc = zlib.crc32(chunk, crc)
+    return crc
 
 
 def numeric_id(name: str) -> int:
-    """Make the 63-bit number that etcd's clients expect where we have names."""
+    """Derive the 63-bit ID that etcd clients expect from a name."""
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:8]) >> 1
 
 
 def encode_error(error: RequestRefused | ServiceError) -> tuple[int, bytes]:
-    """Return the HTTP status and the JSON of an error."""
+    """Return the HTTP status and JSON body for an error."""
     if isinstance(error, RequestRefused):
         code, message = error.code, error.message
     elif isinstance(error, DeadlineExceeded):

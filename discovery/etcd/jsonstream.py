@@ -1,8 +1,7 @@
-"""Cuts a stream of JSON objects, one after the other with or without space between them, into its objects.
+"""Split a stream of concatenated JSON objects, optionally separated by whitespace.
 
-What clients of etcd's gateway send to the endpoints that stream (`watch`, `lease/keepalive`): several messages in
-one body, which may arrive in pieces. Called by `gateway` and `watchstream`; whether an object's inside is JSON, they
-find out.
+The streaming endpoints of etcd's gateway (`watch`, `lease/keepalive`) take several messages in one body, which may
+arrive in arbitrary pieces. This module only finds the boundaries and does not validate the JSON.
 """
 
 from __future__ import annotations
@@ -13,60 +12,60 @@ from collections.abc import Iterator
 from discovery.store.operations import INVALID_ARGUMENT, RequestRefused
 
 MESSAGE_BYTES_MAX = 1024 * 1024
-_SPACE = b" \t\r\n"
-_OUTSIDE = re.compile(rb'["{}]')
-_INSIDE = re.compile(rb'["\\]')
+_WHITESPACE = b" \t\r\n"
+_STRUCTURE_TOKENS = re.compile(rb'["{}]')
+_STRING_TOKENS = re.compile(rb'["\\]')
 
 
 class JsonSplitter:
-    """Bytes in, complete objects out."""
+    """An incremental splitter: `feed` it bytes, then `take` the complete objects."""
 
     def __init__(self) -> None:
-        self._raw = bytearray()
-        self._at = 0
+        self._buffer = bytearray()
+        self._position = 0
         self._depth = 0
-        self._is_text = False
+        self._in_string = False
 
     @property
     def has_partial(self) -> bool:
-        """Tell whether an object has begun that has not ended yet."""
-        return bool(self._raw.strip(_SPACE))
+        """Whether an incomplete object is buffered."""
+        return bool(self._buffer.strip(_WHITESPACE))
 
     def feed(self, raw: bytes) -> None:
-        """Add what has arrived."""
-        self._raw += raw
+        """Append received bytes."""
+        self._buffer += raw
 
     def take(self) -> Iterator[bytes]:
-        """Yield the objects that are complete. Raises `Refused`."""
+        """Yield the complete objects. Raises `Refused` for an oversized object or for data that is not an object."""
         while (end := self._find_end()) is not None:
-            message = bytes(self._raw[:end])
-            del self._raw[:end]
-            self._at = 0
+            message = bytes(self._buffer[:end])
+            del self._buffer[:end]
+            self._position = 0
             yield message
-        if len(self._raw) > MESSAGE_BYTES_MAX:
+        if len(self._buffer) > MESSAGE_BYTES_MAX:
             raise RequestRefused(INVALID_ARGUMENT, "request is too large")
 
     def _find_end(self) -> int | None:
-        """Look on from where the last look ended; return where the first object ends."""
-        if not self._at:
-            del self._raw[: len(self._raw) - len(self._raw.lstrip(_SPACE))]
-            if self._raw and self._raw[:1] != b"{":
+        """Resume scanning, and return the offset just past the first object if it is complete."""
+        if not self._position:
+            del self._buffer[: len(self._buffer) - len(self._buffer.lstrip(_WHITESPACE))]
+            if self._buffer and self._buffer[:1] != b"{":
                 raise RequestRefused(
-                    INVALID_ARGUMENT, f"request does not parse: it begins with {bytes(self._raw[:1])!r}"
+                    INVALID_ARGUMENT, f"request does not parse: it begins with {bytes(self._buffer[:1])!r}"
                 )
-        while found := (_INSIDE if self._is_text else _OUTSIDE).search(self._raw, self._at):
-            self._at = found.end()
-            mark = found[0]
-            if mark == b"\\":
-                if self._at == len(self._raw):
-                    self._at -= 1  # what it escapes is still to come
+        while match := (_STRING_TOKENS if self._in_string else _STRUCTURE_TOKENS).search(self._buffer, self._position):
+            self._position = match.end()
+            token = match[0]
+            if token == b"\\":
+                if self._position == len(self._buffer):
+                    self._position -= 1  # The escaped character has not arrived yet.
                     return None
-                self._at += 1
-            elif mark == b'"':
-                self._is_text = not self._is_text
+                self._position += 1
+            elif token == b'"':
+                self._in_string = not self._in_string
             else:
-                self._depth += 1 if mark == b"{" else -1
+                self._depth += 1 if token == b"{" else -1
                 if self._depth == 0:
-                    return self._at
-        self._at = len(self._raw)
+                    return self._position
+        self._position = len(self._buffer)
         return None

@@ -1,8 +1,7 @@
-"""What etcd's JSON gateway answers, as whoever asked it reads it: ours as well as a real etcd's.
+"""Client-side types for the replies of etcd's JSON gateway, whether from this store or from a real etcd.
 
-Shapes only, all answers in one, because each has some of the fields; what they mean is for the caller: `client`, of
-every other room, and `asking`, of agents. The side that answers has its own in `shapes`. Fields that nobody here
-knows are not looked at.
+One `Reply` type covers all key-value and lease endpoints, each of which sets some of its fields. Unknown fields are
+ignored.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ T = TypeVar("T")
 
 
 class Header(msgspec.Struct, frozen=True):
-    """The head of every answer: whose it is, and as of when."""
+    """The header of every reply: the responding member and its revision."""
 
     cluster_id: int = 0
     member_id: int = 0
@@ -38,7 +37,7 @@ class Kv(msgspec.Struct, frozen=True):
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """An answer of the key-value and lease endpoints."""
+    """A reply from a key-value or lease endpoint."""
 
     header: Header = Header()
     kvs: list[Kv] = []
@@ -54,7 +53,7 @@ class Reply(msgspec.Struct, frozen=True):
 
 
 class TxnOpReply(msgspec.Struct, frozen=True):
-    """What one step of a transaction answered."""
+    """The reply to one operation of a transaction."""
 
     response_range: Reply | None = None
     response_put: Reply | None = None
@@ -62,9 +61,9 @@ class TxnOpReply(msgspec.Struct, frozen=True):
     response_txn: Reply | None = None
 
     def inner(self) -> Reply:
-        """Return the one that is there."""
-        each = (self.response_range, self.response_put, self.response_delete_range, self.response_txn)
-        return next((one for one in each if one is not None), Reply())
+        """Return the field that is set, or an empty reply."""
+        replies = (self.response_range, self.response_put, self.response_delete_range, self.response_txn)
+        return next((reply for reply in replies if reply is not None), Reply())
 
 
 class KeepAliveReply(msgspec.Struct, frozen=True):
@@ -86,19 +85,19 @@ class WatchReply(msgspec.Struct, frozen=True):
 
 
 class WatchLine(msgspec.Struct, frozen=True):
-    """A line of a watch; without a result it is a refusal."""
+    """One line of a watch stream. A line without a result is an error."""
 
     result: WatchReply | None = None
 
 
 async def iter_watch_replies(chunks: AsyncIterator[bytes]) -> AsyncGenerator[WatchReply, None]:
-    """Cut the stream that answers a watch into its lines. Raises `Unavailable` or `Internal`."""
+    """Split a watch stream into lines and decode them. Raises `Unavailable` or `Internal`."""
     pending = bytearray()
     async for chunk in chunks:
         pending += chunk
         if b"\n" not in chunk:
             if len(pending) > _LINE_BYTES_MAX:
-                raise Internal(f"a watch sent {len(pending)} bytes without a line's end")
+                raise Internal(f"a watch sent {len(pending)} bytes without a newline")
             continue
         *lines, pending = pending.split(b"\n")
         for line in filter(None, lines):
@@ -109,8 +108,9 @@ async def iter_watch_replies(chunks: AsyncIterator[bytes]) -> AsyncGenerator[Wat
 
 
 def decode(raw: bytes, into: type[T]) -> T:
-    """Read an answer; the gateway's integers are strings. Raises `Internal`."""
+    """Decode a reply, accepting the gateway's integers as strings. Raises `Internal`."""
     try:
         return msgspec.json.decode(raw, type=into, strict=False)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise Internal(f"a member's answer is not understood: {error}", hint="is it of another version?") from error
+        hint = "check that all nodes run the same version"
+        raise Internal(f"cannot decode a store member's reply: {error}", hint=hint) from error

@@ -1,9 +1,8 @@
-"""etcd v3's JSON gateway shapes: requests into `operations`, answers into JSON with etcd's names.
+"""Decode the requests of etcd v3's JSON gateway into store operations, and encode the results.
 
-As the gateway does: 64-bit integers are strings (numbers are taken too), bytes are base64, enums
-are names (numbers are taken too), zero values are left out, both `range_end` and `rangeEnd` are
-understood, `null` is a field that is not there, and fields that nobody knows are not looked at.
-Called by `gateway` and `watchstream` only.
+The encoding follows etcd's gateway. 64-bit integers are strings, bytes are base64, enums are names, and zero values are
+omitted. Requests may also use numbers for integers and enums, and camelCase field names. `null` counts as absent, and
+unknown fields are ignored.
 """
 
 from __future__ import annotations
@@ -58,7 +57,7 @@ class RangeJson(msgspec.Struct, forbid_unknown_fields=True):
     max_create_revision: Int64 = 0
 
     def to_operation(self) -> RangeRequest:
-        """Return the request as the state takes it."""
+        """Convert the request to a store operation."""
         if not self.key:
             raise RequestRefused(INVALID_ARGUMENT, "key is not provided")
         return RangeRequest(
@@ -66,8 +65,8 @@ class RangeJson(msgspec.Struct, forbid_unknown_fields=True):
             range_end=self.range_end,
             limit=self.limit,
             revision=max(self.revision, 0),
-            sort_order=_name(self.sort_order, _SORT_ORDERS, "sort_order"),
-            sort_target=_name(self.sort_target, _SORT_TARGETS, "sort_target"),
+            sort_order=_enum_name(self.sort_order, _SORT_ORDERS, "sort_order"),
+            sort_target=_enum_name(self.sort_target, _SORT_TARGETS, "sort_target"),
             keys_only=self.keys_only,
             count_only=self.count_only,
             min_mod_revision=self.min_mod_revision,
@@ -86,7 +85,7 @@ class PutJson(msgspec.Struct, forbid_unknown_fields=True):
     ignore_lease: bool = False
 
     def to_operation(self) -> PutRequest:
-        """Return the request as the state takes it."""
+        """Convert the request to a store operation."""
         return PutRequest(
             key=self.key,
             value=self.value,
@@ -103,7 +102,7 @@ class DeleteJson(msgspec.Struct, forbid_unknown_fields=True):
     prev_kv: bool = False
 
     def to_operation(self) -> DeleteRequest:
-        """Return the request as the state takes it."""
+        """Convert the request to a store operation."""
         return DeleteRequest(**msgspec.structs.asdict(self))
 
 
@@ -119,37 +118,37 @@ class CompareJson(msgspec.Struct, forbid_unknown_fields=True):
     value: bytes = b""
 
     def to_operation(self) -> CompareClause:
-        """Return the condition as the state takes it."""
-        target: CompareTarget = _name(self.target, get_args(CompareTarget), "target")
-        result: CompareResult = _name(self.result, get_args(CompareResult), "result")
+        """Convert the comparison to a store clause."""
+        target: CompareTarget = _enum_name(self.target, get_args(CompareTarget), "target")
+        result: CompareResult = _enum_name(self.result, get_args(CompareResult), "result")
         value: int | bytes = getattr(self, COMPARED[target])
         return CompareClause(key=self.key, range_end=self.range_end, target=target, result=result, value=value)
 
 
-class StepJson(msgspec.Struct, forbid_unknown_fields=True):
+class TxnOpJson(msgspec.Struct, forbid_unknown_fields=True):
     request_range: RangeJson | None = None
     request_put: PutJson | None = None
     request_delete_range: DeleteJson | None = None
     request_txn: TxnJson | None = None
 
     def to_operation(self) -> RangeRequest | PutRequest | DeleteRequest | TxnRequest:
-        """Return the one step that is set."""
+        """Convert the one request that is set to a store operation."""
         steps = (self.request_range, self.request_put, self.request_delete_range, self.request_txn)
-        given = [step for step in steps if step is not None]
-        if not given:
+        present = [step for step in steps if step is not None]
+        if not present:
             raise RequestRefused(INVALID_ARGUMENT, "key not found")
-        if len(given) > 1:
-            raise RequestRefused(INVALID_ARGUMENT, "an operation of a txn has exactly one request")
-        return given[0].to_operation()
+        if len(present) > 1:
+            raise RequestRefused(INVALID_ARGUMENT, "a txn operation must have exactly one request")
+        return present[0].to_operation()
 
 
 class TxnJson(msgspec.Struct, forbid_unknown_fields=True):
     compare: list[CompareJson] = []
-    success: list[StepJson] = []
-    failure: list[StepJson] = []
+    success: list[TxnOpJson] = []
+    failure: list[TxnOpJson] = []
 
     def to_operation(self) -> TxnRequest:
-        """Return the request as the state takes it."""
+        """Convert the request to a store operation."""
         return TxnRequest(
             compare=tuple(clause.to_operation() for clause in self.compare),
             success=tuple(step.to_operation() for step in self.success),
@@ -186,10 +185,10 @@ class WatchCreateJson(msgspec.Struct, forbid_unknown_fields=True):
     watch_id: Int64 = 0
     fragment: bool = False
 
-    def wants(self, event: KeyEvent) -> bool:
-        """Tell whether the filters let an event pass."""
+    def accepts(self, event: KeyEvent) -> bool:
+        """Return whether an event passes the filters."""
         kind = "NODELETE" if event.record.version == 0 else "NOPUT"
-        return all(_name(name, ("NOPUT", "NODELETE"), "filters") != kind for name in self.filters)
+        return all(_enum_name(name, ("NOPUT", "NODELETE"), "filters") != kind for name in self.filters)
 
 
 class WatchCancelJson(msgspec.Struct, forbid_unknown_fields=True):
@@ -203,7 +202,7 @@ class WatchJson(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class MemberJson(msgspec.Struct, forbid_unknown_fields=True):
-    """What is asked about members: add (`peerURLs`, `isLearner`), remove, update and promote (`ID`)."""
+    """A member request: add (`peerURLs`, `isLearner`), or remove, update and promote (`ID`)."""
 
     ID: Int64 = 0
     peerURLs: list[str] = []
@@ -217,136 +216,138 @@ class AlarmJson(msgspec.Struct, forbid_unknown_fields=True):
 
 
 @cache
-def _decoder(wanted: type[T]) -> msgspec.json.Decoder[T]:
-    return msgspec.json.Decoder(wanted, strict=False)
+def _decoder(message_type: type[T]) -> msgspec.json.Decoder[T]:
+    return msgspec.json.Decoder(message_type, strict=False)
 
 
-def decode(raw: bytes | bytearray, wanted: type[T]) -> T:
-    """Read a request. Raises `Refused`: it is not JSON, or not of this shape."""
+def decode(raw: bytes | bytearray, message_type: type[T]) -> T:
+    """Decode a request. Raises `Refused` if it is not JSON or does not match the type."""
     try:
-        decoder: msgspec.json.Decoder[T] = _decoder(wanted)
+        decoder: msgspec.json.Decoder[T] = _decoder(message_type)
         return decoder.decode(raw or b"{}")
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         try:
-            return msgspec.convert(_fit(msgspec.json.decode(raw), wanted), wanted, strict=False)
+            return msgspec.convert(_normalize(msgspec.json.decode(raw), message_type), message_type, strict=False)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             raise RequestRefused(INVALID_ARGUMENT, f"request does not parse: {error}") from error
 
 
-def _fit(value: Any, wanted: type[msgspec.Struct] | None) -> Any:
-    """Leave of a message what its type has, by the names that the type has."""
+def _normalize(value: Any, message_type: type[msgspec.Struct] | None) -> Any:
+    """Drop unknown and null fields, and convert camelCase names to the type's field names."""
     if isinstance(value, list):
-        return [_fit(item, wanted) for item in value]
-    if not isinstance(value, dict) or wanted is None:
+        return [_normalize(item, message_type) for item in value]
+    if not isinstance(value, dict) or message_type is None:
         return value
-    known = _fields(wanted)
+    known = _fields(message_type)
     return {
-        known[key][0]: _fit(item, known[key][1]) for key, item in value.items() if key in known and item is not None
+        known[key][0]: _normalize(item, known[key][1])
+        for key, item in value.items()
+        if key in known and item is not None
     }
 
 
 @cache
-def _fields(wanted: type[msgspec.Struct]) -> dict[str, tuple[str, type[msgspec.Struct] | None]]:
-    """Return each name that a field goes by: as which, and the type of message inside it, if it is one."""
-    found: dict[str, tuple[str, type[msgspec.Struct] | None]] = {}
-    for field in msgspec.structs.fields(wanted):
+def _fields(message_type: type[msgspec.Struct]) -> dict[str, tuple[str, type[msgspec.Struct] | None]]:
+    """Map both spellings of each field to its name and, for a nested message, its type."""
+    fields: dict[str, tuple[str, type[msgspec.Struct] | None]] = {}
+    for field in msgspec.structs.fields(message_type):
         inner = next((part for part in (field.type, *get_args(field.type)) if _is_message(part)), None)
         first, *others = field.name.split("_")
-        found[field.name] = found[first + "".join(word.capitalize() for word in others)] = (field.name, inner)
-    return found
+        fields[field.name] = fields[first + "".join(word.capitalize() for word in others)] = (field.name, inner)
+    return fields
 
 
 def _is_message(part: Any) -> bool:
     return isinstance(part, type) and issubclass(part, msgspec.Struct)
 
 
-def _name(value: Enum, names: tuple[str, ...], field: str) -> Any:
+def _enum_name(value: Enum, names: tuple[str, ...], field: str) -> Any:
     if isinstance(value, str) and value.isascii() and value.isdigit() and len(value) < 10:
         value = int(value)
     if isinstance(value, int) and 0 <= value < len(names):
         return names[value]
     if value in names:
         return value
-    raise RequestRefused(INVALID_ARGUMENT, f"{field}: {value!r} is none of {', '.join(names)}")
+    raise RequestRefused(INVALID_ARGUMENT, f"{field}: {value!r} is not one of {', '.join(names)}")
 
 
 def encode_kv(record: KeyVersion) -> Json:
-    """Write a key as etcd does."""
-    shown: Json = {"key": record.key}
+    """Encode a record as etcd's KeyValue."""
+    encoded: Json = {"key": record.key}
     for name, number in (
         ("create_revision", record.create_revision),
         ("mod_revision", record.mod_revision),
         ("version", record.version),
     ):
         if number:
-            shown[name] = str(number)
+            encoded[name] = str(number)
     if record.value:
-        shown["value"] = record.value
+        encoded["value"] = record.value
     if record.lease:
-        shown["lease"] = str(record.lease)
-    return shown
+        encoded["lease"] = str(record.lease)
+    return encoded
 
 
 def encode_event(change: KeyEvent, *, has_previous: bool) -> Json:
-    """Write a change as etcd does; a put is the default type and so goes unnamed."""
-    shown: Json = {} if change.record.version else {"type": "DELETE"}
-    shown["kv"] = encode_kv(change.record)
+    """Encode an event. As in etcd, the default type PUT is omitted."""
+    encoded: Json = {} if change.record.version else {"type": "DELETE"}
+    encoded["kv"] = encode_kv(change.record)
     if has_previous and change.previous is not None:
-        shown["prev_kv"] = encode_kv(change.previous)
-    return shown
+        encoded["prev_kv"] = encode_kv(change.previous)
+    return encoded
 
 
 def encode_range(result: RangeResult) -> Json:
-    """Write what a range held."""
-    shown: Json = {}
+    """Encode the result of a range request."""
+    encoded: Json = {}
     if result.records:
-        shown["kvs"] = [encode_kv(record) for record in result.records]
+        encoded["kvs"] = [encode_kv(record) for record in result.records]
     if result.more:
-        shown["more"] = True
+        encoded["more"] = True
     if result.count:
-        shown["count"] = str(result.count)
-    return shown
+        encoded["count"] = str(result.count)
+    return encoded
 
 
-def encode_outcome(done: Outcome) -> Json:
-    """Write the answer to a command that changed or read keys."""
-    assert isinstance(done.result, (RangeResult, PutResult, DeleteResult, TxnResult))
-    if isinstance(done.result, TxnResult):
-        return _Transaction(done).shown(done.result)
-    return _named(done.result)[1]
+def encode_outcome(outcome: Outcome) -> Json:
+    """Encode the result of a range, put, delete or transaction."""
+    assert isinstance(outcome.result, (RangeResult, PutResult, DeleteResult, TxnResult))
+    if isinstance(outcome.result, TxnResult):
+        return _TxnEncoder(outcome).encode(outcome.result)
+    return _encode_result(outcome.result)[1]
 
 
-def _named(result: RangeResult | PutResult | DeleteResult) -> tuple[str, Json]:
-    """Write the answer to one operation, and the name that it has inside a transaction's."""
+def _encode_result(result: RangeResult | PutResult | DeleteResult) -> tuple[str, Json]:
+    """Return the field name that a result has within a transaction's reply, and its encoding."""
     match result:
         case RangeResult():
             return "response_range", encode_range(result)
         case PutResult():
             return "response_put", {} if result.previous is None else {"prev_kv": encode_kv(result.previous)}
         case DeleteResult():
-            shown: Json = {"deleted": str(len(result.deleted))} if result.deleted else {}
+            encoded: Json = {"deleted": str(len(result.deleted))} if result.deleted else {}
             if result.has_previous and result.deleted:
-                shown["prev_kvs"] = [encode_kv(record) for record in result.deleted]
-            return "response_delete_range", shown
+                encoded["prev_kvs"] = [encode_kv(record) for record in result.deleted]
+            return "response_delete_range", encoded
 
 
-class _Transaction:
-    """Writes the answers of a transaction; each says the revision of its moment: the new one after a change."""
+class _TxnEncoder:
+    """Encodes a transaction's replies. Those before its first write carry the old revision, the rest the new one."""
 
-    def __init__(self, done: Outcome) -> None:
-        self._after = done.revision
-        self._now = done.revision - 1 if done.events else done.revision
+    def __init__(self, outcome: Outcome) -> None:
+        self._new_revision = outcome.revision
+        self._revision = outcome.revision - 1 if outcome.events else outcome.revision
 
-    def shown(self, result: TxnResult) -> Json:
-        shown: Json = {"succeeded": True} if result.succeeded else {}
+    def encode(self, result: TxnResult) -> Json:
+        encoded: Json = {"succeeded": True} if result.succeeded else {}
         if result.responses:
-            shown["responses"] = [self._response(one) for one in result.responses]
-        return shown
+            encoded["responses"] = [self._encode_response(op_result) for op_result in result.responses]
+        return encoded
 
-    def _response(self, one: RangeResult | PutResult | DeleteResult | TxnResult) -> Json:
-        if isinstance(one, TxnResult):
-            return {"response_txn": {"header": {}} | self.shown(one)}
-        if isinstance(one, PutResult) or (isinstance(one, DeleteResult) and one.deleted):
-            self._now = self._after
-        name, body = _named(one)
-        return {name: {"header": {"revision": str(self._now)}} | body}
+    def _encode_response(self, result: RangeResult | PutResult | DeleteResult | TxnResult) -> Json:
+        if isinstance(result, TxnResult):
+            return {"response_txn": {"header": {}} | self.encode(result)}
+        if isinstance(result, PutResult) or (isinstance(result, DeleteResult) and result.deleted):
+            self._revision = self._new_revision
+        name, body = _encode_result(result)
+        return {name: {"header": {"revision": str(self._revision)}} | body}

@@ -1,8 +1,8 @@
-"""The API over TCP, for holders of a certificate: listens if the settings say where, takes up a renewed certificate.
+"""Serve discovery's API over TCP with mutual TLS.
 
-The same endpoints as on the unix socket, less what the role in the caller's certificate does not allow (`access`). The
-address is also written into the store, so that `/v3/cluster/member/list` tells clients where else to ask: etcd's
-clients find the members that way. Called by `daemon`.
+The endpoints are those of the unix socket, restricted by the client's role (see `access`). Renewed certificates are
+reloaded. Each member publishes its URL in the store, because etcd clients discover members through
+`/v3/cluster/member/list`.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from discovery.wire.tls.contexts import reloading_server_context
 log = logging.getLogger(__name__)
 
 CLIENT_URLS_PREFIX = b"/discoverd/members/"
-"""Below it each member's client addresses, separated by commas, under its name."""
-_RETRY_S = 0.5
+"""The key PREFIX/MEMBER holds the member's client URLs, separated by commas."""
+_RETRY_DELAY_S = 0.5
 
 
 @dataclass(frozen=True)
 class TlsListenerConfig:
-    """Where to listen, what to show, whom to trust; `url` is what other members tell clients (empty: from `host`)."""
+    """The listener's address and TLS files. `url` is the URL to advertise to clients."""
 
     host: str
     port: int
@@ -39,52 +39,52 @@ class TlsListenerConfig:
 
 
 @asynccontextmanager
-async def listen(where: TlsListenerConfig, make_app: Callable[[], Application]) -> AsyncIterator[int]:
+async def listen(config: TlsListenerConfig, make_app: Callable[[], Application]) -> AsyncIterator[int]:
     """Serve and yield the port.
 
     Raises:
-        Unavailable: the certificates cannot be read, or the address is taken.
+        Unavailable: The certificates cannot be read, or the address is in use.
     """
     try:
-        context = reloading_server_context(where.ca, where.certificate)
-        async with listen_tcp(make_app(), where.host, where.port, context) as port:
-            log.info("ready on %s:%d for holders of a certificate", where.host, port)
+        context = reloading_server_context(config.ca, config.certificate)
+        async with listen_tcp(make_app(), config.host, config.port, context) as port:
+            log.info("listening on %s:%d with mutual TLS", config.host, port)
             yield port
     except OSError as error:
-        raise Unavailable(f"the API cannot listen on {where.host}:{where.port}: {error}") from error
+        raise Unavailable(f"the API cannot listen on {config.host}:{config.port}: {error}") from error
 
 
-async def serve_forever(where: TlsListenerConfig, make_app: Callable[[], Application], member: Replica) -> None:
-    """Serve, and say in the store where, for ever; try again as long as something is in the way.
+async def serve_forever(config: TlsListenerConfig, make_app: Callable[[], Application], member: Replica) -> None:
+    """Serve and publish the client URL until cancelled, retrying if the listener cannot start.
 
-    Who makes the certificates may come later than we, and a taken address is no reason for the store to be away.
+    The certificates may be created after the daemon starts, and an address that is in use must not take the store down.
     """
-    has_complained = False
+    has_warned = False
     while True:
         try:
-            async with listen(where, make_app):
-                await publish_client_url(member, where.url)
+            async with listen(config, make_app):
+                await publish_client_url(member, config.url)
                 await asyncio.Event().wait()
         except Unavailable as error:
-            if not has_complained:
-                log.warning("%s; trying on", error.message)
-            has_complained = True
-        await asyncio.sleep(_RETRY_S)
+            if not has_warned:
+                log.warning("%s; retrying", error.message)
+            has_warned = True
+        await asyncio.sleep(_RETRY_DELAY_S)
 
 
 async def publish_client_url(member: Replica, url: str) -> None:
-    """Write where this member answers, unless it says so already."""
+    """Write this member's client URL to the store, unless it is already there."""
     key = CLIENT_URLS_PREFIX + member.member_id.encode()
     await member.wait_ready()
     while client_urls(member, member.member_id) != [url]:
         try:
             await member.propose(PutRequest(key=key, value=url.encode()))
         except (RequestRefused, ServiceError) as error:
-            log.debug("this member's address is not written yet: %s", error)
-            await asyncio.sleep(_RETRY_S)
+            log.debug("failed to publish this member's client URL: %s", error)
+            await asyncio.sleep(_RETRY_DELAY_S)
 
 
 def client_urls(member: Replica, name: str) -> list[str]:
-    """Return where clients find a member, as far as it has said so."""
+    """Return the client URLs that a member has published."""
     value = member.state.value(CLIENT_URLS_PREFIX + name.encode())
     return [] if value is None else value.decode("utf-8", "replace").split(",")

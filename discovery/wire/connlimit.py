@@ -1,12 +1,11 @@
-"""Limits how many connections a listening socket holds, at the cost of those that ask for nothing.
+"""Limit the open connections of a listener, evicting idle connections first.
 
-A connection is busy while a request on it is being answered, and idle otherwise. Beyond the limit, the source address
-that has the most idle connections loses the one that has been idle longest: HTTP and DNS let a server close an idle
-connection at any time (RFC 9112, 9.5; RFC 7766, 6.2.3). So a crowd of silent clients only ever costs itself. When all
-others are busy, the address with the most of those loses the one that has been busy longest: clients that never read
-their answers would otherwise keep everybody out for good.
+A connection is busy while a request is being handled, and idle otherwise. Above the limit, the source address with the
+most idle connections loses the one that has been idle longest. HTTP and DNS allow a server to close an idle connection
+at any time (RFC 9112 section 9.5, RFC 7766 section 6.2.3). A flood of idle connections therefore only evicts its own.
 
-Called by `wire.serve` and `discovery.registry.dns`.
+If all other connections are busy, the address with the most busy connections loses the one that has been busy longest.
+Otherwise, clients that never read their responses could lock out all others.
 """
 
 from __future__ import annotations
@@ -25,72 +24,85 @@ log = logging.getLogger(__name__)
 
 
 class ConnectionLimit:
-    """The connections of one listening socket; `count`, which the listener sets, tells how many there are."""
+    """The connection limit of one listener, which must set `count` to a function that counts its open connections."""
 
-    def __init__(self, connections_max: int, first_request_s: float) -> None:
+    def __init__(self, connections_max: int, first_request_timeout_s: float) -> None:
         self.count: Callable[[], int] = int
         self._connections_max = connections_max
-        self._first_request_s = first_request_s
-        self._links: WeakKeyDictionary[Any, _Link] = WeakKeyDictionary()
-        self._moments = itertools.count()
+        self._first_request_timeout_s = first_request_timeout_s
+        self._connections: WeakKeyDictionary[Any, _ConnectionState] = WeakKeyDictionary()
+        self._sequence = itertools.count()
         self._is_full = False
 
     def opened(self, transport: Any) -> None:
-        """Count in a new connection; it is closed unless it asks something within `first_request_s`."""
-        self._note(transport, is_busy=False).is_silent = True
-        asyncio.get_running_loop().call_later(self._first_request_s, self._close_if_silent, transport)
+        """Register a new connection, which is closed unless it sends a request within `first_request_timeout_s`."""
+        self._set_state(transport, is_busy=False).awaits_first_request = True
+        asyncio.get_running_loop().call_later(self._first_request_timeout_s, self._close_if_unused, transport)
         is_full = self.count() > self._connections_max
         if is_full:
-            source = self._close_one()
+            source = self._evict_one()
             if not self._is_full:
-                log.warning("%d connections: the oldest are closed, now of %s", self._connections_max, source)
+                log.warning(
+                    "reached the limit of %d connections; evicting those from %s", self._connections_max, source
+                )
         self._is_full = is_full
 
     def set_busy(self, transport: Any) -> None:
-        """Take note that a request has come."""
-        self._note(transport, is_busy=True).is_silent = False
+        """Record that a request has arrived."""
+        self._set_state(transport, is_busy=True).awaits_first_request = False
 
     def set_idle(self, transport: Any) -> None:
-        """Take note that nothing is being answered."""
-        self._note(transport, is_busy=False)
+        """Record that no request is in flight."""
+        self._set_state(transport, is_busy=False)
 
     def stop_reading(self) -> None:
         """Shut down the read side of every open socket.
 
         A closing TLS transport otherwise stays open for 30 s if the client does not answer its close_notify.
         """
-        for link in list(self._links.values()):
-            if link.is_open():
-                link.shut_down(socket.SHUT_RD)
+        for connection in list(self._connections.values()):
+            if connection.is_open():
+                connection.shut_down(socket.SHUT_RD)
 
-    def _note(self, transport: Any, *, is_busy: bool) -> _Link:
-        link = self._links.get(transport) or self._links.setdefault(transport, _Link(transport))
-        link.is_busy, link.since = is_busy, next(self._moments)
-        return link
+    def _set_state(self, transport: Any, *, is_busy: bool) -> _ConnectionState:
+        connection = self._connections.get(transport) or self._connections.setdefault(
+            transport, _ConnectionState(transport)
+        )
+        connection.is_busy, connection.since = is_busy, next(self._sequence)
+        return connection
 
-    def _close_one(self) -> str:
-        """Close one with an open socket, also if it is being closed: its client may not take the last bytes."""
-        links = sorted((link for link in self._links.values() if link.is_open()), key=lambda link: link.since)
-        idle, busy = [link for link in links if not link.is_busy], [link for link in links if link.is_busy]
-        found = busy if busy and len(idle) <= 1 else idle  # the new one is idle, too: it has yet to ask
-        if not found:
+    def _evict_one(self) -> str:
+        """Evict one connection and return its source address.
+
+        A transport that is already closing is a candidate too, because its client may never read the last bytes.
+        """
+        connections = sorted(
+            (connection for connection in self._connections.values() if connection.is_open()),
+            key=lambda connection: connection.since,
+        )
+        idle, busy = (
+            [connection for connection in connections if not connection.is_busy],
+            [connection for connection in connections if connection.is_busy],
+        )
+        candidates = busy if busy and len(idle) <= 1 else idle  # The new connection itself counts as idle.
+        if not candidates:
             return ""
-        greediest = Counter(link.source for link in found).most_common(1)[0][0]
-        next(link for link in found if link.source == greediest).shut_down()
-        return greediest
+        top_source = Counter(connection.source for connection in candidates).most_common(1)[0][0]
+        next(connection for connection in candidates if connection.source == top_source).shut_down()
+        return top_source
 
-    def _close_if_silent(self, transport: Any) -> None:
-        if self._links[transport].is_silent:
+    def _close_if_unused(self, transport: Any) -> None:
+        if self._connections[transport].awaits_first_request:
             transport.abort()
 
 
-class _Link:
-    """What is below a transport, who is at its other end, and since which moment it is busy or idle."""
+class _ConnectionState:
+    """The socket of a transport, its source address, and the sequence number of its last state change."""
 
     def __init__(self, transport: Any) -> None:
         peer = transport.get_extra_info("peername")
         self.source = str(peer[0]) if peer else ""
-        self.is_busy = self.is_silent = False
+        self.is_busy = self.awaits_first_request = False
         self.since = 0
         self._socket = transport.get_extra_info("socket")
         self._is_shut_down = False
@@ -99,7 +111,7 @@ class _Link:
         return not self._is_shut_down and self._socket.fileno() >= 0
 
     def shut_down(self, how: int = socket.SHUT_RDWR) -> None:
-        """End it; not by `abort`: a file that is being sent would wait for ever for a closed socket (asyncio)."""
+        """Shut the socket down. `transport.abort` would leave a running `loop.sendfile` blocked forever."""
         self._is_shut_down = True
         with suppress(OSError):
             self._socket.shutdown(how)

@@ -1,9 +1,9 @@
-"""The root of every error that crosses a room or a wire, and the table from code to class.
+"""The base class of all errors that cross a package or network boundary, and the standard error families.
 
-An error is `code, message, hint, retry, detail`; each class fixes its HTTP status and the exit code of a command,
-unless `detail["exit_code"]` says another. `serve` encodes an error, `call` and `blocking` raise the same class on the
-other side, so nobody ever matches text. Rooms add leaves (`JobNotFound`) in their `errors.py`; a leaf that the receiver
-has not imported decodes as its family.
+An error has a code, a message, a hint, a retry flag and details. Its class fixes the HTTP status and a command's exit
+status, which `detail["exit_code"]` can override. The server encodes an error as JSON and the client raises the same
+class, so callers never match on text. Packages define subclasses such as `JobNotFound` in their `errors.py`. A subclass
+that the receiver has not imported is decoded as its family.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgspec
 
 
 class ErrorBody(msgspec.Struct, frozen=True, kw_only=True):
-    """An error as JSON: what a client of any language sees."""
+    """The JSON representation of an error."""
 
     code: str
     message: str
@@ -26,7 +26,7 @@ class ErrorBody(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ServiceError(Exception):
-    """Something that a caller has to be told; never raised for misuse by our own code."""
+    """An error to report to the caller. Programming errors use Python's built-in exceptions instead."""
 
     code: ClassVar[str] = "internal"
     family: ClassVar[str] = "internal"
@@ -48,7 +48,7 @@ class ServiceError(Exception):
             self.retry = retry
 
     def to_body(self) -> ErrorBody:
-        """Say this error as JSON."""
+        """Return the JSON representation of this error."""
         return ErrorBody(
             code=self.code,
             message=self.message,
@@ -60,7 +60,7 @@ class ServiceError(Exception):
 
     @staticmethod
     def from_body(body: ErrorBody) -> ServiceError:
-        """Turn a received body into the class that its code names, else its family, else `Internal`."""
+        """Create an error of the class named by the body's code, falling back to its family and then to `Internal`."""
         table = ServiceError._by_code
         cls = table.get(body.code) or table.get(body.family) or Internal
         error = cls(body.message, hint=body.hint, retry=body.retry)
@@ -70,7 +70,7 @@ class ServiceError(Exception):
 
 
 class Invalid(ServiceError):
-    """The request itself is wrong; the same request will never work."""
+    """The request is invalid, and repeating it will not help."""
 
     code = family = "invalid"
     http_status = 400
@@ -106,7 +106,7 @@ class AlreadyExists(ServiceError):
 
 
 class Conflict(ServiceError):
-    """Somebody else changed the object first, or its state does not allow this now."""
+    """The object was changed concurrently, or its current state does not allow the operation."""
 
     code = family = "conflict"
     http_status = 412
@@ -114,7 +114,7 @@ class Conflict(ServiceError):
 
 
 class Unavailable(ServiceError):
-    """The thing that would answer cannot be reached or is not ready; trying again may help."""
+    """The service is unreachable or not ready. A retry may succeed."""
 
     code = family = "unavailable"
     http_status = 503
@@ -123,7 +123,7 @@ class Unavailable(ServiceError):
 
 
 class NotLeader(Unavailable):
-    """Another member leads; `detail["leader"]` says where, if known."""
+    """Another member is the leader. `detail["leader"]` holds its address, if known."""
 
     code = family = "not_leader"
     http_status = 421
@@ -140,13 +140,16 @@ class Internal(ServiceError):
 
 
 class _EtcdError(msgspec.Struct):
-    """The part for people of what etcd's JSON gateway answers, and the store as well."""
+    """The human-readable part of an error from etcd's JSON gateway."""
 
     message: str
 
 
-def error_from_response(status: int, raw: bytes, where: str) -> ServiceError:
-    """Turn a refusal into its error class; one that is not ours is `Unavailable` (5xx), `NotFound` or `Internal`."""
+def error_from_response(status: int, raw: bytes, address: str) -> ServiceError:
+    """Convert an error response to its error class. `address` names the server in the message.
+
+    A body that is not an `ErrorBody` gives `Unavailable` (5xx), `NotFound` (404) or `Internal`.
+    """
     try:
         return ServiceError.from_body(msgspec.json.decode(raw, type=ErrorBody))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
@@ -154,5 +157,7 @@ def error_from_response(status: int, raw: bytes, where: str) -> ServiceError:
         with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             text = msgspec.json.decode(raw, type=_EtcdError).message[:200]
         if status >= 500:
-            return Unavailable(f"{where} answered {status}: {text}")
-        return NotFound(f"{where}: {text}") if status == 404 else Internal(f"{where} answered {status}: {text}")
+            return Unavailable(f"{address} returned status {status}: {text}")
+        return (
+            NotFound(f"{address}: {text}") if status == 404 else Internal(f"{address} returned status {status}: {text}")
+        )

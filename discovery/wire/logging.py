@@ -1,7 +1,4 @@
-"""How daemons log: one line a record on stderr, `time level logger message`, no secrets.
-
-Called once by each `daemon.py`; libraries' loggers are kept at WARNING.
-"""
+"""Logging setup for daemons: one line per record on stderr, as `time level logger message`."""
 
 from __future__ import annotations
 
@@ -10,7 +7,7 @@ import sys
 
 
 def configure(level: int = logging.INFO) -> None:
-    """Send our records to stderr as single lines with a UTC-offset-free ISO time."""
+    """Log to stderr with ISO 8601 timestamps in local time, and limit noisy libraries to warnings."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(
         logging.Formatter("%(asctime)s.%(msecs)03d %(levelname)s %(name)s %(message)s", "%Y-%m-%dT%H:%M:%S")

@@ -1,7 +1,7 @@
-"""Keeps what jobs write from steering the terminal of whoever reads it.
+"""Prevent job output from controlling the user's terminal.
 
-Colours pass. Whatever else steers a terminal (moves the cursor, sets its title, writes to the clipboard) is shown as
-`less` shows it: `^[` for escape. Called at the start of each command; into a file or pipe everything goes as it is.
+Colours are passed through. Other control sequences, which could move the cursor, set the title or write to the
+clipboard, are shown in caret notation as `less` does (`^[` for escape). Output to a file or pipe is not changed.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ import sys
 from typing import TextIO
 
 _RESET = "\x1b[0m"
-_STEERING = re.compile(r"(\x1b\[[0-9;:]*m|\r(?=\n))|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
-"""Control characters (ECMA-48: C0, C1) but tab and newline; first what may pass: SGR (colours), CR before a newline."""
+_CONTROLS = re.compile(r"(\x1b\[[0-9;:]*m|\r(?=\n))|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+"""Group 1 matches what is allowed: SGR (colours) and CR before LF. The rest is C0 and C1 (ECMA-48) except HT and LF."""
 
 
 def escape_controls(text: str) -> str:
-    """Return the text as a terminal may have it; colours end with their line."""
-    shown = _STEERING.sub(lambda found: found[1] or _visible(found[0]), text)
-    if "\x1b" not in shown:
-        return shown
-    return "\n".join(line + _RESET if "\x1b" in line else line for line in shown.split("\n"))
+    """Escape control characters other than colours, and reset the colours at the end of each coloured line."""
+    escaped = _CONTROLS.sub(lambda match: match[1] or _caret_notation(match[0]), text)
+    if "\x1b" not in escaped:
+        return escaped
+    return "\n".join(line + _RESET if "\x1b" in line else line for line in escaped.split("\n"))
 
 
-def _visible(control: str) -> str:
+def _caret_notation(control: str) -> str:
     return f"^{chr(ord(control) ^ 64)}" if control <= "\x7f" else f"\\x{ord(control):02x}"
 
 
@@ -34,18 +34,18 @@ class _SanitizedStream(io.TextIOWrapper):
 
 
 def sanitize_stdio() -> None:
-    """Make everything harmless that this program prints on a terminal from now on."""
+    """Apply `escape_controls` to all further output on stdout and stderr, if they are terminals."""
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         if isinstance(stream, io.TextIOWrapper) and not isinstance(stream, _SanitizedStream) and stream.isatty():
             stream.flush()
             raw = io.FileIO(stream.fileno(), "w", closefd=False)
-            screen = _SanitizedStream(io.BufferedWriter(raw), stream.encoding, "replace", line_buffering=True)
-            setattr(sys, name, screen)
+            sanitized = _SanitizedStream(io.BufferedWriter(raw), stream.encoding, "replace", line_buffering=True)
+            setattr(sys, name, sanitized)
 
 
 def write_unescaped(stream: TextIO, text: str) -> None:
-    """Write what is to steer the terminal: our own, with nothing of a job in it."""
+    """Write trusted control sequences without escaping them. `text` must not contain job output."""
     if isinstance(stream, _SanitizedStream):
         io.TextIOWrapper.write(stream, text)
     else:

@@ -1,11 +1,10 @@
-"""The terminal's end of an attach connection: this process's stdin, stdout and stderr become those of a job.
+"""Attach this process's stdin, stdout and stderr to a job.
 
-Used by `flynn run`, `hostd run` and whatever else attaches to a job. With a terminal it goes raw, so
-that every key (Ctrl-C too) reaches the job, and tells the job about every resize; without one,
-stdin is sent until its end and the usual signals are passed on. It blocks until the job has ended and
-returns its exit status. It does not start jobs, and it needs the main thread (it owns the signals).
+On a terminal, stdin is put into raw mode so that every key, including Ctrl-C, reaches the job, and window size changes
+are forwarded. Otherwise stdin is sent until EOF and the usual signals are forwarded.
 
-One `poll` loop, no thread, no asyncio: commands must start fast.
+This is a single `poll` loop without threads or asyncio, to keep the commands' startup fast. It installs signal
+handlers, so it must run in the main thread.
 """
 
 from __future__ import annotations
@@ -30,27 +29,27 @@ from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unava
 from discovery.wire.http.sync_client import SyncHttpClient
 
 READ_BYTES = 32 * 1024
-"""At least one TLS record (16 KiB), so that nothing stays behind in the TLS layer where `poll` cannot see it."""
+"""At least one TLS record (16 KiB), so that no data remains in the TLS layer where `poll` cannot see it."""
 CONSECUTIVE_READS_MAX = 8
-"""Then keys and signals get their turn: Ctrl-C must reach a job that floods us."""
+"""After this many reads, stdin and signals are polled, so that Ctrl-C reaches a job that floods its output."""
 OUTGOING_BYTES_MAX = 256 * 1024
-"""Above this, stdin is not read: the job's slowness reaches whoever writes into us."""
+"""Above this amount of unsent data, stdin is not read. This applies the job's backpressure to the writer."""
 PING_AFTER_S = 30.0
 READ_TIMEOUT_S = 90.0
 HANGUP_GRACE_S = 5.0
 SIGNAL_TIMEOUT_S = 5.0
 INTERRUPTS_TO_EXIT = 3
 DETACHED = 256
-"""What `attach` returns, no exit status, when the person has left the job running."""
+"""Returned by `attach` instead of an exit status when the user detaches and leaves the job running."""
 BROKEN_PIPE_STATUS = 128 + signal.SIGPIPE
 
-_PASSED_ON = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
-_WATCHED = (*_PASSED_ON, signal.SIGWINCH, signal.SIGCONT)
-_NOT_NOW = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+_FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+_WATCHED_SIGNALS = (*_FORWARDED_SIGNALS, signal.SIGWINCH, signal.SIGCONT)
+_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 def size(descriptor: int = 1) -> tuple[int, int]:
-    """Return rows and columns of a terminal; 24 x 80 when it does not know."""
+    """Return the rows and columns of a terminal, or 24 by 80 if they are unknown."""
     try:
         columns, rows = os.get_terminal_size(descriptor)
     except OSError:
@@ -69,84 +68,85 @@ def attach(
     detach_keys: bytes = b"",
     signal_path: str = "",
 ) -> int:
-    """Be the terminal of the job behind the attach endpoint `path`; return its exit status, 0 to 255.
+    """Attach to a job and block until it exits. Return its exit status (0 to 255), or `DETACHED`.
 
     Args:
-        client: reaches the server (its socket, key and pin are used).
-        path: path and query of the endpoint, already quoted.
-        has_tty: the job has a pseudo-terminal; `stdin` is put into raw mode if it is a terminal.
-        stdin: descriptor to send; `None` only watches and leaves the job's stdin open.
-        first_message: text that the endpoint wants as its first message.
-        detach_keys: what to type, on a terminal in raw mode, to leave the job running: `DETACHED` is returned.
-        signal_path: where a signal can be posted to when stdin is stuck on its way: it would wait behind it.
-        on_open: called once the server has let us in, before the first byte (to take a spinner away).
+        client: Provides the server's address, key and pin.
+        path: The path and query of the attach endpoint, already quoted.
+        has_tty: Whether the job has a pseudo-terminal. If so, and `stdin` is a terminal, it is put into raw mode.
+        stdin: The descriptor to send. `None` only shows the output and leaves the job's stdin open.
+        on_open: Called after the server accepts the connection and before any output, for example to stop a spinner.
+        first_message: A text message to send first, if the endpoint expects one.
+        detach_keys: The key sequence that detaches in raw mode.
+        signal_path: The endpoint to POST a signal to when a signal frame would queue behind unsent stdin.
 
     Raises:
-        ServiceError: the server's refusal, before or in the middle; `Unavailable` when the connection breaks.
+        ServiceError: The error that the server raised, before or during the session.
+        Unavailable: The connection was lost.
     """
     with ExitStack() as stack:
-        link = stack.enter_context(_Link.open(client, path))
+        websocket = stack.enter_context(_AttachSocket.open(client, path))
         if on_open is not None:
             on_open()
         if first_message:
-            link.send_message(first_message)
-        session = _Session(link, has_tty, stdin, _Typed(detach_keys))
+            websocket.send_message(first_message)
+        session = _Session(websocket, has_tty, stdin, _DetachScanner(detach_keys))
         if signal_path:
-            session.signal_aside = lambda number: _post_signal(client, signal_path, number)
-        session.wake = stack.enter_context(_signals())
+            session.post_signal = lambda number: _post_signal(client, signal_path, number)
+        session.signal_fd = stack.enter_context(_signal_pipe())
         if has_tty and stdin is not None and os.isatty(stdin):
-            stack.enter_context(_raw(stdin))
-            session.raw = stdin
+            stack.enter_context(_raw_mode(stdin))
+            session.raw_fd = stdin
         return session.run()
 
 
-class _Link(WebSocketProtocol):
-    """A WebSocket over one socket, which never blocks after the handshake."""
+class _AttachSocket(WebSocketProtocol):
+    """A WebSocket over a socket that is non-blocking after the handshake."""
 
-    def __init__(self, sock: socket.socket, caller: SyncHttpClient, path: str) -> None:
-        super().__init__(caller.address, caller.prefix + path, caller.headers())
+    def __init__(self, sock: socket.socket, client: SyncHttpClient, path: str) -> None:
+        super().__init__(client.address, client.prefix + path, client.headers())
         self.sock = sock
-        self.heard_at = clock.monotonic_s()
+        self.last_received_s = clock.monotonic_s()
 
     @classmethod
     @contextmanager
-    def open(cls, caller: SyncHttpClient, path: str) -> Iterator[_Link]:
-        """Connect and upgrade. Raises `ServiceError`: what the server answered instead of the upgrade."""
-        with caller.connect() as sock:
-            link = cls(sock, caller, path)
+    def open(cls, client: SyncHttpClient, path: str) -> Iterator[_AttachSocket]:
+        """Connect and upgrade. Raises `ServiceError` if the server is unreachable or rejects the upgrade."""
+        with client.connect() as sock:
+            websocket = cls(sock, client, path)
             try:
-                link.flush()
-                while not link.is_open:
-                    link.receive_data(sock.recv(READ_BYTES))
+                websocket.flush()
+                while not websocket.is_open:
+                    websocket.receive_data(sock.recv(READ_BYTES))
             except TimeoutError as error:
-                raise DeadlineExceeded(f"{link.address}: no answer to attach in {caller.timeout_s:g} s") from error
+                raise DeadlineExceeded(f"{websocket.address}: attach timed out after {client.timeout_s:g} s") from error
             except OSError as error:
-                raise Unavailable(f"{link.address}: cannot attach: {error}") from error
+                raise Unavailable(f"{websocket.address}: cannot attach: {error}") from error
             sock.setblocking(False)
-            yield link
+            yield websocket
 
     def send(self, frame: frames.Frame) -> None:
-        """Queue one frame, unless the other side has closed."""
+        """Queue a frame, unless the connection is closed."""
         if not self.is_closed:
             self.send_message(frames.encode(frame))
 
     def flush(self) -> None:
-        """Send what the socket takes now. Raises `OSError`: the connection broke."""
-        with suppress(*_NOT_NOW):
+        """Send as much as the socket accepts without blocking. Raises `OSError` if the connection is lost."""
+        with suppress(*_WOULD_BLOCK):
             while self.outgoing:
-                # Never sliced: TLS insists that a retried write is at least as long as the first try.
+                # Always pass the whole buffer. TLS requires a retried write to be at least as long as the first.
                 sent = self.sock.send(self.outgoing)
                 del self.outgoing[:sent]
 
     def receive(self) -> Iterator[frames.Frame]:
         """Yield the frames that have arrived. Raises `OSError` or `Invalid`."""
-        yield from self._frames()  # what came together with the handshake
-        with suppress(*_NOT_NOW):
+        yield from self._frames()  # Frames may have arrived with the handshake.
+        with suppress(*_WOULD_BLOCK):
             for _ in range(CONSECUTIVE_READS_MAX):
                 if self.is_closed:
                     return
                 data = self.sock.recv(READ_BYTES)
-                self.heard_at = clock.monotonic_s()
+                self.last_received_s = clock.monotonic_s()
                 self.receive_data(data)
                 yield from self._frames()
 
@@ -156,116 +156,118 @@ class _Link(WebSocketProtocol):
 
 
 def parse_detach_keys(text: str) -> bytes:
-    r"""Read what to type to detach, such as `ctrl-p,ctrl-q`; nothing means never.
+    r"""Parse a detach key sequence such as `ctrl-p,ctrl-q`. An empty string disables detaching.
 
     Raises:
-        Invalid: a key is neither one character nor `ctrl-` and one of a-z @ [ \ ] ^ _.
+        Invalid: A key is neither an ASCII character nor `ctrl-` followed by one of a-z @ [ \ ] ^ _.
     """
-    found = bytearray()
+    keys = bytearray()
     for key in text.split(",") if text else ():
         if re.fullmatch(r"ctrl-[a-z@\[\\\]^_]", key):
-            found.append(ord(key[-1].upper()) & 0x1F)
+            keys.append(ord(key[-1].upper()) & 0x1F)
         elif len(key) == 1 and key.isascii():
-            found.append(ord(key))
+            keys.append(ord(key))
         else:
-            raise Invalid(f"detach key {key!r}", hint="such as ctrl-p,ctrl-q")
-    return bytes(found)
+            raise Invalid(f"invalid detach key {key!r}", hint="use a sequence such as ctrl-p,ctrl-q")
+    return bytes(keys)
 
 
-class _Typed:
-    """Looks for the detach keys in what is typed, and holds back what may be their beginning."""
+class _DetachScanner:
+    """Scans input for the detach sequence, and holds back bytes that may be its prefix."""
 
     def __init__(self, keys: bytes) -> None:
         self.is_detached = False
         self._keys = keys
         self._held = b""
 
-    def take(self, data: bytes) -> bytes:
-        """Return what the job gets of `data`."""
+    def filter(self, data: bytes) -> bytes:
+        """Return the part of `data` to forward to the job."""
         if not self._keys:
             return data
-        passed = bytearray()
+        forwarded = bytearray()
         for byte in data:
             self._held += bytes((byte,))
             while not self._keys.startswith(self._held):
-                passed.append(self._held[0])
+                forwarded.append(self._held[0])
                 self._held = self._held[1:]
             if self._held == self._keys:
                 self.is_detached = True
                 break
-        return bytes(passed)
+        return bytes(forwarded)
 
 
 class _Session:
-    """The loop between three descriptors, the signals and the link."""
+    """The event loop that connects the standard streams and signals to the WebSocket."""
 
-    def __init__(self, link: _Link, has_tty: bool, stdin: int | None, typed: _Typed) -> None:
-        self.link = link
+    def __init__(
+        self, websocket: _AttachSocket, has_tty: bool, stdin: int | None, detach_scanner: _DetachScanner
+    ) -> None:
+        self.websocket = websocket
         self.has_tty = has_tty
         self.stdin = stdin
-        self.screen = 1 if stdin is None or os.isatty(1) else stdin
-        self.typed = typed
-        self.signal_aside: Callable[[int], None] | None = None
-        self.told_size: tuple[int, int] | None = None
-        self.wake = -1
-        self.raw: int | None = None
+        self.terminal_fd = 1 if stdin is None or os.isatty(1) else stdin
+        self.detach_scanner = detach_scanner
+        self.post_signal: Callable[[int], None] | None = None
+        self.sent_size: tuple[int, int] | None = None
+        self.signal_fd = -1
+        self.raw_fd: int | None = None
         self.interrupts = 0
-        self.hung_up_at: float | None = None
+        self.hung_up_at_s: float | None = None
         self.is_pinged = False
 
     def run(self) -> int:
-        """Carry bytes until the job's exit status arrives."""
+        """Relay data until the job's exit status arrives, and return it."""
         self._resize()
         try:
             while True:
-                status = self._turn()
+                status = self._step()
                 if status is not None:
                     return status
         except OSError as error:
             raise Unavailable(
-                f"{self.link.address}: the connection broke: {error}", hint="the job may still be running"
+                f"{self.websocket.address}: connection lost: {error}", hint="the job may still be running"
             ) from error
 
-    def _turn(self) -> int | None:
-        for frame in self.link.receive():
+    def _step(self) -> int | None:
+        for frame in self.websocket.receive():
             status = self._on_frame(frame)
             if status is not None:
                 return status
-        if self.link.is_closed:
-            raise OSError("closed before the job's exit status came")
-        self.link.flush()
+        if self.websocket.is_closed:
+            raise OSError("the server closed it without sending the job's exit status")
+        self.websocket.flush()
         ready = self._wait()
-        if self.wake in ready:
-            for number in os.read(self.wake, 512):
+        if self.signal_fd in ready:
+            for number in os.read(self.signal_fd, 512):
                 self._on_signal(number)
             if self.interrupts >= INTERRUPTS_TO_EXIT:
                 return 128 + signal.SIGINT
         if self.stdin is not None and self.stdin in ready:
             self._read_stdin(self.stdin)
-            if self.typed.is_detached:
-                self.link.flush()
+            if self.detach_scanner.is_detached:
+                self.websocket.flush()
                 return DETACHED
-        return self._check_time()
+        return self._check_timeouts()
 
     def _wait(self) -> set[int]:
         poll = select.poll()
-        link = self.link.sock.fileno()
-        poll.register(link, select.POLLIN | (select.POLLOUT if self.link.outgoing else 0))
-        poll.register(self.wake, select.POLLIN)
-        if self.stdin is not None and len(self.link.outgoing) < OUTGOING_BYTES_MAX:
+        socket_fd = self.websocket.sock.fileno()
+        poll.register(socket_fd, select.POLLIN | (select.POLLOUT if self.websocket.outgoing else 0))
+        poll.register(self.signal_fd, select.POLLIN)
+        if self.stdin is not None and len(self.websocket.outgoing) < OUTGOING_BYTES_MAX:
             poll.register(self.stdin, select.POLLIN)
-        return {descriptor for descriptor, _ in poll.poll(1000 if self.hung_up_at is not None else 5000)}
+        return {descriptor for descriptor, _ in poll.poll(1000 if self.hung_up_at_s is not None else 5000)}
 
-    def _check_time(self) -> int | None:
+    def _check_timeouts(self) -> int | None:
         now = clock.monotonic_s()
-        if self.hung_up_at is not None and now - self.hung_up_at > HANGUP_GRACE_S:
+        if self.hung_up_at_s is not None and now - self.hung_up_at_s > HANGUP_GRACE_S:
             return BROKEN_PIPE_STATUS
-        silence_s = now - self.link.heard_at
-        if silence_s > READ_TIMEOUT_S:
-            raise OSError(f"not a word from the other side for {silence_s:.0f} s")
-        if silence_s > PING_AFTER_S and not self.is_pinged:
-            self.link.ping()
-        self.is_pinged = silence_s > PING_AFTER_S
+        idle_s = now - self.websocket.last_received_s
+        if idle_s > READ_TIMEOUT_S:
+            raise OSError(f"no data from the server for {idle_s:.0f} s")
+        if idle_s > PING_AFTER_S and not self.is_pinged:
+            self.websocket.ping()
+        self.is_pinged = idle_s > PING_AFTER_S
         return None
 
     def _read_stdin(self, stdin: int) -> None:
@@ -274,44 +276,44 @@ class _Session:
         except OSError as error:
             if error.errno in (errno.EAGAIN, errno.EINTR):
                 return
-            data = b""  # EIO: the terminal is gone; EBADF: there never was a stdin
+            data = b""  # EIO means that the terminal was closed, EBADF that there is no stdin.
         if not data:
             self.stdin = None
-            if self.raw is not None:  # our terminal is gone; what is piped into a job's terminal just ends
-                self.link.send(frames.Signal(signal.SIGHUP))
+            if self.raw_fd is not None:  # The local terminal was closed. EOF on a pipe only ends the input.
+                self.websocket.send(frames.Signal(signal.SIGHUP))
                 return
-        elif self.raw is not None:
-            data = self.typed.take(data)
+        elif self.raw_fd is not None:
+            data = self.detach_scanner.filter(data)
             if not data:
                 return
-        self.link.send(frames.Data(frames.STDIN, data))
+        self.websocket.send(frames.Data(frames.STDIN, data))
 
     def _on_signal(self, number: int) -> None:
         if number == signal.SIGWINCH:
             self._resize()
         elif number == signal.SIGCONT:
-            if self.raw is not None:
-                tty.setraw(self.raw, termios.TCSADRAIN)
+            if self.raw_fd is not None:
+                tty.setraw(self.raw_fd, termios.TCSADRAIN)
             self._resize()
         else:
             if number == signal.SIGINT:
                 self.interrupts += 1
-            if self.link.outgoing and self.signal_aside is not None:
-                self.signal_aside(number)
+            if self.websocket.outgoing and self.post_signal is not None:
+                self.post_signal(number)
             else:
-                self.link.send(frames.Signal(number))
+                self.websocket.send(frames.Signal(number))
 
     def _resize(self) -> None:
         if self.has_tty:
-            now = size(self.screen)
-            if now != self.told_size:  # a window that is dragged sends hundreds of signals
-                self.told_size = now
-                self.link.send(frames.Resize(*now))
+            current_size = size(self.terminal_fd)
+            if current_size != self.sent_size:  # Dragging a window sends hundreds of signals.
+                self.sent_size = current_size
+                self.websocket.send(frames.Resize(*current_size))
 
     def _on_frame(self, frame: frames.Frame) -> int | None:
         match frame:
             case frames.Data(frames.STDOUT | frames.STDERR as stream, payload) if payload:
-                self._write(stream, payload)  # which are the numbers of our own, too
+                self._write(stream, payload)  # Stream numbers equal the file descriptor numbers.
             case frames.Exit(status):
                 return status & 0xFF
             case frames.Error(body):
@@ -319,19 +321,19 @@ class _Session:
         return None
 
     def _write(self, descriptor: int, payload: bytes) -> None:
-        if self.hung_up_at is not None:
+        if self.hung_up_at_s is not None:
             return
         try:
             _write_all(descriptor, payload)
         except OSError:
-            # Nobody reads us any more (`flynn run yes | head -1`): tell the job as a terminal would, then leave.
-            self.hung_up_at = clock.monotonic_s()
-            self.link.send(frames.Signal(signal.SIGHUP))
+            # The reader has exited (`flynn run yes | head -1`). Hang up the job as a terminal would, then exit.
+            self.hung_up_at_s = clock.monotonic_s()
+            self.websocket.send(frames.Signal(signal.SIGHUP))
 
 
-def _post_signal(caller: SyncHttpClient, path: str, number: int) -> None:
-    with suppress(ServiceError):  # it may have ended just now
-        caller.request("POST", path, body={"number": number}, timeout_s=SIGNAL_TIMEOUT_S)
+def _post_signal(client: SyncHttpClient, path: str, number: int) -> None:
+    with suppress(ServiceError):  # The job may have just exited.
+        client.request("POST", path, body={"number": number}, timeout_s=SIGNAL_TIMEOUT_S)
 
 
 def _write_all(descriptor: int, payload: bytes) -> None:
@@ -339,36 +341,37 @@ def _write_all(descriptor: int, payload: bytes) -> None:
     while view:
         try:
             view = view[os.write(descriptor, view) :]
-        except BlockingIOError:  # somebody made our stdout non-blocking
+        except BlockingIOError:  # Another process made the descriptor non-blocking.
             poll = select.poll()
             poll.register(descriptor, select.POLLOUT)
             poll.poll()
 
 
 @contextmanager
-def _raw(descriptor: int) -> Iterator[None]:
-    before = termios.tcgetattr(descriptor)
-    tty.setraw(descriptor, termios.TCSADRAIN)  # DRAIN, not FLUSH: what was typed ahead is for the job
+def _raw_mode(descriptor: int) -> Iterator[None]:
+    previous = termios.tcgetattr(descriptor)
+    tty.setraw(descriptor, termios.TCSADRAIN)  # Not TCSAFLUSH, which would discard type-ahead.
     try:
         yield
     finally:
-        with suppress(termios.error):  # it is gone. NOW: a terminal that takes no output must not keep us here
-            termios.tcsetattr(descriptor, termios.TCSANOW, before)
+        # The terminal may be closed. TCSANOW avoids blocking on a terminal that accepts no output.
+        with suppress(termios.error):
+            termios.tcsetattr(descriptor, termios.TCSANOW, previous)
 
 
 @contextmanager
-def _signals() -> Iterator[int]:
-    """Turn the watched signals into bytes (their numbers) on the descriptor that is yielded."""
+def _signal_pipe() -> Iterator[int]:
+    """Yield a descriptor from which each watched signal can be read as one byte, its number."""
     reader, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    before: dict[int, Any] = {number: signal.getsignal(number) for number in _WATCHED}
+    previous: dict[int, Any] = {number: signal.getsignal(number) for number in _WATCHED_SIGNALS}
     wakeup = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
     try:
-        for number in _WATCHED:
-            if before[number] is not signal.SIG_IGN:  # nohup and friends asked for that
+        for number in _WATCHED_SIGNALS:
+            if previous[number] is not signal.SIG_IGN:  # Respect nohup and similar wrappers.
                 signal.signal(number, lambda *_: None)
         yield reader
     finally:
-        for watched, handler in before.items():
+        for watched, handler in previous.items():
             signal.signal(watched, handler if handler is not None else signal.SIG_DFL)
         signal.set_wakeup_fd(wakeup)
         os.close(reader)

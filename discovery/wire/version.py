@@ -1,7 +1,4 @@
-"""The version of this distribution, for all who say it; `pyproject.toml` takes it from here.
-
-A constant, because `importlib.metadata` costs every daemon that asks it 0.8 MiB (measured).
-"""
+"""The version of this distribution. `pyproject.toml` reads it from here."""
 
 from __future__ import annotations
 

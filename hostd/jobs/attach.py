@@ -82,7 +82,7 @@ async def _pass_on(listener: Listener, websocket: WebSocket) -> None:
 
 
 async def _hear(heard: JobRun | Exec, signal: Callable[[int], Awaitable[None]], websocket: WebSocket) -> None:
-    async for frame in serve.frames(websocket):
+    async for frame in serve.iter_frames(websocket):
         match frame:
             case attach.Data(attach.STDIN, payload) if heard.input is not None:
                 if payload:

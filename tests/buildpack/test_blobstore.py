@@ -185,6 +185,6 @@ async def test_a_download_is_not_resumed_with_the_beginning_again(place: str, tm
     digest = f"sha256:{HEX}"
     await Shelf(place, "new").store(digest, _body(TEXT), timeout_s=30)
     async with breaking_link(place, 300_000, has_ranges=False) as link, asyncio.timeout(10):
-        with pytest.raises(Unavailable, match="does not go on where it broke off"):
+        with pytest.raises(Unavailable, match="cannot resume the download"):
             await Shelf(link, "new").fetch(digest, tmp_path / "fetched")
     assert (tmp_path / "fetched").stat().st_size <= 300_000

@@ -106,4 +106,4 @@ class Streams:
                     found.append(message)
             except RequestRefused:
                 return found, b"", True
-        return found, bytes(messages._raw), False
+        return found, bytes(messages._buffer), False

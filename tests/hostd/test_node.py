@@ -274,7 +274,7 @@ async def talk(
     async with asyncio.timeout(20 * SLOWNESS), client.attach(job_id, has_logs=has_logs) as websocket:
         for frame in sent:
             await websocket.send_bytes(attach.encode(frame))
-        async for frame in serve.frames(websocket):
+        async for frame in serve.iter_frames(websocket):
             if isinstance(frame, attach.Data):
                 printed += frame.payload
             last = frame
@@ -293,7 +293,7 @@ async def test_a_terminal_has_the_size_it_was_given_and_hears_of_resizes(node: N
     await client.start(node.spec("term", "/bin/sh", "-c", script, has_tty=True, has_stdin=True, rows=30, columns=99))
     printed = b""
     async with asyncio.timeout(20 * SLOWNESS), client.attach("term") as websocket:
-        async for frame in serve.frames(websocket):
+        async for frame in serve.iter_frames(websocket):
             if isinstance(frame, attach.Data):
                 printed += frame.payload
                 if printed == b"30 99\r\n":
@@ -306,7 +306,7 @@ async def test_control_c_reaches_the_program_behind_a_terminal(node: Node, clien
     await client.start(node.spec("shell", "/bin/sh", "-c", script, has_tty=True, has_stdin=True))
     printed = b""
     async with asyncio.timeout(20 * SLOWNESS), client.attach("shell") as websocket:
-        async for frame in serve.frames(websocket):
+        async for frame in serve.iter_frames(websocket):
             if isinstance(frame, attach.Data):
                 printed += frame.payload
                 if printed == b"ready\r\n":

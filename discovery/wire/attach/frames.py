@@ -1,6 +1,6 @@
-"""The frames of an attach connection (binary WebSocket messages), both ways.
+"""The frames of an attach connection (binary WebSocket messages).
 
-First byte is the kind; what follows depends on it:
+The first byte is the frame type, which determines the rest:
 
     DATA    1 byte stream (0 stdin, 1 stdout, 2 stderr), then payload; an empty payload ends the stream
     SIGNAL  1 byte signal number                                   (client to server)
@@ -8,7 +8,7 @@ First byte is the kind; what follows depends on it:
     EXIT    4 bytes exit status, signed big-endian, 128+N for a signal (server to client, last)
     ERROR   JSON `ErrorBody`                                       (server to client, last)
 
-Frames above `FRAME_BYTES_MAX` or of an unknown kind are refused with `Invalid`.
+Frames larger than `FRAME_BYTES_MAX` or of an unknown type are rejected with `Invalid`.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ Frame = Data | Signal | Resize | Exit | Error
 
 
 def encode(frame: Frame) -> bytes:
-    """Write one frame as the bytes of one WebSocket message."""
+    """Encode a frame as one WebSocket message."""
     match frame:
         case Data(stream, payload):
             return bytes((DATA, stream)) + payload
@@ -72,9 +72,9 @@ def encode(frame: Frame) -> bytes:
 
 
 def decode(message: bytes) -> Frame:
-    """Read one frame. Raises `Invalid`: the message is too long, too short, or of no known kind."""
+    """Decode a frame. Raises `Invalid` if the message has the wrong length or an unknown type."""
     if not message or len(message) > FRAME_BYTES_MAX:
-        raise Invalid(f"attach frame of {len(message)} bytes", hint=f"1 to {FRAME_BYTES_MAX} bytes")
+        raise Invalid(f"invalid attach frame of {len(message)} bytes", hint=f"send 1 to {FRAME_BYTES_MAX} bytes")
     kind, rest = message[0], message[1:]
     try:
         if kind == DATA and rest and rest[0] <= STDERR:
@@ -88,5 +88,5 @@ def decode(message: bytes) -> Frame:
         if kind == ERROR:
             return Error(msgspec.json.decode(rest, type=ErrorBody))
     except (struct.error, msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise Invalid(f"attach frame of kind {kind} does not parse: {error}") from error
-    raise Invalid(f"attach frame of unknown kind or shape {kind}")
+        raise Invalid(f"malformed attach frame of type {kind}: {error}") from error
+    raise Invalid(f"unknown or malformed attach frame of type {kind}")

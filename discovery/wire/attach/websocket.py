@@ -1,7 +1,6 @@
-"""The asking end of an attach connection: a WebSocket over asyncio's streams, in the words of Starlette's.
+"""The asyncio client of an attach connection, with the same interface as Starlette's `WebSocket`.
 
-`wire.call` opens one; `wire.serve.messages` reads from either end. The other side pings every half minute, so that
-silence means that it is gone.
+The server pings every 30 s, so a connection without data for `READ_TIMEOUT_S` is considered dead.
 """
 
 from __future__ import annotations
@@ -16,46 +15,46 @@ _READ_BYTES = 64 * 1024
 
 
 class WebSocket:
-    """One connection; any `OSError` means that it broke."""
+    """A client WebSocket. Its methods raise `OSError` if the connection is lost."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, client: WebSocketProtocol) -> None:
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, protocol: WebSocketProtocol) -> None:
         self._reader = reader
         self._writer = writer
-        self._client = client
+        self._protocol = protocol
 
     async def open(self) -> None:
-        """Wait to be let in. Raises `ServiceError`: the server's refusal."""
+        """Perform the opening handshake. Raises `ServiceError` if the server rejects it."""
         self._write()
-        while not self._client.is_open:
+        while not self._protocol.is_open:
             await self._read()
 
     async def send_bytes(self, data: bytes) -> None:
         """Send a binary message."""
-        self._client.send_message(data)
+        self._protocol.send_message(data)
         self._write()
         await self._writer.drain()
 
     async def receive(self) -> dict[str, Any]:
-        """Return the next message as ASGI shows it; after the last one `websocket.disconnect`."""
-        while not self._client.messages:
-            if self._client.is_closed:
+        """Return the next message in ASGI format, or `websocket.disconnect` after the last one."""
+        while not self._protocol.messages:
+            if self._protocol.is_closed:
                 return {"type": "websocket.disconnect"}
             await self._read()
-        return {"type": "websocket.receive", "bytes": self._client.messages.popleft()}
+        return {"type": "websocket.receive", "bytes": self._protocol.messages.popleft()}
 
     async def close(self) -> None:
-        """Say goodbye."""
-        if not self._client.is_closed:
-            self._client.send_close()
+        """Send a close frame."""
+        if not self._protocol.is_closed:
+            self._protocol.send_close()
             self._write()
             await self._writer.drain()
 
     def _write(self) -> None:
-        self._writer.write(bytes(self._client.outgoing))
-        self._client.outgoing.clear()
+        self._writer.write(bytes(self._protocol.outgoing))
+        self._protocol.outgoing.clear()
 
     async def _read(self) -> None:
         async with asyncio.timeout(READ_TIMEOUT_S):
             data = await self._reader.read(_READ_BYTES)
-        self._client.receive_data(data)
+        self._protocol.receive_data(data)
         self._write()

@@ -1,7 +1,7 @@
-"""How our daemons ask over HTTP: a typed client that raises the server's own errors.
+"""An asynchronous, typed HTTP/1.1 client that raises the same error classes as the server.
 
-It stands on asyncio's streams and on llhttp, the parser that uvicorn uses as well. Commands, which must start fast, use
-`wire.blocking` instead; both speak the same protocol.
+It is built on asyncio streams and httptools (llhttp), the parser that uvicorn uses. `sync_client` speaks the same
+protocol without asyncio.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 LINE_BYTES_MAX = 8 * 1024 * 1024
 IDLE_TIMEOUT_S = 15.0
-"""How long a connection is kept for the next request; ours are kept open for longer by every server of ours."""
+"""How long an idle connection may be reused. This is shorter than our servers' keep-alive timeout."""
 _READ_BYTES = 256 * 1024
 _IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "PUT", "DELETE"})
 _CONNECTION_ERRORS = (OSError, httptools.HttpParserError)
 
 
 class _Protocol(asyncio.StreamReaderProtocol):
-    """Hangs up when the server does: a connection that is half open keeps an ended job's network for a minute."""
+    """Closes the connection on EOF. A half-open connection would keep an exited job's network alive for a minute."""
 
     def eof_received(self) -> bool:
         super().eof_received()
@@ -44,15 +44,15 @@ class _Protocol(asyncio.StreamReaderProtocol):
 
 
 class _Connection:
-    """One connection to the server."""
+    """A pooled connection to the server."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
         self.writer = writer
-        self.used_at_s = 0.0
+        self.last_used_s = 0.0
 
     def is_usable(self) -> bool:
-        return not self.reader.at_eof() and clock.monotonic_s() < self.used_at_s + IDLE_TIMEOUT_S
+        return not self.reader.at_eof() and clock.monotonic_s() < self.last_used_s + IDLE_TIMEOUT_S
 
     async def send(self, head: bytes, data: bytes | AsyncIterator[bytes]) -> None:
         if isinstance(data, bytes):
@@ -68,7 +68,7 @@ class _Connection:
 
 
 class HttpResponse:
-    """One answer: its status, and its body as it comes (`async for`)."""
+    """An HTTP response. Iterate over it with `async for` to stream the body."""
 
     def __init__(self, reader: asyncio.StreamReader) -> None:
         self.status = 0
@@ -77,33 +77,33 @@ class HttpResponse:
         self._reader = reader
         self._parser = httptools.HttpResponseParser(self)
         self._parts: list[bytes] = []
-        self._is_whole = False
+        self._is_complete = False
 
-    # What the parser tells
+    # Parser callbacks
 
     def on_header(self, name: bytes, value: bytes) -> None:
         self.headers[name.lower()] = value
 
     def on_headers_complete(self) -> None:
         status = self._parser.get_status_code()
-        self.status = 0 if status < 200 else status  # after "100 Continue" comes the answer itself
+        self.status = 0 if status < 200 else status  # A 1xx status precedes the final response.
 
     def on_body(self, data: bytes) -> None:
         self._parts.append(data)
 
     def on_message_complete(self) -> None:
-        self._is_whole = bool(self.status)
+        self._is_complete = bool(self.status)
         self.closes_connection = not self._parser.should_keep_alive()
 
-    # What the client asks for
+    # Reading the response
 
     async def read_head(self) -> None:
-        """Wait for the status."""
+        """Wait for the status line and headers."""
         while not self.status:
             await self._read()
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
-        while self._parts or not self._is_whole:
+        while self._parts or not self._is_complete:
             if self._parts:
                 parts, self._parts = self._parts, []
                 yield parts[0] if len(parts) == 1 else b"".join(parts)
@@ -112,28 +112,33 @@ class HttpResponse:
 
     async def read(self) -> bytes:
         """Return the whole body."""
-        while not self._is_whole:
+        while not self._is_complete:
             await self._read()
         return b"".join(self._parts)
 
     def is_connection_reusable(self) -> bool:
-        """Tell whether the connection can take the next request."""
-        return self._is_whole and not self.closes_connection
+        """Return whether the connection can carry another request."""
+        return self._is_complete and not self.closes_connection
 
     async def _read(self) -> None:
         if data := await self._reader.read(_READ_BYTES):
             self._parser.feed_data(data)
         elif self.status and not self.headers.keys() & {b"content-length", b"transfer-encoding"}:
-            self._is_whole = self.closes_connection = True  # such a body ends with the connection
+            self._is_complete = self.closes_connection = True  # The body is delimited by the end of the connection.
         else:
-            raise ConnectionResetError("the connection was closed in the middle")
+            raise ConnectionResetError("the connection closed before the response was complete")
 
 
 class HttpClient:
-    """Speaks to one server: a base URL, or a unix socket with any host name in the URL.
+    """A client for one server, with a pool of keep-alive connections.
 
-    `address` may be `http://host:port`, `https://…` or `unix:///path/to.sock`. `prefix` comes before every path.
-    With a `peer`, an `https://` server must have that service's certificate, whatever the host in `address` is.
+    Args:
+        address: `http://host:port`, `https://host:port` or `unix:///path/to.sock`.
+        key: The password for HTTP Basic authentication.
+        tls: The TLS context. The default trusts the system's CAs.
+        timeout_s: The default timeout of a request, and the timeout for connecting.
+        prefix: Prepended to every path.
+        peer: The service whose certificate an HTTPS server must present, regardless of the host in `address`.
     """
 
     def __init__(
@@ -170,9 +175,29 @@ class HttpClient:
         await self.close()
 
     @overload
-    async def request(self, method: str, path: str, *, into: type[T], body: Any = ..., query: dict[str, str] | None = ..., timeout_s: float | None = ..., data: Any = ...) -> T: ...  # fmt: skip  # noqa: E501
+    async def request(
+        self,
+        method: str,
+        path: str,
+        *,
+        into: type[T],
+        body: Any = ...,
+        query: dict[str, str] | None = ...,
+        timeout_s: float | None = ...,
+        data: Any = ...,
+    ) -> T: ...
     @overload
-    async def request(self, method: str, path: str, *, into: None = ..., body: Any = ..., query: dict[str, str] | None = ..., timeout_s: float | None = ..., data: Any = ...) -> bytes: ...  # fmt: skip  # noqa: E501
+    async def request(
+        self,
+        method: str,
+        path: str,
+        *,
+        into: None = ...,
+        body: Any = ...,
+        query: dict[str, str] | None = ...,
+        timeout_s: float | None = ...,
+        data: Any = ...,
+    ) -> bytes: ...
 
     async def request(
         self,
@@ -185,11 +210,14 @@ class HttpClient:
         timeout_s: float | None = None,
         data: bytes | AsyncIterator[bytes] | None = None,
     ) -> Any:
-        """Send one request and decode the answer as `into` (raw bytes if `None`).
+        """Send a request and decode the response as `into`, or return raw bytes if `into` is `None`.
+
+        `body` is encoded as JSON. `data` is sent as it is.
 
         Raises:
-            ServiceError: whatever the server raised; `Unavailable` when it cannot be reached,
-                `DeadlineExceeded` after `timeout_s`.
+            ServiceError: The error that the server raised.
+            Unavailable: The server cannot be reached.
+            DeadlineExceeded: No response arrived within `timeout_s`, or the connection was lost.
         """
         payload = data if data is not None else b"" if body is None else msgspec.json.encode(body)
         headers = {} if body is None else {"Content-Type": "application/json"}
@@ -210,26 +238,27 @@ class HttpClient:
         query: dict[str, str] | None = None,
         headers: Mapping[str, str] = {},
     ) -> tuple[int, bytes]:
-        """Send one request; return the status and the body of the answer, whatever they are.
+        """Send a request and return the status and body, without raising for an error status.
 
         Raises:
-            Unavailable: the server was not reached, it has not seen the request.
-            DeadlineExceeded: no answer came, in time or before the connection broke; it may have been carried out.
+            Unavailable: The server was not reached, so it has not seen the request.
+            DeadlineExceeded: The request timed out or the connection was lost. The server may have processed it.
         """
         try:
-            async with asyncio.timeout(timeout_s), self._send(method, path, data, query, headers) as answer:
-                return answer.status, await answer.read()
+            async with asyncio.timeout(timeout_s), self._send(method, path, data, query, headers) as response:
+                return response.status, await response.read()
         except TimeoutError as error:
-            raise DeadlineExceeded(f"{method} {self.address}{path}: no answer in {timeout_s:g} s") from error
+            raise DeadlineExceeded(f"{method} {self.address}{path}: no response within {timeout_s:g} s") from error
         except _CONNECTION_ERRORS as error:
-            raise DeadlineExceeded(f"{self.address} cannot be reached any more: {error}") from error
+            raise DeadlineExceeded(f"{self.address}: connection lost: {error}") from error
 
     def _decode(self, raw: bytes, into: type[T], path: str) -> T:
         try:
             return msgspec.json.decode(raw, type=into)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise Internal(
-                f"{self.address}{path}: the answer is not understood: {error}", hint="is it of another version?"
+                f"{self.address}{path}: cannot decode the response: {error}",
+                hint="check that the client and the server run the same version",
             ) from error
 
     @asynccontextmanager
@@ -242,23 +271,24 @@ class HttpClient:
         query: dict[str, str] | None = None,
         headers: dict[str, str] | None = None,
     ) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Open a streaming answer and yield its parts; it has no deadline but the connection's."""
+        """Send a request and yield an iterator over the response body. Only connecting has a timeout."""
         payload = b"" if body is None else msgspec.json.encode(body)
         try:
-            async with self._send(method, path, payload, query, headers or {}) as answer:
-                if answer.status >= 400:
-                    raise error_from_response(answer.status, await answer.read(), self.address)
-                if headers and "Range" in headers and answer.status != 206:
-                    raise Unavailable(f"{self.address} does not go on where it broke off: it answers {answer.status}")
-                yield aiter(answer)
+            async with self._send(method, path, payload, query, headers or {}) as response:
+                if response.status >= 400:
+                    raise error_from_response(response.status, await response.read(), self.address)
+                if headers and "Range" in headers and response.status != 206:
+                    raise Unavailable(f"{self.address} cannot resume the download: got status {response.status}")
+                yield aiter(response)
         except _CONNECTION_ERRORS as error:
-            raise Unavailable(f"{self.address}: the stream broke: {error}") from error
+            raise Unavailable(f"{self.address}: stream interrupted: {error}") from error
 
     async def events(self, path: str, into: type[T], query: dict[str, str] | None = None) -> AsyncIterator[T]:
-        """Follow a Server-Sent Events endpoint; ends when the server ends it.
+        """Yield the events of a Server-Sent Events endpoint until the server ends the stream.
 
         Raises:
-            ServiceError: the server's own, at once or in the middle; `Unavailable` when the connection breaks.
+            ServiceError: The error that the server raised, before or during the stream.
+            Unavailable: The connection was lost.
         """
         async with self.stream("GET", path, query=query) as parts:
             is_error = False
@@ -266,7 +296,7 @@ class HttpClient:
             async for part in parts:
                 *lines, pending = (pending + part).split(b"\n")
                 if len(pending) > LINE_BYTES_MAX:
-                    raise Internal(f"{self.address}{path}: an event of over {LINE_BYTES_MAX} bytes")
+                    raise Internal(f"{self.address}{path}: an event is larger than {LINE_BYTES_MAX} bytes")
                 for line in lines:
                     if line.startswith(b"event: error"):
                         is_error = True
@@ -277,8 +307,8 @@ class HttpClient:
 
     @asynccontextmanager
     async def websocket(self, path: str, query: dict[str, str] | None = None) -> AsyncIterator[WebSocket]:
-        """Open an attach connection; see `wire.attach` for its frames."""
-        from discovery.wire.attach.websocket import WebSocket  # only who attaches needs their library
+        """Open an attach connection. See `discovery.wire.attach.frames` for the messages."""
+        from discovery.wire.attach.websocket import WebSocket  # Only attaching needs wsproto.
         from discovery.wire.attach.wsclient import WebSocketProtocol
 
         connection = await self._connect()
@@ -290,9 +320,9 @@ class HttpClient:
             yield websocket
             await websocket.close()
         except TimeoutError as error:
-            raise Unavailable(f"{self.address}{path}: no answer in {self.timeout_s:g} s") from error
+            raise Unavailable(f"{self.address}{path}: no response within {self.timeout_s:g} s") from error
         except OSError as error:
-            raise Unavailable(f"{self.address}{path}: the connection broke: {error}") from error
+            raise Unavailable(f"{self.address}{path}: connection lost: {error}") from error
         finally:
             self._drop(connection)
 
@@ -305,34 +335,34 @@ class HttpClient:
         query: dict[str, str] | None,
         headers: Mapping[str, str],
     ) -> AsyncIterator[HttpResponse]:
-        """Ask on a connection that is free or new, and yield what comes."""
+        """Send a request on an idle or new connection and yield the response."""
         length = {"Content-Length": str(len(data))} if isinstance(data, bytes) else {"Transfer-Encoding": "chunked"}
         fields = "".join(f"{name}: {value}\r\n" for name, value in (self._headers | length | dict(headers)).items())
         head = f"{method} {self._target(path, query)} HTTP/1.1\r\n{fields}\r\n".encode()
         while True:
-            is_used = (kept := self._take_idle()) is not None
-            connection = kept or await self._connect()
-            answer = HttpResponse(connection.reader)
+            is_reused = (idle := self._take_idle()) is not None
+            connection = idle or await self._connect()
+            response = HttpResponse(connection.reader)
             try:
                 try:
                     await connection.send(head, data)
-                    await answer.read_head()
+                    await response.read_head()
                 except _CONNECTION_ERRORS:
-                    if is_used and method in _IDEMPOTENT_METHODS and isinstance(data, bytes):
-                        continue  # the server closed it in the moment in which we asked
+                    if is_reused and method in _IDEMPOTENT_METHODS and isinstance(data, bytes):
+                        continue  # The server closed the idle connection just as it was reused.
                     raise
-                yield answer
+                yield response
                 return
             finally:
-                if answer.is_connection_reusable():
-                    connection.used_at_s = clock.monotonic_s()
+                if response.is_connection_reusable():
+                    connection.last_used_s = clock.monotonic_s()
                     self._idle.append(connection)
                 else:
                     self._drop(connection)
 
     def _target(self, path: str, query: dict[str, str] | None) -> str:
-        more = ("&" if "?" in path else "?") + urlencode(query) if query else ""
-        return quote(self._prefix + path, safe=string.punctuation) + more
+        suffix = ("&" if "?" in path else "?") + urlencode(query) if query else ""
+        return quote(self._prefix + path, safe=string.punctuation) + suffix
 
     def _take_idle(self) -> _Connection | None:
         while self._idle:
@@ -362,7 +392,7 @@ class HttpClient:
                         lambda: protocol, url.hostname or "", port, ssl=tls, server_hostname=name
                     )
         except (OSError, TimeoutError) as error:
-            raise Unavailable(f"{self.address} cannot be reached: {str(error) or 'no answer'}") from error
+            raise Unavailable(f"{self.address} cannot be reached: {str(error) or 'timed out'}") from error
         enable_keepalive(transport.get_extra_info("socket"))
         connection = _Connection(reader, asyncio.StreamWriter(transport, protocol, reader, loop))
         self._open.add(connection)

@@ -1,6 +1,6 @@
-"""A part of a streamed answer that lies in a file: the kernel sends it, and its bytes are never ours.
+"""A file range in a streamed response, to be sent with sendfile(2).
 
-For `wire.serve.send_stream`. Apart from it, so that who makes such parts need not import a server.
+This is separate from `server` so that producers do not have to import Starlette and uvicorn.
 """
 
 from __future__ import annotations
@@ -12,9 +12,10 @@ from io import FileIO
 
 @dataclass(frozen=True)
 class FilePart:
-    """A part of a stream that the kernel sends from a file: `head`, then `size` bytes at `offset`, then an end.
+    """One chunk of a stream: `head`, then `size` bytes of `file` at `offset`, then a trailer.
 
-    `end` is told how many bytes the file still had, and returns `size` less these of padding and `end_bytes` more.
+    The file may be truncated meanwhile. `trailer` is therefore called with the number of bytes actually sent. It must
+    return padding for the missing bytes, followed by `trailer_bytes` more bytes.
     """
 
     head: bytes

@@ -1,9 +1,8 @@
-"""How our daemons answer HTTP: a table of endpoints becomes a Starlette application and an OpenAPI document.
+"""Serve an HTTP API: turn a table of endpoints into a Starlette application and an OpenAPI document.
 
-A handler takes one `Call` (path, query, decoded body) and returns a Struct, a list of them, `None` (204), or a response
-of Starlette's; `send_stream` and its like return one that has been sent. It raises `ServiceError`s; this module encodes
-them. Unknown fields, malformed JSON and oversized bodies are refused here, so that no handler re-checks shapes.
-uvicorn's protocol carries it all (`wire.protocol`).
+A handler takes a `RequestContext` and returns a Struct, a list of Structs, `None` (204) or a Starlette response.
+Streaming helpers such as `send_stream` send the response themselves and return `SENT`. A `ServiceError` raised by a
+handler is encoded as JSON. Malformed, mistyped and oversized bodies are rejected before the handler runs.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from starlette.types import Receive, Scope, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from discovery.wire.acceptor import Acceptor
-from discovery.wire.attach import frames as attach
+from discovery.wire.attach import frames
 from discovery.wire.connlimit import ConnectionLimit
 from discovery.wire.errors import DeadlineExceeded, ErrorBody, Internal, Invalid, NotFound, ServiceError
 from discovery.wire.http.filepart import FilePart
@@ -51,12 +50,12 @@ CONNECTIONS_MAX = 1024
 FIRST_REQUEST_TIMEOUT_S = 15.0
 _JSON, _OCTETS = "application/json", "application/octet-stream"
 _BACKLOG = 1024
-_SO_SNDBUFFORCE = 32  # not in `socket`
+_SO_SNDBUFFORCE = 32  # Missing from the `socket` module.
 
 
 @dataclass(frozen=True)
 class RequestContext:
-    """One request, decoded; `raw` is Starlette's, a `WebSocket` where the endpoint is one."""
+    """A decoded request. `raw` is Starlette's `Request`, or its `WebSocket` for an upgrade request."""
 
     path: dict[str, str]
     query: dict[str, str]
@@ -66,43 +65,45 @@ class RequestContext:
 
     @property
     def method(self) -> str:
-        """Return the method, in capitals."""
+        """The HTTP method, in upper case."""
         return str(self.raw.scope.get("method", "GET"))
 
     @property
     def target(self) -> str:
-        """Return the path that was asked for; `raw.url` would believe the header `Host`."""
+        """The request path. Unlike `raw.url`, it does not depend on the `Host` header."""
         return str(self.raw.scope["path"])
 
     @property
     def transport(self) -> asyncio.Transport:
-        """Return the connection that it came by."""
+        """The transport of the request's connection."""
         return transport_of(self.raw)
 
-    async def start_response(self, content_type: str, **more: str) -> None:
-        """Begin an answer that is sent part by part; `more` are headers, with `_` for `-`."""
-        fields = {"content-type": content_type} | {name.replace("_", "-"): value for name, value in more.items()}
+    async def start_response(self, content_type: str, **extra_headers: str) -> None:
+        """Start a streamed 200 response. Keyword arguments become headers, with `_` replaced by `-`."""
+        fields = {"content-type": content_type} | {
+            name.replace("_", "-"): value for name, value in extra_headers.items()
+        }
         headers = [(name.encode(), value.encode()) for name, value in fields.items()]
         await self.send({"type": "http.response.start", "status": 200, "headers": headers})
 
     async def write(self, part: bytes) -> None:
-        """Send a part; never faster than the client takes them."""
+        """Send part of the body, waiting while the client's buffer is full."""
         await self.send({"type": "http.response.body", "body": part, "more_body": True})
 
     async def end_response(self) -> Response:
-        """End the answer, and return what stands for it."""
+        """Finish a streamed response and return `SENT`."""
         await self.send({"type": "http.response.body"})
         return SENT
 
     def query_flag(self, name: str) -> bool:
-        """Return whether a query switch is on (`?follow`, `?follow=true`, `?follow=1`)."""
+        """Return whether a boolean query parameter is set (`?follow`, `?follow=true`, `?follow=1`)."""
         return self.query.get(name, "false").lower() in ("", "1", "true", "yes")
 
     def query_int(self, name: str, default: int, *, low: int = 0, high: int = 2**53) -> int:
         """Return an integer query parameter.
 
         Raises:
-            Invalid: it is no integer, or outside `low..high`.
+            Invalid: The value is not an integer between `low` and `high`, inclusive.
         """
         text = self.query.get(name)
         if text is None or text == "":
@@ -112,7 +113,7 @@ class RequestContext:
         except ValueError:
             value = low - 1
         if not low <= value <= high:
-            raise Invalid(f"query parameter {name}={text!r}", hint=f"an integer from {low} to {high}")
+            raise Invalid(f"invalid query parameter {name}={text!r}", hint=f"use an integer from {low} to {high}")
         return value
 
 
@@ -123,10 +124,10 @@ Authorize = Callable[[HTTPConnection], Awaitable[object]]
 
 @dataclass(frozen=True)
 class Endpoint:
-    """One line of an API: where, who answers, what comes out, what goes in.
+    """One operation of an API.
 
-    `response` is documentation (and what handlers return); `kind` is `json`, `sse`, `websocket` or `bytes`.
-    `request=bytes` hands the handler no body: it takes `parts_of(call)` itself.
+    `request` is the type of the JSON body. With `request=bytes`, the handler reads the body itself with `iter_body`.
+    `response` and `query` only feed the OpenAPI document. `kind` is `json`, `sse`, `websocket` or `bytes`.
     """
 
     method: str
@@ -142,12 +143,12 @@ class Endpoint:
 
 
 def transport_of(connection: HTTPConnection) -> asyncio.Transport:
-    """Return the transport below a request or WebSocket: it knows the client's certificate."""
+    """Return the transport of a request or WebSocket, which gives access to the client certificate."""
     return cast(asyncio.Transport, connection.scope["state"]["transport"])
 
 
 def password_of(header: str) -> str | None:
-    """Return the password of an `Authorization: Basic` header, or `None` if it is none."""
+    """Return the password of an `Authorization: Basic` header, or `None` for another scheme or a malformed value."""
     scheme, _, rest = header.partition(" ")
     if scheme.lower() != "basic":
         return None
@@ -168,27 +169,27 @@ def json_response(value: Any, status: int = 200) -> Response:
     return Response(msgspec.json.encode(value), status, media_type=_JSON)
 
 
-async def iter_body(call: RequestContext) -> AsyncIterator[bytes]:
-    """Yield the body of a request as it comes, also while it is being answered.
+async def iter_body(ctx: RequestContext) -> AsyncIterator[bytes]:
+    """Yield the request body as it arrives. This also works after the response has started.
 
     Raises:
-        ConnectionError: the client is gone.
+        ConnectionError: The client disconnected.
     """
-    assert isinstance(call.raw, Request)
+    assert isinstance(ctx.raw, Request)
     try:
-        async for part in call.raw.stream():
+        async for part in ctx.raw.stream():
             if part:
                 yield part
     except ClientDisconnect as error:
-        raise ConnectionResetError("the client is gone") from error
+        raise ConnectionResetError("the client disconnected") from error
 
 
 async def read_body(request: HTTPConnection) -> bytes:
     """Return the body of a request.
 
     Raises:
-        Invalid: it is too large.
-        DeadlineExceeded: it does not come.
+        Invalid: The body is larger than `BODY_BYTES_MAX`.
+        DeadlineExceeded: The body did not arrive within `BODY_TIMEOUT_S`.
     """
     assert isinstance(request, Request)
     raw = bytearray()
@@ -197,9 +198,9 @@ async def read_body(request: HTTPConnection) -> bytes:
             async for part in request.stream():
                 raw += part
                 if len(raw) > BODY_BYTES_MAX:
-                    raise Invalid(f"request body above {BODY_BYTES_MAX} bytes")
+                    raise Invalid(f"the request body is larger than {BODY_BYTES_MAX} bytes")
     except TimeoutError as error:
-        raise DeadlineExceeded(f"the request body did not come within {BODY_TIMEOUT_S:g} s") from error
+        raise DeadlineExceeded(f"the request body did not arrive within {BODY_TIMEOUT_S:g} s") from error
     return bytes(raw)
 
 
@@ -216,18 +217,18 @@ async def decode_body(request: HTTPConnection, body_type: type[T]) -> T:
         raise Invalid(f"request body: {error}", hint="see /openapi.json for the fields") from error
 
 
-class _Sent(Response):
-    """Stands for an answer that has been sent."""
+class _SentResponse(Response):
+    """A placeholder for a response that has already been sent."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         return None
 
 
-SENT = _Sent()
+SENT = _SentResponse()
 
 
-class _Answering:
-    """An endpoint as ASGI calls it, a request or a WebSocket."""
+class _EndpointApp:
+    """The ASGI application of one endpoint: authorizes, decodes, calls the handler and encodes the result."""
 
     def __init__(self, endpoint: Endpoint, authorize: Authorize | None) -> None:
         self._endpoint = endpoint
@@ -242,10 +243,10 @@ class _Answering:
                 log.warning("%s: %s", scope["path"], error.message)
             response = error_response(error)
         except (ConnectionError, WebSocketDisconnect):
-            response = SENT  # the client has gone
+            response = SENT  # The client disconnected.
         except Exception:
             log.exception("%s failed", scope["path"])
-            response = error_response(Internal("internal error", hint="the daemon's log has the cause"))
+            response = error_response(Internal("internal error", hint="see the daemon's log for the cause"))
         await response(scope, receive, send)
 
     async def _respond(self, raw: Request | WebSocket, send: Send) -> Response:
@@ -261,31 +262,34 @@ class _Answering:
 
 
 class Application:
-    """What answers one API (`wire.protocol.App`)."""
+    """The ASGI application of one API."""
 
     def __init__(self, routes: Sequence[BaseRoute], api_version: int = 0) -> None:
         self.router = Router(routes, redirect_slashes=False, default=self._not_found)
         self.headers = [("X-API-Version", str(api_version))] if api_version else []
-        self.endless: set[asyncio.Transport] = set()
-        """The connections of streams that have no end of their own."""
+        self.unbounded_streams: set[asyncio.Transport] = set()
+        """The connections of unbounded streams, which are closed at shutdown."""
         self.on_stop: list[Callable[[], None]] = [self._end_streams]
         self._prefix = f"/v{api_version}" if api_version else ""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        path = scope["raw_path"].decode("ascii")  # in which %2F is a part of a name
+        path = scope["raw_path"].decode("ascii")  # Route on the raw path, so that %2F can be part of a name.
         scope["path"] = path.removeprefix(self._prefix) if path.startswith(self._prefix + "/") else path
         scope["app"] = self
         try:
             await self.router(scope, receive, send)
-        except HTTPException as refusal:
-            asked, hint = f"{scope.get('method', 'GET')} {path}", "see /openapi.json"
-            is_unknown = refusal.status_code == NotFound.http_status
-            error = NotFound(f"no endpoint {asked}", hint=hint) if is_unknown else Invalid(f"no {asked}", hint=hint)
+        except HTTPException as exception:
+            method, hint = scope.get("method", "GET"), "see /openapi.json"
+            error: ServiceError
+            if exception.status_code == NotFound.http_status:
+                error = NotFound(f"no endpoint {method} {path}", hint=hint)
+            else:
+                error = Invalid(f"method {method} is not allowed for {path}", hint=hint)
             await error_response(error)(scope, receive, send)
 
     def _end_streams(self) -> None:
-        for transport in self.endless:
-            transport.close()  # its client sees that the answer is not whole, and asks again
+        for transport in self.unbounded_streams:
+            transport.close()  # The client sees a truncated response and reconnects.
 
     async def _not_found(self, scope: Scope, receive: Receive, send: Send) -> None:
         raise HTTPException(NotFound.http_status)
@@ -299,16 +303,16 @@ def application(
     *,
     api_version: int = 0,
 ) -> Application:
-    """Make the application that answers `endpoints`, plus `/ping` and `/openapi.json`.
+    """Create an application that serves `endpoints`, `/ping` and `/openapi.json`.
 
-    With an `api_version` every path is also there under `/vN`, every answer carries `X-API-Version: N`, and the
-    document describes the paths below `/vN`.
+    With an `api_version`, every path is also served under `/vN`, every response carries `X-API-Version: N`, and the
+    OpenAPI document describes the paths under `/vN`.
     """
 
     async def ping(_: Request) -> Response:
         return PlainTextResponse("ok\n")
 
-    @cache  # it takes tens of milliseconds to make, and anybody may ask for it
+    @cache  # Generating it takes tens of milliseconds, and the endpoint is unauthenticated.
     def document_body() -> bytes:
         return msgspec.json.encode(openapi(title, version, endpoints, api_version))
 
@@ -322,16 +326,16 @@ def application(
 
 
 def routes_of(endpoint: Endpoint, authorize: Authorize | None = None) -> list[BaseRoute]:
-    """Make an endpoint what Starlette's router takes; one for WebSockets refuses requests as its handler does."""
-    answering = _Answering(endpoint, authorize)
-    routes: list[BaseRoute] = [Route(endpoint.path, answering, methods=[endpoint.method])]
-    return [*routes, WebSocketRoute(endpoint.path, answering)] if endpoint.kind == "websocket" else routes
+    """Return the Starlette routes of an endpoint. A WebSocket endpoint also gets an HTTP route, to report misuse."""
+    endpoint_app = _EndpointApp(endpoint, authorize)
+    routes: list[BaseRoute] = [Route(endpoint.path, endpoint_app, methods=[endpoint.method])]
+    return [*routes, WebSocketRoute(endpoint.path, endpoint_app)] if endpoint.kind == "websocket" else routes
 
 
 def openapi(title: str, version: str, endpoints: Sequence[Endpoint], api_version: int = 0) -> dict[str, Any]:
     """Describe the API as an OpenAPI 3.1 document, from the same table that serves it.
 
-    A versioned API (`api_version`) is one on a unix socket or mutual TLS; any other asks for a key.
+    A versioned API (`api_version`) is documented as using mutual TLS, any other as using Basic authentication.
     """
     types = [t for e in endpoints for t in (e.request, e.response) if t not in (None, bytes)]
     schemas, components = msgspec.json.schema_components(
@@ -358,12 +362,12 @@ def openapi(title: str, version: str, endpoints: Sequence[Endpoint], api_version
         operation: dict[str, Any] = {"summary": endpoint.summary, "parameters": parameters}
         if endpoint.request is not None:
             operation["requestBody"] = content(_OCTETS if endpoint.request is bytes else _JSON, endpoint.request)
-        answer: dict[str, Any] = {"description": endpoint.summary}
+        success: dict[str, Any] = {"description": endpoint.summary}
         if endpoint.kind in media and endpoint.response is not None:
-            answer |= content(media[endpoint.kind], endpoint.response)
+            success |= content(media[endpoint.kind], endpoint.response)
         status = {"websocket": "101"}.get(endpoint.kind, "200" if endpoint.response is not None else "204")
         error = {"description": "error"} | content(_JSON, ErrorBody)
-        operation["responses"] = {status: answer, "default": error}
+        operation["responses"] = {status: success, "default": error}
         if not endpoint.is_public:
             operation["security"] = [{security: []}]
         paths.setdefault(endpoint.path, {})[endpoint.method.lower()] = operation
@@ -376,20 +380,20 @@ def openapi(title: str, version: str, endpoints: Sequence[Endpoint], api_version
     }
 
 
-async def send_events(call: RequestContext, events: AsyncIterator[Any]) -> Response:
-    """Stream Structs, one by one or in lists, as Server-Sent Events until the iterator or the client ends.
+async def send_events(ctx: RequestContext, events: AsyncIterator[Any]) -> Response:
+    """Stream Structs, or lists of Structs, as Server-Sent Events until the iterator ends or the client disconnects.
 
-    Each message is `data: JSON`; a `ServiceError` from the iterator becomes `event: error` with its
-    body and ends the stream; silence is broken by a comment every `SSE_KEEP_ALIVE_S`.
+    Each Struct is sent as `data: JSON`. A `ServiceError` from the iterator is sent as `event: error` and ends the
+    stream. An idle stream gets a comment line every `SSE_KEEP_ALIVE_S`.
     """
-    return await send_stream(call, _as_sse(events), "text/event-stream", b": keep-alive\n\n")
+    return await send_stream(ctx, _as_sse(events), "text/event-stream", b": keep-alive\n\n")
 
 
 async def _as_sse(events: AsyncIterator[Any]) -> AsyncIterator[bytes]:
     encoder = msgspec.json.Encoder()
     try:
         async for event in events:
-            if isinstance(event, list):  # JSON has no newline in it: many are encoded as quickly as one
+            if isinstance(event, list):  # Encode the batch in one call. Compact JSON contains no newline.
                 if event:
                     lines = encoder.encode_lines(event)
                     yield b"data: " + lines[:-1].replace(b"\n", b"\n\ndata: ") + b"\n\n"
@@ -404,115 +408,120 @@ async def _as_sse(events: AsyncIterator[Any]) -> AsyncIterator[bytes]:
 
 
 async def send_stream(
-    call: RequestContext,
+    ctx: RequestContext,
     parts: AsyncIterator[bytes] | AsyncIterator[bytes | FilePart],
     content_type: str,
     keep_alive: bytes,
     *,
     buffer_bytes: int = 0,
 ) -> Response:
-    """Stream bytes until the iterator or the client ends; `keep_alive` breaks silence every `SSE_KEEP_ALIVE_S`.
+    """Stream `parts` until the iterator ends or the client disconnects.
 
-    A stream that has a `keep_alive` breaks off when we stop.
-    `buffer_bytes` is how much the kernel may hold for the client: with much, a busy machine switches less between us.
+    Args:
+        ctx: The request to respond to.
+        parts: The body. The iterator is closed at the end.
+        content_type: The media type of the response.
+        keep_alive: Sent after each `SSE_KEEP_ALIVE_S` without data. If it is not empty, the stream counts as unbounded
+            and is interrupted at shutdown.
+        buffer_bytes: The size of the socket's send buffer. A large one saves context switches on a busy machine.
     """
-    await call.start_response(content_type, cache_control="no-cache", x_accel_buffering="no")
+    await ctx.start_response(content_type, cache_control="no-cache", x_accel_buffering="no")
     if buffer_bytes:
-        with suppress(OSError):  # beyond the system's limit, which root may
-            link = call.transport.get_extra_info("socket")
-            link.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, buffer_bytes)
+        with suppress(OSError):  # Exceeding the system's limit requires CAP_NET_ADMIN.
+            sock = ctx.transport.get_extra_info("socket")
+            sock.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, buffer_bytes)
     iterator: AsyncIterator[bytes | FilePart] = parts.__aiter__()
-    waiting: asyncio.Future[bytes | FilePart] | None = None
-    endless: set[asyncio.Transport] = call.raw.app.endless if keep_alive else set()
-    endless.add(call.transport)
+    next_part: asyncio.Future[bytes | FilePart] | None = None
+    unbounded_streams: set[asyncio.Transport] = ctx.raw.app.endless if keep_alive else set()
+    unbounded_streams.add(ctx.transport)
     try:
         while True:
-            if waiting is None:
-                waiting = asyncio.ensure_future(iterator.__anext__())
-            done, _ = await asyncio.wait({waiting}, timeout=SSE_KEEP_ALIVE_S)
+            if next_part is None:
+                next_part = asyncio.ensure_future(iterator.__anext__())
+            done, _ = await asyncio.wait({next_part}, timeout=SSE_KEEP_ALIVE_S)
             if not done:
-                await call.write(keep_alive)
+                await ctx.write(keep_alive)
                 continue
-            finished, waiting = waiting, None
+            finished, next_part = next_part, None
             try:
                 part = finished.result()
             except StopAsyncIteration:
                 break
             if isinstance(part, bytes):
-                await call.write(part)
+                await ctx.write(part)
             else:
-                await _send_file(call, part)
-        await call.end_response()
+                await _send_file(ctx, part)
+        await ctx.end_response()
     except ConnectionError:
         pass
     finally:
-        endless.discard(call.transport)
-        if waiting is not None:
-            waiting.cancel()
-            await asyncio.gather(waiting, return_exceptions=True)
+        unbounded_streams.discard(ctx.transport)
+        if next_part is not None:
+            next_part.cancel()
+            await asyncio.gather(next_part, return_exceptions=True)
         close = getattr(iterator, "aclose", None)
         if close is not None:
             await close()
     return SENT
 
 
-async def _send_file(call: RequestContext, part: FilePart) -> None:
-    """Have the kernel send a part of a file, as one chunk; over TLS it is read and written.
+async def _send_file(ctx: RequestContext, part: FilePart) -> None:
+    """Send a file range as one HTTP chunk with sendfile(2). Over TLS, asyncio falls back to copying.
 
     Raises:
-        ConnectionError: the client is gone.
+        ConnectionError: The client disconnected.
     """
-    transport = call.transport
+    transport = ctx.transport
     if transport.is_closing():
-        raise ConnectionResetError(call.target)
+        raise ConnectionResetError(ctx.target)
     transport.write(b"%x\r\n%b" % (len(part.head) + part.size + part.trailer_bytes, part.head))
     sent = await asyncio.get_running_loop().sendfile(transport, part.file, part.offset, part.size)
     transport.write(part.trailer(sent) + b"\r\n")
 
 
 @asynccontextmanager
-async def open_websocket(call: RequestContext) -> AsyncIterator[WebSocket]:
-    """Answer the upgrade; an error inside the block goes to the client as the last frame."""
-    websocket = call.raw
+async def open_websocket(ctx: RequestContext) -> AsyncIterator[WebSocket]:
+    """Accept a WebSocket upgrade. A `ServiceError` raised in the block is sent to the client as the last frame."""
+    websocket = ctx.raw
     if not isinstance(websocket, WebSocket):
-        raise Invalid(f"{call.target} is a WebSocket")
+        raise Invalid(f"{ctx.target} requires a WebSocket upgrade")
     await websocket.accept()
     try:
         yield websocket
     except ServiceError as error:
-        await websocket.send_bytes(attach.encode(attach.Error(error.to_body())))
+        await websocket.send_bytes(frames.encode(frames.Error(error.to_body())))
     finally:
-        with suppress(RuntimeError, WebSocketDisconnect):  # it is closed already
+        with suppress(RuntimeError, WebSocketDisconnect):  # Already closed.
             await websocket.close()
 
 
 class MessageSocket(Protocol):
-    """Either end of an attach connection: Starlette's `WebSocket`, or `wire.websocket`'s."""
+    """Either end of an attach connection: Starlette's `WebSocket` or the client's."""
 
     async def receive(self) -> Any:
-        """Return the next message, as ASGI shows it."""
+        """Return the next message in ASGI format."""
 
     async def send_bytes(self, data: bytes) -> None:
         """Send a binary message."""
 
 
-async def messages(websocket: MessageSocket) -> AsyncIterator[bytes]:
-    """Yield what the other side sends, until it closes."""
+async def iter_messages(websocket: MessageSocket) -> AsyncIterator[bytes]:
+    """Yield the peer's binary messages until it closes the connection."""
     while (message := await websocket.receive())["type"] == "websocket.receive":
         if (data := message.get("bytes")) is None:
-            raise Invalid("attach frames are binary messages")
+            raise Invalid("attach frames must be binary messages")
         yield data
 
 
-async def frames(websocket: MessageSocket) -> AsyncIterator[attach.Frame]:
-    """Decode the frames that the other side sends, until it closes."""
-    async for message in messages(websocket):
-        yield attach.decode(message)
+async def iter_frames(websocket: MessageSocket) -> AsyncIterator[frames.Frame]:
+    """Yield the peer's decoded frames until it closes the connection."""
+    async for message in iter_messages(websocket):
+        yield frames.decode(message)
 
 
 @asynccontextmanager
 async def listen_unix(app: Application, path: Path, mode: int = 0o600) -> AsyncIterator[None]:
-    """Serve on a unix socket; a stale file is replaced, the file is removed at the end."""
+    """Serve on a unix socket. A stale socket file is replaced, and the file is removed on exit."""
     loop = asyncio.get_running_loop()
     async with protocol_factory(app, ConnectionLimit(CONNECTIONS_MAX, FIRST_REQUEST_TIMEOUT_S)) as factory:
         path.unlink(missing_ok=True)
@@ -532,43 +541,47 @@ async def listen_tcp(
     port: int,
     context: Callable[[], ssl.SSLContext] | None = None,
 ) -> AsyncIterator[int]:
-    """Serve on TCP and yield the port (useful with port 0), with TLS if there is a `context`.
+    """Serve on TCP, with TLS if `context` is given, and yield the bound port.
 
-    Strangers are in nobody's way (`wire.door`, `wire.limit`). `context` is asked for every connection, so that
-    certificates and whom they are from may change. With a `ReloadingContext`, connections end when their CA is dropped.
+    Concurrent handshakes and open connections are limited (see `Acceptor` and `ConnectionLimit`). `context` is called
+    for every connection, so certificates and trusted CAs may change. With a `ReloadingContext`, a connection is closed
+    when its client's CA is no longer trusted.
 
     Raises:
-        OSError: the address is taken or not ours.
+        OSError: The address is in use or not local.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.create_server((host, port), family=family, backlog=_BACKLOG) as listening:
-        # Accepted sockets inherit it. Without it an answer's body waits 40 ms behind its head: findings/asyncio-*.
-        listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        listening.setblocking(False)
-        enable_keepalive(listening)
+    with socket.create_server((host, port), family=family, backlog=_BACKLOG) as listener:
+        # Accepted sockets inherit TCP_NODELAY. Without it, a response body is sent 40 ms after its head (see
+        # findings/asyncio-*).
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        listener.setblocking(False)
+        enable_keepalive(listener)
         files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         limit = ConnectionLimit(min(CONNECTIONS_MAX, files_max // 2), FIRST_REQUEST_TIMEOUT_S)
         async with asyncio.TaskGroup() as group, protocol_factory(app, limit) as factory:
             limit.count = lambda: len(factory.connections)
 
-            def entered(transport: asyncio.Transport) -> None:
+            def on_connected(transport: asyncio.Transport) -> None:
                 limit.opened(transport)
                 if isinstance(context, ReloadingContext):
                     context.track(transport)
 
             tasks = [
-                group.create_task(Acceptor(listening, context, factory, HANDSHAKES_MAX, on_connected=entered).serve())
+                group.create_task(
+                    Acceptor(listener, context, factory, HANDSHAKES_MAX, on_connected=on_connected).serve()
+                )
             ]
             if isinstance(context, ReloadingContext):
-                tasks.append(group.create_task(keep_closing_distrusted(context)))
+                tasks.append(group.create_task(close_distrusted_forever(context)))
             try:
-                yield listening.getsockname()[1]
+                yield listener.getsockname()[1]
             finally:
                 for task in tasks:
                     task.cancel()
 
 
-async def keep_closing_distrusted(context: ReloadingContext) -> None:
+async def close_distrusted_forever(context: ReloadingContext) -> None:
     """Close connections whose CA is no longer trusted, until cancelled."""
     while True:
         await asyncio.sleep(TRUST_CHECK_INTERVAL_S)

@@ -1,9 +1,6 @@
-"""How commands ask over HTTP: the same protocol as `wire.call`, on `http.client`, which imports in 30 ms.
+"""A synchronous HTTP client for command-line tools, which avoids the import time of asyncio.
 
-Reaches a unix socket, plain HTTP, or HTTPS whose certificate is checked by pin (base64 SHA-256 of
-the certificate, as the ancestor's `cluster add -p`), by the context `tls`, which may also show a certificate of our
-own, or else by the system's CAs. `connect_to` is an address to dial instead of the URL's host, for clusters whose
-domain is not in DNS. `prefix` comes before every path (`/v1`).
+It speaks the same protocol as `discovery.wire.http.client` and raises the same errors.
 """
 
 from __future__ import annotations
@@ -27,7 +24,7 @@ from discovery.wire.keepalive import enable_keepalive, limit_retransmission
 T = TypeVar("T")
 _STREAM_BYTES = 256 * 1024
 _READ_TIMEOUT_S = 60.0
-_TLS_HINT = "is the certificate one of that host's own authority, and still valid?"
+_TLS_HINT = "check that the certificate was issued by that host's CA and has not expired"
 
 
 def certificate_pin(der: bytes) -> str:
@@ -36,7 +33,17 @@ def certificate_pin(der: bytes) -> str:
 
 
 class SyncHttpClient:
-    """Speaks to one server, one request at a time."""
+    """A client for one server that opens a new connection for each request.
+
+    Args:
+        address: `http://host:port`, `https://host:port` or `unix:///path/to.sock`.
+        key: The password for HTTP Basic authentication.
+        pin: The expected `certificate_pin` of the server. If set, it replaces CA and hostname verification.
+        connect_to: The address to connect to instead of the URL's host, for a cluster whose domain is not in DNS.
+        timeout_s: The default socket timeout.
+        tls: The TLS context, which may hold a client certificate. The default trusts the system's CAs.
+        prefix: Prepended to every path, for example `/v1`.
+    """
 
     def __init__(
         self,
@@ -59,16 +66,19 @@ class SyncHttpClient:
         self.connect_timeout_s = timeout_s
 
     def connect(self) -> socket.socket:
-        """Open a connection, checked. Raises `Unavailable` or `Unauthorized`."""
+        """Open a connection and verify the server's certificate. Raises `Unavailable` or `Unauthorized`."""
         parts = urlsplit(self.address)
-        context = self._context() if parts.scheme == "https" else None  # first: servers do not wait long for a hello
+        # Load the certificates before connecting, because servers time out a slow handshake.
+        context = self._context() if parts.scheme == "https" else None
         try:
             if parts.scheme == "unix":
                 return _connect_unix(parts.path, self.timeout_s)
             port = parts.port or (443 if parts.scheme == "https" else 80)
             plain = socket.create_connection((self.connect_to or parts.hostname or "", port), self.connect_timeout_s)
         except OSError as error:
-            raise Unavailable(f"{self.address} cannot be reached: {error}", hint="is the cluster up?") from error
+            raise Unavailable(
+                f"{self.address} cannot be reached: {error}", hint="check that the cluster is running"
+            ) from error
         enable_keepalive(plain)
         limit_retransmission(plain)
         if context is None:
@@ -80,7 +90,7 @@ class SyncHttpClient:
             if not self.tls and isinstance(
                 error, ssl.SSLEOFError | ssl.SSLZeroReturnError | ConnectionError | TimeoutError
             ):
-                raise Unavailable(f"{self.address}: the TLS handshake broke off", hint="try again") from error
+                raise Unavailable(f"{self.address}: the TLS handshake was interrupted", hint="try again") from error
             raise Unauthorized(
                 f"{self.address}: TLS: {error}",
                 hint=_TLS_HINT if self.tls else "add the cluster with its pin: flynn cluster add -p PIN …",
@@ -89,7 +99,7 @@ class SyncHttpClient:
         if self.pin and not hmac.compare_digest(certificate_pin(certificate), self.pin):
             secure.close()
             raise Unauthorized(
-                f"{self.address}: the certificate is not the pinned one",
+                f"{self.address}: the certificate does not match the pin",
                 hint="after `hostd rotate`, a restore or a rebuild, run the `flynn cluster add` line that it printed",
             )
         return secure
@@ -97,17 +107,17 @@ class SyncHttpClient:
     def _context(self) -> ssl.SSLContext:
         if not self.pin:
             return self.tls or ssl.create_default_context()
-        context = self.tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # reading all authorities would take long
+        context = self.tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # Skips loading the system's CAs, which is slow.
         context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE  # the pin is the whole check, and a stronger one
+        context.verify_mode = ssl.CERT_NONE  # `connect` verifies the pin instead.
         return context
 
     def headers(self) -> dict[str, str]:
         """Return the headers that every request carries."""
-        found = {"Host": urlsplit(self.address).netloc or "unix"}
+        headers = {"Host": urlsplit(self.address).netloc or "unix"}
         if self.key:
-            found["Authorization"] = "Basic " + base64.b64encode(f":{self.key}".encode()).decode()
-        return found
+            headers["Authorization"] = "Basic " + base64.b64encode(f":{self.key}".encode()).decode()
+        return headers
 
     @contextmanager
     def _response(
@@ -126,23 +136,43 @@ class SyncHttpClient:
                 raise error_from_response(response.status, response.read(), self.address)
             yield response
         except TimeoutError as error:
-            if error.errno:  # ETIMEDOUT from the kernel, not our own deadline
-                raise Unavailable(f"{self.address}: the connection broke: the peer stopped answering") from error
-            raise DeadlineExceeded(f"{method} {self.address}{path}: no answer in {timeout_s:g} s") from error
+            if error.errno:  # ETIMEDOUT from the kernel, as opposed to the socket timeout.
+                raise Unavailable(f"{self.address}: connection lost: the peer stopped responding") from error
+            raise DeadlineExceeded(f"{method} {self.address}{path}: no response within {timeout_s:g} s") from error
         except ssl.SSLError as error:
             raise Unauthorized(f"{self.address}: TLS: {error}", hint=_TLS_HINT) from error
         except (OSError, http.client.HTTPException) as error:
-            # without a word: with TLS 1.3 that is how a server refuses a certificate
-            is_silent = self.tls is not None and isinstance(error, http.client.RemoteDisconnected | ConnectionError)
-            message = f"{self.address}: the connection broke: {str(error) or type(error).__name__}"
-            raise Unavailable(message, hint=_TLS_HINT if is_silent else "") from error
+            # With TLS 1.3, a rejected client certificate looks like a connection that was closed without a response.
+            may_be_tls_rejection = self.tls is not None and isinstance(
+                error, http.client.RemoteDisconnected | ConnectionError
+            )
+            message = f"{self.address}: connection lost: {str(error) or type(error).__name__}"
+            raise Unavailable(message, hint=_TLS_HINT if may_be_tls_rejection else "") from error
         finally:
             connection.close()
 
     @overload
-    def request(self, method: str, path: str, *, into: type[T], body: Any = ..., query: dict[str, str] | None = ..., timeout_s: float | None = ...) -> T: ...  # fmt: skip  # noqa: E501
+    def request(
+        self,
+        method: str,
+        path: str,
+        *,
+        into: type[T],
+        body: Any = ...,
+        query: dict[str, str] | None = ...,
+        timeout_s: float | None = ...,
+    ) -> T: ...
     @overload
-    def request(self, method: str, path: str, *, into: None = ..., body: Any = ..., query: dict[str, str] | None = ..., timeout_s: float | None = ...) -> bytes: ...  # fmt: skip  # noqa: E501
+    def request(
+        self,
+        method: str,
+        path: str,
+        *,
+        into: None = ...,
+        body: Any = ...,
+        query: dict[str, str] | None = ...,
+        timeout_s: float | None = ...,
+    ) -> bytes: ...
 
     def request(
         self,
@@ -154,7 +184,14 @@ class SyncHttpClient:
         query: dict[str, str] | None = None,
         timeout_s: float | None = None,
     ) -> Any:
-        """Send one request and decode the answer as `into` (raw bytes if `None`); raises like `wire.call`."""
+        """Send a request and decode the response as `into`, or return raw bytes if `into` is `None`.
+
+        Raises:
+            ServiceError: The error that the server raised.
+            Unavailable: The server cannot be reached, or the connection was lost.
+            Unauthorized: TLS verification failed.
+            DeadlineExceeded: The server sent nothing for `timeout_s`.
+        """
         with self._response(method, path, body, query, timeout_s or self.timeout_s) as response:
             raw = response.read()
         return raw if into is None else msgspec.json.decode(raw, type=into)
@@ -162,7 +199,7 @@ class SyncHttpClient:
     def events(
         self, path: str, into: type[T], query: dict[str, str] | None = None, *, read_timeout_s: float = _READ_TIMEOUT_S
     ) -> Iterator[T]:
-        """Follow a Server-Sent Events endpoint; `silence_s` without even a keep-alive is a broken connection."""
+        """Yield the events of a Server-Sent Events endpoint. Fails if no data arrives for `read_timeout_s`."""
         with self._response("GET", path, None, query, read_timeout_s) as response:
             is_error = False
             for line in response:
@@ -174,7 +211,7 @@ class SyncHttpClient:
                     yield msgspec.json.decode(line[6:], type=into)
 
     def stream(self, path: str, query: dict[str, str] | None = None) -> Iterator[bytes]:
-        """Read a streaming answer as it comes; `_SILENCE_S` without a byte is a broken connection."""
+        """Yield a response body as it arrives. Fails if no data arrives for `_READ_TIMEOUT_S`."""
         with self._response("GET", path, None, query, _READ_TIMEOUT_S) as response:
             while part := response.read1(_STREAM_BYTES):
                 yield part

@@ -1,8 +1,4 @@
-"""The TLS contexts of both ends of a mutual connection: 1.2 at least, both certified by one known authority.
-
-Used by `hostd.node.tls_listener` and by whoever speaks to it; apart from `wire.mutual`, because commands must start
-fast.
-"""
+"""TLS contexts for both ends of a mutually authenticated connection, with TLS 1.2 or later."""
 
 from __future__ import annotations
 
@@ -26,26 +22,29 @@ _NOT_YET_VALID, _EXPIRED = 9, 10  # X509_V_ERR_CERT_*, see X509_STORE_CTX_get_er
 
 
 def server_context(ca: Path, certificate: Path) -> ssl.SSLContext:
-    """Return the context of a server that lets in whom `authority` has certified.
+    """Return a server context that requires a client certificate issued by the CA bundle `ca`.
 
-    `certificate` holds the server's own, with its key. Raises `OSError`: a file is missing or does not parse
-    (`ssl.SSLError` is one).
+    `certificate` holds the server's certificate and key.
+
+    Raises:
+        OSError: A file is missing or malformed. `ssl.SSLError` is a subclass.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     context.options |= ssl.OP_NO_RENEGOTIATION
-    context.num_tickets = 0  # nothing is resumed: a ticket would outlive the certificate's check
+    context.num_tickets = 0  # A resumed session would skip certificate verification.
     context.load_verify_locations(ca)
     context.load_cert_chain(certificate)
     return context
 
 
 def client_context(certificate: str, key: str, ca: str) -> ssl.SSLContext:
-    """Return the context of a client; `authority` is PEM text, the other two are files (may be the same).
+    """Return a client context. `ca` is PEM text. `certificate` and `key` are paths and may be the same file.
 
-    Raises `OSError`: a file is missing or does not parse.
+    Raises:
+        OSError: A file is missing or malformed.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -62,13 +61,13 @@ class ReloadingContext:
     """
 
     def __init__(self, build: Callable[[], ssl.SSLContext], files: Sequence[Path]) -> None:
-        """Build the first context. Raises `OSError`: a file is missing or does not parse."""
+        """Build the first context. Raises `OSError` if a file is missing or malformed."""
         self._build = build
         self._files = files
         self._version = self._read_version()
         self._context = build()
         self._dropped: set[object] = set()
-        """The subjects of the CAs that were trusted once and are not now."""
+        """The subjects of the CAs that are no longer trusted."""
         self._connections: WeakKeyDictionary[Any, tuple[object, socket.socket]] = WeakKeyDictionary()
 
     def __call__(self) -> ssl.SSLContext:
@@ -79,7 +78,7 @@ class ReloadingContext:
             except (OSError, ValueError) as error:
                 log.warning("failed to reload %s: %s", ", ".join(map(str, self._files)), error)
                 if not isinstance(error, ssl.SSLError | FileNotFoundError | ValueError):
-                    return self._context  # out of descriptors, for example: the same files may load next time
+                    return self._context  # Possibly transient, such as EMFILE. Retry on the next call.
             else:
                 self._dropped = (self._dropped | _subjects(self._context)) - _subjects(context)
                 self._context = context
@@ -94,11 +93,11 @@ class ReloadingContext:
     def close_distrusted(self) -> None:
         """Close the tracked connections whose peer was certified by a CA that has left the trust file."""
         self()
-        for transport, (issuer, link) in list(self._connections.items()):
+        for transport, (issuer, sock) in list(self._connections.items()):
             if issuer in self._dropped:
                 del self._connections[transport]
                 with contextlib.suppress(OSError):  # already closed
-                    link.shutdown(socket.SHUT_RDWR)  # `abort` would leave a running `sendfile` blocked
+                    sock.shutdown(socket.SHUT_RDWR)  # `abort` would leave a running `sendfile` blocked
 
     def _read_version(self) -> list[tuple[int, int, int]]:
         version = []
@@ -114,7 +113,7 @@ def _subjects(context: ssl.SSLContext) -> set[object]:
 
 
 def reloading_server_context(ca: Path, certificate: Path) -> ReloadingContext:
-    """Return a `server_context` that follows its files. Raises `OSError`."""
+    """Return a `server_context` that is reloaded when its files change. Raises `OSError`."""
     return ReloadingContext(lambda: server_context(ca, certificate), (ca, certificate))
 
 

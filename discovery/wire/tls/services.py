@@ -1,6 +1,6 @@
 """TLS between the platform's services, with certificates that name the service.
 
-Every port is `HOST_IP:PORT`, and ports are reused, so an address does not say who listens there. A client therefore
+Every port is `HOST_IP:PORT`, and ports are reused, so an address does not identify the listener. A client therefore
 connects to an address and verifies the name `SERVICE.discoverd` against the cluster's CA before it sends a key.
 
 hostd keeps one directory per service on each node, and only that service's jobs mount it (the grant `tls`, named by
@@ -28,7 +28,7 @@ def server_name(service: str) -> str:
 
 
 class TlsFiles:
-    """Builds TLS contexts from a CA bundle and an optional certificate with its key, again whenever a file changes."""
+    """Builds TLS contexts from a CA bundle and an optional certificate file, and rebuilds them when a file changes."""
 
     def __init__(self, ca_file: Path, certificate_file: Path | None = None) -> None:
         self.ca_file = ca_file
@@ -38,9 +38,9 @@ class TlsFiles:
     @classmethod
     def from_environment(cls, environment: Mapping[str, str], *, is_server: bool = False) -> TlsFiles | None:
         """Return the files in `TLS_DIR`, or `None` if it is not set. Only a server gets the certificate."""
-        if not (folder := environment.get("TLS_DIR")):
+        if not (directory := environment.get("TLS_DIR")):
             return None
-        return cls(Path(folder, CA_FILE), Path(folder, CERTIFICATE_FILE) if is_server else None)
+        return cls(Path(directory, CA_FILE), Path(directory, CERTIFICATE_FILE) if is_server else None)
 
     def server_context(self) -> ssl.SSLContext:
         """Return a server's context. A client certificate is optional, and verified if present. Raises `OSError`."""

@@ -24,7 +24,7 @@ from discovery.client import Services, Store
 from discovery.types import StoreStatus
 from discovery.wire.errors import Conflict, NotFound, ServiceError
 from discovery.wire.http.client import HttpClient
-from discovery.wire.http.server import keep_closing_distrusted
+from discovery.wire.http.server import close_distrusted_forever
 from discovery.wire.keepalive import DEAD_PEER_TIMEOUT_S, enable_keepalive
 from discovery.wire.tls import identity as roles
 from discovery.wire.tls.contexts import ReloadingContext, client_context
@@ -131,7 +131,7 @@ class Cluster:
         """Follow the store, for ever."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_mesh())
-            group.create_task(keep_closing_distrusted(self._context))
+            group.create_task(close_distrusted_forever(self._context))
             await self.membership.run()
 
     async def follow_routed(self, set_routed: Callable[[list[int]], Awaitable[None]]) -> None:

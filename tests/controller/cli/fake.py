@@ -245,7 +245,7 @@ class FakeController:
                 stderr=asyncio.subprocess.PIPE,
             )
             assert process.stdin is not None
-            async for frame in serve.frames(websocket):
+            async for frame in serve.iter_frames(websocket):
                 self.frames.append(frame)
                 if isinstance(frame, attach.Data) and not frame.payload:
                     break

@@ -40,4 +40,4 @@ def test_who_follows_events_of_a_machine_that_lost_its_power_hears_of_it() -> No
     done = subprocess.run(
         ["unshare", "--net", sys.executable, "-c", FOLLOWER], capture_output=True, text=True, timeout=90
     )
-    assert done.stdout.startswith("noticed: http://127.0.0.1:1000: the stream broke"), done
+    assert done.stdout.startswith("noticed: http://127.0.0.1:1000: stream interrupted"), done

@@ -341,5 +341,5 @@ def test_every_path_is_there_with_and_without_version(server: Server) -> None:
 def test_a_handshake_that_breaks_off_is_not_blamed_on_the_pin() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         threading.Thread(target=lambda: listener.accept()[0].close(), daemon=True).start()
-        with pytest.raises(Unavailable, match="handshake broke off"):
+        with pytest.raises(Unavailable, match="handshake was interrupted"):
             SyncHttpClient(f"https://127.0.0.1:{listener.getsockname()[1]}", pin="any").connect()

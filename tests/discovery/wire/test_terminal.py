@@ -104,7 +104,7 @@ class Server:
             await websocket.send_bytes(attach.encode(attach.Data(attach.STDOUT, data)))
 
     async def _read(self, websocket: Any, process: asyncio.subprocess.Process, main: int) -> None:
-        async for frame in serve.frames(websocket):
+        async for frame in serve.iter_frames(websocket):
             self.frames.append(frame)
             match frame:
                 case attach.Data(_, payload) if main >= 0:

@@ -34,5 +34,5 @@ async def test_the_client_hangs_up_when_the_server_does(tmp_path: Path) -> None:
 async def test_a_connection_that_never_comes_about_is_said_to_have_no_answer() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:  # the kernel accepts, and nobody shakes hands
         async with HttpClient(f"https://127.0.0.1:{silent.getsockname()[1]}", timeout_s=0.05) as caller:
-            with pytest.raises(Unavailable, match="cannot be reached: no answer"):
+            with pytest.raises(Unavailable, match="cannot be reached: timed out"):
                 await caller.request("GET", "/", timeout_s=30)
