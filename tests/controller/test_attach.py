@@ -13,7 +13,7 @@ from controller.apps import jobs
 from controller.types import NewApp, NewJob
 from discovery.wire.attach import frames as attach
 from discovery.wire.http import protocol
-from discovery.wire.http.server import frames
+from discovery.wire.http.server import iter_frames
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import new_release
 from tests.controller.fake_host import FakeHost
@@ -41,7 +41,7 @@ async def test_attach_survives_a_delay_longer_than_the_ping_interval(
         await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"hello")))
         await asyncio.sleep(client_pause_s)
         await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"")))
-        received = [frame async for frame in frames(websocket)]
+        received = [frame async for frame in iter_frames(websocket)]
     assert received == [attach.Data(attach.STDOUT, b"HELLO"), attach.Exit(42)]
 
 

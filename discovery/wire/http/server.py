@@ -432,7 +432,7 @@ async def send_stream(
             sock.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, buffer_bytes)
     iterator: AsyncIterator[bytes | FilePart] = parts.__aiter__()
     next_part: asyncio.Future[bytes | FilePart] | None = None
-    unbounded_streams: set[asyncio.Transport] = ctx.raw.app.endless if keep_alive else set()
+    unbounded_streams: set[asyncio.Transport] = ctx.raw.app.unbounded_streams if keep_alive else set()
     unbounded_streams.add(ctx.transport)
     try:
         while True:

@@ -42,7 +42,7 @@ from controller.types import (
 from discovery.wire.attach import frames as attach
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
 from discovery.wire.http.client import HttpClient
-from discovery.wire.http.server import frames
+from discovery.wire.http.server import iter_frames
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNotFound
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import DOMAIN, KEY, Discovery, eventually, new_release, running_app
@@ -242,7 +242,7 @@ async def test_attach_carries_frames_both_ways_and_the_exit_status(client: Contr
     async with client.attach("example", job.id) as websocket:
         await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"hello")))
         await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"")))
-        got = [frame async for frame in frames(websocket)]
+        got = [frame async for frame in iter_frames(websocket)]
     assert got == [attach.Data(attach.STDOUT, b"HELLO"), attach.Exit(42)]
     last = [seen async for seen in client.wait_job("example", job.id)][-1]
     assert (last.state, last.exit_status) == ("crashed", 42)
@@ -255,7 +255,7 @@ async def test_the_largest_frame_passes_both_ways(client: ControllerClient, host
     async with client.attach("example", job.id) as websocket:
         await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"x" * 65536)))
         await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"")))
-        got = [frame async for frame in frames(websocket)]
+        got = [frame async for frame in iter_frames(websocket)]
     assert got == [attach.Data(attach.STDOUT, b"X" * 65536), attach.Exit(42)]
 
 
