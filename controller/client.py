@@ -1,8 +1,7 @@
-"""Asks the controller: a method for each endpoint of its HTTP API that git-receive or bootstrap needs.
+"""Async client for the parts of the controller's API that git-receive and bootstrap use.
 
-Refuses nothing itself: whatever the controller raises is raised here. Commands use `wire.blocking`
-on the same paths instead, because they must start fast. `address` may be `https://NAME.discoverd`:
-then an instance is looked up (SRV) for each request, and gets the key only if its certificate names the service.
+Errors from the controller are raised as the same class. An address of the form `https://NAME.discoverd` is resolved
+through SRV records for each request. The key is sent only to an instance whose certificate names that service.
 """
 
 from __future__ import annotations
@@ -15,20 +14,20 @@ from typing import Any, Self, TypeVar
 from urllib.parse import quote, urlsplit
 
 from controller.types import (
-    ActualJob,
     App,
     AppDeleted,
+    AppJob,
     Artifact,
     ClusterInfo,
     Deployment,
     DeploymentEvent,
-    Key,
     NewArtifact,
     NewDeployment,
     NewJob,
     NewRelease,
     NewReview,
     Release,
+    SshKey,
 )
 from discovery.client import resolve
 from discovery.wire import clock
@@ -39,155 +38,163 @@ from hostd.types import LogLine
 
 T = TypeVar("T")
 SERVICE_DOMAIN = ".discoverd"
-PATIENCE_S = 30.0
-PING_S = 3.0
-RETRY_S = 0.1
+CONNECT_TIMEOUT_S = 30.0
+PING_TIMEOUT_S = 3.0
+RETRY_DELAY_S = 0.1
 
 
 def service_of(address: str) -> str:
-    """Return the service that an address such as `https://controller.discoverd` names, or ``""``."""
+    """Return the service name in an address such as `https://controller.discoverd`, or an empty string."""
     parts = urlsplit(address)
     host = parts.hostname or ""
     return host.removesuffix(SERVICE_DOMAIN) if host.endswith(SERVICE_DOMAIN) and not parts.port else ""
 
 
-def _part(text: str) -> str:
+def _quote_segment(text: str) -> str:
     """Quote text as one segment of a URL path."""
     return quote(text, safe="")
 
 
 class ControllerClient:
-    """Speaks to the controller at `address` with one of its keys; safe for many tasks."""
+    """A client of the controller at `address`. It can be shared between tasks."""
 
     def __init__(self, address: str, key: str, *, peer: ServicePeer | None = None) -> None:
         self._peer = peer
         self.address = address
         self._key = key
         self._service = service_of(address)
-        self._callers: dict[str, HttpClient] = {}
-        self._last = ""
+        self._clients: dict[str, HttpClient] = {}
+        self._last_address = ""
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        for caller in self._callers.values():
-            await caller.close()
+        for http in self._clients.values():
+            await http.close()
 
-    async def _locate(self) -> str:
-        """Return an address where the controller is: the last one, while an instance is there. Raises `Unavailable`."""
+    async def _resolve_address(self) -> str:
+        """Return the address of a controller, preferring the last one used. Raises `Unavailable` if there is none."""
         if not self._service:
             return self.address
-        places = [f"{urlsplit(self.address).scheme}://{host}:{port}" for host, port in await resolve(self._service)]
-        if not places:
-            raise Unavailable(f"service {self._service} has no instance", hint="the controller may be starting")
-        return self._last if self._last in places else random.choice(places)  # noqa: S311 — spreads load
+        addresses = [f"{urlsplit(self.address).scheme}://{host}:{port}" for host, port in await resolve(self._service)]
+        if not addresses:
+            raise Unavailable(f"service {self._service} has no instance", hint="retry once the controller has started")
+        return self._last_address if self._last_address in addresses else random.choice(addresses)  # noqa: S311 — load balancing
 
     @asynccontextmanager
-    async def _reached(self) -> AsyncIterator[HttpClient]:
-        """Yield a connection to an instance; the next request looks for another if this one cannot be reached."""
-        caller = await self._connect()
+    async def _connection(self) -> AsyncIterator[HttpClient]:
+        """Yield a client for one instance. If that instance turns out to be unreachable, stop preferring it."""
+        http = await self._connect()
         try:
-            yield caller
+            yield http
         except Unavailable:
-            self._last = ""
+            self._last_address = ""
             raise
 
     async def _connect(self) -> HttpClient:
-        """Return a connection to an instance that answers: one whose node was lost stays registered for some 15 s."""
-        deadline_s = clock.monotonic_s() + PATIENCE_S
+        """Return a client for an instance that responds to a ping.
+
+        The ping is needed because an instance on a failed node stays registered for about 15 seconds.
+        """
+        deadline_s = clock.monotonic_s() + CONNECT_TIMEOUT_S
         while True:
-            address = self._last = await self._locate()
-            caller = self._callers.setdefault(address, HttpClient(address, key=self._key, peer=self._peer))
+            address = self._last_address = await self._resolve_address()
+            http = self._clients.setdefault(address, HttpClient(address, key=self._key, peer=self._peer))
             try:
                 if self._service:
-                    await caller.exchange("GET", "/ping", timeout_s=PING_S)
-                return caller
+                    await http.exchange("GET", "/ping", timeout_s=PING_TIMEOUT_S)
+                return http
             except Unavailable:
-                self._last = ""
+                self._last_address = ""
                 if clock.monotonic_s() > deadline_s:
                     raise
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(RETRY_DELAY_S)
 
-    async def _ask(self, method: str, path: str, into: type[T], body: Any = None, **query: str) -> T:
-        async with self._reached() as caller:
-            return await caller.request(method, path, into=into, body=body, query=query)
+    async def _request(self, method: str, path: str, into: type[T], body: Any = None, **query: str) -> T:
+        async with self._connection() as http:
+            return await http.request(method, path, into=into, body=body, query=query)
 
-    async def _follow(self, path: str, into: type[T], **query: str) -> AsyncIterator[T]:
-        async with self._reached() as caller:
-            async for item in caller.events(path, into, query):
+    async def _stream(self, path: str, into: type[T], **query: str) -> AsyncIterator[T]:
+        async with self._connection() as http:
+            async for item in http.events(path, into, query):
                 yield item
 
     async def app(self, app: str) -> App:
-        """Return an app by id or name. Raises `AppNotFound`."""
-        return await self._ask("GET", f"/apps/{_part(app)}", App)
+        """Return an app by name or ID. Raises `AppNotFound`."""
+        return await self._request("GET", f"/apps/{_quote_segment(app)}", App)
 
     async def cluster(self) -> ClusterInfo:
-        return await self._ask("GET", "/cluster", ClusterInfo)
+        return await self._request("GET", "/cluster", ClusterInfo)
 
-    async def delete_app(self, app: str, *, has_volumes: bool = False) -> AppDeleted:
-        """Stop and remove an app and all that belongs to it.
+    async def delete_app(self, app: str, *, with_volumes: bool = False) -> AppDeleted:
+        """Stop an app and delete everything that belongs to it.
 
         Raises:
-            AppProtected: it is the platform's own. AppHasVolumes: with data, and `has_volumes` is not set.
+            AppProtected: It is a system app.
+            AppHasVolumes: It has volumes with data, and `with_volumes` is not set.
         """
-        query = "?volumes" if has_volumes else ""
-        return await self._ask("DELETE", f"/apps/{_part(app)}{query}", AppDeleted)
+        query = "?volumes" if with_volumes else ""
+        return await self._request("DELETE", f"/apps/{_quote_segment(app)}{query}", AppDeleted)
 
     async def reviews(self, app: str) -> list[App]:
         """List an app's review apps."""
-        return await self._ask("GET", f"/apps/{_part(app)}/reviews", list[App])
+        return await self._request("GET", f"/apps/{_quote_segment(app)}/reviews", list[App])
 
     async def ensure_review(self, app: str, branch: str) -> App:
-        """Return a branch's review app, made if there is none. Raises `Conflict`."""
-        return await self._ask("PUT", f"/apps/{_part(app)}/reviews", App, NewReview(branch=branch))
+        """Return the review app of a branch, creating it if necessary. Raises `Conflict`."""
+        return await self._request("PUT", f"/apps/{_quote_segment(app)}/reviews", App, NewReview(branch=branch))
 
     async def create_artifact(self, new: NewArtifact) -> Artifact:
-        return await self._ask("POST", "/artifacts", Artifact, new)
+        return await self._request("POST", "/artifacts", Artifact, new)
 
     async def artifacts(self) -> list[Artifact]:
-        return await self._ask("GET", "/artifacts", list[Artifact])
+        return await self._request("GET", "/artifacts", list[Artifact])
 
     async def create_release(self, app: str, new: NewRelease) -> Release:
-        """Add a release; it runs once deployed (or set). Raises `ArtifactNotFound`, `InvalidName`."""
-        return await self._ask("POST", f"/apps/{_part(app)}/releases", Release, new)
+        """Create a release without deploying it. Raises `ArtifactNotFound` or `InvalidName`."""
+        return await self._request("POST", f"/apps/{_quote_segment(app)}/releases", Release, new)
 
     async def current_release(self, app: str) -> Release:
-        """Return the app's current release. Raises `NoRelease` before the first."""
-        return await self._ask("GET", f"/apps/{_part(app)}/release", Release)
+        """Return the app's current release. Raises `NoRelease` if it has none."""
+        return await self._request("GET", f"/apps/{_quote_segment(app)}/release", Release)
 
     async def create_deployment(self, app: str, new: NewDeployment) -> Deployment:
-        """Start to move the app to a release. Raises `DeploymentInProgress`."""
-        return await self._ask("POST", f"/apps/{_part(app)}/deployments", Deployment, new)
+        """Start deploying a release. Raises `DeploymentInProgress`."""
+        return await self._request("POST", f"/apps/{_quote_segment(app)}/deployments", Deployment, new)
 
     async def deployment(self, id: str) -> Deployment:
-        return await self._ask("GET", f"/deployments/{_part(id)}", Deployment)
+        return await self._request("GET", f"/deployments/{_quote_segment(id)}", Deployment)
 
     def deployment_events(self, id: str) -> AsyncIterator[DeploymentEvent]:
-        """Yield every step from the first; ends after the one with status `complete` or `failed`."""
-        return self._follow(f"/deployments/{_part(id)}/events", DeploymentEvent)
+        """Yield all events of a deployment, up to the one with the status `complete` or `failed`."""
+        return self._stream(f"/deployments/{_quote_segment(id)}/events", DeploymentEvent)
 
-    async def jobs(self, app: str, *, is_all: bool = False) -> list[ActualJob]:
-        """List an app's living jobs, or with `is_all` also the ended ones that hosts remember."""
-        return await self._ask("GET", f"/apps/{_part(app)}/jobs", list[ActualJob], **({"all": "1"} if is_all else {}))
+    async def jobs(self, app: str, *, include_ended: bool = False) -> list[AppJob]:
+        """List an app's active jobs. With `include_ended`, add the ended jobs that hosts still have records of."""
+        return await self._request(
+            "GET", f"/apps/{_quote_segment(app)}/jobs", list[AppJob], **({"all": "1"} if include_ended else {})
+        )
 
-    async def run_job(self, app: str, new: NewJob) -> ActualJob:
+    async def run_job(self, app: str, new: NewJob) -> AppJob:
         """Start a one-off job."""
-        return await self._ask("POST", f"/apps/{_part(app)}/jobs", ActualJob, new)
+        return await self._request("POST", f"/apps/{_quote_segment(app)}/jobs", AppJob, new)
 
     async def stop_job(self, app: str, job: str) -> None:
-        """Stop a job; one of a formation is replaced by the scheduler."""
-        async with self._reached() as caller:
-            await caller.request("DELETE", f"/apps/{_part(app)}/jobs/{_part(job)}")
+        """Stop a job. The scheduler replaces it if it belongs to a formation."""
+        async with self._connection() as http:
+            await http.request("DELETE", f"/apps/{_quote_segment(app)}/jobs/{_quote_segment(job)}")
 
-    def wait_job(self, app: str, job: str) -> AsyncIterator[ActualJob]:
-        """Yield the job now and after each change; ends once it has ended."""
-        return self._follow(f"/apps/{_part(app)}/jobs/{_part(job)}/wait", ActualJob)
+    def wait_job(self, app: str, job: str) -> AsyncIterator[AppJob]:
+        """Yield the job's current state and each change, until the job has ended."""
+        return self._stream(f"/apps/{_quote_segment(app)}/jobs/{_quote_segment(job)}/wait", AppJob)
 
-    def job_log(self, app: str, job: str, *, is_follow: bool) -> AsyncIterator[LogLine]:
-        """Yield what is kept of a job's log, then with `is_follow` what comes."""
-        return self._follow(f"/apps/{_part(app)}/log", LogLine, job=job, **({"follow": "1"} if is_follow else {}))
+    def job_log(self, app: str, job: str, *, is_following: bool) -> AsyncIterator[LogLine]:
+        """Yield the stored lines of a job's log. With `is_following`, continue with new lines."""
+        return self._stream(
+            f"/apps/{_quote_segment(app)}/log", LogLine, job=job, **({"follow": "1"} if is_following else {})
+        )
 
-    async def key(self, fingerprint: str) -> Key:
-        """Return a key by fingerprint, MD5 (`15:2d:…`) or `SHA256:…`. Raises `KeyNotFound`."""
-        return await self._ask("GET", f"/keys/{_part(fingerprint)}", Key)
+    async def ssh_key(self, fingerprint: str) -> SshKey:
+        """Return an SSH key by its MD5 (`15:2d:…`) or `SHA256:…` fingerprint. Raises `SshKeyNotFound`."""
+        return await self._request("GET", f"/keys/{_quote_segment(fingerprint)}", SshKey)

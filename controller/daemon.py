@@ -1,9 +1,19 @@
-"""Runs one controller: `python3 -m controller.daemon`, a job like any other. Wiring only.
+"""The controller daemon, which runs as an ordinary job: `python3 -m controller.daemon`.
 
-Everything comes from the environment: CONTROLLER_KEY (comma list of keys), DISCOVERD (discovery's socket), HOSTD_NODES
-(the folder with a socket for each host), PORT, CLUSTER_DOMAIN, GIT_ADDRESS, APP_VOLUME_MIB (10240: the size of an app's
-volume), TLS_DIR (with it the API is served over TLS only). Any number may run: each answers the API, and the elected
-one schedules and deploys. PUSH_KEY is a comma-separated list of the restricted keys that git-receive uses.
+Any number of controllers can run. All of them serve the API, and the elected leader also schedules and deploys.
+
+Environment variables:
+    CONTROLLER_KEY: Comma-separated cluster keys. Required.
+    DISCOVERD: Address of the discovery service. Required.
+    PORT: Port to listen on. Required.
+    BIND_ADDRESS: Address to listen on. Defaults to all addresses.
+    PUSH_KEY: Comma-separated restricted keys for git-receive.
+    CONTROLLER_ID: Name in leader elections. Defaults to the hostname.
+    HOSTD_NODES: Directory that contains a socket for each host.
+    CLUSTER_DOMAIN: Domain under which apps get their default routes.
+    GIT_ADDRESS: Address of git-receive, as reported to clients.
+    APP_VOLUME_MIB: Size of an app's volume. Defaults to 10240.
+    TLS_DIR: Directory with the service certificate. If it is set, the API is served over TLS only.
 """
 
 from __future__ import annotations
@@ -20,7 +30,7 @@ from dataclasses import dataclass
 from controller.api.app import create_application
 from controller.api.routing import ApiBackend
 from controller.apps.cron import Cron
-from controller.apps.jobs import Jobs
+from controller.apps.jobs import AppJobs
 from controller.apps.rollout import Deployer
 from controller.auth.authenticator import Authenticator, parse_keys
 from controller.scheduler.desired import Wanted
@@ -43,8 +53,8 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Settings:
-    """What a controller is told by its environment."""
+class ControllerSettings:
+    """The configuration of a controller."""
 
     keys: tuple[str, ...]
     push_keys: tuple[str, ...] = ()
@@ -52,23 +62,26 @@ class Settings:
     port: int
     domain: str = ""
     git_address: str = ""
-    bind_address: str = "0.0.0.0"  # noqa: S104 — the job's own namespace; hostd's firewall decides who gets in
-    holder: str = ""
+    bind_address: str = "0.0.0.0"  # noqa: S104 — in the job's network namespace, behind hostd's firewall
+    controller_id: str = ""
     volume_bytes: int = VOLUME_BYTES
     hosts_dir: str = ""
     tls: TlsFiles | None = None
 
 
-def read_settings(environment: Mapping[str, str]) -> Settings:
-    """Read the settings. Raises `Invalid`, naming the one that is missing or wrong."""
+def read_settings(environment: Mapping[str, str]) -> ControllerSettings:
+    """Read the settings from the environment. Raises `Invalid` if a variable is missing or malformed."""
     if missing := [name for name in ("CONTROLLER_KEY", "DISCOVERD", "PORT") if not environment.get(name)]:
-        raise Invalid(f"{missing[0]} is not set", hint="the controller is started by hostd bootstrap")
+        raise Invalid(f"{missing[0]} is not set", hint="start the controller with hostd bootstrap")
     if not environment["PORT"].isdecimal():
-        raise Invalid(f"PORT={environment['PORT']!r} is not a port")
+        raise Invalid(f"PORT={environment['PORT']!r} is not a port number")
     volume_mib = environment.get("APP_VOLUME_MIB", str(VOLUME_BYTES // MIB))
     if not volume_mib.isdecimal() or not VOLUME_BYTES_MIN <= int(volume_mib) * MIB <= VOLUME_BYTES_MAX:
-        raise Invalid(f"APP_VOLUME_MIB={volume_mib!r}", hint="how much an app's volume can hold, in MiB")
-    return Settings(
+        raise Invalid(
+            f"APP_VOLUME_MIB={volume_mib!r} is not a valid volume size",
+            hint=f"use {VOLUME_BYTES_MIN // MIB} to {VOLUME_BYTES_MAX // MIB} MiB",
+        )
+    return ControllerSettings(
         keys=parse_keys(environment["CONTROLLER_KEY"]),
         push_keys=parse_keys(environment["PUSH_KEY"], "PUSH_KEY") if "PUSH_KEY" in environment else (),
         discoverd=environment["DISCOVERD"],
@@ -76,7 +89,7 @@ def read_settings(environment: Mapping[str, str]) -> Settings:
         domain=environment.get("CLUSTER_DOMAIN", ""),
         git_address=environment.get("GIT_ADDRESS", ""),
         bind_address=environment.get("BIND_ADDRESS", "0.0.0.0"),  # noqa: S104 — as above
-        holder=environment.get("CONTROLLER_ID") or socket.gethostname(),
+        controller_id=environment.get("CONTROLLER_ID") or socket.gethostname(),
         volume_bytes=int(volume_mib) * MIB,
         hosts_dir=environment.get("HOSTD_NODES", ""),
         tls=TlsFiles.from_environment(environment, is_server=True),
@@ -84,16 +97,16 @@ def read_settings(environment: Mapping[str, str]) -> Settings:
 
 
 class Controller:
-    """One controller's parts, put together."""
+    """Creates and runs the components of one controller."""
 
-    def __init__(self, settings: Settings, store: FencedStore, services: Services) -> None:
+    def __init__(self, settings: ControllerSettings, store: FencedStore, services: Services) -> None:
         self._settings = settings
         self._missing_blobs = MissingBlobs(store, services, settings.tls) if settings.tls else None
         self.store = ControllerStore(store, volume_bytes=settings.volume_bytes)
         self.routes = Routes(store)
         self.hosts = Hosts(services, Nodes(store), folder=settings.hosts_dir)
-        self.wanted = Wanted(store)
-        self.jobs = Jobs(self.store, self.hosts)
+        self.desired = Wanted(store)
+        self.jobs = AppJobs(self.store, self.hosts)
         self.backend = ApiBackend(
             self.store,
             self.hosts,
@@ -104,7 +117,7 @@ class Controller:
         )
         self.application = create_application(self.backend, Authenticator(settings.keys, settings.push_keys))
         self.leadership = Leadership(
-            store, settings.holder, has_ended=self._has_ended, reason_to_defer=self._reason_to_defer
+            store, settings.controller_id, has_ended=self._has_ended, reason_to_defer=self._reason_to_defer
         )
 
     def _has_ended(self, job_id: str) -> bool:
@@ -112,58 +125,60 @@ class Controller:
         return job is not None and job.status in ENDED
 
     def _reason_to_defer(self) -> str:
-        """Return what is wrong with this controller's node, if another controller runs on a healthy one."""
-        own = self.hosts.fleet.jobs.get(self._settings.holder)
-        if own is None or not (conditions := self.hosts.all[own.host_id].conditions):
+        """Return the problem with this controller's node if another controller runs on a healthy one."""
+        own_job = self.hosts.fleet.jobs.get(self._settings.controller_id)
+        if own_job is None or not (conditions := self.hosts.all[own_job.host_id].conditions):
             return ""
-        peers = [self.hosts.all[job.host_id] for job in self.hosts.fleet.jobs_of(own.group.app_id) if job.state == "up"]
+        peers = [
+            self.hosts.all[job.host_id] for job in self.hosts.fleet.jobs_of(own_job.group.app_id) if job.state == "up"
+        ]
         return conditions[0].message if any(host.is_current and not host.conditions for host in peers) else ""
 
     async def run(self, *, started: asyncio.Event | None = None) -> None:
-        """Serve and, when elected, act; until cancelled."""
+        """Serve the API and take part in leader elections until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self.hosts.run(), name="hosts")
             context = self._settings.tls.server_context if self._settings.tls else None
             async with listen_tcp(self.application, self._settings.bind_address, self._settings.port, context) as port:
-                log.info("controller answers on port %d", port)
+                log.info("controller listening on port %d", port)
                 self.port = port
                 gc.collect()
-                gc.freeze()  # what is here now stays; later collections need not look at it
+                gc.freeze()  # Startup objects are long-lived, so later collections can skip them.
                 if started is not None:
                     started.set()
                 while True:
                     await self._lead()
 
     async def _lead(self) -> None:
-        """Act for as long as elected."""
+        """Wait to be elected, then run the leader's tasks until leadership is lost."""
         async with self.leadership.held() as term, asyncio.TaskGroup() as group:
             await self.hosts.fence()
-            scheduler = Scheduler(self.store, self.wanted, self.hosts, self.routes)
-            deployer = Deployer(self.store, self.wanted, self.hosts, scheduler)
-            problems = AppProblems(self.store, self.wanted, self.hosts, lambda: scheduler.waiting)
-            acting = [
-                # Loaded for each term: a watch from before the election may lag behind the previous leader.
-                group.create_task(self.wanted.run(), name="wanted"),
+            scheduler = Scheduler(self.store, self.desired, self.hosts, self.routes)
+            deployer = Deployer(self.store, self.desired, self.hosts, scheduler)
+            problems = AppProblems(self.store, self.desired, self.hosts, lambda: scheduler.waiting)
+            tasks = [
+                # Reload for each term, because a watch from before the election may lag behind the previous leader.
+                group.create_task(self.desired.run(), name="desired state"),
                 group.create_task(scheduler.run(), name="scheduler"),
                 group.create_task(deployer.run(), name="deployer"),
                 group.create_task(problems.run(), name="app problems"),
-                group.create_task(Cron(self.store, self.wanted, self.hosts, self.jobs).run(), name="cron"),
+                group.create_task(Cron(self.store, self.desired, self.hosts, self.jobs).run(), name="cron"),
             ]
             if self._missing_blobs:
-                acting.append(group.create_task(self._missing_blobs.run(), name="missing blobs"))
+                tasks.append(group.create_task(self._missing_blobs.run(), name="missing blobs"))
             await term.lost.wait()
-            for task in acting:
+            for task in tasks:
                 task.cancel()
 
 
-async def serve(settings: Settings) -> None:
+async def serve(settings: ControllerSettings) -> None:
     """Run a controller until SIGTERM or SIGINT."""
     loop = asyncio.get_running_loop()
     async with FencedStore(settings.discoverd) as store, Services(settings.discoverd) as services:
         async with asyncio.TaskGroup() as group:
-            running = group.create_task(Controller(settings, store, services).run(), name="controller")
-            for number in (signal.SIGTERM, signal.SIGINT):
-                loop.add_signal_handler(number, running.cancel)
+            task = group.create_task(Controller(settings, store, services).run(), name="controller")
+            for signum in (signal.SIGTERM, signal.SIGINT):
+                loop.add_signal_handler(signum, task.cancel)
 
 
 def main() -> None:

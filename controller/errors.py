@@ -1,4 +1,4 @@
-"""What the controller can refuse."""
+"""The errors that the controller and its administrative commands raise."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ class DeploymentNotFound(NotFound):
     code = "deployment_not_found"
 
 
-class KeyNotFound(NotFound):
+class SshKeyNotFound(NotFound):
     code = "ssh_key_not_found"
 
 
-class KeyExists(AlreadyExists):
+class SshKeyExists(AlreadyExists):
     code = "ssh_key_exists"
 
 
@@ -57,7 +57,7 @@ class DeploymentInProgress(Conflict):
 
 
 class ReleaseOutdated(Conflict):
-    """The app has moved on from the release that a new one was made from."""
+    """The release that a request was based on is no longer the app's current release."""
 
     code = "release_outdated"
 
@@ -71,13 +71,13 @@ class InvalidName(Invalid):
 
 
 class NoRelease(Conflict):
-    """The app has no release yet: nothing was pushed."""
+    """The app has no release yet, because nothing was pushed."""
 
     code = "no_release"
 
 
 class AppProtected(Forbidden):
-    """A system app cannot be deleted or scaled to nothing."""
+    """A system app cannot be changed, deleted or scaled to zero through the API."""
 
     code = "app_protected"
 
@@ -98,35 +98,35 @@ class VolumeUnavailable(Conflict):
     code = "volume_unavailable"
 
 
-class JobNotFound(NotFound):
+class AppJobNotFound(NotFound):
     code = "app_job_not_found"
 
 
 class NoHosts(Unavailable):
-    """No host of the cluster can take the job now."""
+    """No host can currently run the job."""
 
     code = "no_hosts"
 
 
-class NeedsTls(Unauthorized):
-    """The cluster's key was sent in clear."""
+class TlsRequired(Unauthorized):
+    """A key was sent over plain HTTP."""
 
-    code = "needs_tls"
+    code = "tls_required"
 
 
-class DomainFixed(Conflict):
-    """The cluster was bootstrapped under another domain."""
+class DomainMismatch(Conflict):
+    """The cluster was bootstrapped with a different domain."""
 
-    code = "domain_fixed"
+    code = "domain_mismatch"
 
 
 class HostPortTaken(Conflict):
-    """A port that the platform needs on the host belongs to another process."""
+    """A port that the platform needs on the host is in use by another process."""
 
     code = "host_port_taken"
 
 
 class StepFailed(Internal):
-    """A bootstrap step failed; `detail["step"]` names it. Running bootstrap again continues there."""
+    """A bootstrap step failed; `detail["step"]` names it. Running bootstrap again resumes at that step."""
 
     code = "step_failed"

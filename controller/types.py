@@ -1,4 +1,4 @@
-"""The nouns of the platform: app, artifact, release, formation, job, schedule, deployment, key, event."""
+"""The controller's data types: apps, artifacts, releases, formations, jobs, schedules, deployments and events."""
 
 from __future__ import annotations
 
@@ -10,38 +10,44 @@ import msgspec
 from controller.errors import InvalidName
 from hostd.types import ImageConfig, Layer, Port, Resources, Strict, VolumeMount
 
-APP_NAME_LETTERS_MAX = 40
+APP_NAME_LENGTH_MAX = 40
 DEPLOY_TIMEOUT_MAX_S = 3600.0
 REVIEW_TEMPLATE = "review.template"
-"""In the meta of an app whose branches get review apps: the id of the app whose variables they copy, or nothing."""
+"""Metadata key that enables review apps. Its value is the ID of the app whose variables they copy, or empty."""
 REVIEW_OF, REVIEW_BRANCH = "review.of", "review.branch"
-"""In the meta of a review app: its parent's id, and its branch."""
-REPOSITORY_KEYS, PUSH_KEYS = "/buildpack/repositories/", "/buildpack/pushes/"
-"""Store prefixes of git-receive, followed by an app's ID: its repository's bundles, and its push in progress."""
+"""Metadata keys of a review app: the ID of its parent, and its branch."""
+REPOSITORY_KEY_PREFIX, PUSH_KEY_PREFIX = "/buildpack/repositories/", "/buildpack/pushes/"
+"""Store prefixes of git-receive, each followed by an app ID: the repository's bundles, and the push in progress."""
 BUILD_COMMAND = ("/usr/bin/python3", "-P", "-m", "buildpack.builder.compile")
 RELEASE_PROCESS = "release"
-"""The process type that runs once before a release serves."""
+"""The process type that runs once before a release is deployed."""
 RELEASE_COMMAND = ("/bin/bash", f"/app/.hostd/processes/{RELEASE_PROCESS}")
-"""How that process runs in a slug."""
+"""The command that runs the release process in a slug."""
 _APP_NAME = re.compile(r"(?!.*--)[a-z](?:[a-z0-9-]{0,38}[a-z0-9])?")
 _PROCESS_TYPE = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,30}[a-z0-9])?", re.IGNORECASE)
 
 
 def parse_app_name(text: str) -> str:
-    """Return an app's name: 1 to 40 of `a-z 0-9 -`, a DNS label without two dashes in a row. Raises `InvalidName`."""
+    """Validate an app name and return it.
+
+    A name is a DNS label of 1 to 40 characters without consecutive dashes. Raises `InvalidName`.
+    """
     if not _APP_NAME.fullmatch(text):
-        shown = text if len(text) <= 60 else text[:57] + "..."
+        truncated = text if len(text) <= 60 else text[:57] + "..."
         raise InvalidName(
-            f"app name {shown!r} is not allowed",
-            hint="1 to 40 lowercase letters, digits and single dashes, starting with a letter, not ending with a dash",
+            f"app name {truncated!r} is not allowed",
+            hint="use 1 to 40 lowercase letters, digits and single dashes; start with a letter and end without a dash",
         )
     return text
 
 
 def parse_process_type(text: str) -> str:
-    """Return a process type as a Procfile names it. Raises `InvalidName`."""
+    """Validate the name of a process type and return it. Raises `InvalidName`."""
     if not _PROCESS_TYPE.fullmatch(text):
-        raise InvalidName(f"process type {text[:60]!r} is not allowed", hint="letters, digits, dash, underscore")
+        raise InvalidName(
+            f"process type {text[:60]!r} is not allowed",
+            hint="use 1 to 32 letters, digits, dashes and underscores; start and end with a letter or digit",
+        )
     return text
 
 
@@ -51,20 +57,23 @@ def is_port(text: str) -> bool:
 
 
 def is_web(type: str) -> bool:
-    """Return whether a process type gets a port without asking for one."""
+    """Return whether a process type gets a port by default."""
     return type == "web" or type.endswith("-web")
 
 
 def service_name(app_name: str, type: str) -> str:
-    """Return the service that instances of a web process type register under: `APP-web`, for others `APP--TYPE`.
+    """Return the service name of a web process type: `APP-web` for `web`, otherwise `APP--TYPE`.
 
-    App names have no two dashes in a row, so no Procfile can name a process type that answers for another app.
+    App names contain no consecutive dashes, so a Procfile cannot claim another app's service.
     """
     return f"{app_name}-{type}" if type == "web" else f"{app_name}--{type}"
 
 
 class App(Strict, frozen=True, kw_only=True):
-    """An app; `release_id` is its current release, empty before the first. `meta["system"]` marks the platform's."""
+    """An application.
+
+    `release_id` is the current release, or empty if there is none yet. `meta["system"]` marks a system app.
+    """
 
     id: str
     name: str
@@ -76,7 +85,7 @@ class App(Strict, frozen=True, kw_only=True):
 
 
 class NewApp(Strict, frozen=True, kw_only=True):
-    """Without `name` the app gets a random one. With an `id` a retry is harmless."""
+    """A request to create an app. An empty `name` selects a random one. Setting `id` makes the request idempotent."""
 
     name: str = ""
     id: str = ""
@@ -84,16 +93,20 @@ class NewApp(Strict, frozen=True, kw_only=True):
 
 
 class NewReview(Strict, frozen=True, kw_only=True):
+    """A request for the review app of a branch."""
+
     branch: str
 
 
 class AppChange(Strict, frozen=True, kw_only=True):
+    """An update to an app. Fields that are `None` are left unchanged."""
+
     meta: dict[str, str] | None = None
     deploy_timeout_s: float | None = None
 
 
 class AppDeleted(Strict, frozen=True, kw_only=True):
-    """What was deleted with an app; its volumes follow when its last job has ended."""
+    """The number of objects that were deleted with an app. Its volumes are removed after its last job has ended."""
 
     app_id: str
     routes: int
@@ -105,9 +118,9 @@ NodeState = Literal["up", "down", "removed"]
 
 
 class AppVolume(Strict, frozen=True, kw_only=True):
-    """A volume of an app and its location; `host_id` is empty until a job uses it.
+    """A volume of an app and its location. `host_id` is empty until a job first uses the volume.
 
-    `problem` says why jobs cannot use it now, and what to do. `error` is why the last move failed.
+    `problem` explains why jobs cannot use it now, and how to fix that. `error` explains why the last move failed.
     """
 
     name: str
@@ -121,13 +134,16 @@ class AppVolume(Strict, frozen=True, kw_only=True):
 
 
 class MoveVolume(Strict, frozen=True, kw_only=True):
-    """The node to move a volume to. Naming the node that it is on cancels a move in progress."""
+    """A request to move a volume. Naming its current node cancels a move in progress."""
 
     host_id: str
 
 
 class NewArtifact(Strict, frozen=True, kw_only=True):
-    """Files to run: an image or a slug, as layers (bottom first). `id` may be given so that a retry is harmless."""
+    """A request to register an image or a slug.
+
+    `layers` are ordered from bottom to top. Setting `id` makes the request idempotent.
+    """
 
     id: str = ""
     kind: Literal["image", "slug"]
@@ -137,16 +153,19 @@ class NewArtifact(Strict, frozen=True, kw_only=True):
 
 
 class Artifact(NewArtifact, frozen=True, kw_only=True):
+    """A registered image or slug."""
+
     created_at: float = 0
 
 
 class ProcessType(Strict, frozen=True, kw_only=True):
-    """How one type of process of a release runs. Fields as in `hostd.types.JobSpec`.
+    """The settings of one process type of a release. Most fields mirror `hostd.types.JobSpec`.
 
-    `grants` names host interfaces that the platform's own jobs may use: `discovery`, `hostd`, and `tls` (the
-    certificate of the service with the app's name, see `discovery.wire.tls.services`); others get none, and no
-    `store_prefixes`. Only nodes that have all `tags` get its jobs. `is_global`: scaled to 1, it runs once on each of
-    these nodes, also on those that come later, with volumes of its own.
+    Only system apps may set `grants` and `store_prefixes`. A grant gives access to a host interface: `discovery`,
+    `hostd`, or `tls` (the certificate of the service named after the app; see `discovery.wire.tls.services`).
+
+    Jobs run only on nodes that have all of the `tags`. A type with `is_global` that is scaled to 1 runs once on each of
+    those nodes, including nodes that join later, and has separate volumes on each.
     """
 
     args: tuple[str, ...] = ()
@@ -169,9 +188,9 @@ class ProcessType(Strict, frozen=True, kw_only=True):
 
 
 class NewRelease(Strict, frozen=True, kw_only=True):
-    """An immutable version of an app: artifacts (bottom first), environment, process types.
+    """A request to create a release: an immutable set of artifacts, environment variables and process types.
 
-    `id` may be given so that a retry is harmless.
+    `artifact_ids` are ordered from bottom to top. Setting `id` makes the request idempotent.
     """
 
     id: str = ""
@@ -182,10 +201,10 @@ class NewRelease(Strict, frozen=True, kw_only=True):
 
 
 class Release(NewRelease, frozen=True, kw_only=True):
-    """A release as it is kept; `number` is from 1.
+    """A stored release. The releases of an app are numbered from 1.
 
-    `reason` says why it was created. `rollback_to` is the number of the release that it restores, or 0. `outcome` and
-    `error` are filled in only in lists of releases; `outcome` is empty if the release was never deployed.
+    `reason` describes why it was created. `rollback_to` is the number of the release that it restores, or 0. `outcome`
+    and `error` are set only in lists of releases. `outcome` is empty if the release was never deployed.
     """
 
     app_id: str
@@ -198,14 +217,18 @@ class Release(NewRelease, frozen=True, kw_only=True):
 
 
 class ReleaseRef(Strict, frozen=True, kw_only=True):
-    """A release that is to become the current one; with `base_id` only in place of that one (empty: of none)."""
+    """A reference to the release that should become current.
+
+    If `base_id` is set, the request succeeds only while that release is current. An empty `base_id` requires that the
+    app has no current release.
+    """
 
     release_id: str
     base_id: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class Formation(Strict, frozen=True, kw_only=True):
-    """How many of each process type of a release should run."""
+    """The desired number of jobs for each process type of a release."""
 
     app_id: str
     release_id: str
@@ -214,7 +237,7 @@ class Formation(Strict, frozen=True, kw_only=True):
 
 
 class Scale(Strict, frozen=True, kw_only=True):
-    """Wanted counts; types not named keep theirs. Empty `release_id` = the app's current release."""
+    """A request to scale. Omitted process types keep their counts. An empty `release_id` means the current release."""
 
     processes: dict[str, int]
     release_id: str = ""
@@ -223,10 +246,11 @@ class Scale(Strict, frozen=True, kw_only=True):
 JobState = Literal["pending", "starting", "up", "stopping", "down", "crashed", "failed", "lost"]
 
 
-class ActualJob(Strict, frozen=True, kw_only=True):
-    """A job of an app as the controller saw it last. `state` `up` = running and serving (healthy where it has a check).
+class AppJob(Strict, frozen=True, kw_only=True):
+    """The last observed state of a job of an app. `type` is empty for a one-off job.
 
-    `type` is empty for a one-off. `down` ended as told or with status 0. `lost` was running when its node went down.
+    `up` means that the job is running and passes its health check, if it has one. `down` means that it was stopped on
+    request or exited with status 0. `lost` means that it was running when its node went down.
     """
 
     id: str
@@ -246,17 +270,18 @@ class ActualJob(Strict, frozen=True, kw_only=True):
 
 
 class NewJob(Strict, frozen=True, kw_only=True):
-    """A one-off job. Empty `release_id` = the current release; `artifact_ids` given = those instead of the release's.
+    """A request to run a one-off job.
 
-    `is_detached=False`: the job waits for its creator to attach. `volumes`, `resources`, `inherits_proxy` and
-    `has_own_mounts` are honoured as in `hostd.types.JobSpec`; `release_env=False` leaves the release's environment out.
+    An empty `release_id` means the current release. `artifact_ids`, if set, replace the release's artifacts, and
+    `inherits_env=False` omits the release's environment. Unless `is_detached` is set, the job waits for a client to
+    attach. `volumes`, `resources`, `inherits_proxy` and `has_own_mounts` mirror `hostd.types.JobSpec`.
     """
 
     args: tuple[str, ...]
     release_id: str = ""
     artifact_ids: tuple[str, ...] = ()
     env: dict[str, str] = {}
-    release_env: bool = True
+    inherits_env: bool = True
     has_tty: bool = False
     rows: int = 24
     columns: int = 80
@@ -274,7 +299,7 @@ RUN_TIMEOUT_S = 86400.0
 
 
 class NewSchedule(Strict, frozen=True, kw_only=True):
-    """A command to run as a one-off job at `times`: the five fields of crontab(5), in an IANA time zone."""
+    """A request to schedule a command. `times` has the five fields of crontab(5). `time_zone` is an IANA name."""
 
     name: str
     times: str
@@ -283,8 +308,8 @@ class NewSchedule(Strict, frozen=True, kw_only=True):
     timeout_s: float = RUN_TIMEOUT_S
 
 
-class Run(Strict, frozen=True, kw_only=True):
-    """What became of one time of a schedule; `reason` says why it failed or was missed."""
+class ScheduleRun(Strict, frozen=True, kw_only=True):
+    """The outcome of one scheduled run. `reason` explains why it failed or was missed."""
 
     due_at: float
     state: Literal["running", "done", "failed", "missed"]
@@ -295,22 +320,26 @@ class Run(Strict, frozen=True, kw_only=True):
 
 
 class Schedule(NewSchedule, frozen=True, kw_only=True):
-    """A schedule as it is kept: when its next run is due, why that is `waiting`, and its last runs, newest first."""
+    """A stored schedule.
+
+    `due_at` is the time of the next run, and `waiting` explains why that run is delayed. `runs` are the recent runs,
+    newest first.
+    """
 
     app_id: str
     due_at: float
     waiting: str = ""
-    runs: tuple[Run, ...] = ()
+    runs: tuple[ScheduleRun, ...] = ()
 
 
 DeploymentStatus = Literal["pending", "running", "complete", "failed"]
 
 
 class Deployment(Strict, frozen=True, kw_only=True):
-    """A move from one release to the next. On `failed`, `error` says why and the old release serves again.
+    """A transition from one release to another. If it fails, the old release is restored and `error` has the reason.
 
-    `processes` are the counts that the new release ends with, `old_processes` what a failure returns to;
-    `timeout_s` bounds each single step.
+    `processes` are the target counts of the new release. `old_processes` are the counts that a rollback restores.
+    `timeout_s` applies to each step, not to the whole deployment.
     """
 
     id: str
@@ -327,14 +356,14 @@ class Deployment(Strict, frozen=True, kw_only=True):
 
 
 class NewDeployment(ReleaseRef, frozen=True, kw_only=True):
-    """Which release to move to; `processes` are started if nothing of the app runs."""
+    """A request to deploy a release. `processes` are the initial counts if the app is not running yet."""
 
     timeout_s: float = 0
     processes: dict[str, int] = {}
 
 
 class DeploymentEvent(Strict, frozen=True, kw_only=True):
-    """A step of a deployment; the last has status `complete` or `failed`."""
+    """One step of a deployment. The last event has the status `complete` or `failed`."""
 
     deployment_id: str
     status: DeploymentStatus
@@ -348,7 +377,11 @@ class DeploymentEvent(Strict, frozen=True, kw_only=True):
 
 
 class NewRoute(Strict, frozen=True, kw_only=True):
-    """`kind="http"`: `domain`, `path`; `kind="tcp"`: `port` (0 = choose). Empty `service` = `APP-web`."""
+    """A request to add a route.
+
+    An HTTP route uses `domain` and `path`. A TCP route uses `port`, where 0 selects a free port. An empty `service`
+    means `APP-web`.
+    """
 
     kind: Literal["http", "tcp"] = "http"
     domain: str = ""
@@ -361,7 +394,7 @@ class NewRoute(Strict, frozen=True, kw_only=True):
 
 
 class RouteChange(Strict, frozen=True, kw_only=True):
-    """New values for a route; what is not named stays. A new `certificate` may be for the key that is there."""
+    """An update to a route. Omitted fields are left unchanged, so a new `certificate` can reuse the existing key."""
 
     service: str | None = None
     is_sticky: bool | None = None
@@ -369,10 +402,11 @@ class RouteChange(Strict, frozen=True, kw_only=True):
     private_key: str | None = None
 
 
-class Key(Strict, frozen=True, kw_only=True):
-    """An SSH public key that may push and clone. `fingerprint` is MD5 hex with colons, `sha256` OpenSSH's.
+class SshKey(Strict, frozen=True, kw_only=True):
+    """An SSH public key that may push and clone.
 
-    `apps` are the ids of the apps that it may use; empty: all.
+    `fingerprint` is the MD5 fingerprint in colon-separated hex, and `sha256` is OpenSSH's SHA256 fingerprint. `apps`
+    are the IDs of the apps that the key may access. If it is empty, the key may access all apps.
     """
 
     fingerprint: str
@@ -383,18 +417,18 @@ class Key(Strict, frozen=True, kw_only=True):
     created_at: float = 0
 
 
-class NewKey(Strict, frozen=True, kw_only=True):
-    """`apps` are names or ids of apps; empty: all apps."""
+class NewSshKey(Strict, frozen=True, kw_only=True):
+    """A request to register an SSH key. `apps` are app names or IDs. If it is empty, the key may access all apps."""
 
     public_key: str
     apps: tuple[str, ...] = ()
 
 
 class Event(Strict, frozen=True, kw_only=True):
-    """Something that happened to an app, release, deployment, scale, job, schedule, run, route or key.
+    """A change to an app, release, deployment, formation, job, schedule, scheduled run, route or SSH key.
 
-    That is its `kind`, with `_deleted` if it is gone.
-    `id` grows, with gaps. A stream of events has one of kind `current` (no data) where history ends.
+    `kind` names the type of object, with the suffix `_deleted` for a deletion. IDs increase but are not consecutive. In
+    a stream, an event of kind `current`, without data, separates stored events from new ones.
     """
 
     id: int
@@ -406,33 +440,36 @@ class Event(Strict, frozen=True, kw_only=True):
 
 
 class ClusterInfo(Strict, frozen=True, kw_only=True):
+    """General information about a cluster."""
+
     version: str
     domain: str
     git_address: str
     host_count: int = 0
     member_count: int = 0
-    """All nodes that belong to the cluster, including those that are down."""
+    """The number of nodes in the cluster, including those that are down."""
     addresses: tuple[str, ...] = ()
     """The IP address at which clients reach each node."""
     git_host_keys: tuple[str, ...] = ()
     """git-receive's public keys, each as `TYPE BASE64`."""
 
     def url_of(self, app: App) -> str:
-        """Return the address that an app has from the start."""
+        """Return the default URL of an app."""
         return f"http://{app.name}.{self.domain}"
 
 
 class BucketAccess(Strict, frozen=True, kw_only=True):
-    """Where an S3-compatible store keeps blobs, and who may use it.
+    """The location of an S3-compatible blob bucket, and the credentials for it.
 
-    `url` is `https://HOST/BUCKET` or `https://BUCKET.HOST`, `folder` the cluster's own in it, `authority` the PEM of
-    who signed the store's certificate, if no public one did. `is_left`: what is there goes back to the disks.
+    `url` is `https://HOST/BUCKET` or `https://BUCKET.HOST`. `prefix` is this cluster's key prefix in the bucket.
+    `ca_pem` is the CA certificate of the S3 server, if it does not use a public CA. `is_draining` means that the blobs
+    are being moved back to the nodes' disks.
     """
 
     url: str
-    folder: str
+    prefix: str
     region: str
     access_key_id: str
     secret_access_key: str
-    authority: str = ""
-    is_left: bool = False
+    ca_pem: str = ""
+    is_draining: bool = False

@@ -28,8 +28,8 @@ from controller.types import (
     BUILD_COMMAND,
     RELEASE_COMMAND,
     RELEASE_PROCESS,
-    ActualJob,
     App,
+    AppJob,
     Artifact,
     Deployment,
     NewArtifact,
@@ -234,10 +234,10 @@ class Builder:
                     return_exceptions=True,
                 )
 
-    async def _watched(self, app: App, new: NewJob, say: Say) -> ActualJob:
+    async def _watched(self, app: App, new: NewJob, say: Say) -> AppJob:
         """Run a job, say what it prints, and return it once it has ended. Raises `BuildFailed`: it took too long."""
         job = await self._controller.run_job(app.id, new)
-        ended: ActualJob | None = None
+        ended: AppJob | None = None
         try:
             async with asyncio.timeout(self._settings.timeout_s):
                 ended = await self._follow_job(app, job, say)
@@ -270,7 +270,7 @@ class Builder:
         return NewJob(
             args=COMPILE,
             artifact_ids=(settings.build_artifact,),
-            release_env=False,
+            inherits_env=False,
             is_detached=True,
             env={
                 "APP_NAME": source.app.name,
@@ -298,13 +298,13 @@ class Builder:
             labels={"purpose": "build"},
         )
 
-    async def _follow_job(self, app: App, job: ActualJob, say: Say) -> ActualJob:
+    async def _follow_job(self, app: App, job: AppJob, say: Say) -> AppJob:
         """Relay the job's log until it has ended, every line once and none left out."""
         seen = -1
 
         async def relay(*, is_follow: bool) -> None:
             nonlocal seen
-            async for line in self._controller.job_log(app.id, job.id, is_follow=is_follow):
+            async for line in self._controller.job_log(app.id, job.id, is_following=is_follow):
                 if line.sequence > seen:
                     seen = line.sequence
                     await say(line.text)
@@ -331,7 +331,7 @@ class Builder:
         await relay(is_follow=False)
         return ended
 
-    async def _wait(self, app: App, job: ActualJob) -> ActualJob:
+    async def _wait(self, app: App, job: AppJob) -> AppJob:
         """Return the job once it has ended, also if the controller is away for a while."""
         try:
             changes = _followed(lambda: self._controller.wait_job(app.id, job.id))
@@ -339,7 +339,7 @@ class Builder:
         except NotFound as error:
             raise BuildFailed("the build job is gone", hint="did its host stop? push again") from error
 
-    async def _stop(self, app: App, job: ActualJob) -> None:
+    async def _stop(self, app: App, job: AppJob) -> None:
         try:
             async with asyncio.timeout(TIDY_S):
                 await self._controller.stop_job(app.id, job.id)
@@ -447,7 +447,7 @@ def _process(app: App, type: str, before: ProcessType, result: BuildResult) -> P
     return msgspec.structs.replace(before, args=args, ports=ports)
 
 
-def _judge(job: ActualJob) -> None:
+def _judge(job: AppJob) -> None:
     if job.state == "failed":
         raise BuildFailed(f"the build job could not be started: {job.error}", hint="push again")
     if job.exit_status == 137:

@@ -32,7 +32,7 @@ from buildpack.receive.repositories import Repositories
 from buildpack.types import Bundle, Recorded
 from controller.blobstore.client import Shelf
 from controller.blobstore.errors import BlobNotFound
-from controller.types import PUSH_KEYS, REPOSITORY_KEYS
+from controller.types import PUSH_KEY_PREFIX, REPOSITORY_KEY_PREFIX
 from discovery.client import Store
 from discovery.errors import TransactionFailed
 from discovery.wire import clock
@@ -40,8 +40,8 @@ from discovery.wire.errors import Internal, ServiceError, Unavailable
 
 log = logging.getLogger(__name__)
 
-REPOSITORIES = REPOSITORY_KEYS
-PUSHES = PUSH_KEYS
+REPOSITORIES = REPOSITORY_KEY_PREFIX
+PUSHES = PUSH_KEY_PREFIX
 LFS_UPLOADS = "/buildpack/lfs/"
 BUNDLES_MAX = 50
 LEASE_S = 10

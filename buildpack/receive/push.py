@@ -290,7 +290,7 @@ class Hooks:
         for app in await self._controller.reviews(parent.id):
             branch = app.meta.get(REVIEW_BRANCH, "")
             if pushed.get(branch) == _NONE:
-                await self._controller.delete_app(app.id, has_volumes=True)
+                await self._controller.delete_app(app.id, with_volumes=True)
                 await say(f"=====> The review app {app.name} is removed")
             elif branch in pushed and wanted and branch != wanted.branch:
                 await say(f"       {app.name} stays as it is, until {branch} is pushed by itself")

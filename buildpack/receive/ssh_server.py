@@ -22,7 +22,7 @@ from buildpack.errors import HeaderRefused, KeyNotAllowed
 from buildpack.receive import proxyheader
 from buildpack.receive.activator import PING, PONG
 from controller.client import ControllerClient
-from controller.types import App, Key
+from controller.types import App, SshKey
 from discovery.wire.connlimit import ConnectionLimit
 from discovery.wire.errors import NotFound, ServiceError
 
@@ -41,7 +41,7 @@ _NEWKEYS = bytes([0, 0, 0, 12, 10, 21])  # length, length of the padding, type
 class Pusher:
     """Whose key it is, and where it is used from."""
 
-    key: Key
+    key: SshKey
     address: str
 
     def __str__(self) -> str:
@@ -95,9 +95,9 @@ class Doorkeeper:
             return "Keys cannot be checked now because the controller does not answer; try again"
         return ""
 
-    async def key(self, fingerprint: str) -> Key:
-        """Return a registered key. Raises `KeyNotFound`."""
-        return await self._controller.key(fingerprint)
+    async def key(self, fingerprint: str) -> SshKey:
+        """Return a registered key. Raises `SshKeyNotFound`."""
+        return await self._controller.ssh_key(fingerprint)
 
 
 class Connection(asyncio.Protocol):
@@ -156,7 +156,7 @@ class Connection(asyncio.Protocol):
             server.data_received(self._received)
 
     async def pusher(self) -> Pusher:
-        """Return whose connection it is. Raises `KeyNotFound` if the key was removed since it logged in."""
+        """Return whose connection it is. Raises `SshKeyNotFound` if the key was removed since it logged in."""
         return Pusher(await self._door.key(self.fingerprint), self.address)
 
     @contextmanager

@@ -52,9 +52,9 @@ class Whereabouts:
         if access is None:
             return f"Blobs are on the nodes' disks: {everywhere}."
         size = f"{len(there)} blobs, {sum(there.values()) / MIB:.1f} MiB"
-        if access.is_left:
+        if access.is_draining:
             return f"Blobs leave {access.url}: {size} are still there. `hostd blobstore disks` goes on with them."
-        text = f"Blobs are in {access.url}, folder {access.folder}: {size}."
+        text = f"Blobs are in {access.url}, folder {access.prefix}: {size}."
         left = everywhere - len(there)
         return text + (f" {left} more are on the nodes' disks, and move there by themselves." if left else "")
 
@@ -68,7 +68,7 @@ class Whereabouts:
         if now := await self.access():
             if now.url != new.url:
                 raise Conflict(f"blobs are in {now.url}", hint="first bring them back: hostd blobstore disks")
-            new = msgspec.structs.replace(new, folder=now.folder)
+            new = msgspec.structs.replace(new, prefix=now.prefix)
         await (await Blobs.open(self._sockets)).try_bucket(new)
         await self._set(new)
 
@@ -76,7 +76,7 @@ class Whereabouts:
         """Bring all blobs back to the disks. Raises `Unavailable`: a blob cannot be read or kept; run it again."""
         if not (access := await self.access()):
             return
-        await self._set(msgspec.structs.replace(access, is_left=True))
+        await self._set(msgspec.structs.replace(access, is_draining=True))
         blobs = await Blobs.open(self._sockets)
         while not may_lose and (there := await blobs.in_bucket()):
             say(f"Bringing back {len(there)} blobs, {sum(there.values()) / MIB:.1f} MiB")
@@ -115,11 +115,11 @@ def read_bucket_access(bucket_url: str, region: str, ca_file: Path | None) -> Bu
         raise Invalid("no access key", hint="type it, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY") from error
     return BucketAccess(
         url=url.geturl(),
-        folder=f"hostd-{secrets.token_hex(8)}",
+        prefix=f"hostd-{secrets.token_hex(8)}",
         region=region,
         access_key_id=key_id,
         secret_access_key=secret,
-        authority=authority,
+        ca_pem=authority,
     )
 
 

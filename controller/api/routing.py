@@ -20,9 +20,9 @@ import msgspec
 from starlette.responses import Response
 
 from controller.apps.cron import Schedules
-from controller.apps.jobs import Jobs
+from controller.apps.jobs import AppJobs
 from controller.apps.provisioning import AppProvisioner
-from controller.apps.reviews import Reviews
+from controller.apps.reviews import ReviewApps
 from controller.auth.permissions import Permission, Principal
 from controller.scheduler.hosts import Hosts
 from controller.scheduler.volumes import Volumes
@@ -39,7 +39,7 @@ class ApiBackend:
     """The components and settings that handlers work with."""
 
     def __init__(
-        self, store: ControllerStore, hosts: Hosts, jobs: Jobs, routes: Routes, *, domain: str, git_address: str
+        self, store: ControllerStore, hosts: Hosts, jobs: AppJobs, routes: Routes, *, domain: str, git_address: str
     ) -> None:
         self.store = store
         self.hosts = hosts
@@ -49,7 +49,7 @@ class ApiBackend:
         self.git_address = git_address
         self.deployments = Deployments(store)
         self.provisioner = AppProvisioner(store, routes, domain)
-        self.reviews = Reviews(store, self.provisioner.create_app)
+        self.reviews = ReviewApps(store, self.provisioner.create_app)
         self.schedules = Schedules(store)
         self.volumes = Volumes(store, hosts)
 

@@ -1,6 +1,6 @@
-"""Starts one-off jobs and shows, stops, attaches to and waits for the jobs of an app.
+"""Start one-off jobs, and list, stop, watch and attach to the jobs of an app.
 
-Jobs are not stored here: hosts own them, and `scheduler.hosts` knows what they say. Called by `api` and `cron`.
+The controller does not store jobs. Hosts own them, and `controller.scheduler.hosts` tracks their reported state.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from contextlib import suppress
 import msgspec
 from starlette.websockets import WebSocketDisconnect
 
-from controller.errors import JobNotFound, NoHosts, NoRelease, VolumeUnavailable
+from controller.errors import AppJobNotFound, NoHosts, NoRelease, VolumeUnavailable
 from controller.scheduler import translate
 from controller.scheduler.hosts import Hosts
 from controller.scheduler.observed import claim_of
@@ -22,7 +22,7 @@ from controller.scheduler.placement import Need, is_suspect, place, why_none
 from controller.scheduler.volumes import Volumes, homes_of
 from controller.state import ownership, validation
 from controller.state.store import ControllerStore
-from controller.types import ActualJob, App, NewJob, Release
+from controller.types import App, AppJob, NewJob, Release
 from discovery.wire import clock
 from discovery.wire.attach import frames as attach
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
@@ -30,113 +30,115 @@ from discovery.wire.http.server import MessageSocket, iter_messages
 from hostd.errors import HostFull
 from hostd.types import BUILD_CACHE, ENDED, Job, JobSpec, VolumeMount
 
-HOSTS_KNOWN_S = 10.0
-_LOOK_AGAIN_S = 30.0
-_START_AGAIN_S = 0.25
-_GONE, _RESTARTING = 1006, 1012
+HOSTS_TIMEOUT_S = 10.0
+_POLL_INTERVAL_S = 30.0
+_START_RETRY_DELAY_S = 0.25
+_CLOSE_ABNORMAL, _CLOSE_SERVICE_RESTART = 1006, 1012  # WebSocket close codes
 
 
-class Jobs:
-    """The jobs of the cluster's apps."""
+class AppJobs:
+    """Operations on the jobs of an app."""
 
     def __init__(self, store: ControllerStore, hosts: Hosts) -> None:
         self._store = store
         self._hosts = hosts
         self._volumes = Volumes(store, hosts)
 
-    async def ready(self) -> None:
-        """Wait until the hosts are known, as they are a moment after the controller started.
+    async def wait_for_hosts(self) -> None:
+        """Wait until the hosts have reported their jobs, which takes a moment after the controller starts.
 
         Raises:
-            NoHosts: they still are not.
+            NoHosts: They did not report within `HOSTS_TIMEOUT_S`.
         """
 
         def is_known() -> bool:
-            return bool(self._hosts.all) and self._hosts.is_known(HOSTS_KNOWN_S)
+            return bool(self._hosts.all) and self._hosts.is_known(HOSTS_TIMEOUT_S)
 
-        if not await self._hosts.bell.until(is_known, HOSTS_KNOWN_S):
-            raise NoHosts("the cluster has no host that answers", hint="hostd status, on each host")
+        if not await self._hosts.bell.until(is_known, HOSTS_TIMEOUT_S):
+            raise NoHosts("no host in the cluster is responding", hint="run hostd status on each node")
 
-    async def _reachable(self) -> None:
-        """Wait a while for a host that takes jobs: one that just restarted is followed again in a second or two."""
-        await self.ready()
-        await self._hosts.bell.until(lambda: any(h.is_current for h in self._hosts.all.values()), HOSTS_KNOWN_S)
+    async def _wait_for_connected_host(self) -> None:
+        """Wait for a connected host. Reconnecting to a host that has just restarted takes a second or two."""
+        await self.wait_for_hosts()
+        await self._hosts.bell.until(lambda: any(h.is_current for h in self._hosts.all.values()), HOSTS_TIMEOUT_S)
 
-    async def of_app(self, app: App, *, is_all: bool) -> list[ActualJob]:
+    async def of_app(self, app: App, *, include_ended: bool) -> list[AppJob]:
         """List an app's jobs, oldest first."""
-        await self.ready()
+        await self.wait_for_hosts()
         jobs = [job for job in self._hosts.jobs() if job.spec.labels.get("app") == app.id]
-        jobs = [job for job in jobs if is_all or job.status not in ENDED]
-        shown = [translate.actual_job(job) for job in jobs]
-        for job in self._hosts.jobs_on_down_nodes() if is_all else ():
+        jobs = [job for job in jobs if include_ended or job.status not in ENDED]
+        app_jobs = [translate.actual_job(job) for job in jobs]
+        for job in self._hosts.jobs_on_down_nodes() if include_ended else ():
             if job.spec.labels.get("app") == app.id:
-                actual = translate.actual_job(job)
-                shown.append(actual if job.status in ENDED else msgspec.structs.replace(actual, state="lost"))
-        return sorted(shown, key=lambda job: (job.created_at, job.id))
+                app_job = translate.actual_job(job)
+                app_jobs.append(app_job if job.status in ENDED else msgspec.structs.replace(app_job, state="lost"))
+        return sorted(app_jobs, key=lambda job: (job.created_at, job.id))
 
     async def find(self, app: App, job_id: str) -> Job:
-        """Return a job of the app; one that another controller started a moment ago is asked for.
+        """Return a job of the app. Fall back to querying the hosts, as another controller may have just started it.
 
         Raises:
-            JobNotFound: the app has none such.
+            AppJobNotFound: The app has no such job on a reachable node.
         """
-        await self.ready()
-        job = self._hosts.job(job_id) or await self._asked(job_id)
+        await self.wait_for_hosts()
+        job = self._hosts.job(job_id) or await self._query_hosts(job_id)
         if job is None and (down := self._hosts.down_nodes()):
             message = f"{app.name} has no job {job_id[:80]!r} on the nodes that are up; node {', '.join(down)} is down"
-            raise JobNotFound(message, hint="a job and its log stay on their node; flynn ps -a shows which one")
+            raise AppJobNotFound(message, hint="a job and its log are stored on one node; run flynn ps -a to see which")
         if job is None or job.spec.labels.get("app") != app.id:
-            raise JobNotFound(f"{app.name} has no job {job_id[:80]!r}", hint="flynn ps lists the jobs of an app")
+            raise AppJobNotFound(f"{app.name} has no job {job_id[:80]!r}", hint="run flynn ps to list the app's jobs")
         return job
 
-    async def _asked(self, job_id: str) -> Job | None:
+    async def _query_hosts(self, job_id: str) -> Job | None:
         for host in list(self._hosts.all.values()):
             with suppress(ServiceError):
                 return await host.client.job(job_id)
         return None
 
-    async def run(self, app: App, new: NewJob) -> ActualJob:
-        """Start a one-off job; without artifacts of its own it has the volumes of the app's processes.
+    async def run(self, app: App, new: NewJob) -> AppJob:
+        """Start a one-off job. Unless it specifies artifacts or volumes, it mounts the app's shared volumes.
 
         Raises:
-            NoRelease: the app has none, and no artifacts were given. NoHosts: none can take it. Unavailable: the host
-            that was to run it does not answer.
+            NoRelease: The app has no release, and the request names no artifacts.
+            NoHosts: No host can run the job.
+            Unavailable: The selected host is not responding.
         """
         for _ in range(len(self._hosts.all) - 1):
-            with suppress(HostFull):  # it has not started, and the next placement avoids that host
+            with suppress(HostFull):  # The job did not start, and the next placement avoids this host.
                 return translate.actual_job(await self.start(*await self.place(app, new)))
         return translate.actual_job(await self.start(*await self.place(app, new)))
 
     async def place(self, app: App, new: NewJob, *, name: str = "run") -> tuple[str, JobSpec]:
-        """Return the host and the spec of a one-off job, with `name` in its id. Raises `NoRelease`, `NoHosts`."""
+        """Return the host ID and spec for a one-off job whose ID includes `name`. Raises `NoRelease` or `NoHosts`."""
         validation.job(new)
         release_id = new.release_id or app.release_id
         release = await self._store.release(app.id, release_id) if release_id else None
         volumes = new.volumes or (_shared_volumes(release) if release and not new.artifact_ids else ())
         new = msgspec.structs.replace(new, volumes=self._store.own_volumes(app.id, volumes))
-        ids = new.artifact_ids or (release.artifact_ids if release else ())
-        if not ids:
-            raise NoRelease(f"{app.name} has no release to run", hint="git push flynn main makes one")
-        artifacts = await self._store.artifacts(ids)
-        await self._reachable()
-        names = [each.name for each in new.volumes if each.name not in ownership.per_node_volumes(release)]
+        artifact_ids = new.artifact_ids or (release.artifact_ids if release else ())
+        if not artifact_ids:
+            raise NoRelease(f"{app.name} has no release to run", hint="run git push flynn main to create one")
+        artifacts = await self._store.artifacts(artifact_ids)
+        await self._wait_for_connected_host()
+        names = [volume.name for volume in new.volumes if volume.name not in ownership.per_node_volumes(release)]
         records = [record for name, record in (await self._store.volumes(app.id)).items() if name in names]
         if problem := self._volumes.problem(records):
             raise VolumeUnavailable(problem)
         pins = homes_of(records)
-        need = Need(
+        constraints = Need(
             (app.id, ""),
             claim_of((), new.volumes, new.resources),
             homes=pins,
             failures=self._hosts.failures((app.id, "")),
         )
-        home = self._hosts.fleet.hosts.get(pins.get(f"{app.id}.{BUILD_CACHE}", ""))
-        avoids_cache = home is not None and (home.facts.is_draining or is_suspect(need, home))
-        host_id = place(need, self._hosts.fleet.by_load())
+        cache_host = self._hosts.fleet.hosts.get(pins.get(f"{app.id}.{BUILD_CACHE}", ""))
+        avoids_cache = cache_host is not None and (cache_host.facts.is_draining or is_suspect(constraints, cache_host))
+        host_id = place(constraints, self._hosts.fleet.by_load())
         if (host_id is None or avoids_cache) and pins.pop(f"{app.id}.{BUILD_CACHE}", ""):
-            host_id = place(need, self._hosts.fleet.by_load()) or host_id  # `need` shares `pins`; a cache is optional
+            # The build cache is optional, so retry without it. `constraints` refers to the same `pins` dictionary.
+            host_id = place(constraints, self._hosts.fleet.by_load()) or host_id
         if host_id is None:
-            raise NoHosts(why_none(need, self._hosts.fleet.by_load()), hint="hostd status, on each node")
+            raise NoHosts(why_none(constraints, self._hosts.fleet.by_load()), hint="run hostd status on each node")
         spec = translate.one_off_spec(
             app=app,
             release=release,
@@ -148,8 +150,8 @@ class Jobs:
         return host_id, await self._volumes.attach(app, host_id, spec, names)
 
     async def start(self, host_id: str, spec: JobSpec) -> Job:
-        """Start a job; ask a host that restarts again for a while, as a start is idempotent by its id."""
-        until_s = clock.monotonic_s() + HOSTS_KNOWN_S
+        """Start a job, retrying while the host restarts. The job ID makes the request idempotent."""
+        deadline_s = clock.monotonic_s() + HOSTS_TIMEOUT_S
         while True:
             try:
                 return await self._hosts.start(host_id, spec)
@@ -161,45 +163,46 @@ class Jobs:
                 )
                 raise HostFull(f"node {host_id}: {error.message}", hint=error.hint) from error
             except Unavailable:
-                if clock.monotonic_s() >= until_s:
+                if clock.monotonic_s() >= deadline_s:
                     raise
-                await asyncio.sleep(_START_AGAIN_S)
+                await asyncio.sleep(_START_RETRY_DELAY_S)
 
     async def stop(self, app: App, job_id: str) -> None:
         job = await self.find(app, job_id)
         try:
             await self._hosts.stop(job.spec.id)
-        except JobNotFound:
+        except AppJobNotFound:
             await self._hosts.all[job.host_id].client.stop(job.spec.id)
 
-    async def wait(self, app: App, job_id: str) -> AsyncIterator[ActualJob]:
-        """Yield the job now and after each change; ends once it has ended or is forgotten."""
+    async def wait(self, app: App, job_id: str) -> AsyncIterator[AppJob]:
+        """Yield the job's current state and each change, until the job has ended or its host has removed it."""
         job: Job | None = await self.find(app, job_id)
-        shown: ActualJob | None = None
+        previous: AppJob | None = None
         while job is not None:
-            seen = self._hosts.bell.count
-            actual = translate.actual_job(job)
-            if actual != shown:
-                shown = actual
-                yield actual
+            version = self._hosts.bell.count
+            current = translate.actual_job(job)
+            if current != previous:
+                previous = current
+                yield current
             if job.status in ENDED:
                 return
-            await self._hosts.bell.wait(seen, _LOOK_AGAIN_S)
-            job = self._hosts.job(job_id) or await self._asked(job_id)
+            await self._hosts.bell.wait(version, _POLL_INTERVAL_S)
+            job = self._hosts.job(job_id) or await self._query_hosts(job_id)
 
-    async def attach(self, app: App, job: Job, client: MessageSocket, *, has_logs: bool) -> None:
-        """Relay an attach connection to the job's host, both ways, until either side ends it.
+    async def attach(self, app: App, job: Job, client: MessageSocket, *, replay_logs: bool) -> None:
+        """Relay an attach connection between the client and the job's host until either side closes it.
 
-        A one-off job whose client has gone is hung up and stopped, unless it is us who go.
+        If the client of an interactive job disconnects, the job gets SIGHUP and is stopped. This does not happen when
+        the connection closes because the controller is restarting.
         """
         host = self._hosts.all.get(job.host_id)
         if host is None:
-            raise NotFound(f"host {job.host_id} is gone")
-        async with host.client.attach(job.spec.id, has_logs=has_logs) as upstream:
-            left_with = await _relay_both(client, upstream)
-            if left_with in (None, _RESTARTING) or not job.spec.has_stdin:
+            raise NotFound(f"node {job.host_id} is no longer available")
+        async with host.client.attach(job.spec.id, has_logs=replay_logs) as upstream:
+            close_code = await _relay(client, upstream)
+            if close_code in (None, _CLOSE_SERVICE_RESTART) or not job.spec.has_stdin:
                 return
-            with suppress(OSError, ServiceError):  # it has just ended
+            with suppress(OSError, ServiceError):  # The job may have just ended.
                 await upstream.send_bytes(attach.encode(attach.Signal(signal.SIGHUP)))
                 await self.stop(app, job.spec.id)
 
@@ -209,14 +212,14 @@ def _shared_volumes(release: Release) -> tuple[VolumeMount, ...]:
     return tuple({mount.path: mount for mount in mounts}.values())
 
 
-async def _relay_both(client: MessageSocket, host: MessageSocket) -> int | None:
-    """Carry messages both ways until the host has said its last, the exit status, or the client has gone.
+async def _relay(client: MessageSocket, host: MessageSocket) -> int | None:
+    """Relay messages in both directions until the host has sent the exit status or the client disconnects.
 
-    Returns the code that a client's connection ended with (RFC 6455, 7.4.1) if it ended first.
+    Return the client's close code (RFC 6455, section 7.4.1) if the client disconnected first.
     """
 
     async def to_client() -> None:
-        with suppress(OSError, WebSocketDisconnect):  # the other direction notices too
+        with suppress(OSError, WebSocketDisconnect):  # `to_host` also sees the disconnect, and handles it.
             async for message in iter_messages(host):
                 await client.send_bytes(message)
 
@@ -224,7 +227,7 @@ async def _relay_both(client: MessageSocket, host: MessageSocket) -> int | None:
         while (message := await client.receive())["type"] == "websocket.receive":
             with suppress(OSError):  # the host has closed, but `to_client` may still have its last frames to deliver
                 await host.send_bytes(message["bytes"])
-        return int(message.get("code", _GONE))
+        return int(message.get("code", _CLOSE_ABNORMAL))
 
     async with asyncio.TaskGroup() as group:
         sending, receiving = group.create_task(to_client()), group.create_task(to_host())

@@ -1,7 +1,7 @@
-"""Merges an app's logs from all hosts into one stream.
+"""Merge an app's logs from all hosts into one stream.
 
-History is sorted by time; followed lines come as they arrive, in order for each host. A host that cannot be reached is
-missing from history; while following, it is asked again. Called by `api`.
+Stored lines are sorted by time. Followed lines are delivered as they arrive, in order for each host. An unreachable
+host is omitted from the stored lines, and is retried while following.
 """
 
 from __future__ import annotations
@@ -19,65 +19,64 @@ from hostd.types import LogLine
 
 log = logging.getLogger(__name__)
 _QUEUE_MAX = 1000
-_ANSWER_S = 3.0
-_FUTURE_S = 10.0
-_LOOK_FOR_HOSTS_S = 2.0
+_HOST_TIMEOUT_S = 3.0
+_FUTURE_TOLERANCE_S = 10.0
+_HOST_POLL_INTERVAL_S = 2.0
 
 
-def missing_notice(node: str) -> LogLine:
-    """Return the notice that a node's lines are missing. A notice belongs to no job."""
-    text = f"Warning: node {node} does not answer, so its log lines are missing. See `hostd doctor`."
+def missing_node_warning(node: str) -> LogLine:
+    """Return a warning that a node's lines are missing. The line has no job ID."""
+    text = f"Warning: node {node} is not responding, so its log lines are missing. Run `hostd doctor`."
     return LogLine(job_id="", sequence=0, at=clock.now_s(), stream=0, text=text)
 
 
 def merge(sources: Sequence[tuple[float, Sequence[LogLine]]]) -> list[LogLine]:
-    """Order the lines of several hosts, each given with that host's wall clock at about the same moment.
+    """Sort the lines of several hosts by time. Each source includes the current wall clock time of its host.
 
-    Times are shifted to the median clock. A line that would be in the future either way was written under a clock that
-    has since been changed. It stays directly behind the previous line of its job.
+    Timestamps are adjusted to the median clock. A line that is in the future both with and without the adjustment was
+    written before its host's clock was changed. It is placed directly after the previous line of its job.
     """
     now_s = statistics.median_low([time_s for time_s, _ in sources] or [0.0])
     keyed: list[tuple[float, LogLine]] = []
     for time_s, lines in sources:
-        skew_s = time_s - now_s if abs(time_s - now_s) > _ANSWER_S else 0.0
+        skew_s = time_s - now_s if abs(time_s - now_s) > _HOST_TIMEOUT_S else 0.0
         latest: dict[str, float] = {}
         for line in lines:
-            at = next((at for at in (line.at - skew_s, line.at) if at <= now_s + _FUTURE_S), 0.0)
+            at = next((at for at in (line.at - skew_s, line.at) if at <= now_s + _FUTURE_TOLERANCE_S), 0.0)
             latest[line.job_id] = max(at, latest.get(line.job_id, 0.0))
             keyed.append((latest[line.job_id], line))
     return [line for _, line in sorted(keyed, key=lambda pair: pair[0])]
 
 
 async def history(hosts: Hosts, labels: Mapping[str, str], lines: int | None) -> list[LogLine]:
-    """Return a notice for each missing node, then the last `lines` (all if `None`) of the jobs, oldest first."""
+    """Return a warning for each missing node, then the last `lines` lines (all if `None`), oldest first."""
     missing = hosts.down_nodes()
 
     async def read(host: Host) -> tuple[float, list[LogLine]] | None:
         try:
-            time_s = await host.client.time_s(timeout_s=_ANSWER_S)  # also finds a dead host before its lease expires
+            # This also detects a dead host before its lease expires.
+            time_s = await host.client.time_s(timeout_s=_HOST_TIMEOUT_S)
             return time_s, [line async for line in host.client.logs(labels, lines=lines)]
         except ServiceError as error:
-            log.warning("no log from host %s: %s", host.id, error.message)
+            log.warning("failed to read the log from host %s: %s", host.id, error.message)
             missing.append(host.id)
             return None
 
-    found = merge([each for each in await asyncio.gather(*map(read, list(hosts.all.values()))) if each])
-    tail = found if lines is None else found[len(found) - min(lines, len(found)) :]
-    return [*map(missing_notice, sorted(missing)), *tail]
+    merged = merge([source for source in await asyncio.gather(*map(read, list(hosts.all.values()))) if source])
+    tail = merged if lines is None else merged[len(merged) - min(lines, len(merged)) :]
+    return [*map(missing_node_warning, sorted(missing)), *tail]
 
 
 @asynccontextmanager
-async def following(
-    hosts: Hosts, labels: Mapping[str, str], lines: int | None
-) -> AsyncIterator[AsyncIterator[LogLine]]:
-    """Open a stream of history and new lines, also from later jobs and hosts; it never ends."""
+async def follow(hosts: Hosts, labels: Mapping[str, str], lines: int | None) -> AsyncIterator[AsyncIterator[LogLine]]:
+    """Open an endless stream of stored and new lines, including those of jobs and hosts that appear later."""
     queue: asyncio.Queue[LogLine] = asyncio.Queue(_QUEUE_MAX)
     async with asyncio.TaskGroup() as group:
-        joiner = group.create_task(_join(hosts, labels, lines, queue, group))
+        follower = group.create_task(_follow_hosts(hosts, labels, lines, queue, group))
         try:
             yield _drain(queue)
         finally:
-            joiner.cancel()
+            follower.cancel()
 
 
 async def _drain(queue: asyncio.Queue[LogLine]) -> AsyncIterator[LogLine]:
@@ -85,36 +84,36 @@ async def _drain(queue: asyncio.Queue[LogLine]) -> AsyncIterator[LogLine]:
         yield await queue.get()
 
 
-async def _join(
+async def _follow_hosts(
     hosts: Hosts,
     labels: Mapping[str, str],
     lines: int | None,
     queue: asyncio.Queue[LogLine],
     group: asyncio.TaskGroup,
 ) -> None:
-    """Follow every host, the ones that are there with history, later ones without."""
+    """Follow the log of every host. Request stored lines only on the first connection to each host."""
     tasks: dict[str, asyncio.Task[None]] = {}
     down: list[str] = []
     try:
         while True:
-            seen = hosts.bell.count
+            version = hosts.bell.count
             reported, down = down, hosts.down_nodes()
             for id in down:
                 if id not in reported:
-                    await queue.put(missing_notice(id))
+                    await queue.put(missing_node_warning(id))
             for id, host in hosts.all.items():
                 if id not in tasks or tasks[id].done():
-                    tasks[id] = group.create_task(_pour(host, labels, lines if id not in tasks else 0, queue))
-            await hosts.bell.wait(seen, _LOOK_FOR_HOSTS_S)
+                    tasks[id] = group.create_task(_follow_host(host, labels, lines if id not in tasks else 0, queue))
+            await hosts.bell.wait(version, _HOST_POLL_INTERVAL_S)
             await asyncio.sleep(0.5)
     finally:
         for task in tasks.values():
             task.cancel()
 
 
-async def _pour(host: Host, labels: Mapping[str, str], lines: int | None, queue: asyncio.Queue[LogLine]) -> None:
+async def _follow_host(host: Host, labels: Mapping[str, str], lines: int | None, queue: asyncio.Queue[LogLine]) -> None:
     try:
         async for line in host.client.logs(labels, is_following=True, lines=lines):
             await queue.put(line)
     except ServiceError as error:
-        log.warning("log of host %s: %s", host.id, error.message)
+        log.warning("failed to follow the log of host %s: %s", host.id, error.message)

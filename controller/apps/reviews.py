@@ -1,8 +1,8 @@
-"""Makes and finds review apps: ordinary apps, one for each branch that is pushed to an app that has asked for them.
+"""Create and list review apps. An app that enables them gets one for each branch that is pushed to it.
 
-A review app begins with its parent's limits, with empty volumes at the same places, and with the variables that choose
-what is built and where it listens. The parent's other variables stay out, or a branch would migrate the real database.
-If the parent names a template, all variables and limits are that app's. Called by `api`.
+A review app inherits its parent's limits, its mount points (with empty volumes) and the variables that select the build
+and the port. It does not inherit other variables, because a branch could otherwise migrate the production database. If
+the parent names a template app, all variables and limits come from the template.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from controller.errors import AppNotFound
 from controller.state import ownership, validation
 from controller.state.store import ControllerStore
 from controller.types import (
-    APP_NAME_LETTERS_MAX,
+    APP_NAME_LENGTH_MAX,
     REVIEW_BRANCH,
     REVIEW_OF,
     REVIEW_TEMPLATE,
@@ -31,78 +31,82 @@ from discovery.wire import clock
 from discovery.wire.errors import AlreadyExists, Conflict
 
 REVIEW_APPS_MAX = 10
-"""Of one app: whoever may push to it makes them."""
-_INHERITED = ("APP_BASE", "BUILDPACK_URL", "PORT")
+"""The limit per parent app. It is needed because anyone who can push can create review apps."""
+_INHERITED_VARIABLES = ("APP_BASE", "BUILDPACK_URL", "PORT")
 
 
-def names(parent: App, branch: str) -> tuple[str, str]:
-    """Return the name of a branch's review app, and another in case that one is taken. Pure."""
-    words = "-".join(re.findall(r"[a-z0-9]+", f"{parent.name}-review-{branch}".lower()))
-    mark = hashlib.sha256(f"{parent.id}/{branch}".encode()).hexdigest()[:6]
-    marked = f"{words[: APP_NAME_LETTERS_MAX - len(mark) - 1].rstrip('-')}-{mark}"
-    return words if len(words) <= APP_NAME_LETTERS_MAX else marked, marked
+def candidate_names(parent: App, branch: str) -> tuple[str, str]:
+    """Return the preferred name for a branch's review app, and a fallback in case that name is taken."""
+    name = "-".join(re.findall(r"[a-z0-9]+", f"{parent.name}-review-{branch}".lower()))
+    suffix = hashlib.sha256(f"{parent.id}/{branch}".encode()).hexdigest()[:6]
+    hashed_name = f"{name[: APP_NAME_LENGTH_MAX - len(suffix) - 1].rstrip('-')}-{suffix}"
+    return name if len(name) <= APP_NAME_LENGTH_MAX else hashed_name, hashed_name
 
 
-def settings_for(app: App, model: Release, *, has_env: bool) -> NewRelease:
-    """Return another app's settings with this one's own volumes and services, and nothing to run yet. Pure."""
+def initial_release(app: App, template: Release, *, copy_env: bool) -> NewRelease:
+    """Return a release with the settings of `template`, the app's own volumes and services, and no artifacts."""
     processes = {}
-    for type, process in model.processes.items():
-        volumes = [replace(each, name=each.name.removeprefix(f"{model.app_id}.")) for each in process.volumes]
-        ports = [replace(each, number=0, service=service_name(app.name, type)) for each in process.ports[:1]]
-        env = process.env if has_env else {}
+    for type, process in template.processes.items():
+        volumes = [replace(item, name=item.name.removeprefix(f"{template.app_id}.")) for item in process.volumes]
+        ports = [replace(item, number=0, service=service_name(app.name, type)) for item in process.ports[:1]]
+        env = process.env if copy_env else {}
         processes[type] = replace(process, volumes=ownership.own_volumes(app.id, volumes), ports=tuple(ports), env=env)
-    env = {name: value for name, value in model.env.items() if has_env or name in _INHERITED}
+    env = {name: value for name, value in template.env.items() if copy_env or name in _INHERITED_VARIABLES}
     return NewRelease(artifact_ids=(), env=env, processes=processes)
 
 
-class Reviews:
-    """The review apps of all apps; `create` makes an app with its route."""
+class ReviewApps:
+    """Manages review apps. `create_app` creates an app together with its default route."""
 
-    def __init__(self, store: ControllerStore, create: Callable[[NewApp], Awaitable[App]]) -> None:
+    def __init__(self, store: ControllerStore, create_app: Callable[[NewApp], Awaitable[App]]) -> None:
         self._store = store
-        self._create = create
+        self._create_app = create_app
 
     async def of_app(self, parent: App) -> list[App]:
         return [app for app in await self._store.apps() if app.meta.get(REVIEW_OF) == parent.id]
 
     async def ensure(self, parent: App, branch: str) -> App:
-        """Return a branch's review app; make it, or finish making it.
+        """Return the review app of a branch. Create it, or complete an interrupted creation, if necessary.
 
-        Raises `Conflict`: the app has not asked for any, has too many, or its template cannot be used.
+        Raises:
+            Conflict: Review apps are disabled, the limit is reached, or the template was deleted.
+            AppProtected: The template is a system app.
         """
         if REVIEW_TEMPLATE not in parent.meta:
-            raise Conflict(f"{parent.name} has not asked for review apps", hint="flynn review enable")
-        known = await self.of_app(parent)
-        app = next((each for each in known if each.meta.get(REVIEW_BRANCH) == branch), None)
+            raise Conflict(f"review apps are not enabled for {parent.name}", hint="run flynn review enable")
+        reviews = await self.of_app(parent)
+        app = next((review for review in reviews if review.meta.get(REVIEW_BRANCH) == branch), None)
         if app is not None and app.release_id:
             return app
-        if app is None and len(known) >= REVIEW_APPS_MAX:
-            hint = "flynn review lists them; flynn -a NAME delete removes one"
-            raise Conflict(f"{parent.name} has {REVIEW_APPS_MAX} review apps already", hint=hint)
-        model = await self._model(parent)
-        app = app or await self._make(parent, branch)
-        if model is None:
+        if app is None and len(reviews) >= REVIEW_APPS_MAX:
+            hint = "list them with flynn review, and delete one with flynn -a NAME delete"
+            raise Conflict(f"{parent.name} already has {REVIEW_APPS_MAX} review apps", hint=hint)
+        template = await self._template_release(parent)
+        app = app or await self._create_review(parent, branch)
+        if template is None:
             return app
-        new = settings_for(app, model, has_env=bool(parent.meta[REVIEW_TEMPLATE]))
+        new = initial_release(app, template, copy_env=bool(parent.meta[REVIEW_TEMPLATE]))
         release = await self._store.create_release(validation.release(new, app, clock.now_s()))
 
-        def changed(app: App) -> App:
+        def set_release(app: App) -> App:
             return replace(app, release_id=app.release_id or release.id, deploy_timeout_s=parent.deploy_timeout_s)
 
-        return await self._store.change_app(app.id, changed)
+        return await self._store.change_app(app.id, set_release)
 
-    async def _model(self, parent: App) -> Release | None:
+    async def _template_release(self, parent: App) -> Release | None:
         try:
             app = await self._store.app(parent.meta[REVIEW_TEMPLATE] or parent.id)
         except AppNotFound as error:
-            raise Conflict("the template for review apps is deleted", hint="flynn review enable --from APP") from error
-        validation.check_changeable(app)  # the variables of the platform's own apps are its keys
+            raise Conflict(
+                "the template for review apps was deleted", hint="choose another with flynn review enable --from APP"
+            ) from error
+        validation.check_changeable(app)  # The variables of a system app contain the cluster's keys.
         return await self._store.release(app.id, app.release_id) if app.release_id else None
 
-    async def _make(self, parent: App, branch: str) -> App:
+    async def _create_review(self, parent: App, branch: str) -> App:
         meta = {REVIEW_OF: parent.id, REVIEW_BRANCH: branch}
-        first, second = names(parent, branch)
+        preferred, fallback = candidate_names(parent, branch)
         try:
-            return await self._create(NewApp(name=first, meta=meta))
+            return await self._create_app(NewApp(name=preferred, meta=meta))
         except AlreadyExists:
-            return await self._create(NewApp(name=second, meta=meta))
+            return await self._create_app(NewApp(name=fallback, meta=meta))

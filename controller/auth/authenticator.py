@@ -11,7 +11,7 @@ import hmac
 from collections.abc import Mapping, Sequence
 
 from controller.auth.permissions import Principal, PrincipalKind
-from controller.errors import NeedsTls
+from controller.errors import TlsRequired
 from discovery.wire.errors import Invalid, Unauthorized
 from discovery.wire.http.server import password_of
 
@@ -47,11 +47,11 @@ class Authenticator:
         """Return the principal that sent these request headers.
 
         Raises:
-            NeedsTls: The request reached the router over plain HTTP.
+            TlsRequired: The request reached the router over plain HTTP.
             Unauthorized: The key is missing or unknown.
         """
         if headers.get("X-Forwarded-Proto") == "http":  # The router sets this header and discards the client's.
-            raise NeedsTls(
+            raise TlsRequired(
                 "the controller does not accept keys over plain HTTP",
                 hint="use https://, and rotate any key that was sent unencrypted",
             )

@@ -375,7 +375,7 @@ async def running(environment: Mapping[str, str], host: str = "0.0.0.0") -> Asyn
 
         known = msgspec.json.decode(access, type=BucketAccess)
         bucket = Bucket(known)
-        copies = (Returns if known.is_left else Uploads)(folder, shelf, bucket)
+        copies = (Returns if known.is_draining else Uploads)(folder, shelf, bucket)
     app_bytes = int(environment.get("BLOBSTORE_APP_MIB", APP_BYTES // MIB)) * MIB
     store = BlobStore(folder, copies, keys, bucket, app_bytes=app_bytes)
     async with asyncio.TaskGroup() as tasks:

@@ -52,7 +52,7 @@ class Bucket:
         host, name = f"{url.scheme}://{url.netloc}", url.path.strip("/")
         self._objects = S3Store(
             name or url.netloc.partition(".")[0],
-            prefix=access.folder,
+            prefix=access.prefix,
             endpoint=host,
             virtual_hosted_style_request=not name,
             region=access.region,
@@ -63,7 +63,7 @@ class Bucket:
                 "allow_http": url.scheme == "http",
                 "timeout": timedelta(hours=1),
                 "read_timeout": timedelta(seconds=PART_S),
-                **({"root_certificate": access.authority} if access.authority else {}),
+                **({"root_certificate": access.ca_pem} if access.ca_pem else {}),
             },
             retry_config={"max_retries": 5, "retry_timeout": timedelta(seconds=ANSWER_S / 2)},
         )

@@ -11,7 +11,7 @@ from controller.cli import output
 from controller.cli.command import argument, command, program_of
 from controller.cli.session import Session
 from controller.errors import ScheduleNotFound
-from controller.types import RUN_TIMEOUT_S, NewSchedule, Run, Schedule
+from controller.types import RUN_TIMEOUT_S, NewSchedule, Schedule, ScheduleRun
 from discovery.wire.errors import NotFound
 
 _NAME = argument("name", metavar="NAME", help="as `flynn cron` lists it")
@@ -99,7 +99,7 @@ def history(session: Session, arguments: Namespace) -> None:
         output.table(("DUE", "STATE", "STARTED", "TOOK", "JOB", "REASON"), [_row(run) for run in schedule.runs])
 
 
-def _row(run: Run) -> tuple[str, ...]:
+def _row(run: ScheduleRun) -> tuple[str, ...]:
     took = f"{max(0, run.ended_at - run.started_at):.1f} s" if run.ended_at else ""
     return _minute(run.due_at), run.state, output.age(run.started_at), took, run.job_id, run.reason
 

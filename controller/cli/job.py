@@ -14,7 +14,7 @@ from controller.cli.command import argument, command, program_of
 from controller.cli.env import parse_assignments
 from controller.cli.session import Session
 from controller.errors import AppNotFound
-from controller.types import ActualJob, ClusterInfo, NewJob, Release
+from controller.types import AppJob, ClusterInfo, NewJob, Release
 from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
 from hostd.types import parse_job_id
 
@@ -37,7 +37,7 @@ def ps(session: Session, arguments: Namespace) -> None:
     process types wait for a node, and why; which schedules have just failed or missed a run.
     """
     query = {"all": "1"} if arguments.is_all else {}
-    jobs = session.request("GET", session.app_path("jobs"), list[ActualJob], query=query)
+    jobs = session.request("GET", session.app_path("jobs"), list[AppJob], query=query)
     jobs = [job for job in jobs if arguments.type in (None, job.type or "run")]
     if arguments.is_json:
         output.print_json(jobs)
@@ -69,7 +69,7 @@ def waiting(session: Session) -> dict[str, str]:
         return {}
 
 
-def _row(job: ActualJob, releases: list[Release], arguments: Namespace) -> list[str]:
+def _row(job: AppJob, releases: list[Release], arguments: Namespace) -> list[str]:
     row = [job.id, job.type or "run", job.state, output.age(job.created_at), number_of(releases, job.release_id)]
     if arguments.is_all:
         row.append("" if job.exit_status is None else str(job.exit_status))
@@ -112,7 +112,7 @@ def run(session: Session, arguments: Namespace) -> int:
     args = program_of(arguments)
     if not args:
         raise Invalid("no command is given", hint="such as: flynn run bash")
-    job = session.request("POST", session.app_path("jobs"), ActualJob, new_job(session, args, arguments))
+    job = session.request("POST", session.app_path("jobs"), AppJob, new_job(session, args, arguments))
     if arguments.is_detached:
         print(job.id)
         if sys.stderr.isatty():

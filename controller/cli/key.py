@@ -12,7 +12,7 @@ from urllib.parse import quote
 from controller.cli import output
 from controller.cli.command import argument, command
 from controller.cli.session import Session
-from controller.types import App, Key, NewKey
+from controller.types import App, NewSshKey, SshKey
 from discovery.wire.errors import Invalid, NotFound
 
 FILE_BYTES_MAX = 64 * 1024
@@ -22,7 +22,7 @@ _PUBLIC = re.compile(r"(?:ssh-|ecdsa-|sk-)[a-z0-9@.-]+ +AAAA[A-Za-z0-9+/=]+(?: .
 @command("key list", "flynn key list", has_json=True)
 def show(session: Session, arguments: Namespace) -> None:
     """List the SSH keys that may push."""
-    keys = session.request("GET", "/keys", list[Key])
+    keys = session.request("GET", "/keys", list[SshKey])
     if arguments.is_json:
         output.print_json(keys)
         return
@@ -68,7 +68,7 @@ def add(session: Session, arguments: Namespace) -> None:
     With --app the key can use these apps alone; without, all of them.
     """
     text = read_public_key(arguments.file)
-    key = session.request("POST", "/keys", Key, NewKey(public_key=text, apps=tuple(arguments.apps)))
+    key = session.request("POST", "/keys", SshKey, NewSshKey(public_key=text, apps=tuple(arguments.apps)))
     print(f"Key {key.fingerprint} added" + (f" for {', '.join(arguments.apps)}" if arguments.apps else ""))
 
 
@@ -122,7 +122,7 @@ def _default_key() -> str:
 def remove(session: Session, arguments: Namespace) -> None:
     """Take a key's right to push away."""
     wanted = arguments.fingerprint.removeprefix("MD5:")
-    keys = session.request("GET", "/keys", list[Key])
+    keys = session.request("GET", "/keys", list[SshKey])
     found = [key for key in keys if wanted in (key.fingerprint, key.sha256, key.comment)]
     if len(found) != 1:
         problem = f"{len(found)} keys match {wanted!r}" if found else f"no key {wanted!r}"

@@ -16,7 +16,7 @@ from controller.cli.command import Failed, argument, command
 from controller.cli.deployment import deploy, next_release
 from controller.cli.job import waiting as why_waiting
 from controller.cli.session import Session
-from controller.types import ActualJob, Formation, ProcessType, Release, Scale, parse_process_type
+from controller.types import AppJob, Formation, ProcessType, Release, Scale, parse_process_type
 from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
 
@@ -148,8 +148,8 @@ def _show(types: Mapping[str, ProcessType], counts: dict[str, int], *, is_json: 
     print(" ".join(words) or "nothing is scaled; try: flynn scale web=1")
 
 
-def _jobs(session: Session) -> list[ActualJob]:
-    return session.client.request("GET", session.app_path("jobs"), into=list[ActualJob], query={"all": "1"})
+def _jobs(session: Session) -> list[AppJob]:
+    return session.client.request("GET", session.app_path("jobs"), into=list[AppJob], query={"all": "1"})
 
 
 def _watch(
@@ -195,7 +195,7 @@ def _watch(
         print(f"scale completed in {clock.monotonic_s() - started:.2f} s")
 
 
-def _is_reached(jobs: list[ActualJob], release_id: str, wanted: dict[str, int], on_each_node: set[str]) -> bool:
+def _is_reached(jobs: list[AppJob], release_id: str, wanted: dict[str, int], on_each_node: set[str]) -> bool:
     alive = Counter(job.type for job in jobs if job.state not in ENDED)
     serving = Counter(job.type for job in jobs if job.state == "up" and job.release_id == release_id)
     for kind, count in wanted.items():
@@ -218,7 +218,7 @@ def _give_up(failures: Counter[str], waited_s: float, timeout_s: float) -> None:
         )
 
 
-def job_line(job: ActualJob) -> str:
+def job_line(job: AppJob) -> str:
     """Say one change of a job's state, with the time when we saw it (a job does not record when it came up)."""
     why = f" (exit status {job.exit_status})" if job.state == "crashed" and job.exit_status is not None else ""
     why += f": {job.error}" if job.error else ""

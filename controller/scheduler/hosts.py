@@ -14,7 +14,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from controller.errors import JobNotFound
+from controller.errors import AppJobNotFound
 from controller.scheduler.diff import Group, SeenJob
 from controller.scheduler.notifier import Bell
 from controller.scheduler.observed import Facts, Fleet, Kind, claim_of, kind_of
@@ -183,11 +183,11 @@ class Hosts:
         return next((job for job in self._refused if job.spec.id == job_id), None)
 
     def host_of(self, job_id: str) -> Host:
-        """Return the host that has a job. Raises `JobNotFound`."""
+        """Return the host that has a job. Raises `AppJobNotFound`."""
         for host in self.all.values():
             if job_id in host.jobs:
                 return host
-        raise JobNotFound(f"no job {job_id[:80]!r}", hint="flynn ps lists the jobs of an app")
+        raise AppJobNotFound(f"no job {job_id[:80]!r}", hint="flynn ps lists the jobs of an app")
 
     def times(self, job: Job) -> Times:
         """Return the times of a job. Its own are on its host's wall clock, and must not decide anything here."""
@@ -259,7 +259,7 @@ class Hosts:
         return self.job(spec.id) or job
 
     async def stop(self, job_id: str) -> None:
-        """Stop a job. Raises `JobNotFound`, or what hostd raised."""
+        """Stop a job. Raises `AppJobNotFound`, or what hostd raised."""
         host = self.host_of(job_id)
         job = await host.client.stop(job_id)
         known = host.jobs.get(job_id)

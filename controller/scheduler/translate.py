@@ -1,4 +1,4 @@
-"""Makes a `JobSpec` of a formation's process type, and an `ActualJob` of a host's job; pure, and the only such place.
+"""Makes a `JobSpec` of a formation's process type, and an `AppJob` of a host's job; pure, and the only such place.
 
 Environment, later wins: images (bottom first), release, process type, and the platform's own
 FLYNN_APP_ID, FLYNN_APP_NAME, FLYNN_RELEASE_ID, FLYNN_PROCESS_TYPE. hostd adds PORT, unless an app has chosen its own.
@@ -18,8 +18,8 @@ import msgspec
 from controller.state.validation import is_system
 from controller.types import (
     BUILD_COMMAND,
-    ActualJob,
     App,
+    AppJob,
     Artifact,
     JobState,
     NewJob,
@@ -219,7 +219,7 @@ def one_off_spec(
     """Make a one-off job. The artifacts' entrypoint (a slug's: its runner) comes before the command."""
     config = config_of(artifacts)
     release_id = release.id if release else ""
-    inherited = dict(release.env) if release and new.release_env else {}
+    inherited = dict(release.env) if release and new.inherits_env else {}
     terminal = {"TERM": "xterm-256color"} if new.has_tty else {}
     labels = {key: value for key, value in new.labels.items() if key not in _RESERVED}
     return JobSpec(
@@ -253,10 +253,10 @@ def state_of(job: Job) -> JobState:
     return "up" if job.status == "running" and job.is_up else _STATES[job.status]
 
 
-def actual_job(job: Job) -> ActualJob:
+def actual_job(job: Job) -> AppJob:
     """Show a host's job as a job of its app."""
     labels = job.spec.labels
-    return ActualJob(
+    return AppJob(
         id=job.spec.id,
         app_id=labels.get("app", ""),
         release_id=labels.get("release", ""),

@@ -17,21 +17,21 @@ from controller.errors import (
     AppNotFound,
     ArtifactNotFound,
     DeploymentInProgress,
-    KeyExists,
-    KeyNotFound,
     ReleaseNotFound,
+    SshKeyExists,
+    SshKeyNotFound,
 )
 from controller.state import keyspace, ownership
 from controller.types import (
-    PUSH_KEYS,
-    REPOSITORY_KEYS,
+    PUSH_KEY_PREFIX,
+    REPOSITORY_KEY_PREFIX,
     App,
     Artifact,
     Deployment,
     Event,
     Formation,
-    Key,
     Release,
+    SshKey,
 )
 from discovery.client import Store, compare_exists, compare_missing, compare_revision, compare_value
 from discovery.types import Delete, Operation, Put
@@ -201,9 +201,9 @@ class ControllerStore:
     async def reset_repository(self, app: App) -> None:
         """Record the app's git repository as empty. Raises `Conflict` during a push."""
         # Not a deletion: git-receive would record a node's remaining copy again.
-        empty = Put(REPOSITORY_KEYS + app.id, encode({"bundles": [], "head": "refs/heads/main"}))
+        empty = Put(REPOSITORY_KEY_PREFIX + app.id, encode({"bundles": [], "head": "refs/heads/main"}))
         writes = [empty, event_put("repository_deleted", app.id, app.id)]
-        if not (await self.raw.txn([compare_missing(PUSH_KEYS + app.id)], writes)).succeeded:
+        if not (await self.raw.txn([compare_missing(PUSH_KEY_PREFIX + app.id)], writes)).succeeded:
             raise Conflict(f"a push to {app.name} is in progress", hint="try again when it has ended")
 
     async def bury(self, app_id: str) -> None:
@@ -403,33 +403,33 @@ class ControllerStore:
 
     # SSH keys
 
-    async def ssh_keys(self) -> list[Key]:
-        return sorted(await self.list_of(keyspace.SSH_KEYS, Key), key=lambda key: key.created_at)
+    async def ssh_keys(self) -> list[SshKey]:
+        return sorted(await self.list_of(keyspace.SSH_KEYS, SshKey), key=lambda key: key.created_at)
 
-    async def ssh_key(self, fingerprint: str) -> Key:
-        """Return a key by MD5 or `SHA256:` fingerprint. Raises `KeyNotFound`."""
+    async def ssh_key(self, fingerprint: str) -> SshKey:
+        """Return a key by MD5 or `SHA256:` fingerprint. Raises `SshKeyNotFound`."""
         if fingerprint.upper().startswith("SHA256:"):
             for key in await self.ssh_keys():
                 if key.sha256.removeprefix("SHA256:") == fingerprint[7:].rstrip("="):
                     return key
         else:
-            found = await self.get(keyspace.ssh_key(fingerprint.lower().removeprefix("md5:")), Key)
+            found = await self.get(keyspace.ssh_key(fingerprint.lower().removeprefix("md5:")), SshKey)
             if found is not None:
                 return found[0]
-        raise KeyNotFound(f"no SSH key {fingerprint[:80]}", hint="flynn key list shows the registered ones")
+        raise SshKeyNotFound(f"no SSH key {fingerprint[:80]}", hint="flynn key list shows the registered ones")
 
-    async def add_ssh_key(self, key: Key) -> Key:
-        """Raise `KeyExists` when it is registered already."""
+    async def add_ssh_key(self, key: SshKey) -> SshKey:
+        """Raise `SshKeyExists` when it is registered already."""
         event = event_put("key", "", key.fingerprint, {"comment": key.comment})
         if not await self._add(keyspace.ssh_key(key.fingerprint), key, event):
-            raise KeyExists(
+            raise SshKeyExists(
                 f"key {key.fingerprint} is registered already",
                 hint="to change its apps: flynn key remove it, then add it again",
             )
         return key
 
     async def remove_ssh_key(self, fingerprint: str) -> None:
-        """Raise `KeyNotFound` if there is none."""
+        """Raise `SshKeyNotFound` if there is none."""
         key = await self.ssh_key(fingerprint)
         await self.raw.txn(
             [compare_exists(keyspace.ssh_key(key.fingerprint))],

@@ -20,7 +20,6 @@ from controller.state.ownership import JOB_PORTS_LOW, SYSTEM_PORTS
 from controller.types import (
     App,
     Artifact,
-    Key,
     NewApp,
     NewArtifact,
     NewJob,
@@ -30,6 +29,7 @@ from controller.types import (
     Release,
     ReleaseRef,
     Scale,
+    SshKey,
     parse_app_name,
     parse_process_type,
     service_name,
@@ -226,7 +226,7 @@ def job(new: NewJob) -> None:
         raise Invalid(f"terminal of {new.rows} x {new.columns}")
 
 
-def ssh_key(text: str, now_s: float) -> Key:
+def ssh_key(text: str, now_s: float) -> SshKey:
     """Read a public key's line as in `id_ed25519.pub`: type, base64, comment. Raises `Invalid`."""
     if "PRIVATE KEY" in text:
         raise Invalid("this is a private key", hint="register the .pub file beside it, and keep this one to yourself")
@@ -247,7 +247,7 @@ def ssh_key(text: str, now_s: float) -> Key:
     if not comment.isprintable():
         raise Invalid("the SSH key's comment has control characters", hint="remove the comment at the end of the line")
     digest = hashlib.md5(blob, usedforsecurity=False).hexdigest()
-    return Key(
+    return SshKey(
         fingerprint=":".join(digest[at : at + 2] for at in range(0, 32, 2)),
         sha256="SHA256:" + base64.b64encode(hashlib.sha256(blob).digest()).decode().rstrip("="),
         public_key=f"{kind} {encoded}",

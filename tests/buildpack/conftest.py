@@ -18,7 +18,7 @@ from buildpack.receive import daemon as receive
 from buildpack.receive.build import BuildSettings
 from controller.blobstore import client as shelf
 from controller.blobstore import daemon as blobstore
-from controller.types import Key
+from controller.types import SshKey
 from discovery.wire.http.server import listen_tcp
 from tests.buildpack.fakes import FakeController
 from tests.buildpack.machine import DEADLINE_S as DEADLINE_S
@@ -121,7 +121,7 @@ class Server:
             path.chmod(0o600)
             if is_registered:
                 fingerprint = key.get_fingerprint("sha256")
-                self.controller.keys[fingerprint] = Key(
+                self.controller.keys[fingerprint] = SshKey(
                     fingerprint=key.get_fingerprint("md5"), sha256=fingerprint, public_key="", comment="tester"
                 )
         return path

@@ -14,22 +14,22 @@ from typing import Any
 
 from starlette.responses import Response
 
-from controller.errors import AppNotFound, KeyNotFound, NoRelease
+from controller.errors import AppNotFound, NoRelease, SshKeyNotFound
 from controller.state import validation
 from controller.types import (
-    ActualJob,
     App,
+    AppJob,
     Artifact,
     ClusterInfo,
     Deployment,
     DeploymentEvent,
     JobState,
-    Key,
     NewArtifact,
     NewDeployment,
     NewJob,
     NewRelease,
     Release,
+    SshKey,
 )
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.server import Application, Endpoint, RequestContext, application, send_events
@@ -41,7 +41,7 @@ REPOSITORY = Path(__file__).parent.parent.parent
 @dataclass
 class FakeJob:
     new: NewJob
-    job: ActualJob
+    job: AppJob
     lines: list[LogLine] = field(default_factory=list)
     process: asyncio.subprocess.Process | None = None
     changed: asyncio.Condition = field(default_factory=asyncio.Condition)
@@ -57,7 +57,7 @@ class FakeController:
     def __init__(self, scratch: Path) -> None:
         self.scratch = scratch
         self.apps: dict[str, App] = {}
-        self.keys: dict[str, Key] = {}
+        self.keys: dict[str, SshKey] = {}
         self.artifacts: dict[str, Artifact] = {}
         self.releases: list[Release] = []
         self.current: dict[str, Release] = {}
@@ -108,10 +108,10 @@ class FakeController:
     async def _cluster(self, _: RequestContext) -> ClusterInfo:
         return ClusterInfo(version="1", domain="test", git_address="", member_count=self.member_count)
 
-    async def _key(self, call: RequestContext) -> Key:
+    async def _key(self, call: RequestContext) -> SshKey:
         key = self.keys.get(call.path["fingerprint"])
         if key is None:
-            raise KeyNotFound("no such key")
+            raise SshKeyNotFound("no such key")
         return key
 
     async def _app(self, call: RequestContext) -> App:
@@ -174,13 +174,13 @@ class FakeController:
 
     # jobs
 
-    async def _living_jobs(self, call: RequestContext) -> list[ActualJob]:
+    async def _living_jobs(self, call: RequestContext) -> list[AppJob]:
         return [fake.job for fake in self.jobs.values() if not fake.is_ended and fake.job.app_id == call.path["app"]]
 
-    async def _run_job(self, call: RequestContext) -> ActualJob:
+    async def _run_job(self, call: RequestContext) -> AppJob:
         new: NewJob = call.body
         id = f"job-{len(self.jobs)}"
-        job = ActualJob(id=id, app_id=call.path["app"], release_id="", type="", host_id="h", state="up", args=new.args)
+        job = AppJob(id=id, app_id=call.path["app"], release_id="", type="", host_id="h", state="up", args=new.args)
         fake = self.jobs[id] = FakeJob(new, job)
         folders = {name: self.scratch / id / name for name in ("build", "work")} | {"cache": self.scratch / "cache"}
         for folder in folders.values():
@@ -218,7 +218,7 @@ class FakeController:
         status = await fake.process.wait()
         state: JobState = "down" if status == 0 else "crashed"
         async with fake.changed:
-            fake.job = ActualJob(
+            fake.job = AppJob(
                 id=fake.job.id,
                 app_id=fake.job.app_id,
                 release_id="",
@@ -242,7 +242,7 @@ class FakeController:
     async def _wait_job(self, call: RequestContext) -> Response:
         fake = self.jobs[call.path["job"]]
 
-        async def changes() -> AsyncIterator[ActualJob]:
+        async def changes() -> AsyncIterator[AppJob]:
             yield fake.job
             async with fake.changed:
                 await fake.changed.wait_for(lambda: fake.is_ended)

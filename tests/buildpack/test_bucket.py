@@ -66,7 +66,7 @@ async def test_blobs_are_in_the_bucket_alone_and_every_instance_serves_them(
 
 
 async def test_what_is_on_disks_moves_there_and_comes_back(stores: Stores, s3: S3Server) -> None:
-    for access in ("", said(s3.access()), said(s3.access(is_left=True))):
+    for access in ("", said(s3.access()), said(s3.access(is_draining=True))):
         for name in ("one", "two"):
             await stores.start(name, bucket=access)
         if not access:

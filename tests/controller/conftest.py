@@ -1,4 +1,4 @@
-"""A real discovery daemon, a host that only keeps records, and a real controller in this process."""
+"""Fixtures for controller tests: a real discovery daemon, a fake host, and a real controller in this process."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,70 +14,55 @@ from pathlib import Path
 import pytest
 
 from controller.apps import rollout
-from controller.daemon import Controller, Settings
+from controller.daemon import Controller, ControllerSettings
 from controller.state.leader import FencedStore
 from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewArtifact, NewDeployment, NewRelease, ProcessType, Release, Scale
 from discovery.client import Services, Store
-from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
 from hostd.types import Layer
 from tests.controller.client import ControllerClient
 from tests.controller.fake_host import DIGEST, FakeHost
+from tests.support.waiting import async_wait_until
 
 KEY = "0123456789abcdef0123456789abcdef"
 PUSH_KEY = "fedcba9876543210fedcba9876543210"
 DOMAIN = "cluster.test"
 
 
-async def eventually(what: str, is_so: Callable[[], object], timeout_s: float = 30.0) -> None:
-    """Wait until `is_so()`, or fail saying what never came to be."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            while not is_so():
-                await asyncio.sleep(0.01)
-    except TimeoutError:
-        pytest.fail(f"never within {timeout_s:g} s: {what}")
-
-
 @pytest.fixture(autouse=True)
 def quick_deployments(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have new jobs watched for a moment only; long enough to end one meanwhile."""
-    monkeypatch.setattr(rollout, "STEADY_S", 0.5)
+    """Shorten the minimum uptime of new jobs, while leaving a test enough time to crash one."""
+    monkeypatch.setattr(rollout, "MIN_UPTIME_S", 0.5)
 
 
 @pytest.fixture
 def short_dir() -> Iterator[Path]:
-    """A folder with a short name: a socket's path has at most 107 bytes."""
+    """Create a directory with a short path, because a Unix socket path is limited to 107 bytes."""
     with tempfile.TemporaryDirectory(prefix="ct-", dir="/tmp") as name:
         yield Path(name)
 
 
 @dataclass
-class Discovery:
-    """A discovery daemon of its own that can be stopped and started again."""
+class DiscoveryDaemon:
+    """A private discovery daemon that a test can kill and restart."""
 
-    folder: Path
+    directory: Path
     process: subprocess.Popen[bytes] | None = None
 
     @property
     def address(self) -> str:
-        return f"unix://{self.folder}/discovery/discovery.sock"
+        return f"unix://{self.directory}/discovery/discovery.sock"
 
     async def start(self) -> None:
-        (self.folder / "discovery").mkdir(exist_ok=True)
-        socket = self.folder / "discovery" / "discovery.sock"
-        options = ["--state-dir", f"{self.folder}/state", "--socket", str(socket)]
-        self.process = subprocess.Popen(  # noqa: ASYNC220 — returns at once
+        (self.directory / "discovery").mkdir(exist_ok=True)
+        socket = self.directory / "discovery" / "discovery.sock"
+        options = ["--state-dir", f"{self.directory}/state", "--socket", str(socket)]
+        self.process = subprocess.Popen(  # noqa: ASYNC220 — does not block
             [sys.executable, "-m", "discovery.daemon", *options], stderr=subprocess.DEVNULL
         )
-        async with HttpClient(self.address) as caller, asyncio.timeout(20):
-            while True:
-                try:
-                    await caller.request("GET", "/ping")
-                    return
-                except Unavailable:
-                    await asyncio.sleep(0.02)
+        async with HttpClient(self.address) as http:
+            await async_wait_until("the discovery daemon responds", lambda: http.request("GET", "/ping"), 20)
 
     def kill(self) -> None:
         if self.process is not None:
@@ -87,15 +72,15 @@ class Discovery:
 
 
 @pytest.fixture
-async def discovery(short_dir: Path) -> AsyncIterator[Discovery]:
-    daemon = Discovery(short_dir)
+async def discovery(short_dir: Path) -> AsyncIterator[DiscoveryDaemon]:
+    daemon = DiscoveryDaemon(short_dir)
     await daemon.start()
     yield daemon
     daemon.kill()
 
 
 @pytest.fixture
-async def raw(discovery: Discovery) -> AsyncIterator[Store]:
+async def raw(discovery: DiscoveryDaemon) -> AsyncIterator[Store]:
     async with Store(discovery.address) as store:
         yield store
 
@@ -106,16 +91,16 @@ async def store(raw: Store) -> ControllerStore:
 
 
 @pytest.fixture
-async def host(discovery: Discovery) -> AsyncIterator[FakeHost]:
-    fake = FakeHost("one", discovery.folder, discovery.address)
+async def host(discovery: DiscoveryDaemon) -> AsyncIterator[FakeHost]:
+    fake = FakeHost("one", discovery.directory, discovery.address)
     async with fake.served(), fake.registered():
         yield fake
 
 
 @asynccontextmanager
-async def running_controller(discovery: Discovery, holder: str = "test") -> AsyncIterator[Controller]:
+async def running_controller(discovery: DiscoveryDaemon, holder: str = "test") -> AsyncIterator[Controller]:
     """Run a controller until the block ends."""
-    settings = Settings(
+    settings = ControllerSettings(
         keys=(KEY,),
         push_keys=(PUSH_KEY,),
         discoverd=discovery.address,
@@ -123,7 +108,7 @@ async def running_controller(discovery: Discovery, holder: str = "test") -> Asyn
         domain=DOMAIN,
         git_address="127.0.0.1:2222",
         bind_address="127.0.0.1",
-        holder=holder,
+        controller_id=holder,
     )
     async with FencedStore(discovery.address) as store, Services(discovery.address) as services:
         controller = Controller(settings, store, services)
@@ -137,7 +122,7 @@ async def running_controller(discovery: Discovery, holder: str = "test") -> Asyn
 
 
 @pytest.fixture
-async def controller(discovery: Discovery, host: FakeHost) -> AsyncIterator[Controller]:
+async def controller(discovery: DiscoveryDaemon, host: FakeHost) -> AsyncIterator[Controller]:
     async with running_controller(discovery) as running:
         yield running
 
@@ -155,7 +140,7 @@ async def new_release(
     processes: dict[str, ProcessType] | None = None,
     env: dict[str, str] | None = None,
 ) -> Release:
-    """Add a release whose web jobs run `args`."""
+    """Create a release whose web jobs run `args`."""
     layers = (Layer(digest=DIGEST, size_bytes=1),)
     artifact = await client.create_artifact(NewArtifact(kind="image", layers=layers))
     return await client.create_release(
@@ -169,10 +154,12 @@ async def new_release(
 
 
 async def running_app(client: ControllerClient, host: FakeHost, count: int = 2, name: str = "example") -> App:
-    """Make an app whose web jobs are up."""
+    """Create and deploy an app, and wait until its web jobs are up."""
     app = await client.create_app(NewApp(name=name))
     release = await new_release(client, app)
     await client.create_deployment(app.id, NewDeployment(release_id=release.id))
     await client.scale(app.id, Scale(processes={"web": count}))
-    await eventually("the jobs are up", lambda: len([j for j in host.up() if j.spec.labels["app"] == app.id]) == count)
+    await async_wait_until(
+        "the jobs are up", lambda: len([j for j in host.up() if j.spec.labels["app"] == app.id]) == count
+    )
     return await client.app(app.id)

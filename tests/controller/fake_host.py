@@ -1,9 +1,17 @@
-"""A host with the API of hostd whose jobs are only records, and end as their arguments say.
+"""A fake host that serves hostd's API and simulates jobs.
 
-`["serve"]` is up at once, `["slow"]` never, `["crash", "7"]` ends with 7 as soon as it runs, `["refuse"]`
-is refused, `["fail"]` fails to launch, `["late", "0.5"]` is up after half a second,
-`["brief", "0.1"]` at once, and killed a tenth of a second later. Arguments that name
-one of `programs` are run for real, as a process of this machine with its PORT.
+A job's arguments select its behaviour:
+
+    serve        comes up immediately
+    slow         never comes up
+    late 0.5     comes up after 0.5 s
+    brief 0.1    comes up immediately and is killed 0.1 s later
+    exit         exits with status 0
+    crash 7      exits with status 7
+    fail         fails to launch
+    refuse       is rejected as invalid
+
+If the arguments contain one of `programs`, the job runs as a real local process with `PORT` set.
 """
 
 from __future__ import annotations
@@ -77,15 +85,15 @@ class FakeHost:
         self.volumes: set[str] = set()
         self.has_stuck_volumes = False
         self.pulls: list[VolumeSource] = []
-        self.pull_may_end = asyncio.Event()
-        self.pull_may_end.set()
-        self.stop_s = 0.0
-        self.start_s = 0.0
+        self.pull_can_finish = asyncio.Event()
+        self.pull_can_finish.set()
+        self.stop_delay_s = 0.0
+        self.start_delay_s = 0.0
         self.is_full = False
-        self.starting_up = 0
+        self.unavailable_starts = 0
         self.history: list[tuple[str, str, str]] = []
         self._programs = programs
-        if programs:  # real daemons need their certificates
+        if programs:  # Real daemons need certificates.
             ensure_node(run_dir / "tls", id, ["127.0.0.1"])
         self._group = asyncio.TaskGroup()
         self._tasks: list[asyncio.Task[None]] = []
@@ -96,7 +104,7 @@ class FakeHost:
         self._services: Services | None = None
         self.lease = 0
 
-    # the life of a job
+    # Job lifecycle
 
     def emit(self, kind: str, job: Job) -> None:
         self.jobs[job.spec.id] = job
@@ -119,7 +127,7 @@ class FakeHost:
         return [job for job in self.jobs.values() if job.status == "running" and job.spec.labels.get("type") == type]
 
     def end(self, job_id: str, *, status: str = "crashed", exit_status: int = 137, is_stop_asked: bool = False) -> None:
-        """End a job, by default unasked, as a kill -9 does."""
+        """End a job. By default this simulates an unexpected `kill -9`."""
         job = self.jobs[job_id]
         if job.status not in ENDED:
             ended = msgspec.structs.replace(
@@ -132,12 +140,12 @@ class FakeHost:
             )
             self.emit("ended", ended)
 
-    async def _live(self, spec: JobSpec) -> None:
+    async def _simulate(self, spec: JobSpec) -> None:
         await asyncio.sleep(0)
         job = msgspec.structs.replace(self.jobs[spec.id], status="starting")
         self.emit("created", job)
-        how = spec.args[0] if spec.args else "serve"
-        if how == "fail" or any(volume.name not in self.volumes for volume in spec.volumes):
+        behaviour = spec.args[0] if spec.args else "serve"
+        if behaviour == "fail" or any(volume.name not in self.volumes for volume in spec.volumes):
             error = ErrorBody(code="launch_failed", message="no layer", detail={"step": "files"})
             self.emit("ended", msgspec.structs.replace(job, status="failed", error=error, ended_at=clock.now_s()))
             return
@@ -146,19 +154,19 @@ class FakeHost:
         job = msgspec.structs.replace(job, status="running", started_at=clock.now_s(), pid=4242)
         self.emit("started", job)
         if any(program in spec.args for program in self._programs):
-            await self._run(spec, job)
+            await self._run_process(spec, job)
             return
-        if how == "crash":
+        if behaviour == "crash":
             self.write(spec.id, "cannot find module express")
             self.end(spec.id, exit_status=int(spec.args[1]))
-        elif how == "exit":
+        elif behaviour == "exit":
             self.end(spec.id, status="done", exit_status=0)
-        elif how != "slow":
-            await asyncio.sleep(float(spec.args[1]) if how == "late" else 0)
+        elif behaviour != "slow":
+            await asyncio.sleep(float(spec.args[1]) if behaviour == "late" else 0)
             if self.jobs[spec.id].status == "running":
                 await self._register(spec)
                 self.emit("up", msgspec.structs.replace(self.jobs[spec.id], is_up=True))
-            if how == "brief":
+            if behaviour == "brief":
                 await asyncio.sleep(float(spec.args[1]))
                 self.end(spec.id)
 
@@ -177,7 +185,7 @@ class FakeHost:
             if port.service:
                 await self._services.deregister(port.service, f"{self.id}-{number}")
 
-    async def _run(self, spec: JobSpec, job: Job) -> None:
+    async def _run_process(self, spec: JobSpec, job: Job) -> None:
         process = await asyncio.create_subprocess_exec(
             sys.executable,
             *spec.args[1:],
@@ -199,7 +207,7 @@ class FakeHost:
         await self._deregister(job)
         self.end(spec.id, exit_status=status)
 
-    # the API
+    # API handlers
 
     def endpoints(self) -> list[Endpoint]:
         table = [
@@ -237,50 +245,52 @@ class FakeHost:
             for method, path, handler, request in table
         ]
 
-    def _labels(self, call: RequestContext) -> dict[str, str]:
-        pairs = [text.partition("=") for text in call.raw.query_params.getlist("label")]
+    def _labels(self, request: RequestContext) -> dict[str, str]:
+        pairs = [text.partition("=") for text in request.raw.query_params.getlist("label")]
         return {key: value for key, _, value in pairs}
 
-    def _matching(self, call: RequestContext) -> list[Job]:
-        labels = self._labels(call).items()
+    def _matching(self, request: RequestContext) -> list[Job]:
+        labels = self._labels(request).items()
         return [job for job in self.jobs.values() if labels <= job.spec.labels.items()]
 
-    def _job(self, call: RequestContext) -> Job:
-        if call.path["id"] not in self.jobs:
-            raise JobNotFound(f"no job {call.path['id']}")
-        return self.jobs[call.path["id"]]
+    def _job(self, request: RequestContext) -> Job:
+        if request.path["id"] not in self.jobs:
+            raise JobNotFound(f"no job {request.path['id']}")
+        return self.jobs[request.path["id"]]
 
-    async def list_jobs(self, call: RequestContext) -> list[Job]:
-        return [job for job in self._matching(call) if not call.query_flag("active") or job.status not in ENDED]
+    async def list_jobs(self, request: RequestContext) -> list[Job]:
+        return [job for job in self._matching(request) if not request.query_flag("active") or job.status not in ENDED]
 
     async def active_jobs(self, _: RequestContext) -> list[Job]:
         return [job for job in self.jobs.values() if job.status not in ENDED]
 
-    async def get_job(self, call: RequestContext) -> Job:
-        return self._job(call)
+    async def get_job(self, request: RequestContext) -> Job:
+        return self._job(request)
 
-    async def start(self, call: RequestContext) -> Job:
-        spec: JobSpec = call.body
-        await asyncio.sleep(self.start_s)
+    async def start(self, request: RequestContext) -> Job:
+        spec: JobSpec = request.body
+        await asyncio.sleep(self.start_delay_s)
         if self.is_full:
             raise HostFull("the disk is full")
-        if self.starting_up:
-            self.starting_up -= 1
+        if self.unavailable_starts:
+            self.unavailable_starts -= 1
             raise Unavailable("this host is starting up")
         if spec.id in self.jobs:
             return self.jobs[spec.id]
         if spec.args[:1] == ("refuse",):
-            raise InvalidSpec("not this one")
+            raise InvalidSpec("the job spec is invalid")
         fixed = {port.number for port in spec.ports if port.number}
         shared = {port.number for port in spec.ports if port.is_shared}
-        living = [job for job in self.jobs.values() if job.status not in ENDED]
-        taken = {n for job in living for n in job.ports} - shared
+        active = [job for job in self.jobs.values() if job.status not in ENDED]
+        taken = {n for job in active for n in job.ports} - shared
         if fixed & taken:
             raise PortTaken(f"port {min(fixed & taken)} is taken")
         self.starts.append(spec)
         self.volumes |= {volume.name for volume in spec.volumes if not parse_volume_name(volume.name)}
         is_real = any(program in spec.args for program in self._programs)
-        ports = tuple(port.number or (free_port() if is_real else self._pick(port, taken)) for port in spec.ports)
+        ports = tuple(
+            port.number or (free_port() if is_real else self._allocate_port(port, taken)) for port in spec.ports
+        )
         job = Job(
             spec=spec,
             host_id=self.id,
@@ -290,17 +300,17 @@ class FakeHost:
             created_at=clock.now_s(),
         )
         self.jobs[spec.id] = job
-        self._tasks.append(self._group.create_task(self._live(spec)))
+        self._tasks.append(self._group.create_task(self._simulate(spec)))
         return job
 
-    def _pick(self, port: Port, taken: set[int]) -> int:
+    def _allocate_port(self, port: Port, taken: set[int]) -> int:
         reserved = (number for first, last in port.ranges for number in range(first, last + 1))
         number = next(number for number in (reserved if port.ranges else self._ports) if number not in taken)
         taken.add(number)
         return number
 
-    async def stop(self, call: RequestContext) -> Job:
-        job = self._job(call)
+    async def stop(self, request: RequestContext) -> Job:
+        job = self._job(request)
         self.stops.append(job.spec.id)
         if job.status in ENDED:
             return job
@@ -312,15 +322,15 @@ class FakeHost:
             if (process := self._processes.get(job.spec.id)) is not None and process.returncode is None:
                 process.terminate()
                 await process.wait()
-            await asyncio.sleep(self.stop_s)
+            await asyncio.sleep(self.stop_delay_s)
             self.end(job.spec.id, status="done", exit_status=143, is_stop_asked=True)
 
         self._tasks.append(self._group.create_task(finish()))
         return stopping
 
-    async def attach(self, call: RequestContext) -> Response:
-        job = self._job(call)
-        async with open_websocket(call) as websocket:
+    async def attach(self, request: RequestContext) -> Response:
+        job = self._job(request)
+        async with open_websocket(request) as websocket:
             await asyncio.sleep(self.attach_delay_s)  # like hostd, which reads no input until the job is launched
             async for frame in frames(websocket):
                 if isinstance(frame, attach.Data) and frame.payload:
@@ -331,30 +341,32 @@ class FakeHost:
             await websocket.send_bytes(attach.encode(attach.Exit(42)))
         return SENT
 
-    async def job_log(self, call: RequestContext) -> Response:
-        found = self.lines.get(self._job(call).spec.id, [])
-        return await send_events(call, _each(found[-call.query_int("lines", 1000) :]))
+    async def job_log(self, request: RequestContext) -> Response:
+        lines = self.lines.get(self._job(request).spec.id, [])
+        return await send_events(request, _iterate(lines[-request.query_int("lines", 1000) :]))
 
-    async def log(self, call: RequestContext) -> Response:
-        kept = call.query_int("lines", 1000)
-        found = [line for job in self._matching(call) for line in self.lines.get(job.spec.id, [])]
-        found = sorted(found, key=lambda line: line.at)[len(found) - min(kept, len(found)) :]
-        return await send_events(call, self._follow(call, found) if call.query_flag("follow") else _each(found))
+    async def log(self, request: RequestContext) -> Response:
+        limit = request.query_int("lines", 1000)
+        lines = [line for job in self._matching(request) for line in self.lines.get(job.spec.id, [])]
+        lines = sorted(lines, key=lambda line: line.at)[len(lines) - min(limit, len(lines)) :]
+        return await send_events(
+            request, self._follow(request, lines) if request.query_flag("follow") else _iterate(lines)
+        )
 
-    async def _follow(self, call: RequestContext, shown: list[LogLine]) -> AsyncIterator[LogLine]:
-        for line in shown:
+    async def _follow(self, request: RequestContext, history: list[LogLine]) -> AsyncIterator[LogLine]:
+        for line in history:
             yield line
-        seen = {(line.job_id, line.sequence) for lines in self.lines.values() for line in lines}
+        sent = {(line.job_id, line.sequence) for lines in self.lines.values() for line in lines}
         while True:
-            for job in self._matching(call):
+            for job in self._matching(request):
                 for line in self.lines.get(job.spec.id, []):
-                    if (line.job_id, line.sequence) not in seen:
-                        seen.add((line.job_id, line.sequence))
+                    if (line.job_id, line.sequence) not in sent:
+                        sent.add((line.job_id, line.sequence))
                         yield line
             await asyncio.sleep(0.02)
 
-    async def events(self, call: RequestContext) -> Response:
-        return await send_events(call, self._events())
+    async def events(self, request: RequestContext) -> Response:
+        return await send_events(request, self._events())
 
     async def _events(self) -> AsyncIterator[JobEvent]:
         queue: asyncio.Queue[JobEvent] = asyncio.Queue()
@@ -371,9 +383,9 @@ class FakeHost:
     async def time(self, _: RequestContext) -> float:
         return clock.now_s()
 
-    async def forget(self, call: RequestContext) -> None:
-        self.emit("removed", self._job(call))
-        del self.jobs[call.path["id"]]
+    async def forget(self, request: RequestContext) -> None:
+        self.emit("removed", self._job(request))
+        del self.jobs[request.path["id"]]
 
     async def status(self, _: RequestContext) -> HostStatus:
         return HostStatus(
@@ -391,31 +403,31 @@ class FakeHost:
     async def list_volumes(self, _: RequestContext) -> list[Volume]:
         return [Volume(name=name, path="") for name in self.volumes]
 
-    async def get_volume(self, call: RequestContext) -> Volume:
-        if call.path["name"] not in self.volumes:
-            raise NotFound(f"no volume {call.path['name']}")
-        return Volume(name=call.path["name"], path="")
+    async def get_volume(self, request: RequestContext) -> Volume:
+        if request.path["name"] not in self.volumes:
+            raise NotFound(f"no volume {request.path['name']}")
+        return Volume(name=request.path["name"], path="")
 
-    async def reserve_volume(self, call: RequestContext) -> None:
-        self.volumes.add(call.path["name"])
+    async def reserve_volume(self, request: RequestContext) -> None:
+        self.volumes.add(request.path["name"])
 
-    async def put_volume(self, call: RequestContext) -> None:
-        async for _ in iter_body(call):
+    async def put_volume(self, request: RequestContext) -> None:
+        async for _ in iter_body(request):
             pass
-        self.volumes.add(call.path["name"])
+        self.volumes.add(request.path["name"])
 
-    async def rename_volume(self, call: RequestContext) -> None:
-        if call.query["to"] not in self.volumes:
-            await self.remove_volume(call)
-            self.volumes.add(call.query["to"])
+    async def rename_volume(self, request: RequestContext) -> None:
+        if request.query["to"] not in self.volumes:
+            await self.remove_volume(request)
+            self.volumes.add(request.query["to"])
 
-    async def pull_volume(self, call: RequestContext) -> None:
-        self.pulls.append(call.body)
-        await self.pull_may_end.wait()
-        self.volumes.add(call.path["name"])
+    async def pull_volume(self, request: RequestContext) -> None:
+        self.pulls.append(request.body)
+        await self.pull_can_finish.wait()
+        self.volumes.add(request.path["name"])
 
-    async def remove_volume(self, call: RequestContext) -> None:
-        name = call.path["name"]
+    async def remove_volume(self, request: RequestContext) -> None:
+        name = request.path["name"]
         if self.has_stuck_volumes or any(
             volume.name == name for job in self.jobs.values() if job.status not in ENDED for volume in job.spec.volumes
         ):
@@ -427,17 +439,17 @@ class FakeHost:
     async def list_images(self, _: RequestContext) -> list[Image]:
         return list(self.images.values())
 
-    async def get_image(self, call: RequestContext) -> Image:
-        return self.images[call.path["name"]]
+    async def get_image(self, request: RequestContext) -> Image:
+        return self.images[request.path["name"]]
 
-    # being a host
+    # Serving and registration
 
     @asynccontextmanager
     async def served(self) -> AsyncIterator[None]:
-        way = self.socket.parent / "nodes" / f"{self.id}.sock"  # as hostd has one to every node
-        way.parent.mkdir(parents=True, exist_ok=True)
-        way.unlink(missing_ok=True)
-        way.symlink_to(self.socket)
+        link = self.socket.parent / "nodes" / f"{self.id}.sock"  # hostd provides one such socket per node.
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.unlink(missing_ok=True)
+        link.symlink_to(self.socket)
         fence = Fence(self.id, self.discoverd)
         endpoints = fence.protect(self.endpoints())
         async with (
@@ -465,9 +477,9 @@ class FakeHost:
     async def report(self, *conditions: Condition) -> None:
         """Publish these conditions in place of the earlier ones."""
         assert self._services is not None
-        own = next(each for each in await self._services.instances("hostd") if each.id == self.id)
-        meta = own.meta | {"conditions": msgspec.json.encode(conditions).decode()}
-        await self._services.register(msgspec.structs.replace(own, meta=meta), lease=self.lease)
+        instance = next(entry for entry in await self._services.instances("hostd") if entry.id == self.id)
+        meta = instance.meta | {"conditions": msgspec.json.encode(conditions).decode()}
+        await self._services.register(msgspec.structs.replace(instance, meta=meta), lease=self.lease)
 
     async def kill_processes(self) -> None:
         for process in self._processes.values():
@@ -482,6 +494,6 @@ def free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-async def _each(lines: list[LogLine]) -> AsyncIterator[LogLine]:
+async def _iterate(lines: list[LogLine]) -> AsyncIterator[LogLine]:
     for line in lines:
         yield line

@@ -69,5 +69,5 @@ async def test_exit_status_is_relayed_after_the_host_stops_accepting_input() -> 
             await asyncio.sleep(0.01)
             received.append(data)
 
-    assert await jobs._relay_both(SlowClient(), ClosedHost()) is None
+    assert await jobs._relay(SlowClient(), ClosedHost()) is None
     assert received == [b"output", b"exit"]

@@ -50,7 +50,7 @@ async def places(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Places]:
     found = Places()
     for module in (client, shelf):
         monkeypatch.setattr(module, "resolve", found.resolve)
-    monkeypatch.setattr(client, "PING_S", 1.0)
+    monkeypatch.setattr(client, "PING_TIMEOUT_S", 1.0)
     monkeypatch.setattr(shelf, "LOOK_TIMEOUT_S", 1.0)
     yield found
     await found.close()

@@ -9,7 +9,7 @@ import pytest
 
 from controller.apps import logs
 from controller.daemon import Controller
-from controller.errors import JobNotFound
+from controller.errors import AppJobNotFound
 from controller.scheduler import gc as removal
 from controller.scheduler import problems
 from controller.types import NewRoute
@@ -18,9 +18,10 @@ from hostd.client import Nodes
 from hostd.types import Condition, LogLine, Node
 from router.errors import InvalidRoute
 from tests.controller.client import ControllerClient
-from tests.controller.conftest import Discovery, eventually, running_app
+from tests.controller.conftest import DiscoveryDaemon, running_app
 from tests.controller.fake_host import FakeHost
 from tests.controller.scheduler.test_many_hosts import running
+from tests.support.waiting import async_wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -48,30 +49,30 @@ async def test_apps_that_fail_or_wait_are_published(client: ControllerClient, ho
 
 
 async def test_a_node_that_is_down_is_named_and_loses_a_deleted_apps_logs_when_it_returns(
-    client: ControllerClient, controller: Controller, host: FakeHost, discovery: Discovery, raw: Store
+    client: ControllerClient, controller: Controller, host: FakeHost, discovery: DiscoveryDaemon, raw: Store
 ) -> None:
     for id in ("one", "two"):
         await Nodes(raw).add(Node(id=id, address="127.0.0.1"))
-    other = FakeHost("two", discovery.folder / "two", discovery.address)
+    other = FakeHost("two", discovery.directory / "two", discovery.address)
     async with other.served():
         async with other.registered():
-            await eventually(
+            await async_wait_until(
                 "both are known", lambda: len(controller.hosts.fleet.with_tags({}, is_reachable=True)) == 2
             )
             app = await running(client, "example", 2)
-            await eventually("each has a job", lambda: host.up() and other.up())
+            await async_wait_until("each has a job", lambda: host.up() and other.up())
             job_id = other.up()[0].spec.id
-        await eventually("two is gone", lambda: "two" not in controller.hosts.all)
-        assert [line.text async for line in client.log("example")] == [logs.missing_notice("two").text]
-        states = {job.id: job.state for job in await controller.jobs.of_app(app, is_all=True)}
+        await async_wait_until("two is gone", lambda: "two" not in controller.hosts.all)
+        assert [line.text async for line in client.log("example")] == [logs.missing_node_warning("two").text]
+        states = {job.id: job.state for job in await controller.jobs.of_app(app, include_ended=True)}
         assert states[job_id] == "lost"
-        with pytest.raises(JobNotFound, match="node two"):
+        with pytest.raises(AppJobNotFound, match="node two"):
             await anext(client.log("example", job=job_id))
         await client.delete_app("example")
-        await eventually("one has no logs of it", lambda: not host.jobs)
-        await eventually("the app is forgotten", lambda: app.id not in controller.wanted.deleted_apps)
+        await async_wait_until("one has no logs of it", lambda: not host.jobs)
+        await async_wait_until("the app is forgotten", lambda: app.id not in controller.desired.deleted_apps)
         async with other.registered():
-            await eventually("two has no logs of it", lambda: not other.jobs)
+            await async_wait_until("two has no logs of it", lambda: not other.jobs)
 
 
 def test_lines_are_ordered_by_corrected_time() -> None:

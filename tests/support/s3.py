@@ -62,7 +62,7 @@ class S3Server:
 
     def access(self, **more: str | bool) -> BucketAccess:
         known = BucketAccess(
-            url=f"{self.url}/{BUCKET}", folder="hostd", region=REGION,
+            url=f"{self.url}/{BUCKET}", prefix="hostd", region=REGION,
             access_key_id=self.key, secret_access_key=self.secret,
         )  # fmt: skip
         return msgspec.structs.replace(known, **more)

@@ -43,7 +43,16 @@ from controller.scheduler.volumes import new_volume_id
 from controller.state import keyspace, ownership
 from controller.state.missing_blobs import find_missing, needed_blobs
 from controller.state.store import SWAP_TRIES, ControllerStore, encode, event_put
-from controller.types import PUSH_KEYS, REPOSITORY_KEYS, App, Artifact, Deployment, Formation, Release, Schedule
+from controller.types import (
+    PUSH_KEY_PREFIX,
+    REPOSITORY_KEY_PREFIX,
+    App,
+    Artifact,
+    Deployment,
+    Formation,
+    Release,
+    Schedule,
+)
 from discovery.client import compare_exists, compare_missing, compare_revision, compare_value
 from discovery.types import Compare, Delete, Operation, Put
 from discovery.wire import clock
@@ -235,7 +244,7 @@ class AppRestore:
                 f"app {app.name} exists",
                 hint="--overwrite replaces its releases, settings, routes, repository and volumes with the backup's",
             )
-        locks = {"deployment": keyspace.deploying(app.id), "push": PUSH_KEYS + app.id}
+        locks = {"deployment": keyspace.deploying(app.id), "push": PUSH_KEY_PREFIX + app.id}
         for what, key in locks.items():
             if await self._store.get(key):
                 raise Conflict(f"a {what} to {app.name} is in progress", hint="try again when it has ended")
@@ -372,7 +381,7 @@ class AppRestore:
                 Put(self._journal_key, encode(Journal(backup_id=saved.backup_id, is_committed=True))),
                 event_put("app", app.id, app.id, app),
             ]
-            repository = REPOSITORY_KEYS + app.id
+            repository = REPOSITORY_KEY_PREFIX + app.id
             is_whole = repository in saved.values and not self._lacks("git repository", available)
             if is_whole or (repository in saved.values and not await self._store.get(repository)):
                 writes.append(Put(repository, saved.values[repository]))

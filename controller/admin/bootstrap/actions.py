@@ -372,7 +372,7 @@ class Inception:
     async def _until_all_up(self, app_id: str, release_id: str, plan: AppPlan) -> None:
         deadline = clock.monotonic_s() + JOBS_UP_S
         while True:
-            jobs = await self._ask(lambda client: client.jobs(app_id, is_all=True))
+            jobs = await self._ask(lambda client: client.jobs(app_id, include_ended=True))
             jobs = [job for job in jobs if job.release_id == release_id]
             up = [job for job in jobs if job.state == "up"]
             if all(sum(job.type == type for job in up) >= count for type, count in plan.scale.items()):

@@ -27,7 +27,7 @@ from controller.admin.bootstrap.steps import AnyStep, DeployApp, Manifest, RunAp
 from controller.cli import config
 from controller.cli.cluster import CHECK_TIMEOUT_S, GIT_PORT, parse_cluster
 from controller.cli.session import SyncControllerClient, refresh
-from controller.errors import DomainFixed
+from controller.errors import DomainMismatch
 from discovery.wire import clock
 from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Invalid, ServiceError
@@ -62,10 +62,10 @@ def router_ports(manifest: Manifest) -> list[int]:
 
 
 async def settle_domain(inception: Inception, domain: str, default: str = DEFAULT_DOMAIN) -> str:
-    """Return the domain that the first bootstrap chose. Raises `DomainFixed` if another one is asked for now."""
+    """Return the domain that the first bootstrap chose. Raises `DomainMismatch` if another one is asked for now."""
     kept = (await inception.once("cluster", lambda: {"domain": domain or default}))["domain"]
     if domain and domain != kept:
-        raise DomainFixed(
+        raise DomainMismatch(
             f"this cluster is {kept}, not {domain}", hint="`hostd purge` starts over; domains cannot change"
         )
     return kept

@@ -8,7 +8,7 @@ from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
 from controller.scheduler.translate import actual_job
 from controller.types import (
-    ActualJob,
+    AppJob,
     NewJob,
 )
 from discovery.wire.http.server import SENT, open_websocket, send_events
@@ -19,19 +19,19 @@ endpoints = EndpointGroup()
 
 
 @endpoints.add("GET", "/apps/{app}/jobs", Permission.JOB_LIST, query={"all": "include jobs that have ended"})
-async def list_jobs(request: ApiRequest[None]) -> list[ActualJob]:
+async def list_jobs(request: ApiRequest[None]) -> list[AppJob]:
     """List an app's jobs, oldest first."""
-    return await request.backend.jobs.of_app(request.app, is_all=request.http.query_flag("all"))
+    return await request.backend.jobs.of_app(request.app, include_ended=request.http.query_flag("all"))
 
 
 @endpoints.add("POST", "/apps/{app}/jobs", Permission.JOB_RUN)
-async def run_job(request: ApiRequest[NewJob]) -> ActualJob:
+async def run_job(request: ApiRequest[NewJob]) -> AppJob:
     """Start a one-off job."""
     return await request.backend.jobs.run(request.app, request.body)
 
 
 @endpoints.add("GET", "/apps/{app}/jobs/{job}", Permission.JOB_READ)
-async def get_job(request: ApiRequest[None]) -> ActualJob:
+async def get_job(request: ApiRequest[None]) -> AppJob:
     """Get a job."""
     return actual_job(await request.backend.jobs.find(request.app, request.http.path["job"]))
 
@@ -47,11 +47,11 @@ async def attach_job(request: ApiRequest[None]) -> Response:
     """Attach to a job. `discovery.wire.attach.frames` defines the protocol."""
     job = await request.backend.jobs.find(request.app, request.http.path["job"])
     async with open_websocket(request.http) as websocket:
-        await request.backend.jobs.attach(request.app, job, websocket, has_logs=request.http.query_flag("logs"))
+        await request.backend.jobs.attach(request.app, job, websocket, replay_logs=request.http.query_flag("logs"))
     return SENT
 
 
-@endpoints.add("GET", "/apps/{app}/jobs/{job}/wait", Permission.JOB_WATCH, event_type=ActualJob)
+@endpoints.add("GET", "/apps/{app}/jobs/{job}/wait", Permission.JOB_WATCH, event_type=AppJob)
 async def watch_job(request: ApiRequest[None]) -> Response:
     """Stream the state of a job until it ends."""
     jobs, job_id = request.backend.jobs, request.http.path["job"]

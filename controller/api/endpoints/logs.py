@@ -37,7 +37,7 @@ async def stream_log(request: ApiRequest[None]) -> Response:
     if "type" in http.query:
         labels["type"] = http.query["type"]
     if is_following:
-        async with logs.following(hosts, labels, max_lines) as stream:
+        async with logs.follow(hosts, labels, max_lines) as stream:
             return await send_events(http, stream)
     return await send_events(http, _iterate(await logs.history(hosts, labels, max_lines)))
 

@@ -8,8 +8,8 @@ from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
 from controller.state import validation
 from controller.types import (
-    Key,
-    NewKey,
+    NewSshKey,
+    SshKey,
 )
 from discovery.wire import clock
 
@@ -17,13 +17,13 @@ endpoints = EndpointGroup()
 
 
 @endpoints.add("GET", "/keys", Permission.SSH_KEY_LIST)
-async def list_keys(request: ApiRequest[None]) -> list[Key]:
+async def list_keys(request: ApiRequest[None]) -> list[SshKey]:
     """List SSH keys."""
     return await request.backend.store.ssh_keys()
 
 
 @endpoints.add("POST", "/keys", Permission.SSH_KEY_WRITE)
-async def add_key(request: ApiRequest[NewKey]) -> Key:
+async def add_key(request: ApiRequest[NewSshKey]) -> SshKey:
     """Register an SSH public key."""
     store = request.backend.store
     app_ids = [(await store.app(app)).id for app in request.body.apps]
@@ -32,7 +32,7 @@ async def add_key(request: ApiRequest[NewKey]) -> Key:
 
 
 @endpoints.add("GET", "/keys/{fingerprint}", Permission.SSH_KEY_READ)
-async def get_key(request: ApiRequest[None]) -> Key:
+async def get_key(request: ApiRequest[None]) -> SshKey:
     """Get an SSH key by its MD5 or SHA256 fingerprint."""
     return await request.backend.store.ssh_key(request.http.path["fingerprint"])
 

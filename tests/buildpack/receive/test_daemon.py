@@ -118,7 +118,7 @@ async def test_the_build_job_is_batch_work_without_key_or_grant(server: Server) 
     await git("push", server.url("example"), "master")
     new = server.controller.jobs["job-0"].new
     assert new.artifact_ids == ("build",)
-    assert not new.release_env
+    assert not new.inherits_env
     assert [volume.name for volume in new.volumes] == ["build-cache"]
     assert "shelf-key" not in str(new.env)
     assert new.resources.is_batch

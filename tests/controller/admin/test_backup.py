@@ -26,7 +26,7 @@ from discovery.wire.errors import Invalid
 from hostd.client import HostClient
 from hostd.types import Layer, VolumeRecord
 from tests.controller.client import ControllerClient
-from tests.controller.conftest import Discovery
+from tests.controller.conftest import DiscoveryDaemon
 from tests.controller.fake_host import DIGEST, FakeHost
 
 APP, PLATFORM, DELETED = ("1" * 32), ("2" * 32), ("3" * 32)
@@ -105,7 +105,7 @@ def test_a_damaged_file_is_refused_unless_every_piece_is_there(backup: Path, tmp
 
 
 async def test_what_ran_in_an_image_of_the_old_platform_runs_in_this_ones(
-    discovery: Discovery, host: FakeHost, store: ControllerStore
+    discovery: DiscoveryDaemon, host: FakeHost, store: ControllerStore
 ) -> None:
     old = (Layer(digest="sha256:" + "b" * 64, size_bytes=1),)
     stack = Artifact(id="1" * 32, kind="image", layers=old, meta={"image": "stack"})
@@ -115,13 +115,13 @@ async def test_what_ran_in_an_image_of_the_old_platform_runs_in_this_ones(
         *(Record(keyspace.artifact(each.id), encode(each)) for each in (stack, own)),
     ]
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
-        await Restore(Sockets(discovery.folder, hostd, store.raw, services)).record(records)
+        await Restore(Sockets(discovery.directory, hostd, store.raw, services)).record(records)
     assert [layer.digest for layer in (await store.artifact(stack.id)).layers] == [DIGEST]
     assert await store.artifact(own.id) == own
 
 
 async def test_repeating_a_restore_deletes_its_uploads_but_not_the_original_volumes(
-    discovery: Discovery,
+    discovery: DiscoveryDaemon,
     host: FakeHost,
     client: ControllerClient,
     store: ControllerStore,
@@ -137,7 +137,7 @@ async def test_repeating_a_restore_deletes_its_uploads_but_not_the_original_volu
     await store.raw.put(MARK, b"backup")
     records = [Record(keyspace.volume(app.id, each.name), encode(each)) for each in (original, saved)]
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
-        work = Restore(Sockets(discovery.folder, hostd, store.raw, services))
+        work = Restore(Sockets(discovery.directory, hostd, store.raw, services))
         await asyncio.wait_for(work.make_room("backup", records, may_remove=False), 60)
     assert host.volumes == {original.name_on_host}
 

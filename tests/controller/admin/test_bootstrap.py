@@ -17,14 +17,15 @@ from controller.admin.bootstrap import actions, ports, secrets
 from controller.admin.bootstrap import command as bootstrap
 from controller.admin.bootstrap.command import MANIFEST, Printer, check_domain, router_ports
 from controller.admin.bootstrap.steps import DeployApp, Manifest, RunApp, Wait, filled, read_manifest
-from controller.errors import DomainFixed, HostPortTaken, StepFailed
+from controller.errors import DomainMismatch, HostPortTaken, StepFailed
 from discovery.client import Services, Store
 from discovery.wire.errors import Forbidden, Invalid
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 from router.client import Routes
 from tests.controller.client import ControllerClient
-from tests.controller.conftest import Discovery, eventually
+from tests.controller.conftest import DiscoveryDaemon
 from tests.controller.fake_host import FakeHost
+from tests.support.waiting import async_wait_until
 
 LINE = re.compile(r"\d\d:\d\d:\d\d\.\d{6} ([a-z-]+) ([a-z-]+)( .*)?")
 
@@ -37,8 +38,8 @@ def manifest() -> Manifest:
 
 
 @pytest.fixture
-async def bare_host(discovery: Discovery) -> AsyncIterator[FakeHost]:
-    fake = FakeHost("one", discovery.folder, discovery.address, programs=["controller.daemon"])
+async def bare_host(discovery: DiscoveryDaemon) -> AsyncIterator[FakeHost]:
+    fake = FakeHost("one", discovery.directory, discovery.address, programs=["controller.daemon"])
     async with fake.served(), fake.registered():
         yield fake
 
@@ -51,14 +52,14 @@ def test_every_part_of_the_system_is_replaced_when_it_serves_no_more() -> None:
     assert {port.check.kind for port in ports} == {"http", "https"}  # the kernel accepts for a process that hangs
 
 
-async def run(discovery: Discovery, manifest: Manifest, domain: str = "lab.test") -> None:
-    await bootstrap.bootstrap(discovery.folder, domain, Printer(is_json=False), manifest=manifest)
+async def run(discovery: DiscoveryDaemon, manifest: Manifest, domain: str = "lab.test") -> None:
+    await bootstrap.bootstrap(discovery.directory, domain, Printer(is_json=False), manifest=manifest)
 
 
-async def controller_of(discovery: Discovery, key: str) -> ControllerClient:
+async def controller_of(discovery: DiscoveryDaemon, key: str) -> ControllerClient:
     async with Services(discovery.address) as services:
         (instance,) = await services.instances("controller")
-        peer = ServicePeer("controller", TlsFiles(discovery.folder / "tls" / "ca.pem"))
+        peer = ServicePeer("controller", TlsFiles(discovery.directory / "tls" / "ca.pem"))
         return ControllerClient(f"https://{instance.host}:{instance.port}", key, peer=peer)
 
 
@@ -67,7 +68,7 @@ def live(host: FakeHost) -> dict[str, str]:
 
 
 async def test_a_bare_host_becomes_a_cluster_and_again_changes_nothing(
-    discovery: Discovery, bare_host: FakeHost, manifest: Manifest, capsys: pytest.CaptureFixture[str]
+    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: Manifest, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await run(discovery, manifest)
     printed = capsys.readouterr().out
@@ -111,7 +112,7 @@ async def test_a_bare_host_becomes_a_cluster_and_again_changes_nothing(
 
 
 async def test_git_receive_and_its_route_share_a_token_in_old_clusters_too(
-    discovery: Discovery, bare_host: FakeHost, manifest: Manifest
+    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: Manifest
 ) -> None:
     async with Store(discovery.address) as store:
         routes = Routes(store)
@@ -128,7 +129,7 @@ async def test_git_receive_and_its_route_share_a_token_in_old_clusters_too(
 
 
 async def test_a_new_image_is_deployed_everywhere_the_controller_included(
-    discovery: Discovery, bare_host: FakeHost, manifest: Manifest
+    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: Manifest
 ) -> None:
     await run(discovery, manifest)
     before = live(bare_host)
@@ -142,7 +143,7 @@ async def test_a_new_image_is_deployed_everywhere_the_controller_included(
 
 
 async def test_a_controller_of_an_older_image_that_does_not_come_up_is_replaced(
-    discovery: Discovery, bare_host: FakeHost, manifest: Manifest, monkeypatch: pytest.MonkeyPatch
+    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: Manifest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(actions, "SOUND_S", 0.3)
     monkeypatch.setattr(actions, "STEADY_S", 0.05)
@@ -153,7 +154,7 @@ async def test_a_controller_of_an_older_image_that_does_not_come_up_is_replaced(
     (broken,) = [job for job in bare_host.up() if job.spec.labels["app_name"] == "controller"]
     bare_host.jobs[broken.spec.id] = msgspec.structs.replace(broken, is_up=False)
     await run(discovery, manifest)
-    await eventually("all is up", lambda: set(live(bare_host)) == set(before))
+    await async_wait_until("all is up", lambda: set(live(bare_host)) == set(before))
     assert bare_host.jobs[broken.spec.id].status == "done"
     assert all(job.spec.layers == (newer,) for job in bare_host.up())
 
@@ -173,7 +174,7 @@ runpy.run_module("controller.daemon", run_name="__main__")
 
 
 async def test_an_older_controller_that_does_not_know_todays_release_is_replaced(
-    discovery: Discovery, bare_host: FakeHost, manifest: Manifest
+    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: Manifest
 ) -> None:
     def with_controller(args: tuple[str, ...], env: dict[str, str]) -> Manifest:
         def changed(step: object) -> object:
@@ -193,7 +194,7 @@ async def test_an_older_controller_that_does_not_know_todays_release_is_replaced
 
 
 async def test_after_everything_stopped_it_all_comes_back(
-    discovery: Discovery, bare_host: FakeHost, manifest: Manifest
+    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: Manifest
 ) -> None:
     await run(discovery, manifest)
     before = live(bare_host)
@@ -205,12 +206,12 @@ async def test_after_everything_stopped_it_all_comes_back(
             await Services(discovery.address).deregister("controller", instance.id)
         await store.delete("/controller/leader")
     await run(discovery, manifest)
-    await eventually("all is up", lambda: set(live(bare_host)) == set(before))
+    await async_wait_until("all is up", lambda: set(live(bare_host)) == set(before))
     assert not set(live(bare_host).values()) & set(before.values())
 
 
 async def test_a_failed_step_is_told_and_the_next_run_goes_on(
-    discovery: Discovery, bare_host: FakeHost, manifest: Manifest, capsys: pytest.CaptureFixture[str]
+    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: Manifest, capsys: pytest.CaptureFixture[str]
 ) -> None:
     broken = msgspec.json.decode(
         msgspec.json.encode(manifest).replace(b'"controller.blobstore.daemon"', b'"x"'), type=Manifest
@@ -228,12 +229,12 @@ async def test_a_failed_step_is_told_and_the_next_run_goes_on(
 
 
 async def test_the_domain_is_kept_and_cannot_change(
-    discovery: Discovery, bare_host: FakeHost, manifest: Manifest
+    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: Manifest
 ) -> None:
     short = Manifest(steps=manifest.steps[:1])
     await run(discovery, short, "one.test")
     await run(discovery, short, "")
-    with pytest.raises(DomainFixed):
+    with pytest.raises(DomainMismatch):
         await run(discovery, short, "two.test")
 
 

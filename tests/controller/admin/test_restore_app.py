@@ -23,8 +23,9 @@ from discovery.wire.errors import Conflict, Invalid
 from hostd.client import HostClient, Nodes
 from hostd.types import Node, Port, VolumeMount
 from tests.controller.client import ControllerClient
-from tests.controller.conftest import DOMAIN, Discovery, eventually, new_release
+from tests.controller.conftest import DOMAIN, DiscoveryDaemon, new_release
 from tests.controller.fake_host import FakeHost
+from tests.support.waiting import async_wait_until
 
 ENTRIES = ("volumes/shop/data", "volumes/shop/files")
 MOUNTS = (VolumeMount(name="data", path="/data"), VolumeMount(name="files", path="/files"))
@@ -55,7 +56,9 @@ class Backup:
 
 
 @pytest.fixture
-async def backup(discovery: Discovery, host: FakeHost, raw: Store, client: ControllerClient) -> AsyncIterator[Backup]:
+async def backup(
+    discovery: DiscoveryDaemon, host: FakeHost, raw: Store, client: ControllerClient
+) -> AsyncIterator[Backup]:
     await Nodes(raw).add(Node(id=host.id, address="127.0.0.1"))
     await raw.put("/bootstrap/cluster", encode({"domain": DOMAIN}))
     app = await client.create_app(NewApp(name="shop"))
@@ -63,7 +66,7 @@ async def backup(discovery: Discovery, host: FakeHost, raw: Store, client: Contr
     deployment = await client.create_deployment("shop", NewDeployment(release_id=release.id, processes={"db": 1}))
     assert [event.status async for event in client.deployment_events(deployment.id)][-1] == "complete"
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
-        yield Backup(Sockets(discovery.folder, hostd, raw, services), lasting((await raw.range("")).items))
+        yield Backup(Sockets(discovery.directory, hostd, raw, services), lasting((await raw.range("")).items))
 
 
 @pytest.fixture(autouse=True)
@@ -77,7 +80,7 @@ def mounted(host: FakeHost) -> set[str]:
 
 
 async def until_replaced(host: FakeHost, old: set[str]) -> None:
-    await eventually("only new copies are left", lambda: mounted(host) == host.volumes and not host.volumes & old)
+    await async_wait_until("only new copies are left", lambda: mounted(host) == host.volumes and not host.volumes & old)
     assert len(host.volumes) == 2
 
 
@@ -125,7 +128,7 @@ async def test_volume_that_the_backup_lacks_is_kept(backup: Backup, host: FakeHo
     data, files = sorted(host.volumes)
     backup.entries = ENTRIES[:1]
     assert await backup.restore() == ["the backup has no copy of volume files, so it was left as it is"]
-    await eventually("it runs", lambda: files in mounted(host) and data not in host.volumes)
+    await async_wait_until("it runs", lambda: files in mounted(host) and data not in host.volumes)
 
 
 async def test_deleted_app_is_restored_below_the_domain_of_this_cluster(

@@ -16,14 +16,14 @@ from controller.apps import jobs
 from controller.daemon import Controller
 from controller.errors import (
     AppExists,
+    AppJobNotFound,
     AppNotFound,
     ArtifactNotFound,
     InvalidName,
-    JobNotFound,
-    KeyExists,
-    KeyNotFound,
     NoRelease,
     ReleaseNotFound,
+    SshKeyExists,
+    SshKeyNotFound,
     UnknownProcessType,
 )
 from controller.types import (
@@ -32,9 +32,9 @@ from controller.types import (
     NewApp,
     NewDeployment,
     NewJob,
-    NewKey,
     NewRelease,
     NewRoute,
+    NewSshKey,
     ProcessType,
     RouteChange,
     Scale,
@@ -45,9 +45,10 @@ from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import iter_frames
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNotFound
 from tests.controller.client import ControllerClient
-from tests.controller.conftest import DOMAIN, KEY, Discovery, eventually, new_release, running_app
+from tests.controller.conftest import DOMAIN, KEY, DiscoveryDaemon, new_release, running_app
 from tests.controller.fake_host import FakeHost
 from tests.router.test_client import EC, make_pair
+from tests.support.waiting import async_wait_until
 
 PUBLIC_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKfJmJdkQrWKZ4q0ZsHwyoPPPVx6m7b3nXoVx8tsxIvN me@laptop"
 
@@ -65,7 +66,7 @@ async def test_only_ping_and_the_api_document_are_public(controller: Controller)
 
 
 async def test_the_cluster_says_what_it_is(client: ControllerClient, controller: Controller) -> None:
-    await eventually("the host is known", lambda: controller.hosts.all)
+    await async_wait_until("the host is known", lambda: controller.hosts.all)
     info = await client.cluster()
     assert (info.domain, info.git_address, info.host_count) == (DOMAIN, "127.0.0.1:2222", 1)
 
@@ -183,12 +184,12 @@ async def test_deleting_an_app_stops_its_jobs_and_removes_everything(
 ) -> None:
     app = await running_app(client, host)
     one_off = await client.run_job("example", NewJob(args=("serve",), is_detached=True))
-    await eventually("the one-off runs", lambda: one_off.id in {job.spec.id for job in host.up()})
+    await async_wait_until("the one-off runs", lambda: one_off.id in {job.spec.id for job in host.up()})
     deleted = await client.delete_app("example")
     assert (deleted.app_id, deleted.routes, deleted.releases) == (app.id, 1, 1)
     with pytest.raises(AppNotFound):
         await client.app("example")
-    await eventually("all its jobs ended", lambda: not host.running() and not host.running(""))
+    await async_wait_until("all its jobs ended", lambda: not host.running() and not host.running(""))
     assert await client.all_routes() == []
     again = await client.create_app(NewApp(name="example"))
     assert again.id != app.id
@@ -217,11 +218,11 @@ async def test_a_one_off_waits_for_a_hostd_that_restarts_and_not_for_ever(
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     await client.set_release("example", (await new_release(client, app)).id)
-    host.starting_up = 2
+    host.unavailable_starts = 2
     job = await client.run_job("example", NewJob(args=("serve",), is_detached=True))
     assert [spec.id for spec in host.starts] == [job.id]
-    monkeypatch.setattr(jobs, "HOSTS_KNOWN_S", 0.5)
-    host.starting_up = 1_000_000
+    monkeypatch.setattr(jobs, "HOSTS_TIMEOUT_S", 0.5)
+    host.unavailable_starts = 1_000_000
     with pytest.raises(Unavailable):
         await client.run_job("example", NewJob(args=("serve",), is_detached=True))
     assert len(host.starts) == 1
@@ -276,10 +277,10 @@ async def test_a_killed_job_is_replaced_and_listed_as_ended(client: ControllerCl
     await running_app(client, host)
     victim = (await client.jobs("example"))[0]
     await client.stop_job("example", victim.id)
-    await eventually("a new one is up", lambda: len(host.up()) == 2)
+    await async_wait_until("a new one is up", lambda: len(host.up()) == 2)
     assert victim.id not in {job.id for job in await client.jobs("example")}
-    assert victim.id in {job.id for job in await client.jobs("example", is_all=True)}
-    with pytest.raises(JobNotFound):
+    assert victim.id in {job.id for job in await client.jobs("example", include_ended=True)}
+    with pytest.raises(AppJobNotFound):
         await client.job("example", "nosuch")
 
 
@@ -287,7 +288,7 @@ async def test_a_job_of_another_app_is_not_shown(client: ControllerClient, host:
     await running_app(client, host)
     await client.create_app(NewApp(name="other"))
     job = (await client.jobs("example"))[0]
-    with pytest.raises(JobNotFound):
+    with pytest.raises(AppJobNotFound):
         await client.job("other", job.id)
 
 
@@ -308,7 +309,7 @@ async def test_following_the_log_shows_what_comes(client: ControllerClient, host
     host.write(job_id, "before")
     texts = []
     async with asyncio.timeout(10):
-        async for line in client.log("example", is_follow=True):
+        async for line in client.log("example", is_following=True):
             texts.append(line.text)
             if line.text == "before":
                 host.write(job_id, "after")
@@ -318,26 +319,28 @@ async def test_following_the_log_shows_what_comes(client: ControllerClient, host
 
 
 async def test_the_log_follows_hosts_that_join(
-    client: ControllerClient, host: FakeHost, controller: Controller, discovery: Discovery, tmp_path: Path
+    client: ControllerClient, host: FakeHost, controller: Controller, discovery: DiscoveryDaemon, tmp_path: Path
 ) -> None:
     await running_app(client, host, count=1)
     (first,) = host.up()
-    other = FakeHost("two", discovery.folder / "two", discovery.address)
+    other = FakeHost("two", discovery.directory / "two", discovery.address)
     texts = []
     async with other.served(), asyncio.timeout(20):
         host.write(first.spec.id, "from one")
-        async for line in client.log("example", is_follow=True):
+        async for line in client.log("example", is_following=True):
             texts.append(line.text)
             if line.text == "from one":
                 async with other.registered():
                     await client.scale("example", Scale(processes={"web": 2}))
-                    await eventually("it runs on the second host", lambda: other.up())
+                    await async_wait_until("it runs on the second host", lambda: other.up())
                     other.write(other.up()[0].spec.id, "from two")
                     break
         async with other.registered():
-            await eventually("both are known", lambda: len(controller.hosts.all) == 2 and controller.hosts.is_known(0))
+            await async_wait_until(
+                "both are known", lambda: len(controller.hosts.all) == 2 and controller.hosts.is_known(0)
+            )
             assert [line.text async for line in client.log("example")] == ["from one", "from two"]
-            async for line in client.log("example", is_follow=True):
+            async for line in client.log("example", is_following=True):
                 texts.append(line.text)
                 if len(texts) == 3:
                     break
@@ -395,23 +398,23 @@ async def test_private_keys_of_routes_are_never_shown(client: ControllerClient, 
 
 
 async def test_ssh_keys_are_found_by_either_fingerprint(client: ControllerClient) -> None:
-    key = await client.add_key(NewKey(public_key=PUBLIC_KEY))
+    key = await client.add_key(NewSshKey(public_key=PUBLIC_KEY))
     assert len(key.fingerprint.split(":")) == 16
     assert key.comment == "me@laptop"
-    assert await client.key(key.fingerprint) == await client.key(key.sha256) == key
-    with pytest.raises(KeyExists):
-        await client.add_key(NewKey(public_key=PUBLIC_KEY))
+    assert await client.ssh_key(key.fingerprint) == await client.ssh_key(key.sha256) == key
+    with pytest.raises(SshKeyExists):
+        await client.add_key(NewSshKey(public_key=PUBLIC_KEY))
     await client.remove_key(key.fingerprint)
-    with pytest.raises(KeyNotFound):
-        await client.key(key.sha256)
+    with pytest.raises(SshKeyNotFound):
+        await client.ssh_key(key.sha256)
     assert await client.keys() == []
 
 
 async def test_a_key_is_held_to_the_apps_that_it_was_added_for(client: ControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     with pytest.raises(AppNotFound):
-        await client.add_key(NewKey(public_key=PUBLIC_KEY, apps=("nosuch",)))
-    assert (await client.add_key(NewKey(public_key=PUBLIC_KEY, apps=("example", app.id)))).apps == (app.id,)
+        await client.add_key(NewSshKey(public_key=PUBLIC_KEY, apps=("nosuch",)))
+    assert (await client.add_key(NewSshKey(public_key=PUBLIC_KEY, apps=("example", app.id)))).apps == (app.id,)
     assert [key.apps for key in await client.keys()] == [(app.id,)]
 
 
@@ -419,9 +422,9 @@ async def test_a_fingerprint_with_a_slash_is_found(client: ControllerClient) -> 
     sha256 = ""
     while "/" not in sha256:
         blob = b"\0\0\0\x0bssh-ed25519\0\0\0 " + os.urandom(32)
-        key = await client.add_key(NewKey(public_key="ssh-ed25519 " + base64.b64encode(blob).decode()))
+        key = await client.add_key(NewSshKey(public_key="ssh-ed25519 " + base64.b64encode(blob).decode()))
         sha256 = key.sha256
-    assert (await client.key(sha256)).fingerprint == key.fingerprint
+    assert (await client.ssh_key(sha256)).fingerprint == key.fingerprint
 
 
 @pytest.mark.parametrize(
@@ -438,7 +441,7 @@ async def test_a_fingerprint_with_a_slash_is_found(client: ControllerClient) -> 
 )
 async def test_what_is_no_public_key_is_refused(client: ControllerClient, text: str) -> None:
     with pytest.raises(Invalid):
-        await client.add_key(NewKey(public_key=text))
+        await client.add_key(NewSshKey(public_key=text))
 
 
 async def test_events_have_history_a_marker_and_news(client: ControllerClient) -> None:

@@ -27,7 +27,7 @@ BODIES = {
     "NewArtifact": {"kind": "image", "layers": []},
     "NewDeployment": {"release_id": "v1"},
     "NewJob": {"args": ["sh"]},
-    "NewKey": {"public_key": ""},
+    "NewSshKey": {"public_key": ""},
     "NewRelease": {"artifact_ids": [], "env": {"A": "b"}},
     "NewReview": {"branch": "fix"},
     "NewSchedule": {"name": "a", "times": "* * * * *", "args": ["sh"]},

@@ -106,7 +106,7 @@ async def test_key_runs_only_builds_and_release_commands(client: ControllerClien
 
 async def test_key_deletes_only_review_apps(client: ControllerClient, pusher: ControllerClient) -> None:
     parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE: ""}))
-    await pusher.delete_app((await pusher.ensure_review(parent.id, "fix")).id, has_volumes=True)
+    await pusher.delete_app((await pusher.ensure_review(parent.id, "fix")).id, with_volumes=True)
     with pytest.raises(Forbidden):
         await pusher.delete_app(parent.id)
     assert await client.apps() == [parent]

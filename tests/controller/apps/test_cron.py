@@ -11,17 +11,18 @@ import pytest
 from msgspec.structs import replace
 
 from controller.apps import cron
-from controller.apps.cron import Cron, Schedules, checked, next_due, with_run
+from controller.apps.cron import Cron, Schedules, build_schedule, next_due, with_run
 from controller.daemon import Controller
 from controller.errors import ScheduleExists, ScheduleNotFound
 from controller.state import keyspace
 from controller.state.store import ControllerStore
-from controller.types import App, NewApp, NewDeployment, NewSchedule, Run, Schedule
+from controller.types import App, NewApp, NewDeployment, NewSchedule, Schedule, ScheduleRun
 from discovery.wire import clock
 from discovery.wire.errors import Invalid
 from tests.controller.client import ControllerClient
-from tests.controller.conftest import KEY, Discovery, eventually, new_release, running_app, running_controller
+from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.support.waiting import async_wait_until
 
 APP = App(id="1", name="example")
 HOURLY = NewSchedule(name="tidy", times="@hourly", args=("exit",))
@@ -38,16 +39,16 @@ def pass_hours(monkeypatch: pytest.MonkeyPatch) -> Pass:
     real = clock.now_s
     offsets_s = [4200 - real() % 3600]
     monkeypatch.setattr(clock, "now_s", lambda: real() + sum(offsets_s))
-    monkeypatch.setattr(cron, "TURN_S", 0.02)
-    monkeypatch.setattr(cron, "JUMP_PAUSE_S", 0.0)
-    monkeypatch.setattr(cron, "REVIEW_S", 0.1)
+    monkeypatch.setattr(cron, "POLL_INTERVAL_S", 0.02)
+    monkeypatch.setattr(cron, "CLOCK_JUMP_PAUSE_S", 0.0)
+    monkeypatch.setattr(cron, "RECHECK_INTERVAL_S", 0.1)
     return lambda hours: offsets_s.append(hours * 3600)
 
 
 async def until(controller: Controller, *states: str, waiting: str = "") -> Schedule:
     """Wait until the runs of the one schedule, newest first, have these states."""
-    found = controller.wanted.schedules.values()
-    await eventually(
+    found = controller.desired.schedules.values()
+    await async_wait_until(
         f"runs are {states}",
         lambda: any(tuple(run.state for run in each.runs) == states and waiting in each.waiting for each in found),
     )
@@ -70,14 +71,14 @@ def test_a_nightly_run_comes_once_when_the_clocks_change(after: str, due: str) -
 @pytest.mark.parametrize(
     ("fields", "words"),
     [
-        ({"name": "a/b"}, "no name"),
+        ({"name": "a/b"}, "invalid schedule name"),
         ({"times": "* * * * * *"}, "five fields"),
         ({"times": "@reboot"}, "five fields"),
         ({"times": "61 * * * *"}, "bad minute"),
         ({"times": "0 0 30 2 *"}, "bad day"),
-        ({"time_zone": "Mars/Olympus"}, "no time zone"),
-        ({"time_zone": "Europe"}, "no time zone"),
-        ({"time_zone": ""}, "no time zone"),
+        ({"time_zone": "Mars/Olympus"}, "unknown time zone"),
+        ({"time_zone": "Europe"}, "unknown time zone"),
+        ({"time_zone": ""}, "unknown time zone"),
         ({"args": ()}, "needs a command"),
         ({"args": ("x" * 5000,)}, "more than 4096"),
         ({"timeout_s": 0}, "too short"),
@@ -85,13 +86,13 @@ def test_a_nightly_run_comes_once_when_the_clocks_change(after: str, due: str) -
 )
 def test_what_is_wrong_is_named(fields: dict[str, Any], words: str) -> None:
     with pytest.raises(Invalid, match=words):
-        checked(replace(HOURLY, **fields), APP, at("2027-01-01T00:00Z"))
+        build_schedule(replace(HOURLY, **fields), APP, at("2027-01-01T00:00Z"))
 
 
 def test_the_history_is_bounded_and_keeps_what_went_wrong_or_still_runs() -> None:
-    schedule = with_run(checked(HOURLY, APP, 0), Run(due_at=0, state="running"))
+    schedule = with_run(build_schedule(HOURLY, APP, 0), ScheduleRun(due_at=0, state="running"))
     for number in range(1, 100):
-        schedule = with_run(schedule, Run(due_at=number, state="missed" if number < 50 else "done"))
+        schedule = with_run(schedule, ScheduleRun(due_at=number, state="missed" if number < 50 else "done"))
     assert [run.due_at for run in schedule.runs] == [*range(99, 89, -1), *range(49, 39, -1), 0]
 
 
@@ -100,7 +101,7 @@ async def test_each_time_runs_once_also_with_two_leaders(
 ) -> None:
     await Schedules(controller.store).add(await running_app(client, host, 0), HOURLY)
     async with asyncio.TaskGroup() as group:
-        rival = group.create_task(Cron(controller.store, controller.wanted, controller.hosts, controller.jobs).run())
+        rival = group.create_task(Cron(controller.store, controller.desired, controller.hosts, controller.jobs).run())
         for count in range(1, 9):
             pass_hours(1)
             schedule = await until(controller, *["done"] * count)
@@ -109,7 +110,7 @@ async def test_each_time_runs_once_also_with_two_leaders(
 
 
 async def test_after_an_outage_the_last_time_runs_late_and_the_others_are_missed(
-    pass_hours: Pass, discovery: Discovery, host: FakeHost
+    pass_hours: Pass, discovery: DiscoveryDaemon, host: FakeHost
 ) -> None:
     async with (
         running_controller(discovery) as first,
@@ -134,7 +135,7 @@ async def test_runs_do_not_overlap_and_one_that_hangs_is_stopped(
     pass_hours(1)
     await until(controller, "running", waiting="has not ended")
     pass_hours(1)
-    assert (await until(controller, "missed", "running")).runs[0].reason == "the run before has not ended"
+    assert (await until(controller, "missed", "running")).runs[0].reason == "the previous run has not ended"
     assert len(host.jobs) == 1
     assert "timeout" in (await until(controller, "running", "missed", "failed")).runs[2].reason
 
@@ -156,10 +157,10 @@ async def test_a_run_whose_job_is_nowhere_fails_and_is_not_repeated(
 ) -> None:
     await Schedules(controller.store).add(await running_app(client, host, 0), replace(HOURLY, args=("serve",)))
     pass_hours(1)
-    await eventually("it runs", host.up)
-    monkeypatch.setattr(cron, "LOST_S", 0.2)
+    await async_wait_until("it runs", host.up)
+    monkeypatch.setattr(cron, "LOST_TIMEOUT_S", 0.2)
     host.emit("removed", host.up()[0])
-    assert "no node knows" in (await until(controller, "failed")).runs[0].reason
+    assert "no node reports" in (await until(controller, "failed")).runs[0].reason
     assert len(host.jobs) == 1
 
 
@@ -188,12 +189,12 @@ async def test_runs_resume_after_a_wrong_clock_is_corrected(
     await until(controller, "done")
     for hours in (error_hours, -error_hours):
         pass_hours(hours)
-        await eventually(
+        await async_wait_until(
             "the next run is due within the hour",
-            lambda: all(0 < each.due_at - clock.now_s() < 3600 for each in controller.wanted.schedules.values()),
+            lambda: all(0 < each.due_at - clock.now_s() < 3600 for each in controller.desired.schedules.values()),
         )
         if hours == error_hours:
             await until(controller, *before)
     assert len(host.jobs) == before.count("done")
     pass_hours(1)
-    await eventually("it runs on time", lambda: len(host.jobs) == before.count("done") + 1)
+    await async_wait_until("it runs on time", lambda: len(host.jobs) == before.count("done") + 1)

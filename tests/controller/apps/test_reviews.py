@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from controller.apps.reviews import REVIEW_APPS_MAX, names
+from controller.apps.reviews import REVIEW_APPS_MAX, candidate_names
 from controller.errors import AppProtected
 from controller.state.store import ControllerStore
 from controller.types import REVIEW_TEMPLATE, App, NewApp, NewDeployment, parse_app_name
@@ -15,7 +15,7 @@ from tests.controller.conftest import new_release
 @pytest.mark.parametrize("parent", ["a", "a" * 32, "a" * 40])
 @pytest.mark.parametrize("branch", ["Fix/It--now_", "日本", "x" * 200])
 def test_every_branch_has_names_that_an_app_may_have(parent: str, branch: str) -> None:
-    for name in names(App(id="1", name=parent), branch):
+    for name in candidate_names(App(id="1", name=parent), branch):
         assert parse_app_name(name) != parent
 
 
@@ -30,7 +30,7 @@ async def test_no_branch_gets_the_app_of_somebody_else(client: ControllerClient)
 
 
 async def test_there_are_only_a_few_and_only_if_asked_for(client: ControllerClient) -> None:
-    with pytest.raises(Conflict, match="has not asked"):
+    with pytest.raises(Conflict, match="not enabled"):
         await client.ensure_review((await client.create_app(NewApp(name="plain"))).id, "fix")
     parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE: ""}))
     for number in (*range(REVIEW_APPS_MAX), 0):

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.apps.rollout import is_instant, plan
+from controller.apps.rollout import is_noop, plan
 from controller.daemon import Controller
 from controller.errors import DeploymentInProgress
 from controller.types import (
@@ -28,8 +28,9 @@ from controller.types import (
 from discovery.wire.errors import Invalid
 from hostd.types import HealthCheck, Port
 from tests.controller.client import ControllerClient
-from tests.controller.conftest import Discovery, eventually, new_release, running_app, running_controller
+from tests.controller.conftest import DiscoveryDaemon, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.support.waiting import async_wait_until
 
 
 async def finished(client: ControllerClient, deployment: Deployment) -> tuple[Deployment, list[DeploymentEvent]]:
@@ -70,7 +71,7 @@ async def test_a_first_release_is_started_and_stays_only_if_it_comes_up(
         wanted = NewDeployment(release_id=release.id, processes={"web": 1})
         deployment, _ = await finished(client, await client.create_deployment("example", wanted))
         assert deployment.status == status
-        await eventually("as many are up", lambda count=count: len(host.up()) == count)  # type: ignore[misc]
+        await async_wait_until("as many are up", lambda count=count: len(host.up()) == count)  # type: ignore[misc]
         assert (await client.app("example")).release_id == (release.id if count else "")
     with pytest.raises(Invalid):
         await client.create_deployment("example", NewDeployment(release_id=release.id, processes={"nosuch": 1}))
@@ -84,7 +85,7 @@ async def test_every_new_job_is_up_before_an_old_one_goes(client: ControllerClie
         client, await client.create_deployment("example", NewDeployment(release_id=release.id))
     )
     assert deployment.status == "complete"
-    await eventually(
+    await async_wait_until(
         "only the new release is up", lambda: {j.spec.labels["release"] for j in host.up()} == {release.id}
     )
     assert len(host.up()) == 3
@@ -138,13 +139,13 @@ async def test_old_jobs_that_were_gone_already_come_back_when_a_later_new_one_fa
     first = await new_release(client, app, processes=fine)
     await client.create_deployment("example", NewDeployment(release_id=first.id))
     await client.scale("example", Scale(processes={"clock": 1, "web": 1}))
-    await eventually("both are up", lambda: len(host.up()) == 2)
+    await async_wait_until("both are up", lambda: len(host.up()) == 2)
     second = await new_release(client, app, processes={**fine, "web": ProcessType(args=("fail",))})
     deployment, _ = await finished(
         client, await client.create_deployment("example", NewDeployment(release_id=second.id))
     )
     assert (deployment.status, "no layer" in deployment.error) == ("failed", True)
-    await eventually(
+    await async_wait_until(
         "the old release is whole", lambda: [j.spec.labels["release"] for j in host.up()] == [first.id] * 2
     )
 
@@ -157,7 +158,7 @@ async def test_a_job_that_never_serves_fails_the_deployment_in_time(client: Cont
     )
     assert deployment.status == "failed"
     assert "did not answer on $PORT within 1 s" in deployment.error
-    await eventually("nothing of it is left", lambda: len(host.running()) == 1)
+    await async_wait_until("nothing of it is left", lambda: len(host.running()) == 1)
 
 
 async def test_a_type_may_have_more_time_than_its_deployment(client: ControllerClient, host: FakeHost) -> None:
@@ -176,10 +177,10 @@ async def test_types_that_the_new_release_lacks_end(client: ControllerClient, ho
     first = await new_release(client, app, processes=both)
     await client.create_deployment("example", NewDeployment(release_id=first.id))
     await client.scale("example", Scale(processes={"clock": 2, "web": 1}))
-    await eventually("all are up", lambda: len(host.up()) == 3)
+    await async_wait_until("all are up", lambda: len(host.up()) == 3)
     second = await new_release(client, app)
     await finished(client, await client.create_deployment("example", NewDeployment(release_id=second.id)))
-    await eventually("web alone is left", lambda: [j.spec.labels["type"] for j in host.up()] == ["web"])
+    await async_wait_until("web alone is left", lambda: [j.spec.labels["type"] for j in host.up()] == ["web"])
 
 
 async def test_one_deployment_at_a_time_and_no_scaling_meanwhile(client: ControllerClient, host: FakeHost) -> None:
@@ -195,13 +196,13 @@ async def test_one_deployment_at_a_time_and_no_scaling_meanwhile(client: Control
 
 
 async def test_a_fixed_port_goes_down_before_it_comes_up(client: ControllerClient, host: FakeHost) -> None:
-    host.stop_s = 0.1
+    host.stop_delay_s = 0.1
     app = await client.create_app(NewApp(name="router"))
     process = ProcessType(args=("serve",), ports=(Port(number=8080, service="router-web"),))
     first = await new_release(client, app, processes={"web": process})
     await client.create_deployment("router", NewDeployment(release_id=first.id))
     await client.scale("router", Scale(processes={"web": 1}))
-    await eventually("it is up", lambda: len(host.up()) == 1)
+    await async_wait_until("it is up", lambda: len(host.up()) == 1)
     second = await new_release(client, app, processes={"web": process})
     deployment, _ = await finished(
         client, await client.create_deployment("router", NewDeployment(release_id=second.id))
@@ -217,7 +218,7 @@ async def test_a_fixed_port_goes_down_before_it_comes_up(client: ControllerClien
 
 
 async def test_a_controller_that_takes_over_in_the_middle_goes_on(
-    client: ControllerClient, host: FakeHost, discovery: Discovery
+    client: ControllerClient, host: FakeHost, discovery: DiscoveryDaemon
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     async with running_controller(discovery, "next") as successor:
@@ -225,7 +226,9 @@ async def test_a_controller_that_takes_over_in_the_middle_goes_on(
         release = await new_release(client, app, "late", "0.5")
         before, at = [job.spec.id for job in host.up()], len(host.history)
         deployment = await client.create_deployment(app.id, NewDeployment(release_id=release.id))
-        await eventually("the first is new", lambda: any(j.spec.labels["release"] == release.id for j in host.up()))
+        await async_wait_until(
+            "the first is new", lambda: any(j.spec.labels["release"] == release.id for j in host.up())
+        )
         await successor.store.raw.delete("/controller/leader")  # a fresh election, so that either may win
         async with ControllerClient(f"http://127.0.0.1:{successor.port}", "0123456789abcdef0123456789abcdef") as other:
             ended, _ = await finished(other, deployment)
@@ -237,9 +240,9 @@ async def test_deleting_the_app_ends_its_deployment(client: ControllerClient, ho
     app = await running_app(client, host, count=1)
     release = await new_release(client, app, "slow")
     await client.create_deployment("example", NewDeployment(release_id=release.id))
-    await eventually("it begins", lambda: len(host.running()) == 2)
+    await async_wait_until("it begins", lambda: len(host.running()) == 2)
     await client.delete_app("example")
-    await eventually("nothing is left", lambda: not host.running())
+    await async_wait_until("nothing is left", lambda: not host.running())
 
 
 async def test_what_cannot_be_deployed_is_refused(client: ControllerClient) -> None:
@@ -284,6 +287,6 @@ def test_a_plan_keeps_the_counts_of_every_type_that_is_left(
         assert all(made.processes.get(type, 0) >= old.get(type, 0) for type in types)
         assert made.old_processes == old
     runs = any(made.old_processes.values())
-    assert is_instant(made, wanted) == (not runs and not is_first)
+    assert is_noop(made, wanted) == (not runs and not is_first)
     if is_first and "web" in types and not runs and not new:
         assert made.processes == {"web": 1}

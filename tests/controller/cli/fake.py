@@ -17,10 +17,10 @@ from controller import types as t
 from controller.errors import (
     AppExists,
     AppNotFound,
-    KeyExists,
-    KeyNotFound,
     NoRelease,
     ReleaseNotFound,
+    SshKeyExists,
+    SshKeyNotFound,
     UnknownProcessType,
 )
 from discovery.wire import clock
@@ -44,13 +44,13 @@ class FakeController:
         self.apps: dict[str, t.App] = {}
         self.releases: dict[str, list[t.Release]] = {}
         self.scales: dict[str, dict[str, int]] = {}
-        self.jobs: dict[str, t.ActualJob] = {}
+        self.jobs: dict[str, t.AppJob] = {}
         self.deployments: list[t.Deployment] = []
         self.routes: list[Route] = []
         self.volumes: dict[str, list[t.AppVolume]] = {}
         self.problems: dict[str, str] = {}
         self.waiting: dict[str, str] = {}
-        self.keys: list[t.Key] = []
+        self.keys: list[t.SshKey] = []
         self.lines: list[LogLine] = []
         self.new_jobs: list[t.NewJob] = []
         self.requests: list[str] = []
@@ -92,9 +92,9 @@ class FakeController:
         self.apps[app.id] = msgspec.structs.replace(app, release_id=release.id)
         return release
 
-    def add_job(self, name: str, type: str = "web", state: t.JobState = "up", **fields: Any) -> t.ActualJob:
+    def add_job(self, name: str, type: str = "web", state: t.JobState = "up", **fields: Any) -> t.AppJob:
         app = self.find(name)
-        job = t.ActualJob(
+        job = t.AppJob(
             id=self.new_id("job"), app_id=app.id, release_id=app.release_id, type=type, host_id="host1", state=state,
             created_at=clock.now_s() - 120, **fields,
         )  # fmt: skip
@@ -191,7 +191,7 @@ class FakeController:
         self.scales[release.app_id] = counts
         return t.Formation(app_id=release.app_id, release_id=release.id, processes=counts)
 
-    async def list_jobs(self, call: serve.RequestContext) -> list[t.ActualJob]:
+    async def list_jobs(self, call: serve.RequestContext) -> list[t.AppJob]:
         if "away" in self.faults:
             self.faults.discard("away")
             raise Unavailable("the controller is starting")
@@ -224,7 +224,7 @@ class FakeController:
             for job in alive[wanted:]:
                 self.jobs[job.id] = msgspec.structs.replace(job, state="stopping")
 
-    async def create_job(self, call: serve.RequestContext) -> t.ActualJob:
+    async def create_job(self, call: serve.RequestContext) -> t.AppJob:
         self.new_jobs.append(call.body)
         return self.add_job(call.path["app"], "", "starting", args=call.body.args)
 
@@ -354,14 +354,14 @@ class FakeController:
             raise RouteNotFound("no such route")
         self.routes.remove(found[0])
 
-    async def list_keys(self, call: serve.RequestContext) -> list[t.Key]:
+    async def list_keys(self, call: serve.RequestContext) -> list[t.SshKey]:
         return self.keys
 
-    async def add_key(self, call: serve.RequestContext) -> t.Key:
+    async def add_key(self, call: serve.RequestContext) -> t.SshKey:
         kind, blob, *comment = call.body.public_key.split(" ", 2)
         raw = base64.b64decode(blob)
         digest = hashlib.md5(raw).hexdigest()
-        key = t.Key(
+        key = t.SshKey(
             fingerprint=":".join(digest[at : at + 2] for at in range(0, 32, 2)),
             sha256="SHA256:" + base64.b64encode(hashlib.sha256(raw).digest()).decode().rstrip("="),
             public_key=f"{kind} {blob}",
@@ -369,14 +369,14 @@ class FakeController:
             apps=tuple(self.find(app).id for app in call.body.apps),
         )
         if any(one.fingerprint == key.fingerprint for one in self.keys):
-            raise KeyExists(f"key {key.fingerprint} is registered already")
+            raise SshKeyExists(f"key {key.fingerprint} is registered already")
         self.keys.append(key)
         return key
 
     async def remove_key(self, call: serve.RequestContext) -> None:
         found = [key for key in self.keys if key.fingerprint == call.path["fingerprint"]]
         if not found:
-            raise KeyNotFound("no such key")
+            raise SshKeyNotFound("no such key")
         self.keys.remove(found[0])
 
     async def authorize(self, request: HTTPConnection) -> str:
@@ -424,7 +424,7 @@ class FakeController:
             ("POST", "/apps/{app}/routes/{route}", self.change_route, t.RouteChange),
             ("DELETE", "/apps/{app}/routes/{route}", self.remove_route, None),
             ("GET", "/keys", self.list_keys, None),
-            ("POST", "/keys", self.add_key, t.NewKey),
+            ("POST", "/keys", self.add_key, t.NewSshKey),
             ("DELETE", "/keys/{fingerprint}", self.remove_key, None),
         ]
         endpoints = [

@@ -17,14 +17,15 @@ from controller.types import NewApp, NewDeployment, NewJob, ProcessType, Release
 from hostd.types import Resources, VolumeMount
 from tests.controller.cli.conftest import CommandResult
 from tests.controller.client import ControllerClient
-from tests.controller.conftest import DOMAIN, KEY, Discovery, eventually, new_release, running_controller
+from tests.controller.conftest import DOMAIN, KEY, DiscoveryDaemon, new_release, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.support.waiting import async_wait_until
 
 Flynn = Callable[..., Awaitable[CommandResult]]
 
 
 @pytest.fixture
-async def running(discovery: Discovery, host: FakeHost) -> AsyncIterator[Controller]:
+async def running(discovery: DiscoveryDaemon, host: FakeHost) -> AsyncIterator[Controller]:
     async with running_controller(discovery) as controller:
         yield controller
 
@@ -178,7 +179,7 @@ async def test_a_change_that_would_undo_another_is_refused(type_: Flynn, running
         with pytest.raises(ReleaseOutdated):
             await client.create_deployment("example", NewDeployment(release_id=late.id, base_id=""))
         with pytest.raises(ReleaseOutdated):
-            await client._ask("PUT", "/apps/example/release", Release, ReleaseRef(release_id=late.id, base_id=""))
+            await client._request("PUT", "/apps/example/release", Release, ReleaseRef(release_id=late.id, base_id=""))
     assert (await type_("env")).out == "FIRST=1\n"
 
 
@@ -190,8 +191,8 @@ async def test_what_crashes_anyway_takes_its_variables_one_by_one(
         release = await new_release(client, await client.app("example"), "crash", "1")
         await client.create_deployment("example", NewDeployment(release_id=release.id))
         await client.scale("example", Scale(processes={"web": 1}))
-    await eventually("it crashes", lambda: len(host.jobs) > 2)
+    await async_wait_until("it crashes", lambda: len(host.jobs) > 2)
     await type_("env", "set", "A=1")
-    await eventually("it still crashes", lambda: sum("A" in job.spec.env for job in host.jobs.values()) > 2)
+    await async_wait_until("it still crashes", lambda: sum("A" in job.spec.env for job in host.jobs.values()) > 2)
     await type_("env", "set", "B=1")
     assert (await type_("env")).out == "A=1\nB=1\n"

@@ -17,16 +17,17 @@ from controller.types import (
     NewArtifact,
     NewDeployment,
     NewJob,
-    NewKey,
     NewRelease,
+    NewSshKey,
     ProcessType,
     Release,
     Scale,
 )
 from hostd.types import MIB, Layer, VolumeMount
 from tests.controller.client import ControllerClient
-from tests.controller.conftest import KEY, Discovery, eventually, new_release, running_controller
+from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_controller
 from tests.controller.fake_host import DIGEST, FakeHost
+from tests.support.waiting import async_wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -43,7 +44,7 @@ async def app_with_volume(client: ControllerClient, host: FakeHost, name: str = 
     await client.scale(app.id, Scale(processes={"web": 1}))
     cache = VolumeMount(name="build-cache", path="/cache", size_bytes=64 * MIB)
     await client.run_job(app.id, NewJob(args=("exit",), is_detached=True, volumes=(cache,)))
-    await eventually("it is up", lambda: [job for job in host.up() if job.spec.labels["app"] == app.id])
+    await async_wait_until("it is up", lambda: [job for job in host.up() if job.spec.labels["app"] == app.id])
     return app
 
 
@@ -57,32 +58,32 @@ async def test_volumes_and_caches_have_a_size_and_go_with_their_app(client: Cont
     assert [volume.name for volume in await client.volumes("example")] == ["data"]
     with pytest.raises(AppHasVolumes, match="volumes with data: data"):
         await client.delete_app("example")
-    assert (await client.delete_app("example", has_volumes=True)).volumes == 1
+    assert (await client.delete_app("example", with_volumes=True)).volumes == 1
     assert len(of_other) == 2
-    await eventually("its volumes are gone", lambda: host.volumes == of_other)
+    await async_wait_until("its volumes are gone", lambda: host.volumes == of_other)
 
 
-async def test_what_a_host_or_a_crash_delays_is_removed_later(discovery: Discovery, host: FakeHost) -> None:
+async def test_what_a_host_or_a_crash_delays_is_removed_later(discovery: DiscoveryDaemon, host: FakeHost) -> None:
     async with running_controller(discovery) as first:
         async with ControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client:
             app = await app_with_volume(client, host)
             host.has_stuck_volumes = True
-            await client.delete_app("example", has_volumes=True)
-            await eventually("its job ended", lambda: not host.running())
+            await client.delete_app("example", with_volumes=True)
+            await async_wait_until("its job ended", lambda: not host.running())
             await asyncio.sleep(0.3)
             assert len(host.volumes) == 2
     host.has_stuck_volumes = False
     async with running_controller(discovery, "successor") as second:
-        await eventually("the next controller removes them", lambda: not host.volumes, 30)
-        await eventually("the app is forgotten", lambda: app.id not in second.wanted.deleted_apps)
-        assert second.wanted.volumes == {}
+        await async_wait_until("the next controller removes them", lambda: not host.volumes, 30)
+        await async_wait_until("the app is forgotten", lambda: app.id not in second.desired.deleted_apps)
+        assert second.desired.volumes == {}
 
 
 async def test_a_key_that_was_held_to_a_deleted_app_opens_no_other(client: ControllerClient) -> None:
     example, other = [await client.create_app(NewApp(name=name)) for name in ("example", "other")]
     for apps in ((example.id,), (example.id, other.id), ()):
         public = asyncssh.generate_private_key("ssh-ed25519").export_public_key().decode()
-        await client.add_key(NewKey(public_key=public, apps=apps))
+        await client.add_key(NewSshKey(public_key=public, apps=apps))
     await client.delete_app("example")
     async with asyncio.timeout(30):  # one key goes, another loses an app
         while [key.apps for key in await client.keys() if key.apps] != [(other.id,)]:
@@ -135,7 +136,7 @@ async def test_old_releases_go_with_their_slugs(
         slug = await client.create_artifact(NewArtifact(kind="slug", layers=layers))
         release = await client.create_release(app.id, NewRelease(artifact_ids=(slug.id,)))
     await client.set_release("example", release.id)
-    await eventually("it is seen", lambda: controller.wanted.apps[app.id].release_id == release.id)
-    await removal.Removal(controller.store, controller.wanted, controller.hosts).sweep()
+    await async_wait_until("it is seen", lambda: controller.desired.apps[app.id].release_id == release.id)
+    await removal.Removal(controller.store, controller.desired, controller.hosts).sweep()
     assert [release.number for release in await client.releases("example")] == [4, 3]
     assert len(await client.artifacts()) == 2

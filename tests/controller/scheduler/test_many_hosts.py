@@ -20,8 +20,9 @@ from discovery.wire.errors import Invalid
 from hostd.client import Nodes
 from hostd.types import ENDED, Condition, JobSpec, Node, Port, VolumeMount
 from tests.controller.client import ControllerClient
-from tests.controller.conftest import Discovery, eventually, new_release
+from tests.controller.conftest import DiscoveryDaemon, new_release
 from tests.controller.fake_host import FakeHost
+from tests.support.waiting import async_wait_until
 
 
 @pytest.fixture
@@ -33,18 +34,20 @@ async def nodes(raw: Store) -> Nodes:
 
 
 @pytest.fixture
-async def gone(host: FakeHost, controller: Controller, discovery: Discovery) -> AsyncIterator[AsyncExitStack]:
+async def gone(host: FakeHost, controller: Controller, discovery: DiscoveryDaemon) -> AsyncIterator[AsyncExitStack]:
     """Closing this takes host `two` out of discovery, as the end of its lease does; its jobs run on."""
     async with AsyncExitStack() as stack:
         yield stack
 
 
 @pytest.fixture
-async def other(controller: Controller, discovery: Discovery, gone: AsyncExitStack) -> AsyncIterator[FakeHost]:
-    other = FakeHost("two", discovery.folder / "two", discovery.address)
+async def other(controller: Controller, discovery: DiscoveryDaemon, gone: AsyncExitStack) -> AsyncIterator[FakeHost]:
+    other = FakeHost("two", discovery.directory / "two", discovery.address)
     async with other.served():
         await gone.enter_async_context(other.registered())
-        await eventually("both are known", lambda: len(controller.hosts.fleet.with_tags({}, is_reachable=True)) == 2)
+        await async_wait_until(
+            "both are known", lambda: len(controller.hosts.fleet.with_tags({}, is_reachable=True)) == 2
+        )
         yield other
         await gone.aclose()
 
@@ -66,7 +69,7 @@ async def test_the_jobs_of_a_drained_node_move_and_are_never_fewer(
     client: ControllerClient, host: FakeHost, other: FakeHost, nodes: Nodes
 ) -> None:
     await running(client, "example", 4)
-    await eventually("two on each", lambda: ups(host, other) == (2, 2))
+    await async_wait_until("two on each", lambda: ups(host, other) == (2, 2))
     stopped: list[int] = []
     emit = other.emit
 
@@ -77,12 +80,12 @@ async def test_the_jobs_of_a_drained_node_move_and_are_never_fewer(
 
     other.emit = watched  # type: ignore[method-assign]
     await nodes.change("two", lambda node: msgspec.structs.replace(node, is_draining=True))
-    await eventually("all are on the other", lambda: ups(host, other) == (4, 0))
+    await async_wait_until("all are on the other", lambda: ups(host, other) == (4, 0))
     assert [up + 1 - number for number, up in enumerate(stopped, 1)] >= [3, 3]
     assert (len(host.starts), len(other.starts)) == (4, 2)
     await nodes.change("two", lambda node: msgspec.structs.replace(node, is_draining=False))
     await client.scale("example", Scale(processes={"job": 5}))
-    await eventually("it has jobs again", lambda: ups(host, other) == (4, 1))
+    await async_wait_until("it has jobs again", lambda: ups(host, other) == (4, 1))
 
 
 async def test_a_volume_and_a_fixed_port_stay_on_a_drained_node(
@@ -90,7 +93,7 @@ async def test_a_volume_and_a_fixed_port_stay_on_a_drained_node(
 ) -> None:
     await running(client, "data", 2, volumes=(VolumeMount(name="data", path="/data"),))
     await running(client, "port", 2, ports=(Port(number=8080),))
-    await eventually("all are up", lambda: sum(ups(host, other)) == 4)
+    await async_wait_until("all are up", lambda: sum(ups(host, other)) == 4)
     before = ups(host, other)
     for id in ("one", "two"):
         await nodes.change(id, lambda node: msgspec.structs.replace(node, is_draining=True))
@@ -114,13 +117,13 @@ async def test_a_build_goes_on_elsewhere_without_its_cache_and_data_does_not(
         return (await client.run_job(app.id, job)).host_id
 
     await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=True))
-    await eventually("it is known", lambda: controller.hosts.fleet.hosts["one"].facts.is_draining)
+    await async_wait_until("it is known", lambda: controller.hosts.fleet.hosts["one"].facts.is_draining)
     assert [await run("build-cache"), await run("data")] == ["two", "two"]
     await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=False))
-    await eventually("it is known", lambda: not controller.hosts.fleet.hosts["one"].facts.is_draining)
+    await async_wait_until("it is known", lambda: not controller.hosts.fleet.hosts["one"].facts.is_draining)
     assert await run("build-cache") == "two"
     await gone.aclose()
-    await eventually("it is gone", lambda: "two" not in controller.hosts.all)
+    await async_wait_until("it is gone", lambda: "two" not in controller.hosts.all)
     assert await run("build-cache") == "one"
     with pytest.raises(VolumeUnavailable, match="volume data of app example is on node two, which is down"):
         await run("data")
@@ -130,26 +133,26 @@ async def test_a_job_waits_for_a_node_with_its_tags_and_people_read_why(
     client: ControllerClient, host: FakeHost, other: FakeHost, nodes: Nodes, controller: Controller
 ) -> None:
     await running(client, "example", 2, tags={"ssd": "true"})
-    await eventually("it waits", lambda: controller.hosts.fleet.hosts and not host.starts)
+    await async_wait_until("it waits", lambda: controller.hosts.fleet.hosts and not host.starts)
     async with asyncio.timeout(10):
         while not (why := await client.waiting("example")):
             await asyncio.sleep(0.02)
     assert why == {"job": "no node can take it: has no tag ssd=true (one, two)"}
     await nodes.change("two", lambda node: msgspec.structs.replace(node, tags={"ssd": "true"}))
-    await eventually("both are there", lambda: ups(host, other) == (0, 2))
+    await async_wait_until("both are there", lambda: ups(host, other) == (0, 2))
     async with asyncio.timeout(10):
         while await client.waiting("example"):
             await asyncio.sleep(0.02)
 
 
 async def test_a_global_type_runs_once_on_each_node_also_on_one_that_comes_later(
-    client: ControllerClient, host: FakeHost, other: FakeHost, discovery: Discovery
+    client: ControllerClient, host: FakeHost, other: FakeHost, discovery: DiscoveryDaemon
 ) -> None:
     app = await running(client, "agent", 1, is_global=True)
-    await eventually("one on each", lambda: ups(host, other) == (1, 1))
-    late = FakeHost("three", discovery.folder / "three", discovery.address)
+    await async_wait_until("one on each", lambda: ups(host, other) == (1, 1))
+    late = FakeHost("three", discovery.directory / "three", discovery.address)
     async with late.served(), late.registered():
-        await eventually("the new one has it, too", lambda: ups(host, other, late) == (1, 1, 1))
+        await async_wait_until("the new one has it, too", lambda: ups(host, other, late) == (1, 1, 1))
         process = ProcessType(args=("serve", "2"), is_global=True)
         release = await new_release(client, app, processes={"job": process})
         deployment = await client.create_deployment("agent", NewDeployment(release_id=release.id))
@@ -161,7 +164,7 @@ async def test_a_global_type_runs_once_on_each_node_also_on_one_that_comes_later
     with pytest.raises(Invalid, match="once on each node"):
         await client.scale("agent", Scale(processes={"job": 2}))
     await client.scale("agent", Scale(processes={"job": 0}))
-    await eventually("none", lambda: ups(host, other) == (0, 0))
+    await async_wait_until("none", lambda: ups(host, other) == (0, 0))
 
 
 async def test_a_singleton_starts_elsewhere_only_when_the_lost_host_has_surely_ended_it(
@@ -170,16 +173,16 @@ async def test_a_singleton_starts_elsewhere_only_when_the_lost_host_has_surely_e
     await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=True))
     await running(client, "clock", 1, is_singleton=True)
     await running(client, "plain", 1)
-    await eventually("both are up", lambda: ups(host, other) == (0, 2))
+    await async_wait_until("both are up", lambda: ups(host, other) == (0, 2))
     await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=False))
     await gone.aclose()
     lost_at = clock.monotonic_s()
-    await eventually("the plain one is replaced", lambda: ups(host) == (1,))
+    await async_wait_until("the plain one is replaced", lambda: ups(host) == (1,))
     assert clock.monotonic_s() - lost_at < SETTLED_S / 2
     async with asyncio.timeout(SETTLED_S):
         while "may still run" not in (await client.waiting("clock")).get("job", ""):
             await asyncio.sleep(0.02)
-    await eventually("and then the singleton", lambda: ups(host) == (2,))
+    await async_wait_until("and then the singleton", lambda: ups(host) == (2,))
     assert clock.monotonic_s() - lost_at > SETTLED_S - 0.5
 
 
@@ -187,9 +190,9 @@ async def test_a_singleton_is_not_replaced_while_it_still_stops(
     client: ControllerClient, host: FakeHost, other: FakeHost
 ) -> None:
     await running(client, "clock", 1, is_singleton=True)
-    await eventually("it is up", lambda: sum(ups(host, other)) == 1)
+    await async_wait_until("it is up", lambda: sum(ups(host, other)) == 1)
     first = (host.up() or other.up())[0]
-    host.stop_s = other.stop_s = 1.0
+    host.stop_delay_s = other.stop_delay_s = 1.0
     await client.stop_job("clock", first.spec.id)
 
     def alive() -> int:
@@ -206,24 +209,24 @@ async def test_a_singleton_is_not_replaced_while_it_still_stops(
 async def test_a_host_that_does_not_answer_holds_up_nobody(
     client: ControllerClient, host: FakeHost, other: FakeHost, gone: AsyncExitStack
 ) -> None:
-    other.start_s = 60.0
+    other.start_delay_s = 60.0
     await running(client, "example", 4)
-    await eventually("its half is up", lambda: ups(host) == (2,), 5)
+    await async_wait_until("its half is up", lambda: ups(host) == (2,), 5)
     await running(client, "second", 1)
     await gone.aclose()
-    await eventually("and the rest, once it is gone", lambda: ups(host) == (5,), 5)
+    await async_wait_until("and the rest, once it is gone", lambda: ups(host) == (5,), 5)
 
 
 async def test_a_host_that_returns_with_its_old_jobs_ends_what_is_too_much(
     client: ControllerClient, host: FakeHost, other: FakeHost, gone: AsyncExitStack
 ) -> None:
     await running(client, "example", 4)
-    await eventually("two on each", lambda: ups(host, other) == (2, 2))
+    await async_wait_until("two on each", lambda: ups(host, other) == (2, 2))
     await gone.aclose()
-    await eventually("all on the one that is left", lambda: ups(host) == (4,))
+    await async_wait_until("all on the one that is left", lambda: ups(host) == (4,))
     assert ups(other) == (2,)
     await gone.enter_async_context(other.registered())
-    await eventually("four in all", lambda: sum(ups(host, other)) == 4)
+    await async_wait_until("four in all", lambda: sum(ups(host, other)) == 4)
     await asyncio.sleep(0.3)
     assert sum(ups(host, other)) == 4
 
@@ -239,9 +242,9 @@ async def test_a_host_that_returns_empty_gets_its_share_again(
     monkeypatch.setattr(loop, "COMPARE_S", 0.5)
     await gone.aclose()
     await running(client, "example", 4)
-    await eventually("all on one", lambda: ups(host, other) == (4, 0))
+    await async_wait_until("all on one", lambda: ups(host, other) == (4, 0))
     await gone.enter_async_context(other.registered())
-    await eventually("two on each", lambda: ups(host, other) == (2, 2))
+    await async_wait_until("two on each", lambda: ups(host, other) == (2, 2))
     await asyncio.sleep(1.5)  # nothing moves to and fro
     assert ups(host, other) == (2, 2)
     assert (len(host.starts), len(other.starts)) == (4, 2)
@@ -252,9 +255,9 @@ async def test_jobs_avoid_a_sick_node_unless_all_are_sick(
 ) -> None:
     for each, name, expected in ((host, "first", (0, 2)), (other, "second", (1, 3))):
         await each.report(Condition("disk", "the disk is full", blocks_placement=True))
-        await eventually("it is known", lambda id=each.id: controller.hosts.all[id].conditions)  # type: ignore[misc]
+        await async_wait_until("it is known", lambda id=each.id: controller.hosts.all[id].conditions)  # type: ignore[misc]
         await running(client, name, 2)
-        await eventually("they are up", lambda expected=expected: ups(host, other) == expected)  # type: ignore[misc]
+        await async_wait_until("they are up", lambda expected=expected: ups(host, other) == expected)  # type: ignore[misc]
 
 
 async def test_failed_starts_are_retried_on_another_node_and_affect_no_other_app(
@@ -262,11 +265,11 @@ async def test_failed_starts_are_retried_on_another_node_and_affect_no_other_app
 ) -> None:
     host.is_full = True
     app = await running(client, "example", 2)
-    await eventually("both are on the other", lambda: ups(host, other) == (0, 2), 10)
+    await async_wait_until("both are on the other", lambda: ups(host, other) == (0, 2), 10)
     assert (await client.run_job(app.id, NewJob(args=("exit",), is_detached=True))).host_id == "two"
     host.is_full = False
     await running(client, "second", 2)
-    await eventually("another app uses both", lambda: ups(host, other) == (1, 3))
+    await async_wait_until("another app uses both", lambda: ups(host, other) == (1, 3))
 
 
 async def test_a_node_is_used_again_soon_after_a_single_failed_start(
@@ -274,12 +277,12 @@ async def test_a_node_is_used_again_soon_after_a_single_failed_start(
 ) -> None:
     host.is_full = True
     app = await running(client, "example", 1)
-    await eventually("it is on the other", lambda: ups(host, other) == (0, 1), 10)
+    await async_wait_until("it is on the other", lambda: ups(host, other) == (0, 1), 10)
     host.is_full = False
     monkeypatch.setattr("controller.scheduler.hosts.FAILURE_MEMORY_S", 1.0)
-    await eventually("the failure is forgotten", lambda: not controller.hosts.failures((app.id, "job")))
+    await async_wait_until("the failure is forgotten", lambda: not controller.hosts.failures((app.id, "job")))
     await client.scale(app.id, Scale(processes={"job": 2}))
-    await eventually("both are used", lambda: ups(host, other) == (1, 1), 10)
+    await async_wait_until("both are used", lambda: ups(host, other) == (1, 1), 10)
 
 
 async def test_failures_on_a_sick_node_are_forgotten_when_it_recovers(
@@ -287,12 +290,12 @@ async def test_failures_on_a_sick_node_are_forgotten_when_it_recovers(
 ) -> None:
     host.is_full = True
     app = await running(client, "example", 1)
-    await eventually("it is on the other", lambda: ups(host, other) == (0, 1), 10)
+    await async_wait_until("it is on the other", lambda: ups(host, other) == (0, 1), 10)
     await host.report(Condition("disk", "the disk is full", blocks_placement=True))
-    await eventually("it is known", lambda: controller.hosts.all["one"].conditions)
+    await async_wait_until("it is known", lambda: controller.hosts.all["one"].conditions)
     assert controller.hosts.failures((app.id, "job"))
     await host.report()
-    await eventually("the failure is forgotten", lambda: not controller.hosts.failures((app.id, "job")), 10)
+    await async_wait_until("the failure is forgotten", lambda: not controller.hosts.failures((app.id, "job")), 10)
 
 
 async def test_a_reply_from_a_host_that_has_left_is_ignored(
@@ -301,7 +304,7 @@ async def test_a_reply_from_a_host_that_has_left_is_ignored(
     slots = controller.hosts.all["two"].starts = asyncio.Semaphore(0)
     starting = asyncio.ensure_future(controller.hosts.start("two", JobSpec(id="late", layers=(), args=("slow",))))
     await gone.aclose()
-    await eventually("the host has left", lambda: "two" not in controller.hosts.all)
+    await async_wait_until("the host has left", lambda: "two" not in controller.hosts.all)
     slots.release()
     await starting
     assert "late" not in controller.hosts.fleet.jobs
@@ -309,21 +312,21 @@ async def test_a_reply_from_a_host_that_has_left_is_ignored(
 
 async def test_a_host_whose_clock_is_ahead_does_not_delay_restarts(client: ControllerClient, host: FakeHost) -> None:
     await running(client, "example", 1)
-    await eventually("it is up", host.up)
+    await async_wait_until("it is up", host.up)
     ended_at = clock.now_s() + 2 * 86400
     host.emit("ended", msgspec.structs.replace(host.up()[0], status="crashed", is_up=False, ended_at=ended_at))
-    await eventually("it is replaced", host.up, 10)
+    await async_wait_until("it is replaced", host.up, 10)
 
 
 async def test_an_app_with_a_volume_restarts_and_runs_commands_on_its_drained_node(
     client: ControllerClient, host: FakeHost, nodes: Nodes, controller: Controller
 ) -> None:
     app = await running(client, "data", 1, volumes=(VolumeMount(name="data", path="/data"),))
-    await eventually("it is up", host.up)
+    await async_wait_until("it is up", host.up)
     await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=True))
-    await eventually("it is known", lambda: controller.hosts.fleet.hosts["one"].facts.is_draining)
+    await async_wait_until("it is known", lambda: controller.hosts.fleet.hosts["one"].facts.is_draining)
     host.end(host.up()[0].spec.id)
-    await eventually("it is replaced", host.up, 10)
+    await async_wait_until("it is replaced", host.up, 10)
     assert (await client.run_job(app.id, NewJob(args=("exit",), is_detached=True))).host_id == "one"
 
 
@@ -336,7 +339,7 @@ async def test_apps_with_one_job_spread_over_a_node_that_returns(
     await running(client, "data", 1, volumes=(VolumeMount(name="data", path="/data"),))
     for number in range(7):
         await running(client, f"app{number}", 1)
-    await eventually("all on one", lambda: ups(host, other) == (8, 0))
+    await async_wait_until("all on one", lambda: ups(host, other) == (8, 0))
     await gone.enter_async_context(other.registered())
     async with asyncio.timeout(30):
         while ups(host, other) != (5, 3):

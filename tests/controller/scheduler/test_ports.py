@@ -19,8 +19,9 @@ from router.client import PORTS_REPLIES
 from router.daemon import Router
 from router.haproxy.config import Settings
 from tests.controller.client import ControllerClient
-from tests.controller.conftest import Discovery, eventually, new_release, running_app
+from tests.controller.conftest import DiscoveryDaemon, new_release, running_app
 from tests.controller.fake_host import FakeHost, free_port
+from tests.support.waiting import async_wait_until
 
 
 def job(app_id: str, number: int = 0) -> JobSpec:
@@ -35,7 +36,7 @@ async def test_apps_get_disjoint_ports_that_grow_with_their_scale(client: Contro
     small = await running_app(client, host, 1, "small")
     large = await running_app(client, host, 1, "large")
     await client.scale(large.id, Scale(processes={"web": 20}))
-    await eventually("all jobs are up", lambda: len(host.up()) == 21)
+    await async_wait_until("all jobs are up", lambda: len(host.up()) == 21)
     allowed: dict[str, set[int]] = {small.id: set(), large.id: set()}
     for spec in host.starts:
         allowed[spec.labels["app"]] |= numbers_of(spec)
@@ -70,7 +71,7 @@ async def test_a_fixed_port_belongs_to_the_first_app_that_uses_it(raw: Store) ->
 
 @pytest.mark.skipif(shutil.which("haproxy") is None, reason="needs haproxy (Debian package)")
 async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped_them(
-    raw: Store, discovery: Discovery, short_dir: Path, monkeypatch: pytest.MonkeyPatch
+    raw: Store, discovery: DiscoveryDaemon, short_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57000 + ports.BLOCK_PORTS))
     reservations = PortReservations(raw)
@@ -94,7 +95,7 @@ async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped
         running = group.create_task(router.run())
         assert not await is_reusable("127.0.0.1"), "the router still knows an instance on such a port"
         await services.deregister("deleted-web", "one")
-        await eventually("the router has dropped the instance", lambda: not router._instances)
+        await async_wait_until("the router has dropped the instance", lambda: not router._instances)
         assert not await is_reusable("127.0.0.1", "192.0.2.9"), "the router of another node has not replied"
         assert await is_reusable("127.0.0.1")
         running.cancel()

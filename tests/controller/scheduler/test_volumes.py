@@ -20,8 +20,9 @@ from hostd.client import Nodes
 from hostd.errors import NodeHasVolumes
 from hostd.types import Node, VolumeMount, VolumeRecord
 from tests.controller.client import ControllerClient
-from tests.controller.conftest import KEY, Discovery, eventually, new_release, running_controller
+from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.support.waiting import async_wait_until
 
 DATA = VolumeMount(name="data", path="/data")
 WEB = {"web": ProcessType(args=("serve",), volumes=(DATA,))}
@@ -51,8 +52,8 @@ class Cluster:
 
 
 @pytest.fixture
-async def cluster(discovery: Discovery, host: FakeHost, raw: Store) -> AsyncIterator[Cluster]:
-    made = Cluster(host, FakeHost("two", discovery.folder / "two", discovery.address), Nodes(raw))
+async def cluster(discovery: DiscoveryDaemon, host: FakeHost, raw: Store) -> AsyncIterator[Cluster]:
+    made = Cluster(host, FakeHost("two", discovery.directory / "two", discovery.address), Nodes(raw))
     for id in ("one", "two"):
         await made.nodes.add(Node(id=id, address="127.0.0.1"))
     async with made.two.served(), made.registration:
@@ -112,7 +113,7 @@ async def test_app_waits_when_its_node_returns_without_the_volume(
         await client.run_job("shop", NewJob(args=("serve",)))
     assert (cluster.one.volumes, cluster.two.volumes, len(cluster.two.starts)) == (set(), set(), 1)
     cluster.two.volumes.add(original)
-    await eventually("it runs on the original", lambda: mounted(cluster.two) == [original])
+    await async_wait_until("it runs on the original", lambda: mounted(cluster.two) == [original])
 
 
 async def test_volume_is_adopted_on_another_node_only_after_its_node_was_removed(
@@ -124,7 +125,7 @@ async def test_volume_is_adopted_on_another_node_only_after_its_node_was_removed
     await asyncio.sleep(3 * keeper.SURVEY_S)  # what must not happen has this long to happen
     assert mounted(cluster.one) == []
     await cluster.nodes.remove("two")
-    await eventually("it runs on node one", lambda: mounted(cluster.one) == list(cluster.two.volumes))
+    await async_wait_until("it runs on node one", lambda: mounted(cluster.one) == list(cluster.two.volumes))
 
 
 async def test_removing_a_node_that_is_down_names_its_volumes(
@@ -145,9 +146,9 @@ async def test_old_copy_is_neither_used_nor_deleted_when_it_returns_after_a_rese
     await until_waiting(client, "was on node two, which was removed")
     assert (await client.volumes("shop"))[0].node_state == "removed"
     await client.reset_volume("shop", "data")
-    await eventually("it runs on a new volume", lambda: mounted(cluster.one))
+    await async_wait_until("it runs on a new volume", lambda: mounted(cluster.one))
     await cluster.start_two()
-    await eventually("only the new one is used", lambda: not mounted(cluster.two) and mounted(cluster.one))
+    await async_wait_until("only the new one is used", lambda: not mounted(cluster.two) and mounted(cluster.one))
     assert original not in mounted(cluster.one)
     assert cluster.two.volumes == {original}
 
@@ -159,8 +160,8 @@ async def test_reset_restarts_the_app_and_deletes_reachable_data(
     with pytest.raises(VolumeNotFound):
         await client.reset_volume("shop", "other")
     await client.reset_volume("shop", "data")
-    await eventually("the old data is gone", lambda: original not in cluster.two.volumes)
-    await eventually("it runs again", lambda: len(mounted(cluster.one) + mounted(cluster.two)) == 1)
+    await async_wait_until("the old data is gone", lambda: original not in cluster.two.volumes)
+    await async_wait_until("it runs again", lambda: len(mounted(cluster.one) + mounted(cluster.two)) == 1)
 
 
 async def test_interrupted_creation_is_finished_on_another_node(
@@ -171,7 +172,7 @@ async def test_interrupted_creation_is_finished_on_another_node(
     assert await store.swap_volumes((None, begun))
     release = await new_release(client, app, processes=WEB)
     await client.create_deployment("shop", NewDeployment(release_id=release.id, processes={"web": 3}))
-    await eventually("all run", lambda: len(mounted(cluster.one) + mounted(cluster.two)) == 3)
+    await async_wait_until("all run", lambda: len(mounted(cluster.one) + mounted(cluster.two)) == 3)
     assert len(cluster.one.volumes | cluster.two.volumes) == 1
 
 
@@ -181,25 +182,25 @@ async def test_move_takes_along_the_volumes_of_the_same_process(cluster: Cluster
     with pytest.raises(NotFound):
         await client.move_volume("shop", "data", "nosuch")
     assert [each.name for each in await client.move_volume("shop", "data", "one")] == ["data", "logs"]
-    await eventually("it runs on node one", lambda: len(mounted(cluster.one)) == 2)
-    await eventually("the originals are deleted", lambda: not cluster.two.volumes)
+    await async_wait_until("it runs on node one", lambda: len(mounted(cluster.one)) == 2)
+    await async_wait_until("the originals are deleted", lambda: not cluster.two.volumes)
 
 
-async def test_next_controller_finishes_a_move(discovery: Discovery, cluster: Cluster) -> None:
-    cluster.one.pull_may_end.clear()
+async def test_next_controller_finishes_a_move(discovery: DiscoveryDaemon, cluster: Cluster) -> None:
+    cluster.one.pull_can_finish.clear()
     async with running_controller(discovery) as first:
         async with ControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client:
             await deployed(client, cluster)
             await client.move_volume("shop", "data", "one")
-            await eventually("it is being copied", lambda: cluster.one.pulls)
+            await async_wait_until("it is being copied", lambda: cluster.one.pulls)
             await until_waiting(client, "is being moved from node two to one")
             with pytest.raises(Conflict, match="being moved"):
                 await client.reset_volume("shop", "data")
     assert (mounted(cluster.two), len(cluster.two.volumes)) == ([], 1)
-    cluster.one.pull_may_end.set()
+    cluster.one.pull_can_finish.set()
     async with running_controller(discovery, "successor"):
-        await eventually("it runs on node one", lambda: mounted(cluster.one))
-        await eventually("the original is deleted", lambda: not cluster.two.volumes)
+        await async_wait_until("it runs on node one", lambda: mounted(cluster.one))
+        await async_wait_until("the original is deleted", lambda: not cluster.two.volumes)
 
 
 @pytest.mark.parametrize("error", ["node two went down", "it was cancelled"])
@@ -207,15 +208,15 @@ async def test_unfinished_move_leaves_the_original_in_use(
     cluster: Cluster, client: ControllerClient, shop: App, error: str
 ) -> None:
     (original,) = cluster.two.volumes
-    cluster.one.pull_may_end.clear()
+    cluster.one.pull_can_finish.clear()
     await client.move_volume("shop", "data", "one")
-    await eventually("it is being copied", lambda: cluster.one.pulls)
+    await async_wait_until("it is being copied", lambda: cluster.one.pulls)
     await (cluster.stop_two() if "down" in error else client.move_volume("shop", "data", "two"))
     volume = await until_volume(client, lambda volume: not volume.moving_to)
     assert (volume.host_id, volume.error) == ("two", error)
     if "down" in error:
         await cluster.start_two()
-    await eventually("it runs on the original", lambda: mounted(cluster.two) == [original])
+    await async_wait_until("it runs on the original", lambda: mounted(cluster.two) == [original])
 
 
 async def test_process_type_with_data_cannot_become_global(client: ControllerClient, shop: App) -> None:
@@ -228,7 +229,7 @@ async def test_deleting_an_app_does_not_wait_for_a_removed_node(
 ) -> None:
     await cluster.stop_two()
     await cluster.nodes.remove("two")
-    await client.delete_app("shop", has_volumes=True)
+    await client.delete_app("shop", with_volumes=True)
     async with asyncio.timeout(30):
         while await store.volumes(shop.id):
             await asyncio.sleep(0.05)
@@ -238,9 +239,9 @@ async def test_copy_of_an_abandoned_move_is_kept_until_the_original_is_back(
     cluster: Cluster, client: ControllerClient, shop: App
 ) -> None:
     (original,) = cluster.two.volumes
-    cluster.one.pull_may_end.clear()
+    cluster.one.pull_can_finish.clear()
     await client.move_volume("shop", "data", "one")
-    await eventually("it is being copied", lambda: cluster.one.pulls)
+    await async_wait_until("it is being copied", lambda: cluster.one.pulls)
     copy = "shop.data+" + cluster.one.pulls[0].name.rpartition(".")[2]
     cluster.one.volumes.add(copy)  # the copy is complete, but the source fails before the switch
     await cluster.stop_two()
@@ -248,27 +249,27 @@ async def test_copy_of_an_abandoned_move_is_kept_until_the_original_is_back(
     await asyncio.sleep(5 * keeper.SURVEY_S)  # what must not happen has this long to happen
     assert cluster.one.volumes == {copy}
     await cluster.start_two()
-    await eventually("it runs on the original", lambda: mounted(cluster.two) == [original])
-    await eventually("the copy is deleted", lambda: not cluster.one.volumes)
+    await async_wait_until("it runs on the original", lambda: mounted(cluster.two) == [original])
+    await async_wait_until("the copy is deleted", lambda: not cluster.one.volumes)
 
 
 async def test_original_is_kept_if_the_target_is_lost_right_after_a_move(
     cluster: Cluster, client: ControllerClient, shop: App
 ) -> None:
     await client.move_volume("shop", "data", "one")
-    await eventually("it runs on node one", lambda: mounted(cluster.one))
-    await eventually("the original is deleted", lambda: not cluster.two.volumes)
-    cluster.two.pull_may_end.clear()
+    await async_wait_until("it runs on node one", lambda: mounted(cluster.one))
+    await async_wait_until("the original is deleted", lambda: not cluster.two.volumes)
+    cluster.two.pull_can_finish.clear()
     await client.move_volume("shop", "data", "two")
-    await eventually("it is being copied back", lambda: cluster.two.pulls)
+    await async_wait_until("it is being copied back", lambda: cluster.two.pulls)
     cluster.one.has_stuck_volumes = True
-    cluster.two.pull_may_end.set()
+    cluster.two.pull_can_finish.set()
     await until_volume(client, lambda volume: volume.host_id == "two")
     await cluster.stop_two()
     await until_waiting(client, "which is down")
     cluster.one.has_stuck_volumes = False
     await client.reset_volume("shop", "data")
-    await eventually("it runs on a new volume", lambda: mounted(cluster.one))
+    await async_wait_until("it runs on a new volume", lambda: mounted(cluster.one))
     await asyncio.sleep(5 * keeper.SURVEY_S)
     assert cluster.two.pulls[0].name in cluster.one.volumes
 

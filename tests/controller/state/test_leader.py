@@ -17,8 +17,9 @@ from discovery.wire.errors import Unavailable
 from hostd.client import HostClient
 from hostd.errors import StaleLeader
 from hostd.types import Condition, Job, JobSpec
-from tests.controller.conftest import Discovery, eventually, running_controller
+from tests.controller.conftest import DiscoveryDaemon, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.support.waiting import async_wait_until
 
 SPEC = JobSpec(id="job", layers=(), args=("serve",))
 
@@ -37,7 +38,7 @@ async def until_leader_is(raw: Store, holder: str) -> None:
 
 
 async def test_a_host_that_never_heard_of_the_new_leader_rejects_the_old_one(
-    discovery: Discovery, host: FakeHost, raw: Store
+    discovery: DiscoveryDaemon, host: FakeHost, raw: Store
 ) -> None:
     host.volumes.add("data")
     async with HostClient(f"unix://{host.socket}", fencing_token=fencing_token) as client, leading(raw) as term:
@@ -54,7 +55,7 @@ async def test_a_host_that_never_heard_of_the_new_leader_rejects_the_old_one(
 
 
 async def test_a_store_that_lost_its_history_does_not_lock_out_the_next_leader(
-    discovery: Discovery, host: FakeHost, raw: Store
+    discovery: DiscoveryDaemon, host: FakeHost, raw: Store
 ) -> None:
     async with HostClient(f"unix://{host.socket}", fencing_token=fencing_token) as client:
         for _ in range(20):
@@ -64,14 +65,14 @@ async def test_a_store_that_lost_its_history_does_not_lock_out_the_next_leader(
             discovery.kill()
             with pytest.raises(Unavailable, match="node one cannot reach the store"):
                 await client.stop("job")
-            (discovery.folder / "state").rename(discovery.folder / "lost")
+            (discovery.directory / "state").rename(discovery.directory / "lost")
             await discovery.start()
         async with leading(raw, "new"):
             await client.stop("job")
     assert host.stops == ["job"]
 
 
-async def test_the_store_rejects_writes_of_a_deposed_leader(discovery: Discovery, raw: Store) -> None:
+async def test_the_store_rejects_writes_of_a_deposed_leader(discovery: DiscoveryDaemon, raw: Store) -> None:
     async with FencedStore(discovery.address) as store:
         async with leading(store) as term:
             await store.put("/key", b"during the term")
@@ -107,7 +108,7 @@ class _FencedReadOnly(FencedStore, _ReadOnly):
 
 
 async def test_a_leader_that_cannot_write_steps_down_until_it_can(
-    discovery: Discovery, raw: Store, monkeypatch: pytest.MonkeyPatch
+    discovery: DiscoveryDaemon, raw: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leader, "RENEW_S", 0.1)
     monkeypatch.setattr(leader, "VALID_S", 2.0)
@@ -121,7 +122,7 @@ async def test_a_leader_that_cannot_write_steps_down_until_it_can(
             store.is_read_only = True
             with pytest.raises(Unavailable):
                 await store.put("/key", b"")
-            await eventually("it steps down", term.lost.is_set, 10)
+            await async_wait_until("it steps down", term.lost.is_set, 10)
         again = asyncio.ensure_future(campaign())
         assert not (await asyncio.wait([again], timeout=1.0))[0]
         assert await raw.get(keyspace.LEADER) is None
@@ -131,10 +132,10 @@ async def test_a_leader_that_cannot_write_steps_down_until_it_can(
 
 @pytest.mark.parametrize("condition", [Condition("clock", "2 days ahead"), Condition("disk", "full", "", True)])
 async def test_a_controller_on_an_unhealthy_node_leads_only_if_no_other_can(
-    discovery: Discovery, host: FakeHost, raw: Store, condition: Condition, monkeypatch: pytest.MonkeyPatch
+    discovery: DiscoveryDaemon, host: FakeHost, raw: Store, condition: Condition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leader, "DEFER_S", 2.0)
-    other = FakeHost("two", discovery.folder / "two", discovery.address)
+    other = FakeHost("two", discovery.directory / "two", discovery.address)
     for each in (host, other):
         labels = {"app": "controller", "type": "web", "origin": "bootstrap"}
         spec = JobSpec(id=f"on-{each.id}", layers=(), args=("serve",), labels=labels)

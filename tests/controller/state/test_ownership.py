@@ -11,7 +11,7 @@ import pytest
 
 from controller.api.app import ENDPOINTS
 from controller.daemon import Controller
-from controller.errors import AppProtected, NeedsTls
+from controller.errors import AppProtected, TlsRequired
 from controller.state import validation
 from controller.state.store import ControllerStore
 from controller.types import (
@@ -38,8 +38,9 @@ from hostd.types import Port, VolumeMount
 from router.client import Routes
 from router.errors import InvalidRoute, RouteExists
 from tests.controller.client import ControllerClient
-from tests.controller.conftest import DOMAIN, KEY, eventually, new_release
+from tests.controller.conftest import DOMAIN, KEY, new_release
 from tests.controller.fake_host import FakeHost
+from tests.support.waiting import async_wait_until
 from tests.support.web import Session
 
 
@@ -116,7 +117,7 @@ async def test_the_platforms_own_may_be_scaled_up_only_in_their_current_release(
     client: ControllerClient, host: FakeHost, system: App
 ) -> None:
     await client.scale("router", Scale(processes={"web": 2}))
-    await eventually("both are up", lambda: len(host.up()) == 2)
+    await async_wait_until("both are up", lambda: len(host.up()) == 2)
     for scale in (Scale(processes={"web": 0}), Scale(processes={"web": 1}, release_id="old")):
         with pytest.raises(AppProtected):
             await client.scale("router", scale)
@@ -136,7 +137,7 @@ async def test_no_key_is_taken_that_came_to_the_router_in_clear(client: Controll
     for scheme, status in (("http", 401), ("https", 200)):
         async with Session().get(f"{client.address}/apps", headers=key | {"X-Forwarded-Proto": scheme}) as answer:
             assert answer.status == status
-            assert (NeedsTls.code in await answer.text()) is (scheme == "http")
+            assert (TlsRequired.code in await answer.text()) is (scheme == "http")
 
 
 # volumes and services

@@ -16,9 +16,9 @@ from hostd.conditions import Conditions, clock_condition, version_condition
 from hostd.node.cluster import pathmtu, probes
 from hostd.node.cluster.probes import Peers
 from hostd.types import Node
-from tests.controller.conftest import eventually
 from tests.controller.fake_host import free_port
 from tests.netns import topology
+from tests.support.waiting import async_wait_until
 
 NODES = {name: Node(id=name, address=f"127.0.0.{number}") for number, name in enumerate("abc", 11)}
 _node: ContextVar[str] = ContextVar("node", default="")
@@ -58,18 +58,20 @@ def having(conditions: dict[str, Conditions], kind: str) -> list[str]:
 async def test_only_the_node_with_the_wrong_clock_reports_it(skews_s: dict[str, float], skew_s: int, text: str) -> None:
     skews_s["c"] = skew_s
     async with probing(free_port(), a="1", b="1", c="1") as conditions:
-        await eventually("c reports its clock", lambda: any(text in each.message for each in conditions["c"].current()))
+        await async_wait_until(
+            "c reports its clock", lambda: any(text in each.message for each in conditions["c"].current())
+        )
         assert having(conditions, "clock") == ["c"]
         assert conditions["c"].current()[0].blocks_placement
         skews_s["c"] = 0
-        await eventually("the condition clears", lambda: not having(conditions, "clock"))
+        await async_wait_until("the condition clears", lambda: not having(conditions, "clock"))
 
 
 @pytest.mark.usefixtures("skews_s")
 async def test_the_node_with_another_program_reports_it_and_strangers_get_no_reply() -> None:
     port = free_port()
     async with probing(port, a="1", b="2", c="1") as conditions:
-        await eventually("b reports its version", lambda: having(conditions, "version") == ["b"])
+        await async_wait_until("b reports its version", lambda: having(conditions, "version") == ["b"])
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.settimeout(5)
             client.connect((NODES["a"].address, port))
@@ -87,11 +89,11 @@ async def test_path_that_drops_large_packets_is_reported_by_the_sender() -> None
         topology.ip("link", "set", "lo", "mtu", "1500")
         subprocess.run(["nft", "-f", "-"], input=rules, text=True, check=True)  # noqa: ASYNC221
         async with probing(1113, a="1", b="1", c="1") as conditions:
-            await eventually("a reports the path", lambda: having(conditions, "mtu") == ["a"])
+            await async_wait_until("a reports the path", lambda: having(conditions, "mtu") == ["a"])
             assert "from node a to b are dropped" in conditions["a"].current()[0].message
             assert "to 1400" in conditions["a"].current()[0].hint
             subprocess.run(["nft", "delete table ip path"], check=True)  # noqa: ASYNC221
-            await eventually("the condition clears", lambda: not having(conditions, "mtu"))
+            await async_wait_until("the condition clears", lambda: not having(conditions, "mtu"))
 
 
 def test_path_mtu_survives_two_lost_probes_and_follows_the_path() -> None:
