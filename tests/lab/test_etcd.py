@@ -81,7 +81,7 @@ def test_a_snapshot_moves_a_cluster_there_and_back(node: Machine, etcd: EtcdClus
 
 
 def test_the_walk_on_a_real_etcd(lab: Lab, etcd: EtcdCluster) -> None:
-    etcd.caller(etcd.leader()).request("POST", "/v3/kv/deleterange", body={"key": b"\0", "range_end": b"\0"})
+    etcd.http_client(etcd.leader()).request("POST", "/v3/kv/deleterange", body={"key": b"\0", "range_end": b"\0"})
     one = lab.add()
     set_store(one, etcd)
     one.run("make", "up", cwd=str(ROOT))

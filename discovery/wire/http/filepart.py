@@ -14,7 +14,7 @@ from io import FileIO
 class FilePart:
     """One chunk of a stream: `head`, then `size` bytes of `file` at `offset`, then a trailer.
 
-    The file may be truncated meanwhile. `trailer` is therefore called with the number of bytes actually sent. It must
+    The file may shrink while it is sent. `trailer` is therefore called with the number of bytes actually sent. It must
     return padding for the missing bytes, followed by `trailer_bytes` more bytes.
     """
 

@@ -1,6 +1,6 @@
 """A synchronous HTTP client for command-line tools, which avoids the import time of asyncio.
 
-It speaks the same protocol as `discovery.wire.http.client` and raises the same errors.
+It implements the same protocol as `discovery.wire.http.client` and raises the same errors.
 """
 
 from __future__ import annotations

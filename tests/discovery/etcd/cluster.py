@@ -1,4 +1,4 @@
-"""A real etcd of three members, Debian's, with mutual TLS: the store that a cluster may follow in place of its own."""
+"""A three-member cluster of Debian's etcd with mutual TLS, to stand in for the built-in store."""
 
 from __future__ import annotations
 
@@ -23,16 +23,17 @@ DEADLINE_S = 60.0
 
 
 class EtcdCluster:
-    """Its members, by number; `ca` and `client` are the files that a client of it needs."""
+    """The etcd members, addressed by index. `ca` and `client` are the files that a client needs."""
 
-    def __init__(self, folder: Path, address: str) -> None:
-        self._folder, self._address = folder, address
+    def __init__(self, directory: Path, address: str) -> None:
+        self._directory, self._address = directory, address
         self._children: dict[int, subprocess.Popen[bytes]] = {}
         ports = free_ports(6)
         self._ports, self._peer_ports = ports[:3], ports[3:]
-        self.ca, self.client, self._server = folder / "ca.pem", folder / "client.pem", folder / "server.pem"
-        authority = authorities.Authority.ensure(folder)
-        purposes = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)  # its JSON gateway is a client
+        self.ca, self.client, self._server = directory / "ca.pem", directory / "client.pem", directory / "server.pem"
+        authority = authorities.Authority.ensure(directory)
+        # etcd's JSON gateway also connects as a client.
+        purposes = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
         names = [authorities._general_name(address)]
         self._server.write_bytes(authority._issue(authorities._name("etcd"), purposes, names, 1, None))
         self.client.write_bytes(authority.client("hostd"))
@@ -41,57 +42,57 @@ class EtcdCluster:
     def urls(self) -> Sequence[str]:
         return [f"https://{self._address}:{port}" for port in self._ports]
 
-    def caller(self, number: int) -> SyncHttpClient:
+    def http_client(self, index: int) -> SyncHttpClient:
         tls = client_context(str(self.client), str(self.client), self.ca.read_text())
-        return SyncHttpClient(self.urls[number], tls=tls, timeout_s=5)
+        return SyncHttpClient(self.urls[index], tls=tls, timeout_s=5)
 
-    def start(self, number: int, *, is_guarded: bool = True) -> None:
-        """Start a member; one that is not guarded lets in whoever has no certificate."""
+    def start(self, index: int, *, requires_client_cert: bool = True) -> None:
+        """Start a member. Without `requires_client_cert`, it accepts unauthenticated clients."""
         peers = [f"https://{self._address}:{port}" for port in self._peer_ports]
         tls = [f"--{kind}{name}-file={self._server}" for kind in ("", "peer-") for name in ("cert", "key")]
-        if is_guarded:
+        if requires_client_cert:
             tls += ["--client-cert-auth", f"--trusted-ca-file={self.ca}"]
-        with (self._folder / f"{number}.log").open("ab") as log:
-            self._children[number] = subprocess.Popen(
-                ["etcd", "--name", f"m{number}", "--data-dir", str(self._folder / f"m{number}"),
-                 "--listen-client-urls", self.urls[number], "--advertise-client-urls", self.urls[number],
-                 "--listen-peer-urls", peers[number], "--initial-advertise-peer-urls", peers[number],
+        with (self._directory / f"{index}.log").open("ab") as log:
+            self._children[index] = subprocess.Popen(
+                ["etcd", "--name", f"m{index}", "--data-dir", str(self._directory / f"m{index}"),
+                 "--listen-client-urls", self.urls[index], "--advertise-client-urls", self.urls[index],
+                 "--listen-peer-urls", peers[index], "--initial-advertise-peer-urls", peers[index],
                  "--initial-cluster", ",".join(f"m{n}={url}" for n, url in enumerate(peers)),
                  "--peer-client-cert-auth", f"--peer-trusted-ca-file={self.ca}", *tls],
                 stdout=log, stderr=log,
             )  # fmt: skip
 
     def leader(self) -> int:
-        """Return who leads. Raises `AssertionError`: nobody does."""
-        for number, child in self._children.items():
+        """Return the leader's index. Raises `AssertionError` if there is no leader."""
+        for index, child in self._children.items():
             if child.poll() is None:
                 try:
-                    said = json.loads(self.caller(number).request("POST", "/v3/maintenance/status", body={}))
+                    status = json.loads(self.http_client(index).request("POST", "/v3/maintenance/status", body={}))
                 except ServiceError:
                     continue
-                if said.get("leader") == said["header"]["member_id"]:
-                    return number
+                if status.get("leader") == status["header"]["member_id"]:
+                    return index
         raise AssertionError("etcd has no leader")
 
-    def kill(self, number: int) -> None:
-        self._children[number].kill()
-        self._children[number].wait()
+    def kill(self, index: int) -> None:
+        self._children[index].kill()
+        self._children[index].wait()
 
     def stop(self) -> None:
-        for number in self._children:
-            self.kill(number)
+        for index in self._children:
+            self.kill(index)
 
 
 @contextmanager
-def etcd_cluster(folder: Path, address: str = "127.0.0.1") -> Iterator[EtcdCluster]:
-    """Have an etcd of three members at an address of this machine."""
+def etcd_cluster(directory: Path, address: str = "127.0.0.1") -> Iterator[EtcdCluster]:
+    """Run a three-member etcd on a local address."""
     if not shutil.which("etcd"):
         pytest.skip("needs etcd: apt-get install etcd-server")
-    cluster = EtcdCluster(folder, address)
+    cluster = EtcdCluster(directory, address)
     try:
-        for number in range(3):
-            cluster.start(number)
-        wait_until(f"etcd has a leader; see {folder}", lambda: cluster.leader() >= 0, DEADLINE_S)
+        for index in range(3):
+            cluster.start(index)
+        wait_until(f"etcd has a leader (logs are in {directory})", lambda: cluster.leader() >= 0, DEADLINE_S)
         yield cluster
     finally:
         cluster.stop()

@@ -1,4 +1,4 @@
-"""etcd's JSON gateway: by its own shapes, and by an unmodified client from PyPI."""
+"""etcd's JSON gateway, tested with raw requests and with an unmodified client from PyPI."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ import pytest
 from discovery import client
 from discovery.daemon import Daemon
 from discovery.types import Put
-from discovery.wire.http import server as serve
+from discovery.wire.http import server
 from tests.discovery.conftest import DEADLINE_S
+from tests.support.waiting import async_wait_until
 from tests.support.web import Session
 
 
@@ -22,52 +23,52 @@ def b64(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
-class Raw:
-    """POSTs JSON and returns status and JSON, as a client without any library would."""
+class RawClient:
+    """Posts JSON and returns the status and decoded body, without an etcd client library."""
 
     def __init__(self, session: Session) -> None:
         self.session = session
 
-    async def ask(self, path: str, body: object) -> tuple[int, dict[str, Any]]:
+    async def post(self, path: str, body: object) -> tuple[int, dict[str, Any]]:
         async with self.session.post("http://unix" + path, data=json.dumps(body).encode()) as response:
             return response.status, await response.json()
 
     async def __call__(self, path: str, body: object) -> dict[str, Any]:
-        status, answer = await self.ask(path, body)
-        assert status == 200, answer
-        return answer
+        status, reply = await self.post(path, body)
+        assert status == 200, reply
+        return reply
 
 
 @pytest.fixture
 async def raw(address: str) -> Any:
-    return Raw(Session(unix=address.removeprefix("unix://")))
+    return RawClient(Session(unix=address.removeprefix("unix://")))
 
 
-async def test_shapes_are_those_of_the_gateway(raw: Raw) -> None:
-    answer = await raw("/v3/kv/put", {"key": b64("a"), "value": b64("1")})
-    assert answer["header"]["revision"] == "2"
-    assert answer["header"].keys() == {"cluster_id", "member_id", "revision", "raft_term"}
-    answer = await raw("/v3/kv/range", {"key": b64("a")})
-    wanted = {"key": b64("a"), "create_revision": "2", "mod_revision": "2", "version": "1", "value": b64("1")}
-    assert answer["kvs"] == [wanted]
-    assert answer["count"] == "1"
-    answer = await raw("/v3/kv/range", {"key": b64("nothing")})
-    assert answer.keys() == {"header"}
-    answer = await raw("/v3/kv/deleterange", {"key": b64("a"), "range_end": b64("b"), "prev_kv": True})
-    assert (answer["deleted"], answer["prev_kvs"]) == ("1", [wanted])
+async def test_replies_use_etcds_json_format(raw: RawClient) -> None:
+    reply = await raw("/v3/kv/put", {"key": b64("a"), "value": b64("1")})
+    assert reply["header"]["revision"] == "2"
+    assert reply["header"].keys() == {"cluster_id", "member_id", "revision", "raft_term"}
+    reply = await raw("/v3/kv/range", {"key": b64("a")})
+    expected = {"key": b64("a"), "create_revision": "2", "mod_revision": "2", "version": "1", "value": b64("1")}
+    assert reply["kvs"] == [expected]
+    assert reply["count"] == "1"
+    reply = await raw("/v3/kv/range", {"key": b64("nothing")})
+    assert reply.keys() == {"header"}
+    reply = await raw("/v3/kv/deleterange", {"key": b64("a"), "range_end": b64("b"), "prev_kv": True})
+    assert (reply["deleted"], reply["prev_kvs"]) == ("1", [expected])
 
 
-async def test_numbers_may_be_strings_and_names_camel_case(raw: Raw) -> None:
+async def test_numbers_may_be_strings_and_names_camel_case(raw: RawClient) -> None:
     for limit in (1, "1"):
         await raw("/v3/kv/range", {"key": b64("a"), "rangeEnd": b64("b"), "limit": limit, "sortOrder": "DESCEND"})
     txn = {
         "compare": [{"target": "CREATE", "key": b64("a"), "createRevision": "0", "result": 0}],
         "success": [{"requestPut": {"key": b64("a"), "value": b64("1")}}, {"requestRange": {"key": b64("a")}}],
     }
-    answer = await raw("/v3/kv/txn", txn)
-    assert answer["succeeded"] is True
-    assert answer["responses"][0] == {"response_put": {"header": {"revision": "2"}}}
-    assert answer["responses"][1]["response_range"]["kvs"][0]["value"] == b64("1")
+    reply = await raw("/v3/kv/txn", txn)
+    assert reply["succeeded"] is True
+    assert reply["responses"][0] == {"response_put": {"header": {"revision": "2"}}}
+    assert reply["responses"][1]["response_range"]["kvs"][0]["value"] == b64("1")
     assert "succeeded" not in await raw("/v3/kv/txn", txn)
 
 
@@ -88,43 +89,45 @@ async def test_numbers_may_be_strings_and_names_camel_case(raw: Raw) -> None:
         ("/v3/watch", {}, 400, 3),
     ],
 )
-async def test_refusals_have_the_codes_of_grpc(raw: Raw, path: str, body: object, status: int, code: int) -> None:
-    got, answer = await raw.ask(path, body)
-    assert (got, answer["code"]) == (status, code), answer
-    assert answer["error"] == answer["message"]
+async def test_errors_have_grpc_codes(raw: RawClient, path: str, body: object, status: int, code: int) -> None:
+    actual_status, reply = await raw.post(path, body)
+    assert (actual_status, reply["code"]) == (status, code), reply
+    assert reply["error"] == reply["message"]
 
 
-async def test_the_value_limit_is_a_mebibyte(raw: Raw) -> None:
+async def test_the_value_limit_is_a_mebibyte(raw: RawClient) -> None:
     value = base64.b64encode(bytes(1024 * 1024)).decode()
     await raw("/v3/kv/put", {"key": b64("a"), "value": value})
-    status, answer = await raw.ask(
+    status, reply = await raw.post(
         "/v3/kv/put", {"key": b64("a"), "value": base64.b64encode(bytes(1024 * 1024 + 1)).decode()}
     )
-    assert (status, answer["message"]) == (400, "etcdserver: request is too large")
-    status, answer = await raw.ask("/v3/kv/put", {"key": b64("a"), "value": value * 6})
-    assert status in (400, 413), answer
+    assert (status, reply["message"]) == (400, "etcdserver: request is too large")
+    status, reply = await raw.post("/v3/kv/put", {"key": b64("a"), "value": value * 6})
+    assert status in (400, 413), reply
 
 
-async def test_leases_live_by_keep_alive_and_end_with_their_keys(raw: Raw, daemon: Daemon) -> None:
-    lease = (await raw("/v3/lease/grant", {"TTL": "1"}))["ID"]  # less than two seconds are two
+async def test_keepalive_renews_a_lease_and_expiry_deletes_its_keys(raw: RawClient, daemon: Daemon) -> None:
+    lease = (await raw("/v3/lease/grant", {"TTL": "1"}))["ID"]  # The minimum TTL is two seconds.
     await raw("/v3/kv/put", {"key": b64("a"), "lease": lease})
     log_index = daemon.member.index
     for _ in range(4):
         await asyncio.sleep(0.7)
-        answer = await raw("/v3/lease/keepalive", {"ID": lease})
-        assert answer["result"]["TTL"] == "2"
+        reply = await raw("/v3/lease/keepalive", {"ID": lease})
+        assert reply["result"]["TTL"] == "2"
     assert daemon.member.index == log_index, "a renewal was written to the log"
     assert (await raw("/v3/lease/leases", {}))["leases"] == [{"ID": lease}]
     info = await raw("/v3/kv/lease/timetolive", {"ID": lease, "keys": True})
     assert (info["grantedTTL"], info["keys"]) == ("2", [b64("a")])
-    async with asyncio.timeout(DEADLINE_S):
-        while "kvs" in await raw("/v3/kv/range", {"key": b64("a")}):
-            await asyncio.sleep(0.05)
+
+    async def is_deleted() -> bool:
+        return "kvs" not in await raw("/v3/kv/range", {"key": b64("a")})
+
+    await async_wait_until("the lease's key is deleted", is_deleted, DEADLINE_S)
     assert "TTL" not in (await raw("/v3/lease/keepalive", {"ID": lease}))["result"]
     assert (await raw("/v3/lease/timetolive", {"ID": lease}))["TTL"] == "-1"
 
 
-async def test_a_watch_tells_what_happened_from_a_revision_on(raw: Raw) -> None:
+async def test_watch_replays_events_from_its_start_revision(raw: RawClient) -> None:
     for value in "123":
         await raw("/v3/kv/put", {"key": b64("w/a"), "value": b64(value)})
     await raw("/v3/kv/deleterange", {"key": b64("w/a")})
@@ -144,7 +147,7 @@ async def test_a_watch_tells_what_happened_from_a_revision_on(raw: Raw) -> None:
         assert [event["kv"]["key"] for event in line["events"]] == [b64("w/b")]
 
 
-async def test_a_watch_from_before_the_compaction_is_cancelled(raw: Raw) -> None:
+async def test_a_watch_from_before_the_compaction_is_cancelled(raw: RawClient) -> None:
     for _ in range(5):
         await raw("/v3/kv/put", {"key": b64("a")})
     await raw("/v3/kv/compaction", {"revision": "5"})
@@ -155,7 +158,7 @@ async def test_a_watch_from_before_the_compaction_is_cancelled(raw: Raw) -> None
     assert (last["canceled"], last["compact_revision"]) == (True, "5")
 
 
-async def test_watch_filters(raw: Raw) -> None:
+async def test_watch_filters(raw: RawClient) -> None:
     body = json.dumps({"create_request": {"key": b64("a"), "filters": ["NOPUT"]}})
     async with raw.session.post("http://unix/v3/watch", data=body.encode()) as response:
         await response.line()
@@ -165,41 +168,38 @@ async def test_watch_filters(raw: Raw) -> None:
     assert event["type"] == "DELETE"
 
 
-async def test_a_thousand_watchers_of_one_prefix_are_all_told(raw: Raw, daemon: Daemon, address: str) -> None:
-    told = 0
-    everybody = asyncio.Event()
+async def test_a_thousand_watchers_of_one_prefix_are_all_notified(raw: RawClient, daemon: Daemon, address: str) -> None:
+    notified = 0
+    all_notified = asyncio.Event()
 
     async def follow(store: client.Store) -> None:
-        nonlocal told
+        nonlocal notified
         async for event in store.watch("w/"):
             if event.key == "w/a":
-                told += 1
-                if told == 1000:
-                    everybody.set()
+                notified += 1
+                if notified == 1000:
+                    all_notified.set()
                 return
 
     async with client.Store(address) as store, asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as tasks:
         for _ in range(1000):
             tasks.create_task(follow(store))
-        while len(daemon.watches._ranges) < 1000:
-            await asyncio.sleep(0.05)
+        await async_wait_until("all watches are created", lambda: len(daemon.watches._ranges) >= 1000, DEADLINE_S)
         await store.put("w/a", b"1")
-        await everybody.wait()
-    assert told == 1000
+        await all_notified.wait()
+    assert notified == 1000
 
 
-async def test_watches_end_with_their_clients(raw: Raw, daemon: Daemon) -> None:
+async def test_watch_is_removed_when_its_client_disconnects(raw: RawClient, daemon: Daemon) -> None:
     body = json.dumps({"create_request": {"key": b64("a")}})
     async with raw.session.post("http://unix/v3/watch", data=body.encode()) as response:
         await response.line()
         assert len(daemon.watches._by_key) == 1
         response.close()
-    async with asyncio.timeout(DEADLINE_S):
-        while daemon.watches._by_key:
-            await asyncio.sleep(0.02)
+    await async_wait_until("the watch is removed", lambda: not daemon.watches._by_key, DEADLINE_S)
 
 
-async def test_status_version_and_members(raw: Raw) -> None:
+async def test_status_version_and_members(raw: RawClient) -> None:
     status = await raw("/v3/maintenance/status", {})
     assert status["leader"] == status["header"]["member_id"]
     assert int(status["raftTerm"]) >= 1
@@ -212,7 +212,7 @@ async def test_status_version_and_members(raw: Raw) -> None:
 
 async def test_etcd3gw_unmodified(daemon: Daemon) -> None:
     etcd3gw = pytest.importorskip("etcd3gw", reason="the client under test: pip install etcd3gw")
-    async with serve.listen_tcp(daemon.application(), "127.0.0.1", 0) as port:
+    async with server.listen_tcp(daemon.application(), "127.0.0.1", 0) as port:
         await asyncio.to_thread(use_etcd3gw, etcd3gw.client(host="127.0.0.1", port=port))
 
 
@@ -252,8 +252,8 @@ def use_etcd3gw(etcd: Any) -> None:
     cancel()
 
 
-async def test_transactions_of_our_client_reach_the_same_keys(address: str, raw: Raw) -> None:
+async def test_transactions_of_our_client_reach_the_same_keys(address: str, raw: RawClient) -> None:
     async with client.Store(address) as store:
         await store.txn([client.compare_missing("ä")], [Put("ä", b"\x00\xff")])
-    (found,) = (await raw("/v3/kv/range", {"key": b64("ä")}))["kvs"]
-    assert base64.b64decode(found["value"]) == b"\x00\xff"
+    (record,) = (await raw("/v3/kv/range", {"key": b64("ä")}))["kvs"]
+    assert base64.b64decode(record["value"]) == b"\x00\xff"

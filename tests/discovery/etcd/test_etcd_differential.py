@@ -1,7 +1,7 @@
-"""The same requests to our gateway and to a real etcd: status and answer have to be the same.
+"""Send the same requests to our gateway and to a real etcd, and require the same status and reply.
 
-What cannot be the same is taken out first: ids of cluster, member and leases, the term, sizes, and the words of a
-parser about JSON that it does not understand.
+Values that must differ are removed first: cluster, member and lease IDs, the term, sizes, and the text of JSON parse
+errors.
 """
 
 from __future__ import annotations
@@ -19,14 +19,15 @@ from typing import Any
 
 import pytest
 
-from discovery.wire.http import server as serve
+from discovery.wire.http import server
 from tests.discovery.conftest import DEADLINE_S, running
+from tests.support.waiting import async_wait_until
 from tests.support.web import Session
 
 Json = dict[str, Any]
 Request = tuple[str, Any]
-TAKEN_BY_35 = ("'YQ'", "'UP'", "/v3/maintenance/alarm")
-"""What is in requests that etcd 3.5 (Debian 13) takes, and 3.4 and our gateway do not."""
+ACCEPTED_BY_ETCD_35 = ("'YQ'", "'UP'", "/v3/maintenance/alarm")
+"""Substrings of requests that etcd 3.5 (Debian 13) accepts, but etcd 3.4 and our gateway reject."""
 
 
 def b64(text: str) -> str:
@@ -36,22 +37,22 @@ def b64(text: str) -> str:
 def free_ports(count: int) -> list[int]:
     sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
     try:
-        return [found.getsockname()[1] for found in sockets]
+        return [sock.getsockname()[1] for sock in sockets]
     finally:
-        for found in sockets:
-            found.close()
+        for sock in sockets:
+            sock.close()
 
 
 @pytest.fixture(scope="module")
 def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """An etcd of one member, for the whole module: its address."""
+    """Run a single-member etcd for the whole module, and yield its address."""
     if not shutil.which("etcd"):
         pytest.skip("needs etcd to compare with: apt-get install etcd-server")
-    folder = tmp_path_factory.mktemp("etcd")
+    directory = tmp_path_factory.mktemp("etcd")
     client, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
-    with (folder / "log").open("wb") as log:
+    with (directory / "log").open("wb") as log:
         process = subprocess.Popen(
-            ["etcd", "--name", "one", "--data-dir", str(folder / "data"),
+            ["etcd", "--name", "one", "--data-dir", str(directory / "data"),
              "--listen-client-urls", client, "--advertise-client-urls", client,
              "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", f"one={peer}"],
             stderr=log,
@@ -65,14 +66,14 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 class Side:
-    """One of the two servers. Lease ids differ, so requests name them `$0`, `$1`… in the order of their making."""
+    """One of the two servers. Lease IDs differ, so requests refer to them as `$0`, `$1`, ... in creation order."""
 
     def __init__(self, session: Session, address: str) -> None:
         self._session = session
         self.address = address
         self._leases: list[str] = []
 
-    async def ask(self, path: str, body: Any) -> tuple[int, Any]:
+    async def post(self, path: str, body: Any) -> tuple[int, Any]:
         raw = body if isinstance(body, bytes) else json.dumps(body).encode()
         for number, id in enumerate(self._leases):
             raw = raw.replace(b"$%d" % number, id.encode())
@@ -81,44 +82,40 @@ class Side:
             lines = [self._comparable(json.loads(line)) for line in text.splitlines() if line.startswith("{")]
             return response.status, lines or text
 
-    def _comparable(self, answer: Any) -> Any:
-        if isinstance(answer, list):
-            return [self._comparable(item) for item in answer]
-        if not isinstance(answer, dict):
-            return self._leases.index(answer) if answer in self._leases else answer
-        if "TTL" in answer and "ID" in answer and answer["ID"] not in self._leases:
-            self._leases.append(answer["ID"])
+    def _comparable(self, reply: Any) -> Any:
+        if isinstance(reply, list):
+            return [self._comparable(item) for item in reply]
+        if not isinstance(reply, dict):
+            return self._leases.index(reply) if reply in self._leases else reply
+        if "TTL" in reply and "ID" in reply and reply["ID"] not in self._leases:
+            self._leases.append(reply["ID"])
         skipped = ("cluster_id", "member_id", "raft_term", "hash")
-        return {key: self._comparable(value) for key, value in answer.items() if key not in skipped}
+        return {key: self._comparable(value) for key, value in reply.items() if key not in skipped}
 
     async def wait_ready(self) -> None:
-        async with asyncio.timeout(DEADLINE_S):
-            while True:
-                try:
-                    await self.ask("/v3/kv/range", {"key": "AA=="})
-                    return
-                except OSError:
-                    await asyncio.sleep(0.05)
+        await async_wait_until(
+            f"{self.address} accepts requests", lambda: self.post("/v3/kv/range", {"key": "AA=="}), DEADLINE_S
+        )
 
-    async def empty(self) -> None:
+    async def clear(self) -> None:
         """Remove all keys and leases."""
-        await self.ask("/v3/kv/deleterange", {"key": "AA==", "range_end": "AA=="})
+        await self.post("/v3/kv/deleterange", {"key": "AA==", "range_end": "AA=="})
         async with self._session.post(self.address + "/v3/lease/leases", data=b"{}") as response:
             for lease in (await response.json()).get("leases", []):
-                await self.ask("/v3/lease/revoke", lease)
+                await self.post("/v3/lease/revoke", lease)
 
-    async def move(self, revisions: int) -> None:
-        """Bring an empty store, still empty, some (0, or 2 and more) revisions on."""
+    async def advance(self, revisions: int) -> None:
+        """Advance an empty store by `revisions` (0, or at least 2) and leave it empty."""
         for _ in range(revisions - 1):
-            await self.ask("/v3/kv/put", {"key": b64("filler")})
-        await self.empty()
+            await self.post("/v3/kv/put", {"key": b64("filler")})
+        await self.clear()
 
     async def revision(self) -> int:
-        _, (answer,) = await self.ask("/v3/kv/range", {"key": "AA=="})
-        return int(answer["header"]["revision"])
+        _, (reply,) = await self.post("/v3/kv/range", {"key": "AA=="})
+        return int(reply["header"]["revision"])
 
-    async def watch(self, messages: list[Any], made: asyncio.Event) -> list[Json]:
-        """Open a watch; say when all its watches are made; its lines once the end was told and nothing more comes."""
+    async def watch(self, messages: list[Any], created: asyncio.Event) -> list[Json]:
+        """Open a stream and set `created` once its watches exist. Return its lines when it is idle after `zend`."""
         lines: list[Json] = []
         has_ended = False
         missing = sum("create_request" in message or "createRequest" in message for message in messages)
@@ -136,51 +133,51 @@ class Side:
                     has_ended |= any(event["kv"]["key"] == b64("zend") for event in lines[-1].get("events", ()))
                     missing -= "created" in lines[-1]
                     if not missing:
-                        made.set()
+                        created.set()
 
 
 @pytest.fixture
 async def sides(etcd: str, tmp_path: Path) -> AsyncIterator[tuple[Side, Side]]:
-    """Ours, then etcd, at the same revision: etcd, which lasts longer, is never behind."""
+    """Yield our store and etcd at the same revision. etcd outlives each test, so it is never behind."""
     async with (
         running(tmp_path / "state") as daemon,
-        serve.listen_tcp(daemon.application(), "127.0.0.1", 0) as port,
+        server.listen_tcp(daemon.application(), "127.0.0.1", 0) as port,
     ):
         session = Session()
         ours, theirs = Side(session, f"http://127.0.0.1:{port}"), Side(session, etcd)
         await theirs.wait_ready()
         for side in (ours, theirs):
-            await side.empty()
+            await side.clear()
         if await theirs.revision() - await ours.revision() == 1:
-            await theirs.move(2)
-        await ours.move(await theirs.revision() - await ours.revision())
+            await theirs.advance(2)
+        await ours.advance(await theirs.revision() - await ours.revision())
         yield ours, theirs
 
 
-def is_about_json(answer: Any) -> bool:
-    """Tell whether a refusal is the parser's, whose words are its own."""
-    return bool(isinstance(answer, list) and answer[0].get("code") == 3 and "etcdserver: " not in answer[0]["message"])
+def is_parse_error(reply: Any) -> bool:
+    """Return whether a reply is a JSON parse error, whose text depends on the parser."""
+    return bool(isinstance(reply, list) and reply[0].get("code") == 3 and "etcdserver: " not in reply[0]["message"])
 
 
 @functools.cache
-def is_34() -> bool:
+def is_etcd_34() -> bool:
     return "etcd Version: 3.4." in subprocess.run(["etcd", "--version"], capture_output=True, text=True).stdout
 
 
-def as_etcd_34(status: int, answer: Any) -> tuple[int, Any]:
-    """Return a refusal of etcd 3.5 (Debian 13) as etcd 3.4 and our gateway say it."""
-    if isinstance(answer, list) and "code" in answer[0] and "error" not in answer[0]:
-        answer[0]["error"] = answer[0]["message"]
-        status = 412 if answer[0]["code"] == 9 else status
-    return status, answer
+def as_etcd_34(status: int, reply: Any) -> tuple[int, Any]:
+    """Convert an error from etcd 3.5 (Debian 13) to the format of etcd 3.4 and our gateway."""
+    if isinstance(reply, list) and "code" in reply[0] and "error" not in reply[0]:
+        reply[0]["error"] = reply[0]["message"]
+        status = 412 if reply[0]["code"] == 9 else status
+    return status, reply
 
 
-async def same(sides: tuple[Side, Side], requests: list[Request]) -> None:
+async def assert_same_replies(sides: tuple[Side, Side], requests: list[Request]) -> None:
     for path, body in requests:
-        if not is_34() and any(text in f"{path} {body}" for text in TAKEN_BY_35):
+        if not is_etcd_34() and any(text in f"{path} {body}" for text in ACCEPTED_BY_ETCD_35):
             continue
-        ours, theirs = await sides[0].ask(path, body), as_etcd_34(*await sides[1].ask(path, body))
-        if is_about_json(theirs[1]):
+        ours, theirs = await sides[0].post(path, body), as_etcd_34(*await sides[1].post(path, body))
+        if is_parse_error(theirs[1]):
             assert (ours[0], ours[1][0]["code"]) == (theirs[0], 3), (path, body, ours)
         else:
             assert ours == theirs, (path, body)
@@ -190,7 +187,7 @@ A, B, AA, ALL = b64("a"), b64("b"), b64("aa"), "AA=="
 
 
 async def test_puts_and_deletes(sides: tuple[Side, Side]) -> None:
-    await same(sides, [("/v3/kv/put", body) for body in (
+    await assert_same_replies(sides, [("/v3/kv/put", body) for body in (
         {"key": A, "value": b64("1")}, {"key": A}, {}, b"", b"[1]", b"{", b"nonsense",
         {"key": "not base64!"}, {"key": "YQ"}, {"key": A, "colour": 1}, {"key": A, "colour": {"deep": [1]}},
         {"key": A, "lease": "77"}, {"key": A, "lease": 77.5}, {"key": A, "lease": "x"},
@@ -200,7 +197,7 @@ async def test_puts_and_deletes(sides: tuple[Side, Side]) -> None:
         {"key": B, "ignore_value": True}, {"key": B, "ignore_lease": True},
         {"key": A, "ignore_lease": True, "lease": "5"}, {"key": None, "value": None}, {"key": A, "value": None},
     )])  # fmt: skip
-    await same(sides, [("/v3/kv/deleterange", body) for body in (
+    await assert_same_replies(sides, [("/v3/kv/deleterange", body) for body in (
         {}, {"key": b64("none")}, {"key": b64("none"), "prev_kv": True}, {"key": A, "prev_kv": True},
         {"key": B, "range_end": A}, {"key": ALL, "rangeEnd": ALL},
     )])  # fmt: skip
@@ -208,11 +205,13 @@ async def test_puts_and_deletes(sides: tuple[Side, Side]) -> None:
 
 async def test_ranges(sides: tuple[Side, Side]) -> None:
     for number, name in enumerate(("a", "ab", "abc", "ac", "b", "ä")):
-        await same(sides, [("/v3/kv/put", {"key": b64(name), "value": b64(name[::-1] * (6 - number))})])
-    await same(sides, [("/v3/kv/put", {"key": b64("ab"), "prev_kv": True}), ("/v3/kv/deleterange", {"key": b64("ac")})])
+        await assert_same_replies(sides, [("/v3/kv/put", {"key": b64(name), "value": b64(name[::-1] * (6 - number))})])
+    await assert_same_replies(
+        sides, [("/v3/kv/put", {"key": b64("ab"), "prev_kv": True}), ("/v3/kv/deleterange", {"key": b64("ac")})]
+    )
     revision = await sides[0].revision()
     span = {"key": A, "range_end": B}
-    await same(sides, [("/v3/kv/range", body) for body in (
+    await assert_same_replies(sides, [("/v3/kv/range", body) for body in (
         {}, {"key": A}, {"key": b64("none")}, {"range_end": A}, span, {"key": A, "range_end": A},
         {"key": B, "range_end": A}, {"key": A, "range_end": ALL}, {"key": ALL, "range_end": ALL},
         {"key": ALL, "rangeEnd": ALL, "keysOnly": True}, {"key": ALL, "range_end": ALL, "count_only": True},
@@ -229,7 +228,7 @@ async def test_ranges(sides: tuple[Side, Side]) -> None:
         span | {"revision": "99999"}, span | {"revision": "-1"}, span | {"serializable": True},
     )])  # fmt: skip
     for prefix in ("/v3beta",):
-        await same(sides, [(prefix + "/kv/range", span)])
+        await assert_same_replies(sides, [(prefix + "/kv/range", span)])
 
 
 def compare(**clause: Any) -> Json:
@@ -237,15 +236,15 @@ def compare(**clause: Any) -> Json:
 
 
 async def test_transactions(sides: tuple[Side, Side]) -> None:
-    put, get, gone = {"request_put": {"key": A}}, {"request_range": {"key": A}}, {"request_delete_range": {"key": A}}
+    put, get, delete = {"request_put": {"key": A}}, {"request_range": {"key": A}}, {"request_delete_range": {"key": A}}
     inner = {"request_txn": {"success": [get, {"request_put": {"key": AA}}, {"request_txn": compare(version="9")}]}}
     bodies: tuple[Json, ...] = (
         {}, {"success": [{}]}, {"compare": [{}]}, compare(), compare(target="VALUE", value=""), compare(target="VALUE"),
         compare(target="CREATE", create_revision="0", result="EQUAL"),
-        {"success": [put, get, gone]}, {"success": [put, put]}, {"success": [gone, put]},
+        {"success": [put, get, delete]}, {"success": [put, put]}, {"success": [delete, put]},
         {"success": [{"request_put": {"key": A, "value": A, "prev_kv": True}}, get,
                      {"request_delete_range": {"key": B}}]},
-        {"success": [gone, gone, {"request_delete_range": {"key": AA}}]},
+        {"success": [delete, delete, {"request_delete_range": {"key": AA}}]},
         {"success": [put, inner]}, {"success": [inner, put]},
         {"success": [{"request_txn": {"success": [put], "failure": [put]}}]},
         {"success": [{"request_txn": {"success": [put]}}, {"request_txn": {"success": [put]}}]},
@@ -263,14 +262,14 @@ async def test_transactions(sides: tuple[Side, Side]) -> None:
                      {"requestDeleteRange": {"key": b64("k"), "rangeEnd": b64("l")}}]},
         {"success": [{"request_put": {"key": A, "ignore_value": True}}]},
     )  # fmt: skip
-    await same(sides, [("/v3/kv/txn", body) for body in bodies])
+    await assert_same_replies(sides, [("/v3/kv/txn", body) for body in bodies])
 
 
 async def test_compaction(sides: tuple[Side, Side]) -> None:
     for _ in range(6):
-        await same(sides, [("/v3/kv/put", {"key": A})])
+        await assert_same_replies(sides, [("/v3/kv/put", {"key": A})])
     revision = await sides[0].revision()
-    await same(sides, [
+    await assert_same_replies(sides, [
         ("/v3/kv/compaction", {"revision": revision - 4}), ("/v3/kv/compaction", {"revision": str(revision - 4)}),
         ("/v3/kv/compaction", {"revision": revision - 3, "physical": True}),
         ("/v3/kv/compaction", {"revision": revision + 1}), ("/v3/kv/compaction", {}),
@@ -280,7 +279,7 @@ async def test_compaction(sides: tuple[Side, Side]) -> None:
 
 
 async def test_leases(sides: tuple[Side, Side]) -> None:
-    await same(sides, [
+    await assert_same_replies(sides, [
         ("/v3/lease/grant", {"TTL": "600"}), ("/v3/lease/grant", {"TTL": 6000, "ID": "77"}),
         ("/v3/lease/grant", {"TTL": "60", "ID": 77}), ("/v3/lease/grant", {"TTL": "9000000001"}),
         ("/v3/lease/grant", {"TTL": "60000", "ID": "-7"}),
@@ -299,21 +298,21 @@ async def test_leases(sides: tuple[Side, Side]) -> None:
 
 
 async def test_time_to_live(sides: tuple[Side, Side]) -> None:
-    """The seconds left may fall between the two questions, so they are looked at by themselves."""
+    """The remaining TTL may change between the two requests, so it is checked separately."""
     lease = {"ID": "78", "keys": True}
     for side in sides:
-        await side.ask("/v3/lease/grant", {"TTL": "600", "ID": "78"})
-        await side.ask("/v3/kv/txn", {"success": [{"request_put": {"key": key, "lease": "78"}} for key in (B, A)]})
+        await side.post("/v3/lease/grant", {"TTL": "600", "ID": "78"})
+        await side.post("/v3/kv/txn", {"success": [{"request_put": {"key": key, "lease": "78"}} for key in (B, A)]})
     for path in ("/v3/lease/timetolive", "/v3/kv/lease/timetolive"):
-        answers = [(await side.ask(path, lease))[1][0] for side in sides]
-        assert all(590 <= int(answer.pop("TTL")) <= 600 for answer in answers)
-        for answer in answers:
-            answer["keys"].sort()  # etcd's are in no order
-        assert answers[0] == answers[1]
+        replies = [(await side.post(path, lease))[1][0] for side in sides]
+        assert all(590 <= int(reply.pop("TTL")) <= 600 for reply in replies)
+        for reply in replies:
+            reply["keys"].sort()  # etcd returns them unordered.
+        assert replies[0] == replies[1]
 
 
-async def test_the_cluster(sides: tuple[Side, Side]) -> None:
-    await same(sides, [
+async def test_cluster_maintenance_and_auth_endpoints(sides: tuple[Side, Side]) -> None:
+    await assert_same_replies(sides, [
         ("/v3/cluster/member/add", {}), ("/v3/cluster/member/add", {"peerURLs": ["bad"]}),
         ("/v3/cluster/member/remove", {"ID": "4"}), ("/v3/cluster/member/promote", {"ID": "4"}),
         ("/v3/cluster/member/update", {"ID": "4", "peerURLs": ["http://127.0.0.1:1"]}),
@@ -323,14 +322,14 @@ async def test_the_cluster(sides: tuple[Side, Side]) -> None:
         ("/v3/auth/user/delete", {"name": "x"}), ("/v3/auth/role/get", {"role": "x"}),
         ("/v3/auth/role/delete", {"role": "x"}),
     ])  # fmt: skip
-    found = []
+    results = []
     for side in sides:
-        assert (await side.ask("/v3/nothing", {}))[0] == 404
-        _, (status,) = await side.ask("/v3/maintenance/status", {})
-        _, (members,) = await side.ask("/v3/cluster/member/list", {})
+        assert (await side.post("/v3/nothing", {}))[0] == 404
+        _, (status,) = await side.post("/v3/maintenance/status", {})
+        _, (members,) = await side.post("/v3/cluster/member/list", {})
         assert members["members"][0]["ID"] == status["leader"]
-        found.append((status.keys(), members["header"]))
-    assert found[0] == found[1]
+        results.append((status.keys(), members["header"]))
+    assert results[0] == results[1]
 
 
 WATCHED = [
@@ -341,12 +340,12 @@ WATCHED = [
 ]  # fmt: skip
 
 
-def create(key: str, **more: Any) -> Json:
-    return {"create_request": {"key": b64(key)} | more}
+def create(key: str, **fields: Any) -> Json:
+    return {"create_request": {"key": b64(key)} | fields}
 
 
 PREFIX = {"range_end": b64("x")}
-ENDING = create("zend", watch_id="99")
+END_WATCH = create("zend", watch_id="99")
 STREAMS: list[list[Any]] = [
     [create("w")],
     [create("w", **PREFIX, prev_kv=True)],
@@ -368,29 +367,30 @@ STREAMS: list[list[Any]] = [
 
 
 async def follow(side: Side, streams: list[list[Any]], changes: list[Request]) -> list[dict[str, list[Json]]]:
-    """Open streams, then make the changes; return what each stream told, watch by watch."""
-    made = [asyncio.Event() for _ in streams]
+    """Open the streams, apply the changes, and return each stream's lines grouped by watch."""
+    created = [asyncio.Event() for _ in streams]
     async with asyncio.timeout(2 * DEADLINE_S), asyncio.TaskGroup() as tasks:
         watching = [
-            tasks.create_task(side.watch([*stream, ENDING], event)) for stream, event in zip(streams, made, strict=True)
+            tasks.create_task(side.watch([*stream, END_WATCH], event))
+            for stream, event in zip(streams, created, strict=True)
         ]
-        for event in made:
+        for event in created:
             await event.wait()
         for path, body in [*changes, ("/v3/kv/put", {"key": b64("zend")})]:
-            assert (await side.ask(path, body))[0] == 200
+            assert (await side.post(path, body))[0] == 200
     return [by_watch(task.result()) for task in watching]
 
 
 async def test_watches(sides: tuple[Side, Side]) -> None:
-    """Lines are compared watch by watch; how many events come in one line is the server's business."""
+    """Lines are compared per watch, because a server may batch any number of events in a line."""
     ours, theirs = await asyncio.gather(*(follow(side, STREAMS, WATCHED) for side in sides))
-    for messages, mine, other in zip(STREAMS, ours, theirs, strict=True):
-        assert mine == other, messages
+    for messages, our_lines, their_lines in zip(STREAMS, ours, theirs, strict=True):
+        assert our_lines == their_lines, messages
 
 
-async def test_watches_of_the_past(sides: tuple[Side, Side]) -> None:
+async def test_watches_from_past_revisions(sides: tuple[Side, Side]) -> None:
     start = await sides[0].revision() + 1
-    await same(sides, [*WATCHED, ("/v3/kv/compaction", {"revision": start + 1})])
+    await assert_same_replies(sides, [*WATCHED, ("/v3/kv/compaction", {"revision": start + 1})])
     streams: list[list[Any]] = [
         [
             create("w", **PREFIX, start_revision=start),
@@ -404,12 +404,12 @@ async def test_watches_of_the_past(sides: tuple[Side, Side]) -> None:
 
 
 def by_watch(lines: list[Json]) -> dict[str, list[Json]]:
-    found: dict[str, list[Json]] = {}
+    grouped: dict[str, list[Json]] = {}
     for line in lines:
-        mine = found.setdefault(line.pop("watch_id", "0"), [])
+        watch_lines = grouped.setdefault(line.pop("watch_id", "0"), [])
         if events := line.pop("events", None):
-            line.pop("header")  # at which revision of the whole store it is told depends on the moment
-            mine += [{"event": event} for event in events]
+            line.pop("header")  # The header's revision depends on timing.
+            watch_lines += [{"event": event} for event in events]
         if line:
-            mine.append(line)
-    return found
+            watch_lines.append(line)
+    return grouped

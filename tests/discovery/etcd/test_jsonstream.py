@@ -14,52 +14,55 @@ VALUES = st.recursive(
     lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
     max_leaves=5,
 )
-PATIENT = settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.too_slow])
+NO_DEADLINE = settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.too_slow])
 
 
-@PATIENT
+@NO_DEADLINE
 @given(st.lists(st.dictionaries(st.text(), VALUES, max_size=3), max_size=4), st.data())
-def test_what_was_joined_is_cut_again_wherever_it_was_split(
+def test_objects_are_recovered_regardless_of_chunk_boundaries(
     objects: list[dict[str, object]], data: st.DataObject
 ) -> None:
-    raw = b"".join(json.dumps(item, ensure_ascii=data.draw(st.booleans())).encode() + data.draw(
-        st.sampled_from((b"", b"\n", b" \r\n\t"))) for item in objects)  # fmt: skip
-    messages, found = JsonSplitter(), []
+    raw = b"".join(
+        json.dumps(item, ensure_ascii=data.draw(st.booleans())).encode()
+        + data.draw(st.sampled_from((b"", b"\n", b" \r\n\t")))
+        for item in objects
+    )
+    splitter, decoded = JsonSplitter(), []
     while raw:
         count = data.draw(st.integers(1, len(raw)))
-        messages.feed(raw[:count])
-        found += [json.loads(message) for message in messages.take()]
+        splitter.feed(raw[:count])
+        decoded += [json.loads(message) for message in splitter.take()]
         raw = raw[count:]
-    assert found == objects
-    assert not messages.has_partial
+    assert decoded == objects
+    assert not splitter.has_partial
 
 
 @pytest.mark.parametrize("raw", [b"[1]", b"x", b"}", b'"{}"', b"1{}"])
-def test_what_is_no_object_is_refused(raw: bytes) -> None:
-    messages = JsonSplitter()
-    messages.feed(raw)
+def test_non_object_is_rejected(raw: bytes) -> None:
+    splitter = JsonSplitter()
+    splitter.feed(raw)
     with pytest.raises(RequestRefused):
-        list(messages.take())
+        list(splitter.take())
 
 
-def test_an_object_without_an_end_is_refused_in_time() -> None:
-    messages = JsonSplitter()
-    messages.feed(b'{"a":"')
+def test_unterminated_object_is_rejected_at_the_size_limit() -> None:
+    splitter = JsonSplitter()
+    splitter.feed(b'{"a":"')
     for _ in range(MESSAGE_BYTES_MAX // 1000 - 1):
-        messages.feed(b"x" * 1000)
-        assert not list(messages.take())
-    messages.feed(b"x" * 2000)
+        splitter.feed(b"x" * 1000)
+        assert not list(splitter.take())
+    splitter.feed(b"x" * 2000)
     with pytest.raises(RequestRefused):
-        list(messages.take())
-    assert messages.has_partial
+        list(splitter.take())
+    assert splitter.has_partial
 
 
-@PATIENT
+@NO_DEADLINE
 @given(st.binary())
-def test_nothing_else_is_ever_raised(raw: bytes) -> None:
-    messages = JsonSplitter()
-    messages.feed(raw)
+def test_arbitrary_input_raises_no_other_error(raw: bytes) -> None:
+    splitter = JsonSplitter()
+    splitter.feed(raw)
     try:
-        list(messages.take())
+        list(splitter.take())
     except RequestRefused:
         pass

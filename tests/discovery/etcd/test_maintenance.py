@@ -1,4 +1,4 @@
-"""Looking after a store of three members: who has a vote, going on alone, and agents while leaders come and go."""
+"""Operating a three-member store: changing voters, forcing a new cluster, and agents across leader changes."""
 
 from __future__ import annotations
 
@@ -18,18 +18,19 @@ from discovery.raft.member import Member
 from discovery.raft.storage.disk import DISK, DiskIO
 from discovery.store.operations import RangeRequest
 from discovery.types import Instance, StoreStatus
-from discovery.wire.errors import Conflict, NotFound, ServiceError, Unavailable
-from discovery.wire.http import server as serve
+from discovery.wire.errors import Conflict, NotFound, ServiceError
+from discovery.wire.http import server
 from discovery.wire.http.client import HttpClient
 from tests.discovery.members import TIMING, Members, started
 from tests.discovery.proxy.test_agent import following, until
+from tests.support.waiting import async_wait_until
 
 DEADLINE_S = 60.0
 
 
 @dataclass
-class Nodes(Members):
-    """Members with everything that a daemon has around them, their API on `ID.sock`."""
+class DaemonCluster(Members):
+    """Members that run as complete daemons, each with its API on `ID.sock`."""
 
     daemons: dict[str, Daemon] = field(default_factory=dict)
 
@@ -47,135 +48,138 @@ class Nodes(Members):
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(daemon.member.run())
                 tasks.create_task(daemon.leases.run())
-                async with serve.listen_unix(daemon.application(), Path(f"{self.folder / id}.sock")):
+                async with server.listen_unix(daemon.application(), Path(f"{self.folder / id}.sock")):
                     await asyncio.Event().wait()
         except* (ServiceError, OSError) as group:
             self.ends[id] = group
 
     async def status(self, id: str) -> StoreStatus:
-        async with HttpClient(self.address(id)) as caller:
-            return await caller.request("GET", "/status", into=StoreStatus)
+        async with HttpClient(self.address(id)) as client:
+            return await client.request("GET", "/status", into=StoreStatus)
 
-    async def ask(self, id: str, member: str, verb: str, **query: str) -> None:
-        async with HttpClient(self.address(id)) as caller:
-            await caller.request("POST", f"/members/{member}/{verb}", query=query)
-
-
-def nodes(folder: Path, count: int = 3) -> contextlib.AbstractAsyncContextManager[Nodes]:
-    return started(Nodes, folder, count)
+    async def change_member(self, id: str, member: str, verb: str, **query: str) -> None:
+        async with HttpClient(self.address(id)) as client:
+            await client.request("POST", f"/members/{member}/{verb}", query=query)
 
 
-async def voters(made: Nodes, id: str) -> list[str]:
-    return [member.id for member in (await made.status(id)).members if member.is_voter]
+def daemon_cluster(directory: Path, count: int = 3) -> contextlib.AbstractAsyncContextManager[DaemonCluster]:
+    return started(DaemonCluster, directory, count)
 
 
-async def until_voters(made: Nodes, id: str, wanted: list[str]) -> None:
-    async with asyncio.timeout(DEADLINE_S):
-        while True:
-            with contextlib.suppress(Unavailable):  # it has just been started
-                if await voters(made, id) == wanted:
-                    return
-            await asyncio.sleep(0.05)
+async def voters(cluster: DaemonCluster, id: str) -> list[str]:
+    return [member.id for member in (await cluster.status(id)).members if member.is_voter]
 
 
-async def test_votes_are_taken_and_given_through_any_member(tmp_path: Path) -> None:
-    async with nodes(tmp_path) as made:
-        leader = (await made.leader()).member_id
-        follower, other = (id for id in made.live if id != leader)
-        seen = await made.status(follower)
-        assert (seen.role, seen.leader_id) == ("follower", leader)
-        assert [member.id for member in seen.members if member.is_leader] == [leader]
-        await made.ask(follower, other, "demote")
-        await until_voters(made, follower, [leader])  # of two votes, either one's loss would stop the store
-        await until(lambda: made.daemons[other].status().role == "learner")
-        async with Store(made.address(other)) as store:
-            await store.put("a", b"1")  # it goes on following, and passing on
-        await made.ask(follower, other, "promote")
-        await until_voters(made, follower, sorted(made.live))
-        await made.ask(follower, leader, "demote")  # hands over first
-        await until(lambda: made.daemons[leader].status().role == "learner")
-        assert (await made.leader()).member_id in (follower, other)
-        await until_voters(made, follower, [(await made.leader()).member_id])
+async def wait_for_voters(cluster: DaemonCluster, id: str, expected: list[str]) -> None:
+    async def has_voters() -> bool:
+        return await voters(cluster, id) == expected
+
+    await async_wait_until(f"member {id} reports the voters {expected}", has_voters, DEADLINE_S)
+
+
+async def test_any_member_can_demote_promote_and_remove(tmp_path: Path) -> None:
+    async with daemon_cluster(tmp_path) as cluster:
+        leader = (await cluster.leader()).member_id
+        follower, other = (id for id in cluster.live if id != leader)
+        status = await cluster.status(follower)
+        assert (status.role, status.leader_id) == ("follower", leader)
+        assert [member.id for member in status.members if member.is_leader] == [leader]
+        await cluster.change_member(follower, other, "demote")
+        await wait_for_voters(cluster, follower, [leader])  # With two voters, losing either would stop the store.
+        await until(lambda: cluster.daemons[other].status().role == "learner")
+        async with Store(cluster.address(other)) as store:
+            await store.put("a", b"1")  # A learner still replicates and forwards writes.
+        await cluster.change_member(follower, other, "promote")
+        await wait_for_voters(cluster, follower, sorted(cluster.live))
+        await cluster.change_member(follower, leader, "demote")  # Transfers leadership first.
+        await until(lambda: cluster.daemons[leader].status().role == "learner")
+        assert (await cluster.leader()).member_id in (follower, other)
+        await wait_for_voters(cluster, follower, [(await cluster.leader()).member_id])
         with pytest.raises(NotFound):
-            await made.ask(follower, "nobody", "promote")
-        await made.ask(follower, leader, "remove")
-        async with asyncio.timeout(DEADLINE_S):
-            while leader in [member.id for member in (await made.status(follower)).members]:
-                await asyncio.sleep(0.05)
+            await cluster.change_member(follower, "unknown", "promote")
+        await cluster.change_member(follower, leader, "remove")
+
+        async def is_removed() -> bool:
+            return leader not in [member.id for member in (await cluster.status(follower)).members]
+
+        await async_wait_until("the old leader is removed", is_removed, DEADLINE_S)
 
 
-async def test_the_last_one_goes_on_alone_with_all_it_has(tmp_path: Path) -> None:
-    async with nodes(tmp_path) as made:
-        async with Store(made.address("a")) as store:
+async def test_forced_new_cluster_keeps_keys_and_leases(tmp_path: Path) -> None:
+    async with daemon_cluster(tmp_path) as cluster:
+        async with Store(cluster.address("a")) as store:
             lease = await store.lease_grant(60)
             for number in range(20):
                 await store.put(f"k/{number}", b"v", lease=lease if number == 3 else 0)
-        await until(lambda: made.live["a"].state.revision == 21)
+        await until(lambda: cluster.live["a"].state.revision == 21)
         with pytest.raises(Conflict):
-            offline.force(made.folder / "a")
+            offline.force(cluster.folder / "a")
         for id in ("b", "c", "a"):
-            await made.stop(id)
-        before = made.folder / "a"
-        assert offline.force(before) == {"revision": 21, "keys": 20, "leases": 1}
-        assert offline.adopt_staged(before) == made.folder / "a.before-1"
-        made.start("a")
-        await until_voters(made, "a", ["a"])
-        async with Store(made.address("a")) as store:
+            await cluster.stop(id)
+        state_dir = cluster.folder / "a"
+        assert offline.force(state_dir) == {"revision": 21, "keys": 20, "leases": 1}
+        assert offline.adopt_staged(state_dir) == cluster.folder / "a.before-1"
+        cluster.start("a")
+        await wait_for_voters(cluster, "a", ["a"])
+        async with Store(cluster.address("a")) as store:
             assert len((await store.range("k/")).items) == 20
             assert await store.lease_keep_alive(lease) == 60
             await store.put("new", b"1")
-        # a member of the old cluster is not let in with what it has
-        made.start("b")
+        # A member of the old cluster cannot rejoin with its old state.
+        cluster.start("b")
         await asyncio.sleep(1.0)
-        assert await voters(made, "a") == ["a"]
-        assert made.live["b"].state.read(RangeRequest(key=b"new")).count == 0
-        await made.stop("b")
-        # wiped and promoted, it is
-        shutil.rmtree(made.folder / "b")
-        await made.ask("a", "b", "promote", address=made.addresses["b"])
-        made.start("b")
-        await until_voters(made, "a", ["a"])
-        await until(lambda: made.live["b"].state.revision == made.live["a"].state.revision)
-        assert made.live["b"].state.snapshot() == made.live["a"].state.snapshot()
+        assert await voters(cluster, "a") == ["a"]
+        assert cluster.live["b"].state.read(RangeRequest(key=b"new")).count == 0
+        await cluster.stop("b")
+        # It can rejoin after it is wiped and promoted.
+        shutil.rmtree(cluster.folder / "b")
+        await cluster.change_member("a", "b", "promote", address=cluster.addresses["b"])
+        cluster.start("b")
+        await wait_for_voters(cluster, "a", ["a"])
+        await until(lambda: cluster.live["b"].state.revision == cluster.live["a"].state.revision)
+        assert cluster.live["b"].state.snapshot() == cluster.live["a"].state.snapshot()
 
 
-async def test_a_wish_to_go_on_alone_is_carried_out_at_the_next_start(tmp_path: Path) -> None:
-    async with nodes(tmp_path) as made:
-        async with Store(made.address("a")) as store:
+async def test_requested_force_is_applied_at_the_next_start(tmp_path: Path) -> None:
+    async with daemon_cluster(tmp_path) as cluster:
+        async with Store(cluster.address("a")) as store:
             await store.put("a", b"1")
-        await until(lambda: made.live["a"].state.revision == 2)
-        offline.request_force(made.folder / "a")
-        for id in list(made.live):
-            await made.stop(id)
-        assert "continues alone" in offline.apply_pending(made.folder / "a")
-        assert offline.apply_pending(made.folder / "a") == ""
-        made.start("a")
-        await until_voters(made, "a", ["a"])
+        await until(lambda: cluster.live["a"].state.revision == 2)
+        offline.request_force(cluster.folder / "a")
+        for id in list(cluster.live):
+            await cluster.stop(id)
+        assert "continues alone" in offline.apply_pending(cluster.folder / "a")
+        assert offline.apply_pending(cluster.folder / "a") == ""
+        cluster.start("a")
+        await wait_for_voters(cluster, "a", ["a"])
 
 
-async def test_an_agent_follows_through_changes_of_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_agent_follows_the_store_across_leader_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror, "PROBE_S", 0.2)
-    async with nodes(tmp_path) as made, following(tmp_path / "agent.sock", *map(made.address, made.live)) as agent:
+    async with (
+        daemon_cluster(tmp_path) as cluster,
+        following(tmp_path / "agent.sock", *map(cluster.address, cluster.live)) as agent,
+    ):
         await until(lambda: agent.mirror.is_connected)
-        here = f"unix://{tmp_path / 'agent.sock'}"
-        async with Services(here) as services, Store(here) as store:
+        agent_address = f"unix://{tmp_path / 'agent.sock'}"
+        async with Services(agent_address) as services, Store(agent_address) as store:
             lease = await store.lease_grant(60)
             for round in range(3):
-                leader = (await made.leader()).member_id
-                await made.stop(leader)
+                leader = (await cluster.leader()).member_id
+                await cluster.stop(leader)
                 async with asyncio.timeout(DEADLINE_S):
                     while True:
                         try:
                             await store.put(f"round/{round}", b"1")
-                            one = Instance(id=f"i{round}", service="web", host="10.0.0.1", port=round + 1)
-                            await services.register(one, lease=lease)
+                            instance = Instance(id=f"i{round}", service="web", host="10.0.0.1", port=round + 1)
+                            await services.register(instance, lease=lease)
                             break
                         except ServiceError:
                             await asyncio.sleep(0.1)
                 assert len(agent.directory.instances("web")) == round + 1
-                made.start(leader)
-                await made.all_voting()
-            state = (await made.leader()).state
+                cluster.start(leader)
+                await cluster.all_voting()
+            state = (await cluster.leader()).state
             await until(lambda: agent.mirror.state.revision == state.revision)
             everything = RangeRequest(key=b"\0", range_end=b"\0")
             assert agent.mirror.state.read(everything) == state.read(everything)

@@ -128,7 +128,7 @@ async def test_a_watch_goes_on_in_a_store_that_is_not_as_far(tmp_path: Path) -> 
 
 async def test_one_that_lets_in_everybody_is_not_followed(etcd: EtcdCluster) -> None:
     etcd.kill(0)
-    etcd.start(0, is_guarded=False)
+    etcd.start(0, requires_client_cert=False)
     open_one, guarded = (Upstream([url], tls_of(etcd)) for url in etcd.urls[:2])
     await open_one.ask("/v3/kv/range", b'{"key":"AA=="}', is_change=False, timeout_s=20)
     with pytest.raises(Unavailable, match="client-cert-auth"):

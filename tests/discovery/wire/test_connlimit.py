@@ -1,4 +1,4 @@
-"""A crowd of silent connections costs itself, not others: on every plain TCP port of ours."""
+"""A flood of connections to a TCP listener only evicts its own connections."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from pathlib import Path
 import pytest
 from starlette.responses import FileResponse, Response
 
-from discovery.wire.http import server as serve
+from discovery.wire.http import server
 
 DEADLINE_S = 60.0
 REQUEST = b"GET /ping HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
 @contextmanager
-def crowd(port: int, count: int, source: str = "127.0.0.2") -> Iterator[list[socket.socket]]:
-    """Connect so often from an address of loopback, and say nothing."""
+def idle_connections(port: int, count: int, source: str = "127.0.0.2") -> Iterator[list[socket.socket]]:
+    """Open `count` connections from a loopback address, and send nothing."""
     with ExitStack() as stack:
         yield [
             stack.enter_context(socket.create_connection(("127.0.0.1", port), timeout=10, source_address=(source, 0)))
@@ -29,7 +29,7 @@ def crowd(port: int, count: int, source: str = "127.0.0.2") -> Iterator[list[soc
         ]
 
 
-async def ask(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def ping(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     writer.write(REQUEST)
     assert b"200 OK" in await reader.readline()
     while await reader.readexactly(1) != b"k":  # the end of "ok\n"
@@ -39,37 +39,37 @@ async def ask(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Non
 
 @asynccontextmanager
 async def listening() -> AsyncIterator[int]:
-    async with asyncio.timeout(DEADLINE_S), serve.listen_tcp(serve.application("t", "1", []), "127.0.0.1", 0) as port:
+    async with asyncio.timeout(DEADLINE_S), server.listen_tcp(server.application("t", "1", []), "127.0.0.1", 0) as port:
         yield port
 
 
-async def test_a_silent_crowd_costs_itself_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serve, "CONNECTIONS_MAX", 100)
+async def test_flood_of_idle_connections_only_evicts_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "CONNECTIONS_MAX", 100)
     async with listening() as port:
-        kept = await asyncio.open_connection("127.0.0.1", port)  # a neighbour's connection that is idle now and then
-        await ask(*kept)
+        legitimate = await asyncio.open_connection("127.0.0.1", port)  # A legitimate connection that is idle at times.
+        await ping(*legitimate)
         with ExitStack() as stack:
-            silent = await asyncio.to_thread(stack.enter_context, crowd(port, 400))
+            flood = await asyncio.to_thread(stack.enter_context, idle_connections(port, 400))
             for _ in range(20):
-                await ask(*kept)
+                await ping(*legitimate)
                 fresh = await asyncio.open_connection("127.0.0.1", port)
-                await ask(*fresh)
+                await ping(*fresh)
                 fresh[1].close()
-            silent[0].settimeout(5)
+            flood[0].settimeout(5)
             with suppress(ConnectionError):
-                assert silent[0].recv(1) == b""  # idle longest
-        kept[1].close()
+                assert flood[0].recv(1) == b""  # It was idle longest.
+        legitimate[1].close()
 
 
-async def test_a_file_is_sent_once_and_its_connection_stays(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_connection_is_reusable_after_a_file_response(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "file").write_text("k")
 
-    async def send(_: serve.RequestContext) -> Response:
+    async def send(_: server.RequestContext) -> Response:
         return FileResponse(tmp_path / "file")
 
-    endpoint = serve.Endpoint(method="GET", path="/file", handler=send, summary="", response=bytes, kind="bytes")
-    app = serve.application("t", "1", [endpoint])
-    async with asyncio.timeout(DEADLINE_S), serve.listen_tcp(app, "127.0.0.1", 0) as port:
+    endpoint = server.Endpoint(method="GET", path="/file", handler=send, summary="", response=bytes, kind="bytes")
+    app = server.application("t", "1", [endpoint])
+    async with asyncio.timeout(DEADLINE_S), server.listen_tcp(app, "127.0.0.1", 0) as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         for _ in range(2):
             writer.write(b"GET /file HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -78,85 +78,91 @@ async def test_a_file_is_sent_once_and_its_connection_stays(tmp_path: Path, capl
     assert "exception" not in caplog.text
 
 
-async def test_who_is_being_answered_stays(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However long it takes, and also while the answer's last bytes are on their way."""
-    monkeypatch.setattr(serve, "CONNECTIONS_MAX", 4)
-    monkeypatch.setattr(serve, "FIRST_REQUEST_TIMEOUT_S", 0.05)
-    go_on = asyncio.Event()
+async def test_busy_connection_is_not_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This holds for a slow handler, and also while the response is still being flushed."""
+    monkeypatch.setattr(server, "CONNECTIONS_MAX", 4)
+    monkeypatch.setattr(server, "FIRST_REQUEST_TIMEOUT_S", 0.05)
+    release = asyncio.Event()
 
-    async def slow(_: serve.RequestContext) -> Response:
-        await go_on.wait()
+    async def slow(_: server.RequestContext) -> Response:
+        await release.wait()
         return Response(b"x" * 20_000_000)
 
-    endpoint = serve.Endpoint(method="GET", path="/slow", handler=slow, summary="", response=bytes, kind="bytes")
-    app = serve.application("t", "1", [endpoint])
-    async with asyncio.timeout(DEADLINE_S), serve.listen_tcp(app, "127.0.0.1", 0) as port, AsyncExitStack() as stack:
+    endpoint = server.Endpoint(method="GET", path="/slow", handler=slow, summary="", response=bytes, kind="bytes")
+    app = server.application("t", "1", [endpoint])
+    async with asyncio.timeout(DEADLINE_S), server.listen_tcp(app, "127.0.0.1", 0) as port, AsyncExitStack() as stack:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"GET /slow HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
         for _ in range(2):
-            with crowd(port, 20, "127.0.0.1"):
+            with idle_connections(port, 20, "127.0.0.1"):
                 fresh = await asyncio.open_connection("127.0.0.1", port)
                 stack.callback(fresh[1].close)
-                await ask(*fresh)
-            go_on.set()
+                await ping(*fresh)
+            release.set()
             await reader.readexactly(1)
         assert (await reader.read()).endswith(b"x" * 1000)
         writer.close()
 
 
-async def test_who_never_reads_his_answers_keeps_nobody_out(
+async def test_clients_that_never_read_do_not_lock_out_others(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Each such connection is busy for ever; with all of them taken, everybody else was refused."""
-    monkeypatch.setattr(serve, "CONNECTIONS_MAX", 40)
+    """Such connections stay busy forever, so they must be evicted once they fill the limit."""
+    monkeypatch.setattr(server, "CONNECTIONS_MAX", 40)
     with (tmp_path / "large").open("wb") as file:
         file.truncate(50_000_000)
 
-    async def send(_: serve.RequestContext) -> Response:
+    async def send(_: server.RequestContext) -> Response:
         return FileResponse(tmp_path / "large")
 
-    endpoint = serve.Endpoint(method="GET", path="/large", handler=send, summary="", response=bytes, kind="bytes")
-    app = serve.application("t", "1", [endpoint])
-    async with asyncio.timeout(DEADLINE_S), serve.listen_tcp(app, "127.0.0.1", 0) as port:
-        with crowd(port, 60) as deaf:
-            for each in deaf:
+    endpoint = server.Endpoint(method="GET", path="/large", handler=send, summary="", response=bytes, kind="bytes")
+    app = server.application("t", "1", [endpoint])
+    async with asyncio.timeout(DEADLINE_S), server.listen_tcp(app, "127.0.0.1", 0) as port:
+        with idle_connections(port, 60) as stalled:
+            for sock in stalled:
                 with suppress(ConnectionError):
-                    each.sendall(b"GET /large HTTP/1.1\r\nHost: x\r\n\r\n")
-            for each in deaf[-40:]:
-                await asyncio.to_thread(each.recv, 1)  # it is being answered
+                    sock.sendall(b"GET /large HTTP/1.1\r\nHost: x\r\n\r\n")
+            for sock in stalled[-40:]:
+                await asyncio.to_thread(sock.recv, 1)  # The response has started.
             for _ in range(5):
                 fresh = await asyncio.open_connection("127.0.0.1", port)
-                await ask(*fresh)
+                await ping(*fresh)
                 fresh[1].close()
     assert "Traceback" not in caplog.text
     assert not [record for record in caplog.records if record.exc_info]
 
 
-async def test_more_connections_than_files_end_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A process that may open few files holds fewer connections, and accepts again as soon as it can."""
+async def test_server_survives_running_out_of_file_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A low RLIMIT_NOFILE lowers the connection limit, and accepting resumes when a descriptor is free."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     in_use = max(map(int, os.listdir("/proc/self/fd")))
     monkeypatch.setattr(resource, "getrlimit", lambda _: (60, hard))
     async with listening() as port:
         process = await asyncio.create_subprocess_exec(
-            "python3", "-c", _CROWD, str(port), "300", stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE
+            "python3",
+            "-c",
+            _FLOOD_SCRIPT,
+            str(port),
+            "300",
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
         )
         assert process.stdout is not None
         resource.setrlimit(resource.RLIMIT_NOFILE, (in_use + 40, hard))
         try:
             await process.stdout.readline()
             fresh = await asyncio.open_connection("127.0.0.1", port)
-            await ask(*fresh)
+            await ping(*fresh)
             fresh[1].close()
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
             process.kill()
-            await process.wait()
+            await process.communicate()
 
 
-_CROWD = """
+_FLOOD_SCRIPT = """
 import socket, sys
-crowd = [socket.create_connection(("127.0.0.1", int(sys.argv[1])), timeout=10) for _ in range(int(sys.argv[2]))]
-print("there", flush=True)
+sockets = [socket.create_connection(("127.0.0.1", int(sys.argv[1])), timeout=10) for _ in range(int(sys.argv[2]))]
+print("connected", flush=True)
 sys.stdin.read()
 """

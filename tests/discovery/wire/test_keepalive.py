@@ -1,4 +1,4 @@
-"""What happens to a connection when the machine at its other end loses its power. Needs root."""
+"""TCP keepalive detects a peer that has lost power. Requires root."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ import sys
 
 import pytest
 
-FOLLOWER = """
+SCRIPT = """
 import asyncio, subprocess
 from discovery.wire.http.client import HttpClient
 from discovery.wire.errors import Unavailable
 
 async def follow(address):
-    async with HttpClient(address) as caller:
+    async with HttpClient(address) as client:
         try:
-            async for _ in caller.events("/", int):
+            async for _ in client.events("/", int):
                 off = "add chain ip power off { type filter hook input priority 0; policy drop; }"
                 subprocess.run(["nft", off], check=True)
         except Unavailable as error:
-            print("noticed:", error)
+            print("detected:", error)
 
 async def serve(reader, writer):
     await reader.readuntil(b"\\r\\n\\r\\n")
@@ -35,9 +35,9 @@ asyncio.run(main())
 
 
 @pytest.mark.needs_root
-def test_who_follows_events_of_a_machine_that_lost_its_power_hears_of_it() -> None:
-    """Nothing ever comes from there any more, and no deadline ends a stream."""
-    done = subprocess.run(
-        ["unshare", "--net", sys.executable, "-c", FOLLOWER], capture_output=True, text=True, timeout=90
+def test_event_stream_fails_when_the_server_loses_power() -> None:
+    """The server sends nothing more and a stream has no timeout, so only keepalive can end it."""
+    result = subprocess.run(
+        ["unshare", "--net", sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=90
     )
-    assert done.stdout.startswith("noticed: http://127.0.0.1:1000: stream interrupted"), done
+    assert result.stdout.startswith("detected: http://127.0.0.1:1000: stream interrupted"), result

@@ -1,4 +1,4 @@
-"""What a job writes does not steer the terminal of whoever reads it."""
+"""Job output cannot control the user's terminal."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from discovery.wire.sanitize import escape_controls
 
 
 @pytest.mark.parametrize(
-    ("text", "shown"),
+    ("text", "expected"),
     [
         ("plain\ttext, ünïcode 🚀\r\n", "plain\ttext, ünïcode 🚀\r\n"),
         ("\x1b[1;31mred\x1b[0m\n", "\x1b[1;31mred\x1b[0m\x1b[0m\n"),
@@ -26,11 +26,11 @@ from discovery.wire.sanitize import escape_controls
         ("\x1b[31", "^[[31"),
     ],
 )
-def test_colours_pass_and_nothing_else_does(text: str, shown: str) -> None:
-    assert escape_controls(text) == shown
+def test_colours_pass_and_other_controls_are_escaped(text: str, expected: str) -> None:
+    assert escape_controls(text) == expected
 
 
-PRINTS = """
+SCRIPT = """
 import sys
 from discovery.wire.sanitize import sanitize_stdio, write_unescaped
 sanitize_stdio()
@@ -40,12 +40,12 @@ write_unescaped(sys.stdout, "\x1b[K")
 """
 
 
-def test_only_a_terminal_is_guarded() -> None:
-    command = [sys.executable, "-c", PRINTS]
+def test_only_terminal_output_is_sanitized() -> None:
+    command = [sys.executable, "-c", SCRIPT]
     piped = subprocess.run(command, capture_output=True, check=True)
     assert (piped.stdout, piped.stderr) == (b"a\x1b]0;title\x07b\n\x1b[K", b"c\x1b[2Jd\n")
-    ours, theirs = pty.openpty()
-    subprocess.run(command, stdout=theirs, stderr=theirs, check=True)
-    os.close(theirs)
-    assert os.read(ours, 4096) == b"a^[]0;title^Gb\r\nc^[[2Jd\r\n\x1b[K"
-    os.close(ours)
+    master, slave = pty.openpty()
+    subprocess.run(command, stdout=slave, stderr=slave, check=True)
+    os.close(slave)
+    assert os.read(master, 4096) == b"a^[]0;title^Gb\r\nc^[[2Jd\r\n\x1b[K"
+    os.close(master)

@@ -1,4 +1,4 @@
-"""Parts of files in a streamed answer: sent by the kernel or, over TLS, by us; cut short; to a client that leaves."""
+"""File ranges in a streamed response: with sendfile and over TLS, truncated files, and client disconnects."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 from starlette.responses import Response
 
-from discovery.wire.http import server as serve
+from discovery.wire.http import server as http_server
 from discovery.wire.http.filepart import FilePart
 from discovery.wire.http.server import listen_tcp
 from discovery.wire.http.sync_client import SyncHttpClient
@@ -26,10 +26,10 @@ DEADLINE_S = 60.0
 
 
 class Server:
-    """Streams a file between words, and again for ever if asked to."""
+    """Streams a file between two strings, or repeats it forever on request."""
 
-    def __init__(self, folder: Path) -> None:
-        self.path = folder / "data"
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / "data"
         self.path.write_bytes(os.urandom(SIZE))
         self.ended = threading.Event()
 
@@ -37,48 +37,50 @@ class Server:
         yield b"begin "
         with self.path.open("rb", buffering=0) as file:
             while True:
-                # twice what there is: as if it had been cut meanwhile
+                # Declare twice the real size, as if the file had been truncated.
                 yield FilePart(b"<", file, 1, 2 * SIZE, 1, lambda sent: b"." * (2 * SIZE - sent) + b">")
                 if not is_endless:
                     break
         yield b" end"
 
-    async def answer(self, call: serve.RequestContext) -> Response:
+    async def handle(self, ctx: http_server.RequestContext) -> Response:
         try:
-            return await serve.send_stream(call, self._parts(is_endless=call.query_flag("endless")), "text/plain", b"")
+            return await http_server.send_stream(
+                ctx, self._parts(is_endless=ctx.query_flag("endless")), "text/plain", b""
+            )
         finally:
             self.ended.set()
 
-    def app(self, authorize: serve.Authorize | None = None) -> serve.Application:
-        endpoint = serve.Endpoint(
-            method="GET", path="/file", handler=self.answer, summary="Send", response=bytes, kind="bytes"
+    def app(self, authorize: http_server.Authorize | None = None) -> http_server.Application:
+        endpoint = http_server.Endpoint(
+            method="GET", path="/file", handler=self.handle, summary="Send", response=bytes, kind="bytes"
         )
-        return serve.application("test", "1", [endpoint], authorize, api_version=1)
+        return http_server.application("test", "1", [endpoint], authorize, api_version=1)
 
 
 @contextmanager
-def callers(server: Server, folder: Path, kind: str) -> Iterator[SyncHttpClient]:
+def connected_client(server: Server, directory: Path, kind: str) -> Iterator[SyncHttpClient]:
     ready, stop, loop = threading.Event(), asyncio.Event(), asyncio.new_event_loop()
-    made: list[SyncHttpClient] = []
+    clients: list[SyncHttpClient] = []
 
     async def run() -> None:
         if kind == "unix":
-            async with serve.listen_unix(server.app(), folder / "s"):
-                made.append(SyncHttpClient(f"unix://{folder}/s", prefix="/v1"))
+            async with http_server.listen_unix(server.app(), directory / "s"):
+                clients.append(SyncHttpClient(f"unix://{directory}/s", prefix="/v1"))
                 ready.set()
                 await stop.wait()
             return
         authority = Authority.make()
         ca = authority.certificate.public_bytes(Encoding.PEM)
-        (folder / "ca.pem").write_bytes(ca)
-        (folder / "server.pem").write_bytes(authority.server(["127.0.0.1"]))
-        (folder / "me.pem").write_bytes(authority.client("me"))
-        tls = client_context(str(folder / "me.pem"), str(folder / "me.pem"), ca.decode())
-        context = server_context(folder / "ca.pem", folder / "server.pem")
+        (directory / "ca.pem").write_bytes(ca)
+        (directory / "server.pem").write_bytes(authority.server(["127.0.0.1"]))
+        (directory / "me.pem").write_bytes(authority.client("me"))
+        tls = client_context(str(directory / "me.pem"), str(directory / "me.pem"), ca.decode())
+        context = server_context(directory / "ca.pem", directory / "server.pem")
         async with listen_tcp(
             server.app(authorize_with(lambda _: False)), "127.0.0.1", 0, context=lambda: context
         ) as port:
-            made.append(SyncHttpClient(f"https://127.0.0.1:{port}", tls=tls, prefix="/v1"))
+            clients.append(SyncHttpClient(f"https://127.0.0.1:{port}", tls=tls, prefix="/v1"))
             ready.set()
             await stop.wait()
 
@@ -86,7 +88,7 @@ def callers(server: Server, folder: Path, kind: str) -> Iterator[SyncHttpClient]
     thread.start()
     try:
         assert ready.wait(DEADLINE_S)
-        yield made[0]
+        yield clients[0]
     finally:
         loop.call_soon_threadsafe(stop.set)
         thread.join(DEADLINE_S)
@@ -94,19 +96,19 @@ def callers(server: Server, folder: Path, kind: str) -> Iterator[SyncHttpClient]
 
 
 @pytest.mark.parametrize("kind", ["unix", "tls"])
-def test_a_file_between_words_arrives_whole_and_what_it_lacks_is_made_up(tmp_path: Path, kind: str) -> None:
+def test_file_part_arrives_intact_and_truncation_is_padded(tmp_path: Path, kind: str) -> None:
     server = Server(tmp_path)
-    with callers(server, tmp_path, kind) as caller:
-        found = b"".join(caller.stream("/file"))
-    there = server.path.read_bytes()[1:]
-    assert found == b"begin <" + there + b"." * (2 * SIZE - len(there)) + b"> end"
+    with connected_client(server, tmp_path, kind) as client:
+        body = b"".join(client.stream("/file"))
+    content = server.path.read_bytes()[1:]
+    assert body == b"begin <" + content + b"." * (2 * SIZE - len(content)) + b"> end"
 
 
 @pytest.mark.parametrize("kind", ["unix", "tls"])
-def test_a_client_that_leaves_ends_it(tmp_path: Path, kind: str) -> None:
+def test_client_disconnect_ends_the_stream(tmp_path: Path, kind: str) -> None:
     server = Server(tmp_path)
-    with callers(server, tmp_path, kind) as caller:
-        stream = caller.stream("/file", {"endless": ""})
+    with connected_client(server, tmp_path, kind) as client:
+        stream = client.stream("/file", {"endless": ""})
         next(stream)
         next(stream)
         assert not server.ended.is_set()

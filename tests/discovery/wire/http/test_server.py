@@ -1,4 +1,4 @@
-"""A stream of ours: parts as they come, a word in silence, and an end on either side that the other hears of."""
+"""Streamed responses: incremental delivery, keepalives, and termination by either side."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from discovery.wire.errors import Conflict
-from discovery.wire.http import protocol
-from discovery.wire.http import server as serve
+from discovery.wire.http import protocol, server
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import Endpoint, RequestContext
 from tests.support.web import Reply, Session, serving
@@ -23,7 +22,7 @@ DEADLINE_S = 30.0
 
 
 class Source:
-    """An iterator that does as it is told, and says when it was closed."""
+    """An event source that is fed from a queue and records when it is closed."""
 
     def __init__(self) -> None:
         self.next: asyncio.Queue[object] = asyncio.Queue()
@@ -39,74 +38,74 @@ class Source:
             self.closed.set()
 
 
-async def streamed(source: Source, folder: Path, use: object) -> None:
-    async def handler(call: RequestContext) -> object:
-        return await serve.send_events(call, source.parts())
+async def run_stream(source: Source, directory: Path, check: object) -> None:
+    async def handler(ctx: RequestContext) -> object:
+        return await server.send_events(ctx, source.parts())
 
     endpoint = Endpoint(method="GET", path="/events", handler=handler, summary="", kind="sse")
-    path = folder / "socket"
-    async with asyncio.timeout(DEADLINE_S), serve.listen_unix(serve.application("t", "1", [endpoint]), path):
-        async with Session(unix=str(path)).get("/events") as answer:
-            await use(answer)  # type: ignore[operator]
+    path = directory / "socket"
+    async with asyncio.timeout(DEADLINE_S), server.listen_unix(server.application("t", "1", [endpoint]), path):
+        async with Session(unix=str(path)).get("/events") as response:
+            await check(response)  # type: ignore[operator]
         await source.closed.wait()
 
 
-async def test_parts_come_one_by_one_and_silence_is_broken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serve, "SSE_KEEP_ALIVE_S", 0.05)
+async def test_events_stream_incrementally_with_keepalives(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "SSE_KEEP_ALIVE_S", 0.05)
     source = Source()
 
-    async def use(answer: Reply) -> None:
+    async def check(response: Reply) -> None:
         for _ in range(2):
-            assert await answer.until(b"\n\n") == b": keep-alive\n\n"
+            assert await response.until(b"\n\n") == b": keep-alive\n\n"
         source.next.put_nowait({"a": 1})
-        while (line := await answer.until(b"\n\n")) == b": keep-alive\n\n":
+        while (line := await response.until(b"\n\n")) == b": keep-alive\n\n":
             pass
         assert line == b'data: {"a":1}\n\n'
         source.next.put_nowait(None)
-        assert (await answer.read()).replace(b": keep-alive\n\n", b"") == b""
+        assert (await response.read()).replace(b": keep-alive\n\n", b"") == b""
 
-    await streamed(source, tmp_path, use)
+    await run_stream(source, tmp_path, check)
 
 
-async def test_a_refusal_is_the_last_part(tmp_path: Path) -> None:
+async def test_error_is_sent_as_the_last_event(tmp_path: Path) -> None:
     source = Source()
     source.next.put_nowait([1, 2])
     source.next.put_nowait(Conflict("no more"))
 
-    async def use(answer: Reply) -> None:
-        text = await answer.read()
+    async def check(response: Reply) -> None:
+        text = await response.read()
         assert text.startswith(b"data: 1\n\ndata: 2\n\nevent: error\ndata: ")
         assert b"no more" in text
 
-    await streamed(source, tmp_path, use)
+    await run_stream(source, tmp_path, check)
 
 
-async def test_a_client_that_goes_away_ends_the_iterator(tmp_path: Path) -> None:
+async def test_client_disconnect_closes_the_iterator(tmp_path: Path) -> None:
     source = Source()
     source.next.put_nowait(1)
 
-    async def use(answer: Reply) -> None:
-        assert await answer.until(b"\n\n") == b"data: 1\n\n"
-        answer.close()
+    async def check(response: Reply) -> None:
+        assert await response.until(b"\n\n") == b"data: 1\n\n"
+        response.close()
 
-    await streamed(source, tmp_path, use)
+    await run_stream(source, tmp_path, check)
 
 
-async def test_a_client_that_goes_before_it_is_answered_is_no_error(
+async def test_disconnect_before_the_response_is_not_logged_as_an_error(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     has_ended = asyncio.Event()
 
-    async def handler(call: RequestContext) -> object:
-        call.transport.close()  # as when a write fails: closing, and nobody has been told so far
+    async def handler(ctx: RequestContext) -> object:
+        ctx.transport.close()  # As after a failed write: closing, but `connection_lost` has not run.
         try:
-            return await serve.send_events(call, Source().parts())
+            return await server.send_events(ctx, Source().parts())
         finally:
             has_ended.set()
 
     endpoint = Endpoint(method="GET", path="/events", handler=handler, summary="", kind="sse")
     path = tmp_path / "socket"
-    async with asyncio.timeout(DEADLINE_S), serve.listen_unix(serve.application("t", "1", [endpoint]), path):
+    async with asyncio.timeout(DEADLINE_S), server.listen_unix(server.application("t", "1", [endpoint]), path):
         _, writer = await asyncio.open_unix_connection(path)
         writer.write(b"GET /events HTTP/1.1\r\nHost: t\r\n\r\n")
         await has_ended.wait()
@@ -114,51 +113,51 @@ async def test_a_client_that_goes_before_it_is_answered_is_no_error(
     assert [record.message for record in caplog.records if record.levelname == "ERROR"] == []
 
 
-async def test_an_endless_stream_keeps_nobody_from_stopping(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unbounded_stream_does_not_delay_shutdown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(protocol, "SHUTDOWN_TIMEOUT_S", DEADLINE_S)
     source = Source()
 
-    async def handler(call: RequestContext) -> object:
-        return await serve.send_events(call, source.parts())
+    async def handler(ctx: RequestContext) -> object:
+        return await server.send_events(ctx, source.parts())
 
     endpoint = Endpoint(method="GET", path="/events", handler=handler, summary="", kind="sse")
     path = tmp_path / "socket"
     async with asyncio.timeout(DEADLINE_S / 2), AsyncExitStack() as opened:
-        async with serve.listen_unix(serve.application("t", "1", [endpoint]), path):
-            answer = await opened.enter_async_context(Session(unix=str(path)).get("/events"))
+        async with server.listen_unix(server.application("t", "1", [endpoint]), path):
+            response = await opened.enter_async_context(Session(unix=str(path)).get("/events"))
             source.next.put_nowait({"a": 1})
-            assert await answer.until(b"\n\n") == b'data: {"a":1}\n\n'
+            assert await response.until(b"\n\n") == b'data: {"a":1}\n\n'
         assert source.closed.is_set()
-        with pytest.raises(OSError):  # not an end that looks like one
-            await answer.read()
+        with pytest.raises(OSError):  # The response must not look complete.
+            await response.read()
 
 
-async def test_a_client_that_has_its_answer_may_leave(tmp_path: Path) -> None:
-    """What the handler still has to tidy up is done all the same."""
-    has_left, is_done = asyncio.Event(), asyncio.Event()
+async def test_handler_is_not_cancelled_after_its_response_is_complete(tmp_path: Path) -> None:
+    """The handler's cleanup must finish even though the client has disconnected."""
+    has_disconnected, is_done = asyncio.Event(), asyncio.Event()
 
-    async def handler(call: RequestContext) -> object:
-        await call.start_response("text/plain")
+    async def handler(ctx: RequestContext) -> object:
+        await ctx.start_response("text/plain")
         try:
-            return await call.end_response()
+            return await ctx.end_response()
         finally:
-            await has_left.wait()
+            await has_disconnected.wait()
             await asyncio.sleep(0.1)
             is_done.set()
 
     path = tmp_path / "socket"
-    application = serve.application("t", "1", [Endpoint(method="GET", path="/", handler=handler, summary="")])
-    async with asyncio.timeout(DEADLINE_S), serve.listen_unix(application, path):
-        async with Session(unix=str(path)).get("/") as answer:
-            await answer.read()
-        has_left.set()
+    application = server.application("t", "1", [Endpoint(method="GET", path="/", handler=handler, summary="")])
+    async with asyncio.timeout(DEADLINE_S), server.listen_unix(application, path):
+        async with Session(unix=str(path)).get("/") as response:
+            await response.read()
+        has_disconnected.set()
         await is_done.wait()
 
 
-async def test_no_answer_waits_for_an_acknowledgement_of_its_head() -> None:
-    async def tell(request: Request) -> Response:
-        link = request.state.transport.get_extra_info("socket")
-        return Response(str(link.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)))
+async def test_accepted_connections_have_tcp_nodelay() -> None:
+    async def report_nodelay(request: Request) -> Response:
+        sock = request.state.transport.get_extra_info("socket")
+        return Response(str(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)))
 
-    async with serving(tell) as port, HttpClient(f"http://127.0.0.1:{port}") as caller:
-        assert await caller.request("GET", "/", into=int) == 1
+    async with serving(report_nodelay) as port, HttpClient(f"http://127.0.0.1:{port}") as client:
+        assert await client.request("GET", "/", into=int) == 1

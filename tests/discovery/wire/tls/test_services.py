@@ -22,60 +22,60 @@ from hostd.node.ca import Authority, ensure_node
 from hostd.types import HealthCheck
 
 
-def node_tls(folder: Path) -> Path:
+def node_tls(directory: Path) -> Path:
     """Create or refresh a node's TLS directory as hostd does."""
-    ensure_node(folder, "a", ["127.0.0.1"])
-    return folder
+    ensure_node(directory, "a", ["127.0.0.1"])
+    return directory
 
 
-def job_environment(folder: Path, service: str) -> dict[str, str]:
-    return {"TLS_DIR": str(folder / "services" / service)}
+def job_environment(directory: Path, service: str) -> dict[str, str]:
+    return {"TLS_DIR": str(directory / "services" / service)}
 
 
 @asynccontextmanager
-async def serving(folder: Path, service: str, seen: list[str] | None = None) -> AsyncIterator[int]:
+async def serving(directory: Path, service: str, auth_headers: list[str] | None = None) -> AsyncIterator[int]:
     """Serve with a service's certificate and yield the port; `seen` collects the Authorization headers."""
 
-    async def answer(call: RequestContext) -> str:
-        if seen is not None:
-            seen.append(call.raw.headers.get("Authorization", ""))
+    async def handle(ctx: RequestContext) -> str:
+        if auth_headers is not None:
+            auth_headers.append(ctx.raw.headers.get("Authorization", ""))
         return service
 
-    files = TlsFiles.from_environment(job_environment(folder, service), is_server=True)
+    files = TlsFiles.from_environment(job_environment(directory, service), is_server=True)
     assert files is not None
-    app = application("test", "1", [Endpoint("GET", "/", answer, "Name the service")])
+    app = application("test", "1", [Endpoint("GET", "/", handle, "Name the service")])
     async with listen_tcp(app, "127.0.0.1", 0, context=files.server_context) as port:
         yield port
 
 
-async def ask(port: int, peer: ServicePeer | None) -> str:
-    async with HttpClient(f"https://127.0.0.1:{port}", key="marker", peer=peer) as caller:
-        return await caller.request("GET", "/", into=str)
+async def request(port: int, peer: ServicePeer | None) -> str:
+    async with HttpClient(f"https://127.0.0.1:{port}", key="marker", peer=peer) as client:
+        return await client.request("GET", "/", into=str)
 
 
 async def test_key_is_not_sent_to_another_service_or_another_cluster(tmp_path: Path) -> None:
     ours, theirs = node_tls(tmp_path / "ours"), node_tls(tmp_path / "theirs")
-    peer, seen = ServicePeer.from_environment("controller", job_environment(ours, "gitreceive")), list[str]()
-    for folder, service in ((ours, "blobstore"), (theirs, "controller")):
-        async with serving(folder, service, seen) as port:
+    peer, auth_headers = ServicePeer.from_environment("controller", job_environment(ours, "gitreceive")), list[str]()
+    for directory, service in ((ours, "blobstore"), (theirs, "controller")):
+        async with serving(directory, service, auth_headers) as port:
             with pytest.raises(Unavailable, match="certificate verify failed"):
-                await ask(port, peer)
-    assert seen == []
+                await request(port, peer)
+    assert auth_headers == []
     async with serving(ours, "controller") as port:
-        assert await ask(port, peer) == "controller"
+        assert await request(port, peer) == "controller"
 
 
 async def test_running_client_and_server_follow_a_replaced_ca(tmp_path: Path) -> None:
-    folder = node_tls(tmp_path / "tls")
-    (tmp_path / "old.pem").write_bytes((folder / "ca.pem").read_bytes())
-    peer = ServicePeer.from_environment("controller", job_environment(folder, "gitreceive"))
-    async with serving(folder, "controller") as port:
-        assert await ask(port, peer) == "controller"
-        Authority.ensure(folder, is_fresh=True)
-        node_tls(folder)
-        assert await ask(port, peer) == "controller"
+    directory = node_tls(tmp_path / "tls")
+    (tmp_path / "old.pem").write_bytes((directory / "ca.pem").read_bytes())
+    peer = ServicePeer.from_environment("controller", job_environment(directory, "gitreceive"))
+    async with serving(directory, "controller") as port:
+        assert await request(port, peer) == "controller"
+        Authority.ensure(directory, is_fresh=True)
+        node_tls(directory)
+        assert await request(port, peer) == "controller"
         with pytest.raises(Unavailable, match="certificate verify failed"):
-            await ask(port, ServicePeer("controller", TlsFiles(tmp_path / "old.pem")))
+            await request(port, ServicePeer("controller", TlsFiles(tmp_path / "old.pem")))
 
 
 @pytest.mark.parametrize("offset_days", [-400, 400])
@@ -88,7 +88,7 @@ async def test_certificate_issued_under_a_wrong_clock_is_valid_once_it_is_correc
         patch.setattr(clock, "now_s", lambda: wrong_s)
         node_tls(tmp_path)
     async with serving(tmp_path, "controller") as port:
-        assert await ask(port, ServicePeer("controller", TlsFiles(tmp_path / "ca.pem"))) == "controller"
+        assert await request(port, ServicePeer("controller", TlsFiles(tmp_path / "ca.pem"))) == "controller"
 
 
 def test_service_directory_has_no_ca_key_and_no_client_certificate(tmp_path: Path) -> None:
@@ -123,4 +123,4 @@ async def test_server_survives_a_refused_request_that_arrives_with_the_handshake
         with suppress(ConnectionError):
             await reader.read(1)
         writer.close()
-        assert await ask(port, peer) == "controller"
+        assert await request(port, peer) == "controller"

@@ -1,0 +1,336 @@
+"""The mutual TLS listener: unauthenticated clients reach no handler and cannot lock out other clients."""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+import socket
+import ssl
+import threading
+import warnings
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from discovery.wire import acceptor
+from discovery.wire.acceptor import Acceptor
+from discovery.wire.errors import Forbidden, ServiceError, Unauthorized, Unavailable
+from discovery.wire.http import server as http_server
+from discovery.wire.http.sync_client import SyncHttpClient
+from discovery.wire.tls import identity
+from discovery.wire.tls.contexts import client_context, server_context
+from hostd.node.ca import Authority
+from hostd.node.tls_listener import authorize_with
+
+DEADLINE_S = 5.0
+
+
+class Server:
+    """A server that runs in a thread and records the names of the clients that reach its handler."""
+
+    def __init__(self, directory: Path, authority: Authority) -> None:
+        self.authority = authority
+        self.directory = directory
+        self.names: list[str] = []
+        self.port = 0
+        (directory / "ca.pem").write_bytes(authority.certificate.public_bytes(Encoding.PEM))
+        (directory / "server.pem").write_bytes(authority.server(["127.0.0.1"]))
+        self.context = server_context(directory / "ca.pem", directory / "server.pem")
+        self.connections = lambda: 0
+
+    async def _handle(self, ctx: http_server.RequestContext) -> None:
+        self.names.append(identity.common_name(identity.peer_certificate(ctx.transport) or {}))
+
+    async def run(self, ready: threading.Event, stop: asyncio.Event) -> None:
+        endpoints = [
+            http_server.Endpoint(method=method, path="/resource", handler=self._handle, summary="Count", request=None)
+            for method in ("GET", "PUT")
+        ]
+        endpoints.append(replace(endpoints[0], path="/shell", kind="websocket"))
+        app = http_server.application("test", "1", endpoints, authorize_with(lambda _: False), api_version=1)
+        async with http_server.listen_tcp(app, "127.0.0.1", 0, context=lambda: self.context) as self.port:
+            ready.set()
+            await stop.wait()
+
+    def bundle(self, name: str = "alice", **options: Any) -> Path:
+        path = self.directory / f"{name}.pem"
+        path.write_bytes(self.authority.client(name, **options))
+        return path
+
+    def client(self, bundle: Path, authority: Authority | None = None, host: str = "127.0.0.1") -> SyncHttpClient:
+        trusted = (authority or self.authority).certificate.public_bytes(Encoding.PEM).decode()
+        context = client_context(str(bundle), str(bundle), trusted)
+        return SyncHttpClient(f"https://{host}:{self.port}", timeout_s=10, tls=context, prefix="/v1")
+
+    def request(self, bundle: Path, **options: Any) -> None:
+        self.client(bundle, **options).request("GET", "/resource")
+
+
+@contextmanager
+def serving(directory: Path) -> Iterator[Server]:
+    server = Server(directory, Authority.make())
+    ready, loop, stop = threading.Event(), asyncio.new_event_loop(), asyncio.Event()
+    thread = threading.Thread(target=lambda: loop.run_until_complete(server.run(ready, stop)))
+    thread.start()
+    try:
+        assert ready.wait(DEADLINE_S)
+        yield server
+    finally:
+        loop.call_soon_threadsafe(stop.set)
+        thread.join(DEADLINE_S)
+        assert not thread.is_alive()
+        loop.close()
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[Server]:
+    with serving(tmp_path) as running_server:
+        yield running_server
+
+
+def test_trusted_client_is_accepted_and_identified(server: Server) -> None:
+    server.request(server.bundle("alice"))
+    assert server.names == ["alice"]
+
+
+def test_read_only_client_can_only_read(server: Server) -> None:
+    client = server.client(server.bundle("bob", is_read_only=True))
+    client.request("GET", "/resource")
+    with pytest.raises(Forbidden, match="read-only"):
+        client.request("PUT", "/resource")
+    assert len(server.names) == 1
+
+
+def test_read_only_client_cannot_open_a_websocket(server: Server) -> None:
+    bundle = server.bundle("bob", is_read_only=True)
+    with server.client(bundle).connect() as connection:
+        connection.sendall(
+            b"GET /shell HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nupgrade: websocket\r\n"
+            b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
+        )
+        assert b"403" in connection.recv(4096).splitlines()[0]
+    assert server.names == []
+
+
+NOW = datetime.now(UTC)
+
+
+def invalid_certificate(server: Server, kind: str) -> Path:
+    """Create a certificate that the server must reject."""
+    path = server.directory / "invalid.pem"
+    if kind == "other CA":
+        path.write_bytes(Authority.make().client("alice"))
+    elif kind == "expired":
+        path.write_bytes(server.authority.client("alice", days=1, begin=NOW - timedelta(days=2)))
+    elif kind == "not yet valid":
+        path.write_bytes(server.authority.client("alice", begin=NOW + timedelta(days=1)))
+    else:  # A server certificate is not valid for client authentication.
+        path.write_bytes(server.authority.server(["127.0.0.1"]))
+    return path
+
+
+@pytest.mark.parametrize("kind", ["other CA", "expired", "not yet valid", "server certificate"])
+def test_a_wrong_certificate_is_refused(server: Server, kind: str) -> None:
+    with pytest.raises((Unauthorized, Unavailable)) as caught:
+        server.request(invalid_certificate(server, kind))
+    assert "certificate" in caught.value.hint
+    assert server.names == []
+    server.request(server.bundle())
+
+
+def test_no_certificate_is_refused(server: Server) -> None:
+    context = ssl.create_default_context(cadata=server.authority.certificate.public_bytes(Encoding.PEM).decode())
+    with pytest.raises((Unauthorized, Unavailable)):
+        SyncHttpClient(f"https://127.0.0.1:{server.port}", timeout_s=10, tls=context).request("GET", "/resource")
+    assert server.names == []
+
+
+def test_old_protocols_are_refused(server: Server) -> None:
+    context = client_context(
+        str(bundle := server.bundle()), str(bundle), server.authority.certificate.public_bytes(Encoding.PEM).decode()
+    )
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)
+        context.minimum_version = ssl.TLSVersion.TLSv1
+        context.maximum_version = ssl.TLSVersion.TLSv1_1
+    with socket.create_connection(("127.0.0.1", server.port)) as plain, pytest.raises(ssl.SSLError):
+        context.wrap_socket(plain, server_hostname="127.0.0.1")
+
+
+def test_client_rejects_a_server_with_the_wrong_name_or_ca(server: Server) -> None:
+    bundle = server.bundle()
+    with pytest.raises(Unauthorized, match="localhost"):
+        server.request(bundle, host="localhost")
+    with pytest.raises(Unauthorized):
+        server.request(bundle, authority=Authority.make())
+    assert server.names == []
+
+
+@pytest.mark.parametrize(
+    "data",
+    [b"GET /resource HTTP/1.1\r\nHost: x\r\n\r\n", b"\x16\x03\x01\xff\xff" + b"\0" * 70000, bytes(range(256)) * 40],
+)
+def test_connection_that_sends_no_tls_handshake_is_closed(server: Server, data: bytes) -> None:
+    with socket.create_connection(("127.0.0.1", server.port), timeout=10) as plain:
+        try:
+            plain.sendall(data)
+            while plain.recv(65536):
+                pass
+        except ConnectionError:
+            pass
+    assert server.names == []
+    server.request(server.bundle())
+
+
+def test_hundreds_of_stalled_handshakes_do_not_block_clients(server: Server) -> None:
+    bundle = server.bundle()
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    with ExitStack() as stack:
+        sockets = [
+            stack.enter_context(socket.create_connection(("127.0.0.1", server.port), timeout=10)) for _ in range(400)
+        ]
+        for sock in sockets[::2]:
+            sock.sendall(b"\x16\x03\x01")  # Start a handshake and stall.
+        for _ in range(20):
+            server.request(bundle)
+        closed = 0
+        for sock in sockets:
+            sock.settimeout(acceptor.HANDSHAKE_TIMEOUT_S + 5)
+            try:
+                closed += sock.recv(1) == b""
+            except ConnectionError:
+                closed += 1
+        assert closed == len(sockets)  # The oldest are evicted, the rest time out.
+    assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 64 * 1024  # KiB, both ends
+    assert len(server.names) == 20
+
+
+async def test_handshake_limit_holds_during_a_burst(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(acceptor, "HANDSHAKE_TIMEOUT_S", 600.0)
+    authority = Authority.make()
+    (tmp_path / "ca.pem").write_bytes(authority.certificate.public_bytes(Encoding.PEM))
+    (tmp_path / "server.pem").write_bytes(authority.server(["127.0.0.1"]))
+    context = server_context(tmp_path / "ca.pem", tmp_path / "server.pem")
+    with socket.create_server(("127.0.0.1", 0), backlog=64) as listener, ExitStack() as stack:
+        listener.setblocking(False)
+        sockets = [stack.enter_context(socket.create_connection(listener.getsockname())) for _ in range(40)]
+        for sock in sockets:
+            sock.setblocking(False)
+        async with asyncio.timeout(10 * DEADLINE_S), asyncio.TaskGroup() as group:
+            serving = group.create_task(Acceptor(listener, lambda: context, asyncio.Protocol, 8).serve())
+            loop = asyncio.get_running_loop()
+            for sock in sockets[:32]:
+                with suppress(ConnectionError):
+                    assert await loop.sock_recv(sock, 1) == b""  # The oldest are evicted immediately.
+            for sock in sockets[32:]:
+                with pytest.raises(BlockingIOError):
+                    sock.recv(1)
+            serving.cancel()
+        for sock in sockets[32:]:
+            sock.setblocking(True)
+            sock.settimeout(DEADLINE_S)
+            with suppress(ConnectionError):
+                assert sock.recv(1) == b""
+
+
+def test_connection_without_a_request_is_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_server, "FIRST_REQUEST_TIMEOUT_S", 0.3)
+    with (
+        serving(tmp_path) as server,
+        server.client(server.bundle()).connect() as idle,
+        server.client(server.bundle()).connect() as slow,
+    ):
+        slow.sendall(b"GET /resource HTTP/1.1\r\nHost:")
+        for sock in (idle, slow):
+            try:
+                assert sock.recv(1) == b""
+            except (ConnectionError, ssl.SSLError):
+                pass
+    assert server.names == []
+
+
+def test_connection_stays_open_after_its_first_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_server, "FIRST_REQUEST_TIMEOUT_S", 0.1)
+    request = b"GET /v1/resource HTTP/1.1\r\nHost: x\r\n\r\n"
+    with serving(tmp_path) as server, server.client(server.bundle()).connect() as connection:
+        connection.sendall(request)
+        assert b"204" in connection.recv(4096)
+        connection.settimeout(0.5)
+        with pytest.raises(TimeoutError):
+            connection.recv(1)
+        connection.settimeout(10)
+        connection.sendall(request)
+        assert b"204" in connection.recv(4096)
+
+
+def test_longest_idle_connection_is_evicted_at_the_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_server, "CONNECTIONS_MAX", 3)
+    request = b"GET /v1/resource HTTP/1.1\r\nHost: x\r\n\r\n"
+    with serving(tmp_path) as server, ExitStack() as stack:
+        client = server.client(server.bundle())
+        first, second, third, fourth = (stack.enter_context(client.connect()) for _ in range(4))
+        for connection in (second, third, fourth, second):
+            connection.sendall(request)
+            assert b"204" in connection.recv(4096)
+        with suppress(ConnectionError, ssl.SSLError):
+            assert first.recv(1) == b""
+        fifth = stack.enter_context(client.connect())
+        for connection in (fourth, second, fifth):
+            connection.sendall(request)
+            assert b"204" in connection.recv(4096)
+        with suppress(ConnectionError, ssl.SSLError):
+            assert third.recv(1) == b""
+
+
+def test_shutdown_closes_a_tls_connection_whose_client_ignores_close_notify(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        with serving(tmp_path) as server:
+            connection = stack.enter_context(server.client(server.bundle()).connect())
+            connection.sendall(b"GET /v1/resource HTTP/1.1\r\nHost: x\r\n\r\n")
+            assert b"204" in connection.recv(4096)
+        raw = stack.enter_context(socket.fromfd(connection.fileno(), socket.AF_INET, socket.SOCK_STREAM))
+        raw.settimeout(DEADLINE_S)
+        while raw.recv(4096):  # Raises TimeoutError if the server keeps the TCP connection open.
+            pass
+
+
+def test_oversized_header_is_rejected(server: Server) -> None:
+    with server.client(server.bundle()).connect() as connection:
+        connection.sendall(b"GET /resource HTTP/1.1\r\nHost: x\r\nX-Long: " + b"a" * 20000 + b"\r\n\r\n")
+        assert b"400" in connection.recv(4096).splitlines()[0]
+    assert server.names == []
+
+
+def test_renewed_certificate_is_used_for_the_next_handshake(server: Server) -> None:
+    with server.client(server.bundle()).connect() as before:
+        assert isinstance(before, ssl.SSLSocket)
+        (server.directory / "server.pem").write_bytes(server.authority.server(["127.0.0.1", "new.example"]))
+        server.context.load_cert_chain(server.directory / "server.pem")
+        with server.client(server.bundle()).connect() as after:
+            assert isinstance(after, ssl.SSLSocket)
+            assert before.getpeercert(True) != after.getpeercert(True)
+
+
+def test_paths_are_served_with_and_without_the_version_prefix(server: Server) -> None:
+    bundle = server.bundle()
+    client = server.client(bundle)
+    client.prefix = ""
+    client.request("GET", "/resource")
+    with pytest.raises(ServiceError, match="no endpoint GET /v2/resource"):
+        client.request("GET", "/v2/resource")
+    with client.connect() as connection:
+        connection.sendall(b"GET /v1/ping HTTP/1.1\r\nHost: x\r\n\r\n")
+        assert b"x-api-version: 1" in connection.recv(4096).lower()
+
+
+def test_interrupted_handshake_is_not_reported_as_a_pin_mismatch() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=lambda: listener.accept()[0].close(), daemon=True).start()
+        with pytest.raises(Unavailable, match="handshake was interrupted"):
+            SyncHttpClient(f"https://127.0.0.1:{listener.getsockname()[1]}", pin="any").connect()
