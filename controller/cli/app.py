@@ -1,149 +1,148 @@
-"""`flynn create`, `apps`, `info`, `delete`: apps and their git remotes."""
+"""`flynn create`, `apps`, `info` and `delete`: manage apps and their git remotes."""
 
 from __future__ import annotations
 
 import re
 import sys
-from argparse import Namespace
-from contextlib import suppress
+
+import click
 
 from controller.cli import git, output
-from controller.cli.command import YES, Failed, argument, command
-from controller.cli.session import REMOTE, Session
+from controller.cli.options import json_option, with_app, with_cluster, yes_option
+from controller.cli.session import DEFAULT_REMOTE, Session
 from controller.errors import AppHasVolumes
 from controller.types import App, AppDeleted, AppVolume, Formation, NewApp, Release, parse_app_name
+from discovery.wire.cli import CliCommand, CommandFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from router.types import Route, RouteStatus
 
-_REMOTE = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}")
+_REMOTE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}")
 
 
-@command(
-    "create",
-    "flynn create example",
-    argument("name", metavar="NAME", nargs="?", default="", help="the app's name (default: one is made up)"),
-    argument(
-        "-r", "--remote", metavar="REMOTE", default=REMOTE, help=f"git remote to add (default: {REMOTE}; '' = none)"
-    ),
-    argument("-y", "--yes", action="store_true", dest="is_yes", help="replace a git remote of that name"),
-)
-def create(session: Session, arguments: Namespace) -> None:
-    """Make an app, and a git remote in the current repository.
+@click.command("create", cls=CliCommand, example="flynn create example")
+@click.argument("name", default="", help="Name of the app. Default: a random name.")
+@click.option("-r", "--remote", default=DEFAULT_REMOTE, show_default=True, help="Git remote to add, or '' for none.")
+@click.option("-y", "--yes", "is_confirmed", is_flag=True, help="Replace an existing git remote without asking.")
+@with_cluster
+def create(session: Session, name: str, remote: str, is_confirmed: bool) -> None:
+    """Create an app and add a git remote for it.
 
-    A name has 1 to 40 lowercase letters, digits and dashes. Its first address is http://NAME.CLUSTER-DOMAIN.
+    A name has 1 to 40 lowercase letters, digits and dashes. The app's default URL is http://NAME.CLUSTER-DOMAIN.
     """
-    if arguments.name:
-        parse_app_name(arguments.name)
-    if arguments.remote and not _REMOTE.fullmatch(arguments.remote):
-        raise Invalid(
-            f"git remote name {arguments.remote!r} is not allowed", hint="letters, digits, dot, dash, underscore"
-        )
-    remote = arguments.remote if arguments.remote and git.is_repository() else ""
-    present = git.remotes().get(remote) if remote else None
-    wanted = git.url_of(session.cluster.git_address, arguments.name)
-    if present not in (None, wanted) and not arguments.is_yes:
-        question = f"The git remote {remote!r} exists ({present}). Replace it?"
+    if name:
+        parse_app_name(name)
+    if remote and not _REMOTE_NAME.fullmatch(remote):
+        raise Invalid(f"invalid git remote name {remote!r}", hint="use letters, digits, dots, dashes and underscores")
+    adds_remote = bool(remote) and git.is_repository()
+    existing_url = git.remotes().get(remote) if adds_remote else None
+    if existing_url not in (None, git.app_url(session.cluster.git_address, name)) and not is_confirmed:
         if not sys.stdin.isatty():
-            raise Conflict(f"the git remote {remote!r} exists ({present})", hint="-y replaces it, -r NAME uses another")
-        if not output.is_asked(question, flag="-y"):
-            raise Failed("nothing was created")
-    app = session.request("POST", "/apps", App, NewApp(name=arguments.name))
-    url = git.url_of(session.cluster.git_address, app.name)
-    if remote:
+            raise Conflict(
+                f"git remote {remote!r} already exists ({existing_url})",
+                hint="pass -y to replace it, or -r NAME to use another name",
+            )
+        if not output.confirm(f"Git remote {remote!r} already exists ({existing_url}). Replace it?"):
+            raise CommandFailed("cancelled; no app was created")
+    app = session.request("POST", "/apps", App, NewApp(name=name))
+    url = git.app_url(session.cluster.git_address, app.name)
+    if adds_remote:
         git.set_remote(remote, url)
     print(f"Created {app.name}")
-    if arguments.remote and not remote:
-        output.note(f"There is no git repository here. In yours: git remote add {arguments.remote} {url}")
+    if remote and not adds_remote:
+        output.note(f"This is not a git repository. In the app's repository, run: git remote add {remote} {url}")
 
 
-@command("apps", "flynn apps", has_json=True)
-def show_all(session: Session, arguments: Namespace) -> None:
-    """List the apps: id and name."""
+@click.command("apps", cls=CliCommand, example="flynn apps")
+@json_option
+@with_cluster
+def list_apps(session: Session, is_json: bool) -> None:
+    """List the apps."""
     apps = session.request("GET", "/apps", list[App])
-    if arguments.is_json:
+    if is_json:
         output.print_json(apps)
     else:
         output.table(("ID", "NAME"), [(app.id, app.name) for app in sorted(apps, key=lambda app: app.name)])
 
 
 def route_url(route: Route, git_address: str) -> str:
-    """Say a route as the URL that reaches it; git goes through the same router."""
+    """Return a route's URL. A TCP route uses the host of `git_address`, because git goes through the same router."""
     if route.kind == "tcp":
         return f"tcp://{git_address.rpartition(':')[0]}:{route.port}"
     scheme = "https" if route.certificate else "http"
     return f"{scheme}://{route.domain}{'' if route.path == '/' else route.path}"
 
 
-@command("info", "flynn -a example info", has_json=True, needs_app=True)
-def info(session: Session, arguments: Namespace) -> None:
-    """Show an app's addresses and state."""
+@click.command("info", cls=CliCommand, example="flynn -a example info")
+@json_option
+@with_app
+def info(session: Session, is_json: bool) -> None:
+    """Show an app's URLs, release and scale."""
     app = session.request("GET", session.app_path(), App)
     routes = session.request("GET", session.app_path("routes"), list[RouteStatus])
     formations = session.request("GET", session.app_path("formations"), list[Formation])
-    name = (
-        f"v{session.request('GET', session.app_path('releases', app.release_id), Release).number}"
-        if app.release_id
-        else ""
-    )
-    counts = next((f.processes for f in formations if f.release_id == app.release_id), {})
-    git_url = git.url_of(session.cluster.git_address, app.name)
+    version = f"v{get_release(session, app.release_id).number}" if app.release_id else ""
+    counts = next((formation.processes for formation in formations if formation.release_id == app.release_id), {})
+    git_url = git.app_url(session.cluster.git_address, app.name)
     urls = [route_url(route, session.cluster.git_address) for route in routes]
-    if arguments.is_json:
-        output.print_json({"app": app, "git_url": git_url, "urls": urls, "release": name, "processes": counts})
+    if is_json:
+        output.print_json({"app": app, "git_url": git_url, "urls": urls, "release": version, "processes": counts})
         return
     print(f"=== {app.name}")
     print(f"Git URL:  {git_url}")
     for url in urls:
         print(f"{'TCP' if url.startswith('tcp:') else 'Web'} URL:  {url}")
-    print(f"Release:  {name or 'none yet: git push ' + REMOTE + ' main'}")
-    print("Scale:    " + (" ".join(f"{kind}={n}" for kind, n in sorted(counts.items())) or "nothing runs"))
+    print(f"Release:  {version or 'none yet; deploy with `git push flynn main`'}")
+    print("Scale:    " + (" ".join(f"{name}={count}" for name, count in sorted(counts.items())) or "no processes"))
 
 
-@command(
-    "delete",
-    "flynn -a example delete -y",
-    YES,
-    argument("--with-volumes", action="store_true", help="also when it has volumes with data: they go, too"),
-    argument("-r", "--remote", metavar="REMOTE", default=REMOTE, help=f"git remote to remove (default: {REMOTE})"),
-    needs_app=True,
-)
-def delete(session: Session, arguments: Namespace) -> None:
-    """Stop an app and remove all that belongs to it.
+@click.command("delete", cls=CliCommand, example="flynn -a example delete -y")
+@yes_option
+@click.option("--with-volumes", is_flag=True, help="Also delete volumes that contain data.")
+@click.option("-r", "--remote", default=DEFAULT_REMOTE, show_default=True, help="Git remote to remove.")
+@with_app
+def delete(session: Session, is_confirmed: bool, with_volumes: bool, remote: str) -> None:
+    """Stop and delete an app.
 
-    Its git repository, releases, routes, schedules, review apps, build cache and volumes go, and the git remote here.
+    This deletes its git repository, releases, routes, schedules, review apps, build cache and volumes, and removes
+    the local git remote.
     """
     app = session.request("GET", session.app_path(), App)
-    found = session.request("GET", session.app_path("volumes"), list[AppVolume])
-    volumes = ", ".join(volume.name for volume in found if volume.state != "new")
-    if volumes and not arguments.with_volumes:
+    volumes = session.request("GET", session.app_path("volumes"), list[AppVolume])
+    volume_names = ", ".join(volume.name for volume in volumes if volume.state != "new")
+    if volume_names and not with_volumes:
         raise AppHasVolumes(
-            f"{app.name} has volumes with data: {volumes}", hint="flynn delete --with-volumes removes them, too"
+            f"{app.name} has volumes with data: {volume_names}", hint="pass --with-volumes to delete them with the app"
         )
-    what = "its git repository, releases and routes" + (f", and the data of its volumes {volumes}" if volumes else "")
-    with suppress(NotFound):  # an older controller
-        if reviews := session.request("GET", session.app_path("reviews"), list[App]):
-            what += f", and its review apps {', '.join(each.name for each in reviews)}"
-    if not arguments.is_yes and not output.is_asked(f"Delete {app.name} with {what}?", flag="-y"):
-        raise Failed("nothing was deleted")
-    query = {"volumes": ""} if arguments.with_volumes else None
-    gone = session.request("DELETE", session.app_path(), AppDeleted, query=query)
-    if git.remotes().get(arguments.remote) == git.url_of(session.cluster.git_address, app.name):
-        git.remove_remote(arguments.remote)
-    count = f", volumes: {gone.volumes}" if gone.volumes else ""
-    print(f"Deleted {app.name} (releases: {gone.releases}, routes: {gone.routes}{count})")
+    contents = "its git repository, releases and routes"
+    if volume_names:
+        contents += f", and the data of its volumes {volume_names}"
+    if reviews := session.request("GET", session.app_path("reviews"), list[App]):
+        contents += f", and its review apps {', '.join(review.name for review in reviews)}"
+    if not is_confirmed and not output.confirm(f"Delete {app.name} with {contents}?"):
+        raise CommandFailed("cancelled; the app was not deleted")
+    deleted = session.request("DELETE", session.app_path(), AppDeleted, query={"volumes": ""} if with_volumes else None)
+    if git.remotes().get(remote) == git.app_url(session.cluster.git_address, app.name):
+        git.remove_remote(remote)
+    volume_count = f", volumes: {deleted.volumes}" if deleted.volumes else ""
+    print(f"Deleted {app.name} (releases: {deleted.releases}, routes: {deleted.routes}{volume_count})")
 
 
-def number_of(releases: list[Release], release_id: str) -> str:
-    """Return a release's short name, `v3`; its id when it is not among `releases`."""
+def release_label(releases: list[Release], release_id: str) -> str:
+    """Return a release's version, such as `v3`, or its ID if it is not in `releases`."""
     return next((f"v{release.number}" for release in releases if release.id == release_id), release_id)
 
 
+def get_release(session: Session, reference: str) -> Release:
+    """Return the release with the given ID or version (`v3`). Raises `NotFound`."""
+    return session.request("GET", session.app_path("releases", reference), Release)
+
+
 def current_release(session: Session) -> Release | None:
-    """Return the app's current release, `None` before the first."""
+    """Return the app's current release, or `None` if it has none."""
     app = session.request("GET", session.app_path(), App)
     if not app.release_id:
         return None
     try:
-        return session.request("GET", session.app_path("releases", app.release_id), Release)
+        return get_release(session, app.release_id)
     except NotFound:
         return None

@@ -1,4 +1,4 @@
-"""`flynn cluster list|add|remove|default` (and `server-add`): which clusters this machine may command."""
+"""`flynn cluster`: manage the clusters in the client's configuration."""
 
 from __future__ import annotations
 
@@ -6,15 +6,16 @@ import os
 import re
 import socket
 import sys
-from argparse import Namespace
 from urllib.parse import urlsplit
 
+import click
 import msgspec
 
-from controller.cli import config, output, ssh
-from controller.cli.command import argument, command
-from controller.cli.session import Session, SyncControllerClient, is_clear, refresh
+from controller.cli import completion, config, output, ssh
+from controller.cli.options import json_option
+from controller.cli.session import SyncControllerClient, is_plaintext, refresh
 from controller.types import ClusterInfo
+from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from discovery.wire.keepalive import enable_keepalive
 
@@ -24,78 +25,90 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _ADDRESS = re.compile(r"\[?[A-Za-z0-9.:_-]+?\]?:\d{1,5}")
 _DOMAIN = re.compile(r"(?=.{1,253}$)[A-Za-z0-9](?:[A-Za-z0-9.-]*[A-Za-z0-9])?(?::\d{1,5})?")
 
+group = CliGroup("cluster", help="Manage the configured clusters.", default_command="list")
 
-@command("cluster list", "flynn cluster list", has_json=True, needs_cluster=False)
-def show(session: Session, arguments: Namespace) -> None:
-    """List the clusters that this machine knows."""
-    known = session.config
-    if arguments.is_json:  # without the keys
-        shown = ("name", "url", "git_address", "address", "pin")
+
+@group.command("list", example="flynn cluster list")
+@json_option
+def list_clusters(is_json: bool) -> None:
+    """List the configured clusters."""
+    settings = config.load()
+    if is_json:
+        public_fields = ("name", "url", "git_address", "address", "pin")  # The key is never printed.
         output.print_json(
-            [{k: getattr(c, k) for k in shown} | {"is_default": c.name == known.default} for c in known.clusters]
+            [
+                {field: getattr(cluster, field) for field in public_fields}
+                | {"is_default": cluster.name == settings.default}
+                for cluster in settings.clusters
+            ]
         )
         return
-    rows = [(c.name, c.url, c.git_address, "default" if c.name == known.default else "") for c in known.clusters]
+    rows = [
+        (cluster.name, cluster.url, cluster.git_address, "default" if cluster.name == settings.default else "")
+        for cluster in settings.clusters
+    ]
     output.table(("NAME", "CONTROLLER", "GIT", ""), rows)
 
 
-@command(
-    "cluster add",
-    "flynn cluster add -p Hey8twCAAZtTJBc8QO7zyOhh+EOMRU6MHdAv5Sb32og= default example.test KEY",
-    argument("name", metavar="NAME", help="what you call the cluster"),
-    argument("domain", metavar="DOMAIN|URL", help="the cluster's domain, or its controller's URL"),
-    argument("key", metavar="KEY", nargs="?", help="the controller's key; - reads it from stdin"),
-    argument("-g", "--git", metavar="HOST:PORT", help=f"where git pushes go (default: DOMAIN:{GIT_PORT})"),
-    argument("-p", "--pin", metavar="PIN", default="", help="base64 SHA-256 of the controller's certificate"),
-    argument("-a", "--address", metavar="IP", default="", help="dial this instead of asking DNS for the domain"),
-    argument("--host-socket", metavar="FILE", default="", help="on a node: hostd's socket, to need no router there"),
-    argument("-d", "--default", action="store_true", dest="is_default", help="make it the default"),
-    argument("-f", "--force", action="store_true", dest="is_forced", help="replace one of the same name"),
-    needs_cluster=False,
+@group.command(
+    "add", example="flynn cluster add -p Hey8twCAAZtTJBc8QO7zyOhh+EOMRU6MHdAv5Sb32og= default example.test KEY"
 )
-def add(session: Session, arguments: Namespace) -> None:
-    """Remember a cluster.
+@click.argument("name", help="Local name for the cluster.")
+@click.argument("domain", help="The cluster's domain, or the URL of its controller.")
+@click.argument("key", required=False, help="The controller key, or - to read it from stdin.")
+@click.option("-g", "--git", default="", metavar="HOST:PORT", help=f"Address for git. Default: DOMAIN:{GIT_PORT}.")
+@click.option("-p", "--pin", default="", metavar="PIN", help="Base64 SHA-256 digest of the controller's certificate.")
+@click.option("-a", "--address", default="", metavar="IP", help="Connect to this address instead of resolving DOMAIN.")
+@click.option("--host-socket", default="", metavar="FILE", help="On a node: hostd's socket, to bypass the router.")
+@click.option("-d", "--default", "is_default", is_flag=True, help="Make this the default cluster.")
+@click.option("-f", "--force", "is_forced", is_flag=True, help="Replace a cluster with the same name.")
+def add(
+    *,
+    name: str,
+    domain: str,
+    key: str | None,
+    git: str,
+    pin: str,
+    address: str,
+    host_socket: str,
+    is_default: bool,
+    is_forced: bool,
+) -> None:
+    """Add a cluster to the configuration.
 
-    `hostd bootstrap` ends with the line to paste. It is written to ~/.flynnrc (mode 0600) after the
-    cluster has taken the key; one that cannot be reached yet is added with a warning. The first cluster
-    becomes the default.
+    `hostd bootstrap` prints the complete command. The cluster is saved in ~/.flynnrc (mode 0600) once the controller
+    has accepted the key. An unreachable cluster is added with a warning. The first cluster becomes the default.
     """
-    domain, key = arguments.domain, arguments.key
-    if key is None:  # the article's line: NAME KEY, the domain being the git host's
-        if not arguments.git:
-            raise Invalid("the controller's key is missing", hint="flynn cluster add -p PIN NAME DOMAIN KEY")
-        domain, key = arguments.git.rpartition(":")[0], arguments.domain
-    if key == "-":  # what stands in a command line, every user of the machine can see
+    if key is None:  # Flynn's original form, `-g HOST:PORT NAME KEY`, uses the git host as the domain.
+        if not git:
+            raise Invalid("the controller key is missing", hint="usage: flynn cluster add -p PIN NAME DOMAIN KEY")
+        domain, key = git.rpartition(":")[0], domain
+    if key == "-":  # Arguments are visible to every user of the machine.
         key = sys.stdin.readline().strip()
-    cluster = parse_cluster(arguments.name, domain, key, arguments.git or "", arguments.pin, arguments.address)
-    cluster = msgspec.structs.replace(cluster, host_socket=arguments.host_socket)
-    if is_clear(cluster):
-        output.note("flynn: warning: http:// sends the key in clear; that is all right on this machine only")
-    changed = session.config.with_cluster(cluster, is_default=arguments.is_default, is_forced=arguments.is_forced)
-    cluster = _verify(cluster, has_git=bool(arguments.git))
-    changed = msgspec.structs.replace(changed, clusters=(*changed.clusters[:-1], cluster))
-    config.save(changed)
+    cluster = msgspec.structs.replace(parse_cluster(name, domain, key, git, pin, address), host_socket=host_socket)
+    if is_plaintext(cluster):
+        output.note("flynn: warning: http:// sends the key unencrypted, which is safe only on this machine")
+    settings = config.load().with_cluster(cluster, is_default=is_default, is_forced=is_forced)
+    cluster = _verify(cluster, has_git=bool(git))
+    settings = msgspec.structs.replace(settings, clusters=(*settings.clusters[:-1], cluster))
+    config.save(settings)
     if cluster.url.startswith("https:"):
         refresh(cluster, SyncControllerClient(cluster, CHECK_TIMEOUT_S))
-    print(f"Cluster {cluster.name!r} added" + (" (default)" if changed.default == cluster.name else ""))
+    print(f"Cluster {cluster.name!r} added" + (" (default)" if settings.default == cluster.name else ""))
 
 
 def parse_cluster(name: str, domain: str, key: str, git: str, pin: str, address: str) -> config.ClusterProfile:
-    """Make a cluster's record of what was typed. Raises `Invalid`."""
+    """Validate the arguments of `cluster add` and fill in the defaults. Raises `Invalid`."""
     is_url = "://" in domain
     parts = urlsplit(domain if is_url else f"https://{domain}")
     if not _NAME.fullmatch(name):
-        raise Invalid(f"cluster name {name!r} is not allowed", hint="letters, digits, dot, dash, underscore")
-    if parts.scheme not in ("https", "http", "unix") or (
-        parts.scheme != "unix" and not _DOMAIN.fullmatch(parts.netloc)
-    ):
-        raise Invalid(
-            f"{domain!r} is neither a domain nor a URL", hint="such as example.test or https://controller.example.test"
-        )
+        raise Invalid(f"invalid cluster name {name!r}", hint="use letters, digits, dots, dashes and underscores")
+    if parts.scheme != "unix" and not (parts.scheme in ("https", "http") and _DOMAIN.fullmatch(parts.netloc)):
+        raise Invalid(f"{domain!r} is not a domain or URL", hint="for example: https://controller.example.test")
     if git and not _ADDRESS.fullmatch(git):
-        raise Invalid(f"git address {git!r} is not HOST:PORT", hint=f"such as example.test:{GIT_PORT}")
+        raise Invalid(f"git address {git!r} is not HOST:PORT", hint=f"for example: example.test:{GIT_PORT}")
     if pin and not re.fullmatch(r"[A-Za-z0-9+/]{43}=", pin):
-        raise Invalid(f"pin {pin!r} is not a pin", hint="44 characters of base64, as `hostd bootstrap` printed it")
+        raise Invalid(f"invalid pin {pin!r}", hint="use the 44 base64 characters that `hostd bootstrap` printed")
     host = parts.hostname or "localhost"
     return config.ClusterProfile(
         name=name,
@@ -108,37 +121,33 @@ def parse_cluster(name: str, domain: str, key: str, git: str, pin: str, address:
 
 
 def _verify(cluster: config.ClusterProfile, *, has_git: bool) -> config.ClusterProfile:
-    """Ask the cluster who it is; one that is not up yet is remembered all the same."""
+    """Check the key, and use the cluster's git address unless one was given. Only warn if it is unreachable."""
     try:
-        with output.Waiting(cluster.url):
+        with output.Spinner(cluster.url):
             info = SyncControllerClient(cluster, CHECK_TIMEOUT_S).request("GET", "/cluster", into=ClusterInfo)
     except Unavailable as error:
-        output.note(f"flynn: warning: {error.message}; added unchecked")
+        output.note(f"flynn: warning: {error.message}; the key was not verified")
         return cluster
     if has_git or cluster.address or not info.git_address:
         return cluster
     return msgspec.structs.replace(cluster, git_address=info.git_address)
 
 
-@command(
-    "cluster connect",
-    "flynn cluster connect default",
-    argument("name", metavar="NAME", help="the cluster"),
-    needs_cluster=False,
-)
-def connect(session: Session, arguments: Namespace) -> None:
-    """Connect ssh to a node that is up.
+@group.command("connect", example="flynn cluster connect default")
+@click.argument("name", shell_complete=completion.clusters)
+def connect(name: str) -> None:
+    """Connect ssh to a reachable node.
 
     You do not need to run this. flynn sets it as ssh's ProxyCommand for the cluster's git address.
     """
-    cluster = session.config.find(arguments.name)
-    caller = SyncControllerClient(msgspec.structs.replace(cluster, host_socket=""))
+    cluster = config.load().find(name)
+    client = SyncControllerClient(msgspec.structs.replace(cluster, host_socket=""))
     host, _, port = cluster.git_address.rpartition(":")
     try:
-        caller.connect_to_router().close()  # a frozen node accepts connections, but fails the TLS handshake
-        refresh(cluster, caller)
-        host = caller.connect_to or host
-    except ServiceError as error:  # the host key still protects the push
+        client.connect_to_router().close()  # A frozen node accepts connections, but fails the TLS handshake.
+        refresh(cluster, client)
+        host = client.connect_to or host
+    except ServiceError as error:  # The host key still protects the push.
         output.note(f"flynn: warning: {error.message}")
     try:
         with socket.create_connection((host.strip("[]"), int(port)), CHECK_TIMEOUT_S) as connection:
@@ -147,37 +156,32 @@ def connect(session: Session, arguments: Namespace) -> None:
             with socket.socket(fileno=os.dup(1)) as to_ssh:
                 socket.send_fds(to_ssh, [b"\0"], [connection.fileno()])  # ProxyUseFdpass in ssh_config(5)
     except OSError as error:
-        raise Unavailable(f"cannot connect ssh to {host}:{port}: {error}", hint="hostd doctor") from error
+        raise Unavailable(
+            f"cannot connect ssh to {host}:{port}: {error}", hint="run `hostd doctor` on that node"
+        ) from error
 
 
-@command(
-    "cluster remove",
-    "flynn cluster remove staging",
-    argument("name", metavar="NAME", help="the cluster"),
-    needs_cluster=False,
-)
-def remove(session: Session, arguments: Namespace) -> None:
-    """Forget a cluster."""
-    remaining = session.config.without_cluster(arguments.name)
-    config.save(remaining)
-    ssh.install(remaining)
-    print(f"Cluster {arguments.name!r} removed")
+@group.command("remove", example="flynn cluster remove staging")
+@click.argument("name", shell_complete=completion.clusters)
+def remove(name: str) -> None:
+    """Remove a cluster from the configuration."""
+    settings = config.load().without_cluster(name)
+    config.save(settings)
+    ssh.install(settings)
+    print(f"Cluster {name!r} removed")
 
 
-@command(
-    "cluster default",
-    "flynn cluster default staging",
-    argument("name", metavar="NAME", nargs="?", help="the cluster to become the default"),
-    has_json=True,
-    needs_cluster=False,
-)
-def default(session: Session, arguments: Namespace) -> None:
+@group.command("default", example="flynn cluster default staging")
+@click.argument("name", default="", shell_complete=completion.clusters)
+@json_option
+def default(name: str, is_json: bool) -> None:
     """Show or set the default cluster."""
-    if arguments.name:
-        chosen = session.config.find(arguments.name)
-        config.save(msgspec.structs.replace(session.config, default=chosen.name))
-        print(f"Default cluster is {chosen.name!r}")
-    elif arguments.is_json:
-        output.print_json({"name": session.config.find("").name})
+    settings = config.load()
+    cluster = settings.find(name)
+    if name:
+        config.save(msgspec.structs.replace(settings, default=cluster.name))
+        print(f"Default cluster is {cluster.name!r}")
+    elif is_json:
+        output.print_json({"name": cluster.name})
     else:
-        print(session.config.find("").name)
+        print(cluster.name)

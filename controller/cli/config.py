@@ -1,18 +1,4 @@
-"""`~/.flynnrc` (or `FLYNNRC`): which clusters there are and how to reach them, as TOML, readable by its owner only.
-
-default = "default"
-
-[[cluster]]
-name = "default"
-url = "https://controller.example.test"
-key = "…"
-pin = "base64 SHA-256 of the certificate"
-git_address = "example.test:2222"
-address = "IP to dial when the domain is not in DNS"
-host_socket = "on a node: hostd's socket, to reach a controller there without the router"
-addresses = ["the IP of each node, learned from the cluster; the one that answered last comes first"]
-git_host_keys = ["git-receive's public keys, learned from the cluster"]
-"""
+"""The client's configuration file, `~/.flynnrc` or `FLYNNRC`. It is TOML, and only its owner may read it."""
 
 from __future__ import annotations
 
@@ -27,53 +13,59 @@ from discovery.wire.errors import AlreadyExists, Invalid, NotFound
 
 
 class ClusterProfile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One cluster, as `cluster add` wrote it."""
+    """The address and credentials of a cluster: one `[[cluster]]` table."""
 
     name: str
     url: str
     key: str
     pin: str = ""
+    """The base64 SHA-256 digest of the controller's certificate."""
     git_address: str = ""
+    """`HOST:PORT` of git-receive."""
     address: str = ""
+    """The IP address to connect to if the domain is not in DNS."""
     host_socket: str = ""
+    """On a node: hostd's socket, used to reach a local controller without the router."""
     addresses: tuple[str, ...] = ()
+    """The IP address of each node, as the cluster reported them. The last one that responded is first."""
     git_host_keys: tuple[str, ...] = ()
+    """git-receive's public keys, as the cluster reported them."""
 
 
 class ClientConfig(
     msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename={"clusters": "cluster"}
 ):
-    """All clusters; `default` names the one that is meant when none is given."""
+    """The configured clusters. `default` names the one to use if none is selected."""
 
     default: str = ""
     clusters: tuple[ClusterProfile, ...] = ()
 
     def find(self, name: str) -> ClusterProfile:
-        """Return a cluster by name; empty means the default, or the only one. Raises `NotFound`."""
-        wanted = name or self.default or (self.clusters[0].name if len(self.clusters) == 1 else "")
+        """Return a cluster by name. An empty name selects the default or only cluster. Raises `NotFound`."""
+        selected = name or self.default or (self.clusters[0].name if len(self.clusters) == 1 else "")
         for cluster in self.clusters:
-            if cluster.name == wanted:
+            if cluster.name == selected:
                 return cluster
         if not self.clusters:
             raise NotFound(
                 "no cluster is configured",
-                hint="paste the `flynn cluster add …` line that `hostd bootstrap` printed at its end",
+                hint="run the `flynn cluster add` command that `hostd bootstrap` printed",
             )
-        known = ", ".join(cluster.name for cluster in self.clusters)
-        if not wanted:
-            raise NotFound("no default cluster is set", hint=f"flynn cluster default NAME; there are: {known}")
-        raise NotFound(f"no cluster named {wanted!r}", hint=f"there are: {known}")
+        names = ", ".join(cluster.name for cluster in self.clusters)
+        if not selected:
+            raise NotFound("no default cluster is set", hint=f"run `flynn cluster default NAME` with one of: {names}")
+        raise NotFound(f"no cluster named {selected!r}", hint=f"configured clusters: {names}")
 
     def with_cluster(self, cluster: ClusterProfile, *, is_default: bool, is_forced: bool) -> ClientConfig:
-        """Return the configuration with `cluster`; the first becomes the default. Raises `AlreadyExists`."""
-        others = tuple(known for known in self.clusters if known.name != cluster.name)
+        """Return a copy with `cluster` added. The first cluster becomes the default. Raises `AlreadyExists`."""
+        others = tuple(existing for existing in self.clusters if existing.name != cluster.name)
         if len(others) < len(self.clusters) and not is_forced:
-            raise AlreadyExists(f"a cluster named {cluster.name!r} exists already", hint="give -f to replace it")
+            raise AlreadyExists(f"a cluster named {cluster.name!r} already exists", hint="pass -f to replace it")
         default = cluster.name if is_default or not others else self.default
         return ClientConfig(default=default, clusters=(*others, cluster))
 
     def without_cluster(self, name: str) -> ClientConfig:
-        """Return the configuration without a cluster; the only one left is the default. Raises `NotFound`."""
+        """Return a copy without the named cluster. Raises `NotFound`."""
         self.find(name)
         return ClientConfig(
             default="" if self.default == name else self.default,
@@ -82,12 +74,12 @@ class ClientConfig(
 
 
 def path() -> Path:
-    """Return where the configuration lies."""
+    """Return the path of the configuration file."""
     return Path(os.environ.get("FLYNNRC") or Path.home() / ".flynnrc")
 
 
 def load() -> ClientConfig:
-    """Read the configuration; a missing file is an empty one. Raises `Invalid`."""
+    """Read the configuration. A missing file counts as empty. Raises `Invalid`."""
     import tomllib
 
     file = path()
@@ -96,32 +88,32 @@ def load() -> ClientConfig:
     except FileNotFoundError:
         return ClientConfig()
     except (tomllib.TOMLDecodeError, UnicodeDecodeError, msgspec.ValidationError) as error:
-        raise Invalid(f"{file}: {error}", hint="fix or remove the file, then `flynn cluster add` again") from error
+        raise Invalid(f"{file}: {error}", hint="fix or remove the file, then run `flynn cluster add` again") from error
     except OSError as error:
-        raise Invalid(f"{file} cannot be read: {error.strerror}") from error
+        raise Invalid(f"cannot read {file}: {error.strerror}") from error
     if config.clusters and file.stat().st_mode & 0o077:
-        note(f"flynn: warning: {file} holds keys and others may read it: chmod 600 {file}")
+        note(f"flynn: warning: {file} contains keys and is accessible to other users; run: chmod 600 {file}")
     return config
 
 
 def save(config: ClientConfig) -> None:
-    """Write the configuration in one step, with mode 0600. Raises `Invalid` if the file cannot be written."""
+    """Write the configuration atomically, with mode 0600. Raises `Invalid` if the file cannot be written."""
     file = path().resolve()
-    beside = file.with_name(f".{file.name}.{os.getpid()}")
+    temporary = file.with_name(f".{file.name}.{os.getpid()}")
     try:
-        descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         with os.fdopen(descriptor, "w") as stream:
             stream.write(_toml(config))
             stream.flush()
             os.fsync(descriptor)
-        beside.replace(file)
+        temporary.replace(file)
     except OSError as error:
-        beside.unlink(missing_ok=True)
-        raise Invalid(f"{file} cannot be written: {error.strerror}") from error
+        temporary.unlink(missing_ok=True)
+        raise Invalid(f"cannot write {file}: {error.strerror}") from error
 
 
 def _toml(config: ClientConfig) -> str:
-    # JSON strings are TOML basic strings but for DEL, which no name, key or address has.
+    # A JSON string is a valid TOML basic string unless it contains DEL, which no name, key or address does.
     lines = [f"default = {json.dumps(config.default)}"]
     for cluster in config.clusters:
         lines += ["", "[[cluster]]"]

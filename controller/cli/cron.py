@@ -1,111 +1,111 @@
-"""`flynn cron list|add|history|remove`: commands of an app that run at set times."""
+"""`flynn cron`: run an app's commands on a schedule."""
 
 from __future__ import annotations
 
 import shlex
-from argparse import PARSER, Namespace
-from contextlib import suppress
 from datetime import UTC, datetime
 
+import click
+
 from controller.cli import output
-from controller.cli.command import argument, command, program_of
+from controller.cli.options import job_args, json_option, with_app
 from controller.cli.session import Session
 from controller.errors import ScheduleNotFound
 from controller.types import RUN_TIMEOUT_S, NewSchedule, Schedule, ScheduleRun
-from discovery.wire.errors import NotFound
+from discovery.wire.cli import CliGroup
 
-_NAME = argument("name", metavar="NAME", help="as `flynn cron` lists it")
+group = CliGroup("cron", help="Run commands on a schedule.", default_command="list")
 
 
-def _schedules(session: Session) -> list[Schedule]:
+def get_schedules(session: Session) -> list[Schedule]:
+    """Return the app's schedules."""
     return session.request("GET", session.app_path("schedules"), list[Schedule])
 
 
-def _minute(at: float) -> str:
-    return f"{datetime.fromtimestamp(at, UTC).astimezone():%Y-%m-%d %H:%M %Z}"
+def _format_time(timestamp: float) -> str:
+    return f"{datetime.fromtimestamp(timestamp, UTC).astimezone():%Y-%m-%d %H:%M %Z}"
 
 
-@command("cron list", "flynn cron", has_json=True, needs_app=True)
-def show(session: Session, arguments: Namespace) -> None:
+@group.command("list", example="flynn cron")
+@json_option
+@with_app
+def list_schedules(session: Session, is_json: bool) -> None:
     """List the app's schedules, with their last and next runs."""
-    schedules = _schedules(session)
-    if arguments.is_json:
+    schedules = get_schedules(session)
+    if is_json:
         output.print_json(schedules)
         return
     rows = []
-    for each in schedules:
-        last = f"{each.runs[0].state}, {output.age(each.runs[0].due_at)}" if each.runs else "none yet"
-        rows.append((each.name, each.times, each.time_zone, last, _minute(each.due_at), shlex.join(each.args)))
-    output.table(("NAME", "TIMES", "ZONE", "LAST RUN", "NEXT RUN", "COMMAND"), rows)
-    _note_troubles(schedules)
+    for schedule in schedules:
+        last_run = f"{schedule.runs[0].state}, {output.age(schedule.runs[0].due_at)}" if schedule.runs else "none yet"
+        next_run = _format_time(schedule.due_at)
+        rows.append((schedule.name, schedule.times, schedule.time_zone, last_run, next_run, shlex.join(schedule.args)))
+    output.table(("NAME", "SCHEDULE", "TIME ZONE", "LAST RUN", "NEXT RUN", "COMMAND"), rows)
+    report_problems(schedules)
 
 
-def note_troubles(session: Session) -> None:
-    """Say which of the app's schedules wait, and which have just failed or missed a run."""
-    with suppress(NotFound):  # an older controller
-        _note_troubles(_schedules(session))
+def report_problems(schedules: list[Schedule]) -> None:
+    """Report schedules that are blocked, or that recently failed or missed a run, on stderr."""
+    for schedule in schedules:
+        if schedule.waiting:
+            output.note(f"cron {schedule.name} is waiting: {schedule.waiting}")
+        # Check the last two runs, because a late run follows a missed one immediately.
+        if run := next((run for run in schedule.runs[:2] if run.reason), None):
+            output.note(f"cron {schedule.name} {run.state} at {_format_time(run.due_at)}: {run.reason}")
 
 
-def _note_troubles(schedules: list[Schedule]) -> None:
-    for each in schedules:
-        if each.waiting:
-            output.note(f"cron {each.name} waits: {each.waiting}")
-        # Two, because a late run follows a missed one at once.
-        if run := next((run for run in each.runs[:2] if run.reason), None):
-            output.note(f"cron {each.name} {run.state} at {_minute(run.due_at)}: {run.reason}")
-
-
-@command(
-    "cron add",
-    "flynn cron add tidy '30 3 * * *' -- python manage.py clearsessions",
-    argument("name", metavar="NAME", help="a name of your choice"),
-    argument("times", metavar="TIMES", help="'MINUTE HOUR DAY MONTH WEEKDAY' as in crontab(5), @hourly, @daily, …"),
-    # With nargs="+" argparse would swallow a second --, as in `npm run tidy -- --all`.
-    argument("command", metavar="COMMAND", nargs=PARSER, help="program and arguments, or a shell's line in quotes"),
-    argument("-z", "--time-zone", metavar="ZONE", default="UTC", help="such as Europe/Berlin (default: UTC)"),
-    argument("--timeout", metavar="SECONDS", type=int, default=RUN_TIMEOUT_S, help="stops a run (default: a day)"),
-    usage="flynn cron add [options] NAME TIMES -- COMMAND [ARGUMENT …]",
-    needs_app=True,
+@group.command("add", example="flynn cron add cleanup '30 3 * * *' -- python manage.py clearsessions")
+@click.argument("name", help="Name of the new schedule.")
+@click.argument("schedule", help="'MINUTE HOUR DAY MONTH WEEKDAY' as in crontab(5), or @hourly, @daily and so on.")
+@click.argument("command", nargs=-1, required=True, help="Program and arguments after --, or a quoted shell command.")
+@click.option("-z", "--time-zone", metavar="ZONE", default="UTC", help="For example Europe/Berlin. Default: UTC.")
+@click.option(
+    "--timeout",
+    "timeout_s",
+    metavar="SECONDS",
+    default=int(RUN_TIMEOUT_S),
+    help="Stop a run after this long. Default: one day.",
 )
-def add(session: Session, arguments: Namespace) -> None:
-    """Run a command at set times, as `flynn run -d` would.
+@with_app
+def add(session: Session, name: str, schedule: str, command: tuple[str, ...], time_zone: str, timeout_s: int) -> None:
+    """Run a command on a schedule, as `flynn run -d` would.
 
-    A run waits while the one before has not ended, or no node can take it. If it has not started when the next one is
-    due, it is missed, and `flynn cron` and `flynn ps` say so. Its output is in the app's log.
+    A run is delayed while the previous one is active or no node can run it. If it has not started when the next run
+    is due, it is missed, which `flynn cron` and `flynn ps` report. Its output goes to the app's log.
     """
-    new = NewSchedule(
-        name=arguments.name,
-        times=arguments.times,
-        args=program_of(arguments),
-        time_zone=arguments.time_zone,
-        timeout_s=arguments.timeout,
-    )
-    schedule = session.request("POST", session.app_path("schedules"), Schedule, new)
-    print(f"Added {schedule.name}; its first run is at {_minute(schedule.due_at)}")
+    body = NewSchedule(name=name, times=schedule, args=job_args(command), time_zone=time_zone, timeout_s=timeout_s)
+    created = session.request("POST", session.app_path("schedules"), Schedule, body)
+    print(f"Added {created.name}; its first run is at {_format_time(created.due_at)}")
 
 
-@command("cron history", "flynn cron history tidy", _NAME, has_json=True, needs_app=True)
-def history(session: Session, arguments: Namespace) -> None:
-    """List a schedule's last ten runs, and the last ten that failed or were missed.
+@group.command("history", example="flynn cron history cleanup")
+@click.argument("name")
+@json_option
+@with_app
+def history(session: Session, name: str, is_json: bool) -> None:
+    """List a schedule's recent runs.
 
-    `flynn log -j JOB` shows what a run printed, for as long as its node keeps the job.
+    The list has the last ten runs, and the last ten that failed or were missed. `flynn log -j JOB` shows a run's
+    output for as long as its node keeps the job.
     """
-    schedule = next((each for each in _schedules(session) if each.name == arguments.name), None)
+    schedule = next((schedule for schedule in get_schedules(session) if schedule.name == name), None)
     if schedule is None:
-        raise ScheduleNotFound(f"{session.app} has no schedule {arguments.name!r}", hint="flynn cron lists them")
-    if arguments.is_json:
+        raise ScheduleNotFound(f"{session.app} has no schedule {name!r}", hint="`flynn cron` lists the schedules")
+    if is_json:
         output.print_json(schedule.runs)
     else:
-        output.table(("DUE", "STATE", "STARTED", "TOOK", "JOB", "REASON"), [_row(run) for run in schedule.runs])
+        output.table(("DUE", "STATE", "STARTED", "DURATION", "JOB", "REASON"), [_row(run) for run in schedule.runs])
 
 
 def _row(run: ScheduleRun) -> tuple[str, ...]:
-    took = f"{max(0, run.ended_at - run.started_at):.1f} s" if run.ended_at else ""
-    return _minute(run.due_at), run.state, output.age(run.started_at), took, run.job_id, run.reason
+    duration = f"{max(0, run.ended_at - run.started_at):.1f} s" if run.ended_at else ""
+    return _format_time(run.due_at), run.state, output.age(run.started_at), duration, run.job_id, run.reason
 
 
-@command("cron remove", "flynn cron remove tidy", _NAME, needs_app=True)
-def remove(session: Session, arguments: Namespace) -> None:
-    """Remove a schedule and its history; a run that has started goes on."""
-    session.request("DELETE", session.app_path("schedules", arguments.name))
-    print(f"Removed {arguments.name}")
+@group.command("remove", example="flynn cron remove cleanup")
+@click.argument("name")
+@with_app
+def remove(session: Session, name: str) -> None:
+    """Remove a schedule and its history. A run in progress continues."""
+    session.request("DELETE", session.app_path("schedules", name))
+    print(f"Removed {name}")

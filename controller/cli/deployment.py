@@ -1,58 +1,61 @@
-"""`flynn deployment list|show|timeout`, and `deploy`, which other commands use to move to a release and watch it."""
+"""`flynn deployment`, and functions that create a release, deploy it and print its progress."""
 
 from __future__ import annotations
 
 import math
 import time
-from argparse import Namespace
 from typing import Any
 from urllib.parse import quote
 
+import click
 from msgspec import UNSET, UnsetType
 
 from controller import types
 from controller.cli import output
-from controller.cli.app import number_of
-from controller.cli.command import Failed, argument, command
-from controller.cli.session import Session
+from controller.cli.app import get_release, release_label
+from controller.cli.options import json_option, with_app
+from controller.cli.session import RECONNECT_TIMEOUT_S, Session
 from controller.types import App, AppChange, Deployment, DeploymentEvent, NewDeployment, NewRelease, Release, ReleaseRef
 from discovery.wire import clock
+from discovery.wire.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, Unavailable
 
-AWAY_S = 30.0
 STREAM_READ_TIMEOUT_S = 20.0
-"""When to give up on a frozen controller and reconnect. A working one sends a keep-alive every 15 s."""
+"""When to give up on a frozen controller and reconnect. A working one sends a keepalive every 15 s."""
+
+group = CliGroup("deployment", help="Inspect deployments and set their timeout.", default_command="list")
 
 
 def deploy(session: Session, release: Release, base_id: str | UnsetType = UNSET) -> None:
-    """Move the app to `release`, printing every step.
+    """Deploy `release` and print every step.
 
-    Raises `Failed` if the old release serves again, `ReleaseOutdated` if the app is no longer at `base_id`.
+    Raises `CommandFailed` if the deployment was rolled back, and `ReleaseOutdated` if the app's current release is
+    no longer `base_id`.
     """
-    started = clock.monotonic_s()
-    new = NewDeployment(release_id=release.id, base_id=base_id)
-    deployment = session.request("POST", session.app_path("deployments"), Deployment, new)
-    if deployment.new_release_id != release.id:  # a rollback
-        release = session.request("GET", session.app_path("releases", deployment.new_release_id), Release)
+    started_s = clock.monotonic_s()
+    body = NewDeployment(release_id=release.id, base_id=base_id)
+    deployment = session.request("POST", session.app_path("deployments"), Deployment, body)
+    if deployment.new_release_id != release.id:  # A rollback creates a new release.
+        release = get_release(session, deployment.new_release_id)
     error = _watch(session, deployment)
     if error is not None:
-        raise Failed(
+        raise CommandFailed(
             f"deploying v{release.number} failed: {error}",
-            "the release before serves on, with its own settings; flynn log -n 50 says more",
+            "the previous release and its settings remain active; see `flynn log -n 50`",
         )
-    print(f"Deployed v{release.number} in {clock.monotonic_s() - started:.1f} s")
+    print(f"Deployed v{release.number} in {clock.monotonic_s() - started_s:.1f} s")
 
 
 def next_release(current: Release | None, **changes: Any) -> NewRelease:
-    """Return what the next release is: the current one, if there is any, with other values of some fields."""
+    """Return a copy of `current`, or an empty release, with `changes` applied."""
     if current is None:
         return NewRelease(artifact_ids=(), **changes)
-    kept: dict[str, Any] = {"env": current.env, "processes": current.processes, "meta": current.meta}
-    return NewRelease(artifact_ids=current.artifact_ids, **(kept | changes))
+    inherited: dict[str, Any] = {"env": current.env, "processes": current.processes, "meta": current.meta}
+    return NewRelease(artifact_ids=current.artifact_ids, **(inherited | changes))
 
 
-def change(session: Session, current: Release | None, new: NewRelease) -> None:
-    """Make a release and move the app to it from `current`. Before the first push it is kept for that."""
+def apply_release(session: Session, current: Release | None, new: NewRelease) -> None:
+    """Create a release and deploy it in place of `current`. Before the first push, only make it the current one."""
     release = session.request("POST", session.app_path("releases"), Release, new)
     print(f"Created release v{release.number}", flush=True)
     base_id = current.id if current else ""
@@ -63,104 +66,103 @@ def change(session: Session, current: Release | None, new: NewRelease) -> None:
 
 
 def _watch(session: Session, deployment: Deployment) -> str | None:
-    """Follow a deployment to its end, across restarts of the controller; return the error, or `None`."""
+    """Follow a deployment to its end, across controller restarts. Return its error, or `None` on success."""
     printed: set[DeploymentEvent] = set()
-    path = f"/deployments/{deployment.id}/events"
-    give_up_at_s = math.inf  # counted from the first failure: a healthy deployment can be quiet for minutes
-    with output.Waiting("the deployment") as waiting:
+    path = f"/deployments/{deployment.id}"
+    deadline_s = math.inf  # Set at the first failure, because a healthy deployment can be quiet for minutes.
+    with output.Spinner("the deployment") as spinner:
         while True:
             try:
-                for event in session.client.events(path, DeploymentEvent, read_timeout_s=STREAM_READ_TIMEOUT_S):
-                    give_up_at_s = math.inf
+                events = session.client.events(f"{path}/events", DeploymentEvent, read_timeout_s=STREAM_READ_TIMEOUT_S)
+                for event in events:
+                    deadline_s = math.inf
                     if event in printed:
                         continue
                     printed.add(event)
-                    if event.job_id:
-                        waiting.line(event_line(event))
-                    elif event.error and event.status == "running":
-                        reason = event.error.splitlines()[0]
-                        waiting.line(f"{output.time_of_day(event.at)} ==> rolling back: {reason}")
-                    if event.waiting:
-                        waiting.line(f"{output.time_of_day(event.at)} ==> {event.job_type} waits: {event.waiting}")
-                    if event.status == "complete":
-                        return None
-                    if event.status == "failed":
-                        return event.error or "no reason given"
-                final = session.client.request("GET", f"/deployments/{deployment.id}", into=Deployment)
+                    _print_event(spinner, event)
+                    if event.status in ("complete", "failed"):
+                        return None if event.status == "complete" else event.error or "no reason given"
+                final = session.client.request("GET", path, into=Deployment)
                 if final.status in ("complete", "failed"):
                     return None if final.status == "complete" else final.error or "no reason given"
             except Unavailable:
-                give_up_at_s = min(give_up_at_s, clock.monotonic_s() + AWAY_S)
-                if clock.monotonic_s() > give_up_at_s:
+                deadline_s = min(deadline_s, clock.monotonic_s() + RECONNECT_TIMEOUT_S)
+                if clock.monotonic_s() > deadline_s:
                     raise
             time.sleep(0.3)
 
 
-def event_line(event: DeploymentEvent) -> str:
-    """Say one step of a deployment."""
-    why = f": {event.error}" if event.error else ""
-    return f"{output.time_of_day(event.at)} ==> {event.job_type} {event.job_id} {event.job_state}{why}"
+def _print_event(spinner: output.Spinner, event: DeploymentEvent) -> None:
+    prefix = f"{output.time_of_day(event.at)} ==>"
+    if event.job_id:
+        reason = f": {event.error}" if event.error else ""
+        spinner.print_line(f"{prefix} {event.job_type} {event.job_id} {event.job_state}{reason}")
+    elif event.error and event.status == "running":
+        spinner.print_line(f"{prefix} rolling back: {event.error.splitlines()[0]}")
+    if event.waiting:
+        spinner.print_line(f"{prefix} {event.job_type} is waiting: {event.waiting}")
 
 
-@command("deployment list", "flynn deployment", has_json=True, needs_app=True)
-def show_all(session: Session, arguments: Namespace) -> None:
+@group.command("list", example="flynn deployment")
+@json_option
+@with_app
+def list_deployments(session: Session, is_json: bool) -> None:
     """List an app's deployments, newest first."""
     deployments = session.request("GET", session.app_path("deployments"), list[Deployment])
-    if arguments.is_json:
+    if is_json:
         output.print_json(deployments)
         return
     releases = session.request("GET", session.app_path("releases"), list[Release]) if deployments else []
     rows = [
         (
-            one.id,
-            one.status,
-            number_of(releases, one.old_release_id),
-            number_of(releases, one.new_release_id),
-            output.age(one.created_at),
-            f"{one.finished_at - one.created_at:.1f} s" if one.finished_at else "",
+            deployment.id,
+            deployment.status,
+            release_label(releases, deployment.old_release_id),
+            release_label(releases, deployment.new_release_id),
+            output.age(deployment.created_at),
+            f"{deployment.finished_at - deployment.created_at:.1f} s" if deployment.finished_at else "",
         )
-        for one in deployments
+        for deployment in deployments
     ]
-    output.table(("ID", "STATUS", "FROM", "TO", "CREATED", "TOOK"), rows)
+    output.table(("ID", "STATUS", "FROM", "TO", "CREATED", "DURATION"), rows)
 
 
-@command(
-    "deployment show",
-    "flynn deployment show ID",
-    argument("id", metavar="ID", help="as `flynn deployment list` shows it"),
-    has_json=True,
-    needs_app=True,
-)
-def show(session: Session, arguments: Namespace) -> None:
-    """Show one deployment."""
-
-    if not arguments.id.strip("./"):
-        raise Invalid(f"deployment id {arguments.id!r}", hint="as `flynn deployment list` shows it")
-    one = session.request("GET", f"/deployments/{quote(arguments.id, safe='')}", Deployment)
-    if arguments.is_json:
-        output.print_json(one)
+@group.command("show", example="flynn deployment show ID")
+@click.argument("deployment_id", metavar="ID")
+@json_option
+@with_app
+def show(session: Session, deployment_id: str, is_json: bool) -> None:
+    """Show a deployment."""
+    if not deployment_id.strip("./"):
+        raise Invalid(f"invalid deployment ID {deployment_id!r}", hint="`flynn deployment` lists the IDs")
+    deployment = session.request("GET", f"/deployments/{quote(deployment_id, safe='')}", Deployment)
+    if is_json:
+        output.print_json(deployment)
         return
-    print(f"ID:       {one.id}\nStatus:   {one.status}\nFrom:     {one.old_release_id or 'nothing'}")
-    print(f"To:       {one.new_release_id}\nCreated:  {output.utc(one.created_at)}")
-    if one.finished_at:
-        print(f"Finished: {output.utc(one.finished_at)}")
-    if one.error:
-        print(f"Error:    {one.error}")
+    print(f"ID:       {deployment.id}")
+    print(f"Status:   {deployment.status}")
+    print(f"From:     {deployment.old_release_id or 'none'}")
+    print(f"To:       {deployment.new_release_id}")
+    print(f"Created:  {output.utc(deployment.created_at)}")
+    if deployment.finished_at:
+        print(f"Finished: {output.utc(deployment.finished_at)}")
+    if deployment.error:
+        print(f"Error:    {deployment.error}")
 
 
-@command(
-    "deployment timeout",
-    "flynn deployment timeout 180",
-    argument("seconds", metavar="SECONDS", nargs="?", type=float, help=f"1 to {types.DEPLOY_TIMEOUT_MAX_S:g}"),
-    has_json=True,
-    needs_app=True,
-)
-def timeout(session: Session, arguments: Namespace) -> None:
-    """Show or set how long a deployment may wait for a job, in seconds."""
-    if arguments.seconds is None:
+@group.command("timeout", example="flynn deployment timeout 180")
+@click.argument("seconds", required=False, type=float, help=f"From 1 to {types.DEPLOY_TIMEOUT_MAX_S:g}.")
+@json_option
+@with_app
+def timeout(session: Session, seconds: float | None, is_json: bool) -> None:
+    """Show or set how long a deployment waits for each job."""
+    if seconds is None:
         app = session.request("GET", session.app_path(), App)
-    elif 1 <= arguments.seconds <= types.DEPLOY_TIMEOUT_MAX_S:
-        app = session.request("POST", session.app_path(), App, AppChange(deploy_timeout_s=arguments.seconds))
+    elif 1 <= seconds <= types.DEPLOY_TIMEOUT_MAX_S:
+        app = session.request("POST", session.app_path(), App, AppChange(deploy_timeout_s=seconds))
     else:
-        raise Invalid(f"{arguments.seconds:g} is not a timeout", hint=f"1 to {types.DEPLOY_TIMEOUT_MAX_S:g} seconds")
-    output.print_json({"timeout_s": app.deploy_timeout_s}) if arguments.is_json else print(f"{app.deploy_timeout_s:g}")
+        raise Invalid(f"timeout {seconds:g} is out of range", hint=f"use 1 to {types.DEPLOY_TIMEOUT_MAX_S:g} seconds")
+    if is_json:
+        output.print_json({"timeout_s": app.deploy_timeout_s})
+    else:
+        print(f"{app.deploy_timeout_s:g}")

@@ -1,109 +1,140 @@
-"""`flynn env list|get|set|unset`: an app's environment; every change is a new release that is deployed."""
+"""`flynn env`: manage an app's environment variables. Every change creates and deploys a release."""
 
 from __future__ import annotations
 
 import re
-from argparse import Namespace
+from collections.abc import Iterable
 
+import click
 import msgspec
 
-from controller.cli import output
+from controller.cli import completion, output
 from controller.cli.app import current_release
-from controller.cli.command import argument, command
-from controller.cli.deployment import change, next_release
+from controller.cli.deployment import apply_release, next_release
+from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
 from controller.types import Release, is_port
+from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
 _KEY = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-_TYPE = argument("-t", "--type", metavar="TYPE", default="", help="of this process type only")
+_type_option = click.option(
+    "-t",
+    "--type",
+    "process_type",
+    metavar="TYPE",
+    default="",
+    shell_complete=completion.process_types,
+    help="Use the variables of this process type instead of the app's.",
+)
+
+group = CliGroup("env", help="Manage an app's environment variables.", default_command="list")
 
 
 def parse_key(text: str) -> str:
-    """Return a variable's name. Raises `Invalid`."""
+    """Validate and return a variable name. Raises `Invalid`."""
     if not _KEY.fullmatch(text):
-        raise Invalid(f"{text!r} is not a variable's name", hint="letters, digits and underscores, no digit first")
+        raise Invalid(
+            f"invalid variable name {text!r}", hint="use letters, digits and underscores, and do not start with a digit"
+        )
     return text
 
 
-def parse_assignments(texts: list[str]) -> dict[str, str]:
-    """Read `K=V` words; a value may be empty and may contain `=`. Raises `Invalid`."""
-    pairs: dict[str, str] = {}
-    for text in texts:
-        key, sign, value = text.partition("=")
-        if not sign:
-            raise Invalid(f"{text!r} is not K=V", hint="such as: flynn env set COLOUR=blue")
+def parse_assignments(assignments: Iterable[str]) -> dict[str, str]:
+    """Parse `KEY=VALUE` arguments. A value may be empty and may contain `=`. Raises `Invalid`."""
+    env: dict[str, str] = {}
+    for assignment in assignments:
+        key, separator, value = assignment.partition("=")
+        if not separator:
+            raise Invalid(f"{assignment!r} is not KEY=VALUE", hint="for example: COLOUR=blue")
         if "\0" in value:
-            raise Invalid(f"the value of {key} has a NUL character")
+            raise Invalid(f"the value of {key} contains a NUL character")
         if key == "PORT" and value and not is_port(value):
-            raise Invalid("PORT is not a port", hint="1 to 65535; without it each process is given one")
-        pairs[parse_key(key)] = value
-    return pairs
+            raise Invalid("PORT must be a number from 1 to 65535", hint="leave it unset to have a port assigned")
+        env[parse_key(key)] = value
+    return env
 
 
-def _env(release: Release | None, kind: str) -> dict[str, str]:
-    """Return the environment of a release, or with `kind` that of one process type. Raises `NotFound`."""
-    known = release.processes if release else {}
-    if kind and kind not in known:
-        raise NotFound(f"no process type {kind!r}", hint=f"there are: {', '.join(sorted(known)) or 'none yet'}")
-    return known[kind].env if kind else release.env if release else {}
+def _env(release: Release | None, process_type: str) -> dict[str, str]:
+    """Return the variables of a release, or of one of its process types. Raises `NotFound`."""
+    if not process_type:
+        return release.env if release else {}
+    processes = release.processes if release else {}
+    if process_type not in processes:
+        available = ", ".join(sorted(processes)) or "none"
+        raise NotFound(f"no process type {process_type!r}", hint=f"available types: {available}")
+    return processes[process_type].env
 
 
-@command("env list", "flynn env", _TYPE, has_json=True, needs_app=True)
-def show(session: Session, arguments: Namespace) -> None:
+@group.command("list", example="flynn env")
+@_type_option
+@json_option
+@with_app
+def list_variables(session: Session, process_type: str, is_json: bool) -> None:
     """Print the app's variables."""
-    env = _env(current_release(session), arguments.type)
-    if arguments.is_json:
+    env = _env(current_release(session), process_type)
+    if is_json:
         output.print_json(env)
-    else:
-        print("".join(f"{key}={value}\n" for key, value in sorted(env.items())), end="")
+        return
+    for key, value in sorted(env.items()):
+        print(f"{key}={value}")
 
 
-@command("env get", "flynn env get COLOUR", _TYPE, argument("key", metavar="KEY"), has_json=True, needs_app=True)
-def get(session: Session, arguments: Namespace) -> None:
-    """Print one variable's value."""
-    key = parse_key(arguments.key)
-    env = _env(current_release(session), arguments.type)
+@group.command("get", example="flynn env get COLOUR")
+@click.argument("key", shell_complete=completion.env_keys)
+@_type_option
+@json_option
+@with_app
+def get(session: Session, key: str, process_type: str, is_json: bool) -> None:
+    """Print the value of a variable."""
+    parse_key(key)
+    env = _env(current_release(session), process_type)
     if key not in env:
-        raise NotFound(f"{key} is not set", hint="`flynn env` lists what is")
-    output.print_json(env[key]) if arguments.is_json else print(env[key])
+        raise NotFound(f"{key} is not set", hint="`flynn env` lists the variables")
+    if is_json:
+        output.print_json(env[key])
+    else:
+        print(env[key])
 
 
-@command(
-    "env set",
-    "flynn env set COLOUR=blue SIZE=2",
-    _TYPE,
-    argument("assignments", metavar="K=V", nargs="+"),
-    needs_app=True,
+@group.command("set", example="flynn env set COLOUR=blue SIZE=2")
+@click.argument(
+    "assignments", metavar="KEY=VALUE...", nargs=-1, required=True, shell_complete=completion.env_assignments
 )
-def set_(session: Session, arguments: Namespace) -> None:
+@_type_option
+@with_app
+def set_variables(session: Session, assignments: tuple[str, ...], process_type: str) -> None:
     """Set variables.
 
-    Makes a release and deploys it: new jobs come up before the old ones go.
+    This creates and deploys a release. New jobs start before the old ones stop.
     """
-    added, current = parse_assignments(arguments.assignments), current_release(session)
-    _change(session, current, arguments.type, _env(current, arguments.type) | added)
+    changes = parse_assignments(assignments)
+    current = current_release(session)
+    _replace_env(session, current, process_type, _env(current, process_type) | changes)
 
 
-@command("env unset", "flynn env unset COLOUR", _TYPE, argument("keys", metavar="KEY", nargs="+"), needs_app=True)
-def unset(session: Session, arguments: Namespace) -> None:
+@group.command("unset", example="flynn env unset COLOUR")
+@click.argument("keys", metavar="KEY...", nargs=-1, required=True, shell_complete=completion.env_keys)
+@_type_option
+@with_app
+def unset(session: Session, keys: tuple[str, ...], process_type: str) -> None:
     """Remove variables.
 
-    Makes a release and deploys it: new jobs come up before the old ones go.
+    This creates and deploys a release. New jobs start before the old ones stop.
     """
-    keys = tuple(parse_key(key) for key in arguments.keys)
+    keys = tuple(parse_key(key) for key in keys)
     current = current_release(session)
-    present = _env(current, arguments.type)
-    if missing := [key for key in keys if key not in present]:
-        raise NotFound(f"{missing[0]} is not set", hint="`flynn env` lists what is")
-    _change(session, current, arguments.type, {key: value for key, value in present.items() if key not in keys})
+    env = _env(current, process_type)
+    if missing := [key for key in keys if key not in env]:
+        raise NotFound(f"{missing[0]} is not set", hint="`flynn env` lists the variables")
+    _replace_env(session, current, process_type, {key: value for key, value in env.items() if key not in keys})
 
 
-def _change(session: Session, current: Release | None, kind: str, after: dict[str, str]) -> None:
-    if current is not None and after == _env(current, kind):
+def _replace_env(session: Session, current: Release | None, process_type: str, env: dict[str, str]) -> None:
+    if current is not None and env == _env(current, process_type):
         print("nothing to change")
-    elif kind and current is not None:
-        process = msgspec.structs.replace(current.processes[kind], env=after)
-        change(session, current, next_release(current, processes=current.processes | {kind: process}))
+    elif process_type and current is not None:
+        process = msgspec.structs.replace(current.processes[process_type], env=env)
+        apply_release(session, current, next_release(current, processes=current.processes | {process_type: process}))
     else:
-        change(session, current, next_release(current, env=after))
+        apply_release(session, current, next_release(current, env=env))

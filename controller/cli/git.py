@@ -1,6 +1,6 @@
-"""The git repository that the command is called in: its remotes tell which app and cluster are meant.
+"""Read and change the remotes of the git repository in the working directory.
 
-Runs the `git` program; without it, or outside a repository, there are simply no remotes.
+Outside a repository, or if git is not installed, there are no remotes.
 """
 
 from __future__ import annotations
@@ -13,39 +13,39 @@ from discovery.wire.errors import Invalid
 _URL = re.compile(r"ssh://git@(?P<address>[^/]+)/(?P<app>[^/]+?)(?:\.git)?/?")
 
 
-def url_of(git_address: str, app: str) -> str:
+def app_url(git_address: str, app: str) -> str:
     """Return the URL to push an app to."""
     return f"ssh://git@{git_address}/{app}.git"
 
 
 def parse_url(url: str) -> tuple[str, str] | None:
-    """Return git address and app of a remote URL of ours, `None` for any other."""
+    """Return the git address and the app name in a URL from `app_url`, or `None` for any other URL."""
     match = _URL.fullmatch(url)
     return (match["address"], match["app"]) if match else None
 
 
 def remotes() -> dict[str, str]:
     """Return the URL of each remote by name."""
-    done = _git("config", "--get-regexp", r"^remote\..*\.url$")
-    lines = [line.split(" ", 1) for line in done.stdout.splitlines()] if done else []
+    result = _git("config", "--get-regexp", r"^remote\..*\.url$")
+    lines = [line.split(" ", 1) for line in result.stdout.splitlines()] if result else []
     return {line[0].removeprefix("remote.").removesuffix(".url"): line[1] for line in lines if len(line) == 2}
 
 
 def is_repository() -> bool:
-    """Say whether we are inside a git repository."""
-    done = _git("rev-parse", "--git-dir")
-    return done is not None and done.returncode == 0
+    """Return whether the working directory is in a git repository."""
+    result = _git("rev-parse", "--git-dir")
+    return result is not None and result.returncode == 0
 
 
 def set_remote(name: str, url: str) -> None:
-    """Make remote `name` point to `url`, new or not. Raises `Invalid` if git refuses."""
-    done = _git("remote", "set-url" if name in remotes() else "add", "--", name, url)
-    if done is None or done.returncode != 0:
-        raise Invalid(f"git remote {name!r}: {done.stderr.strip() if done else 'git is not installed'}")
+    """Add the remote `name`, or change its URL. Raises `Invalid` if git fails."""
+    result = _git("remote", "set-url" if name in remotes() else "add", "--", name, url)
+    if result is None or result.returncode != 0:
+        raise Invalid(f"cannot set git remote {name!r}: {result.stderr.strip() if result else 'git is not installed'}")
 
 
 def remove_remote(name: str) -> None:
-    """Forget remote `name`, if there."""
+    """Remove the remote `name` if it exists."""
     _git("remote", "remove", "--", name)
 
 

@@ -1,131 +1,126 @@
-"""`flynn key list|add|remove` (and `key-add`): the SSH public keys that may push and clone."""
+"""`flynn key`: manage the SSH public keys that may push and clone."""
 
 from __future__ import annotations
 
 import re
 import subprocess
 import sys
-from argparse import Namespace
 from pathlib import Path
 from urllib.parse import quote
 
-from controller.cli import output
-from controller.cli.command import argument, command
-from controller.cli.session import Session
+import click
+
+from controller.cli import completion, output
+from controller.cli.options import json_option, with_cluster
+from controller.cli.session import APP_OPTION, Session
 from controller.types import App, NewSshKey, SshKey
+from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
-FILE_BYTES_MAX = 64 * 1024
-_PUBLIC = re.compile(r"(?:ssh-|ecdsa-|sk-)[a-z0-9@.-]+ +AAAA[A-Za-z0-9+/=]+(?: .*)?")
+MAX_KEY_FILE_BYTES = 64 * 1024
+_PUBLIC_KEY = re.compile(r"(?:ssh-|ecdsa-|sk-)[a-z0-9@.-]+ +AAAA[A-Za-z0-9+/=]+(?: .*)?")
+
+group = CliGroup("key", help="Manage the SSH keys that may push and clone.", default_command="list")
 
 
-@command("key list", "flynn key list", has_json=True)
-def show(session: Session, arguments: Namespace) -> None:
-    """List the SSH keys that may push."""
+@group.command("list", example="flynn key list")
+@json_option
+@with_cluster
+def list_keys(session: Session, is_json: bool) -> None:
+    """List the SSH keys."""
     keys = session.request("GET", "/keys", list[SshKey])
-    if arguments.is_json:
+    if is_json:
         output.print_json(keys)
         return
-    has_limits = any(key.apps for key in keys)
-    names = {app.id: app.name for app in session.request("GET", "/apps", list[App])} if has_limits else {}
-    output.table(
-        ("FINGERPRINT", "COMMENT", "APPS", "ADDED"),
-        [
-            (
-                key.fingerprint,
-                key.comment,
-                ", ".join(names.get(id, "(deleted)") for id in key.apps) or "all",
-                output.age(key.created_at),
-            )
-            for key in keys
-        ],
-    )
+    has_restricted_keys = any(key.apps for key in keys)
+    names = {app.id: app.name for app in session.request("GET", "/apps", list[App])} if has_restricted_keys else {}
+    rows = []
+    for key in keys:
+        apps = ", ".join(names.get(app_id, "(deleted)") for app_id in key.apps) or "all"
+        rows.append((key.fingerprint, key.comment, apps, output.age(key.created_at)))
+    output.table(("FINGERPRINT", "COMMENT", "APPS", "ADDED"), rows)
 
 
-@command(
-    "key add",
-    "flynn key add --app example colleague.pub",
-    argument(
-        "file",
-        metavar="FILE",
-        nargs="?",
-        help="public key file, `-` for stdin (default: ~/.ssh/id_*.pub, else the agent's)",
-    ),
-    argument(
-        "-a",
-        "--app",
-        dest="apps",
-        metavar="APP",
-        action="append",
-        default=[],
-        help="an app that the key may push to and clone; may be given again (default: all apps)",
-    ),
+@group.command("add", example="flynn key add --app example colleague.pub")
+@click.argument(
+    "file",
+    required=False,
+    type=click.Path(readable=False),
+    help="Public key file, or - for stdin. Default: ~/.ssh/id_*.pub, then the first key in ssh-agent.",
 )
-def add(session: Session, arguments: Namespace) -> None:
-    """Let an SSH public key push and clone.
+@click.option(
+    "-a",
+    "--app",
+    "apps",
+    metavar="APP",
+    multiple=True,
+    shell_complete=completion.apps,
+    help="Restrict the key to this app. Can be repeated. Default: all apps.",
+)
+@with_cluster
+def add(session: Session, file: str | None, apps: tuple[str, ...]) -> None:
+    """Allow an SSH public key to push and clone.
 
-    Only the public key is read and sent. None is made: `ssh-keygen -t ed25519` does that.
-    With --app the key can use these apps alone; without, all of them.
+    Only the public key is read and sent. To create a key, run `ssh-keygen -t ed25519`.
     """
-    text = read_public_key(arguments.file)
-    key = session.request("POST", "/keys", SshKey, NewSshKey(public_key=text, apps=tuple(arguments.apps)))
-    print(f"Key {key.fingerprint} added" + (f" for {', '.join(arguments.apps)}" if arguments.apps else ""))
+    if app := click.get_current_context().meta.get(APP_OPTION):  # `flynn -a APP key add` also restricts the key.
+        apps = (app, *apps)
+    key = session.request("POST", "/keys", SshKey, NewSshKey(public_key=read_public_key(file), apps=apps))
+    print(f"Key {key.fingerprint} added" + (f" for {', '.join(apps)}" if apps else ""))
 
 
 def read_public_key(file: str | None) -> str:
-    """Return the public key that is meant, one line; never a private one. Raises `NotFound` or `Invalid`."""
+    """Read a public key from `file`, stdin (`-`) or the default locations (`None`). Raises `NotFound` or `Invalid`."""
     if file is None:
         return _default_key()
     if file == "-":
-        return parse_public_key(sys.stdin.read(FILE_BYTES_MAX), "stdin")
+        return parse_public_key(sys.stdin.read(MAX_KEY_FILE_BYTES), "stdin")
     path = Path(file).expanduser()
     try:
         with path.open("rb") as stream:
-            text = stream.read(FILE_BYTES_MAX).decode("utf-8", "replace")
+            text = stream.read(MAX_KEY_FILE_BYTES).decode("utf-8", "replace")
     except OSError as error:
         raise NotFound(
-            f"{path}: {error.strerror}", hint="give the file of a public key, such as ~/.ssh/id_ed25519.pub"
+            f"cannot read {path}: {error.strerror}", hint="pass a public key file, such as ~/.ssh/id_ed25519.pub"
         ) from error
     return parse_public_key(text, str(path))
 
 
-def parse_public_key(text: str, where: str) -> str:
-    """Return the first public key line of `text`. Raises `Invalid`."""
+def parse_public_key(text: str, source: str) -> str:
+    """Return the first public key line of `text`. Raises `Invalid` if there is none, or for a private key."""
     if "PRIVATE KEY" in text:
-        raise Invalid(f"{where} is a private key", hint=f"give the public one: {where}.pub")
+        raise Invalid(f"{source} is a private key", hint=f"pass the public key instead: {source}.pub")
     for line in text.splitlines():
-        if _PUBLIC.fullmatch(line.strip()):
+        if _PUBLIC_KEY.fullmatch(line.strip()):
             return line.strip()
-    raise Invalid(f"{where} holds no SSH public key", hint="a line such as `ssh-ed25519 AAAA… you@host`")
+    raise Invalid(f"{source} contains no SSH public key", hint="expected a line such as `ssh-ed25519 AAAA... you@host`")
 
 
 def _default_key() -> str:
-    folder = Path.home() / ".ssh"
-    if files := sorted(folder.glob("id_*.pub"), key=lambda path: (path.name != "id_ed25519.pub", path.name)):
+    directory = Path.home() / ".ssh"
+    if files := sorted(directory.glob("id_*.pub"), key=lambda path: (path.name != "id_ed25519.pub", path.name)):
         return read_public_key(str(files[0]))
     try:
-        done = subprocess.run(["ssh-add", "-L"], capture_output=True, text=True, timeout=5, check=False)
+        result = subprocess.run(["ssh-add", "-L"], capture_output=True, text=True, timeout=5, check=False)
     except (OSError, subprocess.TimeoutExpired):
-        done = None
-    if done is not None and done.returncode == 0 and done.stdout.strip():
-        return parse_public_key(done.stdout, "ssh-agent")
+        result = None
+    if result is not None and result.returncode == 0 and result.stdout.strip():
+        return parse_public_key(result.stdout, "ssh-agent")
     raise NotFound(
-        f"no SSH public key: no {folder}/id_*.pub and none in ssh-agent", hint="make one: ssh-keygen -t ed25519"
+        f"no SSH public key found in {directory}/id_*.pub or ssh-agent", hint="create one with `ssh-keygen -t ed25519`"
     )
 
 
-@command(
-    "key remove",
-    "flynn key remove 15:2d:8e:5a:32:ba:88:74:f1:ad:9d:19:ea:10:1e:45",
-    argument("fingerprint", metavar="FINGERPRINT", help="MD5 (15:2d:…) or SHA256:… fingerprint, or the comment"),
-)
-def remove(session: Session, arguments: Namespace) -> None:
-    """Take a key's right to push away."""
-    wanted = arguments.fingerprint.removeprefix("MD5:")
+@group.command("remove", example="flynn key remove 15:2d:8e:5a:32:ba:88:74:f1:ad:9d:19:ea:10:1e:45")
+@click.argument("fingerprint", help="The key's MD5 or SHA256 fingerprint, or its comment.")
+@with_cluster
+def remove(session: Session, fingerprint: str) -> None:
+    """Revoke a key's access."""
+    query = fingerprint.removeprefix("MD5:")
     keys = session.request("GET", "/keys", list[SshKey])
-    found = [key for key in keys if wanted in (key.fingerprint, key.sha256, key.comment)]
-    if len(found) != 1:
-        problem = f"{len(found)} keys match {wanted!r}" if found else f"no key {wanted!r}"
+    matches = [key for key in keys if query in (key.fingerprint, key.sha256, key.comment)]
+    if len(matches) != 1:
+        problem = f"{len(matches)} keys match {query!r}" if matches else f"no key matches {query!r}"
         raise NotFound(problem, hint="`flynn key list` shows the fingerprints")
-    session.request("DELETE", f"/keys/{quote(found[0].fingerprint, safe='')}")
-    print(f"Key {found[0].fingerprint} removed")
+    session.request("DELETE", f"/keys/{quote(matches[0].fingerprint, safe='')}")
+    print(f"Key {matches[0].fingerprint} removed")

@@ -1,6 +1,6 @@
-"""What a person sees: tables, ages, JSON, questions, and a sign of life when something takes longer than 2 s.
+"""Terminal output: tables, timestamps, JSON, confirmation prompts and a progress spinner.
 
-Results go to stdout, everything about the way there to stderr, so that pipes stay clean.
+Results go to stdout. Progress and warnings go to stderr, so that the output can be piped.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from discovery.wire.errors import Invalid
 from discovery.wire.sanitize import write_unescaped
 
 SPINNER_DELAY_S = 2.0
-FRAMES = "|/-\\"
+SPINNER_FRAMES = "|/-\\"
 _UNITS = ((86400 * 365, "year"), (86400 * 30, "month"), (86400, "day"), (3600, "hour"), (60, "minute"), (1, "second"))
 
 
 def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """Print aligned columns, two spaces apart, nothing trailing."""
+    """Print aligned columns, two spaces apart, without trailing whitespace."""
     lines = [header, *rows]
     widths = [max(len(line[column]) for line in lines) for column in range(len(header))]
     for line in lines:
@@ -32,60 +32,62 @@ def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 def print_json(value: Any) -> None:
     """Print a value as indented JSON."""
-
     print(msgspec.json.format(msgspec.json.encode(value), indent=2).decode())
 
 
-def age(at: float) -> str:
-    """Say how long ago `at` was: `3 minutes ago`; empty for 0 (never)."""
-    if not at:
+def age(timestamp: float) -> str:
+    """Format a Unix time as `3 minutes ago`. Return an empty string for 0, which means never."""
+    if not timestamp:
         return ""
-    passed_s = max(0, int(clock.now_s() - at))
+    elapsed_s = max(0, int(clock.now_s() - timestamp))
     for unit_s, name in _UNITS:
-        if passed_s >= unit_s:
-            count = passed_s // unit_s
+        if elapsed_s >= unit_s:
+            count = elapsed_s // unit_s
             return f"{count} {name}{'s' if count > 1 else ''} ago"
     return "just now"
 
 
-def time_of_day(at: float) -> str:
-    """Say when something happened today: `08:18:38.123`, local time."""
-    moment = datetime.fromtimestamp(at, UTC).astimezone()
+def time_of_day(timestamp: float) -> str:
+    """Format a Unix time as `08:18:38.123`, in local time."""
+    moment = datetime.fromtimestamp(timestamp, UTC).astimezone()
     return f"{moment:%H:%M:%S}.{moment.microsecond // 1000:03d}"
 
 
-def utc(at: float) -> str:
-    """Say when something happened, exactly: `2026-11-23T08:18:38.123Z`."""
-    moment = datetime.fromtimestamp(at, UTC)
+def utc(timestamp: float) -> str:
+    """Format a Unix time as `2026-11-23T08:18:38.123Z`."""
+    moment = datetime.fromtimestamp(timestamp, UTC)
     return f"{moment:%Y-%m-%dT%H:%M:%S}.{moment.microsecond // 1000:03d}Z"
 
 
 def note(text: str) -> None:
-    """Say something beside the result."""
+    """Print a message to stderr."""
     print(text, file=sys.stderr)
 
 
-def is_asked(question: str, *, flag: str) -> bool:
-    """Ask a yes-or-no question. Raises `Invalid` if nobody can answer; `flag` says yes beforehand."""
+def confirm(question: str) -> bool:
+    """Ask a yes-or-no question. Raises `Invalid` if stdin is not a terminal."""
     if not sys.stdin.isatty():
-        raise Invalid(f"{question} Nobody is at the terminal to say so", hint=f"give {flag} to say yes")
+        raise Invalid("confirmation is required, but stdin is not a terminal", hint=f"{question} Pass -y to confirm")
     print(f"{question} (yes/no): ", end="", file=sys.stderr, flush=True)
     return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
-class Waiting:
-    """Shows that we still wait for `what`: after 2 silent seconds a spinner on a terminal, else a line now and then."""
+class Spinner:
+    """Show "waiting for `subject`" on stderr after `SPINNER_DELAY_S` without output.
 
-    def __init__(self, what: str) -> None:
-        self.what = what
+    A terminal gets an animated line. A pipe or file gets plain lines at growing intervals.
+    """
+
+    def __init__(self, subject: str) -> None:
+        self._subject = subject
         self._lock = threading.Lock()
         self._stop = threading.Event()
         self._is_drawn = False
-        self._quiet_since = 0.0
-        self._thread = threading.Thread(target=self._show, daemon=True)
+        self._last_output_s = 0.0
+        self._thread = threading.Thread(target=self._run, daemon=True)
 
     def __enter__(self) -> Self:
-        self._quiet_since = clock.monotonic_s()
+        self._last_output_s = clock.monotonic_s()
         self._thread.start()
         return self
 
@@ -93,36 +95,36 @@ class Waiting:
         self.stop()
 
     def stop(self) -> None:
-        """Take the sign away, for good; may be called twice."""
+        """Stop and erase the spinner. Idempotent."""
         self._stop.set()
         self._thread.join()
         self._clear()
 
-    def line(self, text: str) -> None:
-        """Print a line of the result, past the spinner."""
+    def print_line(self, text: str) -> None:
+        """Erase the spinner and print a line to stdout."""
         with self._lock:
             self._clear()
             print(text, flush=True)
-            self._quiet_since = clock.monotonic_s()
+            self._last_output_s = clock.monotonic_s()
 
     def _clear(self) -> None:
         if self._is_drawn:
             write_unescaped(sys.stderr, "\r\x1b[K")
             self._is_drawn = False
 
-    def _show(self) -> None:
-        has_terminal = sys.stderr.isatty()
-        started, turn, next_s = clock.monotonic_s(), 0, SPINNER_DELAY_S
-        while not self._stop.wait(0.1 if has_terminal else 0.25):
-            now = clock.monotonic_s()
+    def _run(self) -> None:
+        is_terminal = sys.stderr.isatty()
+        started_s, frame, next_report_s = clock.monotonic_s(), 0, SPINNER_DELAY_S
+        while not self._stop.wait(0.1 if is_terminal else 0.25):
+            now_s = clock.monotonic_s()
+            message = f"waiting for {self._subject} ({now_s - started_s:.0f} s)"
             with self._lock:
-                if now - self._quiet_since < SPINNER_DELAY_S:
+                if now_s - self._last_output_s < SPINNER_DELAY_S:
                     continue
-                if has_terminal:
-                    turn += 1
-                    text = f"\r{FRAMES[turn % 4]} waiting for {self.what} ({now - started:.0f} s)\x1b[K"
-                    write_unescaped(sys.stderr, text)
+                if is_terminal:
+                    frame = (frame + 1) % len(SPINNER_FRAMES)
+                    write_unescaped(sys.stderr, f"\r{SPINNER_FRAMES[frame]} {message}\x1b[K")
                     self._is_drawn = True
-                elif now - started >= next_s:
-                    note(f"... waiting for {self.what} ({now - started:.0f} s)")
-                    next_s = max(10.0, next_s * 2)
+                elif now_s - started_s >= next_report_s:
+                    note(f"... {message}")
+                    next_report_s = max(10.0, next_report_s * 2)

@@ -1,67 +1,74 @@
-"""`flynn release list|show|rollback`: an app's versions."""
+"""`flynn release`: inspect an app's releases and roll back to an earlier one."""
 
 from __future__ import annotations
 
 import re
 import shlex
 import sys
-from argparse import Namespace
+
+import click
 
 from controller.cli import output
-from controller.cli.app import current_release
-from controller.cli.command import YES, Failed, argument, command
+from controller.cli.app import current_release, get_release
 from controller.cli.deployment import deploy
+from controller.cli.options import json_option, with_app, yes_option
 from controller.cli.session import Session
-from controller.state import release_history as rollbacks
+from controller.state import release_history
 from controller.types import App, Release
+from discovery.wire.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound
 
-_RELEASE = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]{0,62}")
+_REFERENCE = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]{0,62}")
+_LIST_HINT = "`flynn release` lists the releases"
+
+group = CliGroup("release", help="Inspect releases and roll back.", default_command="list")
 
 
-def _named(session: Session, text: str) -> Release:
-    """Return the release with this id or `vN`. Raises `Invalid`, `NotFound`."""
-    if not _RELEASE.fullmatch(text):
-        raise Invalid(f"release {text!r}", hint="an id or vN, as `flynn release` lists them")
-    return session.request("GET", session.app_path("releases", text), Release)
+def _find(session: Session, reference: str) -> Release:
+    if not _REFERENCE.fullmatch(reference):
+        raise Invalid(f"{reference!r} is not a release ID or version", hint=_LIST_HINT)
+    return get_release(session, reference)
 
 
-@command("release list", "flynn release", has_json=True, needs_app=True)
-def show_all(session: Session, arguments: Namespace) -> None:
+@group.command("list", example="flynn release")
+@json_option
+@with_app
+def list_releases(session: Session, is_json: bool) -> None:
     """List an app's releases, newest first."""
     releases = session.request("GET", session.app_path("releases"), list[Release])
     releases.sort(key=lambda release: -release.number)
-    if arguments.is_json:
+    if is_json:
         output.print_json(releases)
         return
-    current = session.request("GET", session.app_path(), App).release_id
+    current_id = session.request("GET", session.app_path(), App).release_id
     rows = [
         (
-            f"v{one.number}",
-            one.id,
-            output.age(one.created_at),
-            one.meta.get("git.commit", "")[:8],
-            one.reason,
-            "current" if one.id == current else f"failed: {one.error}" if one.error else one.outcome or "not deployed",
+            f"v{release.number}",
+            release.id,
+            output.age(release.created_at),
+            release.meta.get("git.commit", "")[:8],
+            release.reason,
+            "current" if release.id == current_id else _outcome(release),
         )
-        for one in releases
+        for release in releases
     ]
     output.table(("VERSION", "ID", "CREATED", "COMMIT", "REASON", "OUTCOME"), rows)
 
 
-@command(
-    "release show",
-    "flynn release show v3",
-    argument("release", metavar="RELEASE", nargs="?", help="id or vN (default: the current one)"),
-    has_json=True,
-    needs_app=True,
-)
-def show(session: Session, arguments: Namespace) -> None:
+def _outcome(release: Release) -> str:
+    return f"failed: {release.error}" if release.error else release.outcome or "not deployed"
+
+
+@group.command("show", example="flynn release show v3")
+@click.argument("reference", metavar="[RELEASE]", required=False, help="ID or version. Default: the current release.")
+@json_option
+@with_app
+def show(session: Session, reference: str | None, is_json: bool) -> None:
     """Show a release."""
-    release = _named(session, arguments.release) if arguments.release else current_release(session)
+    release = _find(session, reference) if reference else current_release(session)
     if release is None:
-        raise NotFound("the app has no release yet", hint="git push flynn main")
-    if arguments.is_json:
+        raise NotFound("the app has no release yet", hint="deploy with `git push flynn main`")
+    if is_json:
         output.print_json(release)
         return
     print(f"Version:  v{release.number}\nID:       {release.id}\nCreated:  {output.utc(release.created_at)}")
@@ -73,44 +80,43 @@ def show(session: Session, arguments: Namespace) -> None:
         print(f"Pushed:   by {pusher}")
     for artifact in release.artifact_ids:
         print(f"Artifact: {artifact}")
-    for kind, process in sorted(release.processes.items()):
-        print(f"Process:  {kind}: {shlex.join(process.args)}")
-    if release.env:  # the values only in JSON
+    for name, process in sorted(release.processes.items()):
+        print(f"Process:  {name}: {shlex.join(process.args)}")
+    if release.env:  # Only --json prints the values.
         print(f"Env:      {' '.join(sorted(release.env))}")
 
 
-@command(
-    "release rollback",
-    "flynn release rollback v2",
-    argument("release", metavar="RELEASE", nargs="?", help="id or vN (default: the last one that served)"),
-    YES,
-    needs_app=True,
+@group.command("rollback", example="flynn release rollback v2")
+@click.argument(
+    "reference", metavar="[RELEASE]", required=False, help="ID or version. Default: the previous successful release."
 )
-def rollback(session: Session, arguments: Namespace) -> None:
+@yes_option
+@with_app
+def rollback(session: Session, reference: str | None, is_confirmed: bool) -> None:
     """Deploy an earlier release.
 
-    This creates a new release with its code and variables. The app keeps its volumes and limits.
-    New jobs come up before the old ones go. At a terminal it asks first.
+    This creates a new release with the earlier one's code and variables. The app keeps its volumes and limits. New
+    jobs start before the old ones stop. When run from a terminal, the command asks for confirmation.
     """
     current = current_release(session)
-    target = _named(session, arguments.release) if arguments.release else _before(session, current)
+    target = _find(session, reference) if reference else _previous_release(session, current)
     if current is not None and target.id == current.id:
-        raise Conflict(f"v{target.number} is the current release", hint="`flynn release` lists the others")
+        raise Conflict(f"v{target.number} is already the current release", hint=_LIST_HINT)
     if current is not None and target.number < current.number:
         print(f"Rolling back to v{target.number}; volumes and limits stay as they are")
-        print(f"Variables: {', '.join(rollbacks.changed_variables(current, target)) or 'no change'}", flush=True)
-        for kind in sorted(target.processes.keys() - current.processes.keys() - {"release"}):
-            print(f"Process type {kind} returns with no processes; start one with: flynn scale {kind}=1", flush=True)
-    if not arguments.is_yes and sys.stdin.isatty():
-        name = f"v{current.number}" if current else "nothing"
-        if not output.is_asked(f"Roll back from {name} to v{target.number}?", flag="-y"):
-            raise Failed("nothing was rolled back")
+        print(f"Variables: {', '.join(release_history.changed_variables(current, target)) or 'no change'}", flush=True)
+        for name in sorted(target.processes.keys() - current.processes.keys() - {"release"}):
+            print(f"Process type {name} is restored at scale 0. To start it, run: flynn scale {name}=1", flush=True)
+    if not is_confirmed and sys.stdin.isatty():
+        origin = f" from v{current.number}" if current else ""
+        if not output.confirm(f"Roll back{origin} to v{target.number}?"):
+            raise CommandFailed("cancelled; the app was not rolled back")
     deploy(session, target)
 
 
-def _before(session: Session, current: Release | None) -> Release:
+def _previous_release(session: Session, current: Release | None) -> Release:
     releases = session.request("GET", session.app_path("releases"), list[Release])
-    found = rollbacks.target(releases, current) if current else None
-    if found is None:
-        raise NotFound("there is no earlier release that served", hint="`flynn release` lists them")
-    return found
+    previous = release_history.target(releases, current) if current else None
+    if previous is None:
+        raise NotFound("no earlier release was deployed successfully", hint=_LIST_HINT)
+    return previous

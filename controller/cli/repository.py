@@ -1,23 +1,26 @@
-"""`flynn repository reset`: empty an app's git repository."""
+"""`flynn repository`: manage an app's git repository."""
 
 from __future__ import annotations
 
-from argparse import Namespace
-
 from controller.cli import output
-from controller.cli.command import YES, Failed, command
+from controller.cli.options import with_app, yes_option
 from controller.cli.session import Session
 from controller.types import App
+from discovery.wire.cli import CliGroup, CommandFailed
+
+group = CliGroup("repository", help="Manage an app's git repository.")
 
 
-@command("repository reset", "flynn -a example repository reset -y", YES, needs_app=True)
-def reset(session: Session, arguments: Namespace) -> None:
-    """Delete all branches, tags and LFS files of the app's git repository.
+@group.command("reset", example="flynn -a example repository reset -y")
+@yes_option
+@with_app
+def reset(session: Session, is_confirmed: bool) -> None:
+    """Delete all branches, tags and LFS files of the repository.
 
     Use it when the repository is lost, damaged or too large. The app keeps running, and the next push recreates it.
     """
     app = session.request("GET", session.app_path(), App)
-    if not arguments.is_yes and not output.is_asked(f"Empty the git repository of {app.name}?", flag="-y"):
-        raise Failed("nothing was changed")
+    if not is_confirmed and not output.confirm(f"Empty the git repository of {app.name}?"):
+        raise CommandFailed("cancelled; the repository was not reset")
     session.request("DELETE", session.app_path("repository"))
-    print(f"The repository of {app.name} is empty. To fill it again: git push flynn main")
+    print(f"The repository of {app.name} is empty. To recreate it, run: git push flynn main")

@@ -1,61 +1,69 @@
-"""`flynn review list|enable|disable`: an app of its own for each branch that is pushed."""
+"""`flynn review`: deploy each pushed branch as a separate review app."""
 
 from __future__ import annotations
 
-from argparse import Namespace
+import click
 
-from controller.cli import output
-from controller.cli.command import argument, command
+from controller.cli import completion, output
+from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
 from controller.types import REVIEW_BRANCH, REVIEW_TEMPLATE, App, AppChange, ClusterInfo, parse_app_name
+from discovery.wire.cli import CliGroup
+
+group = CliGroup("review", help="Deploy branches as review apps.", default_command="list")
 
 
-@command("review list", "flynn review", has_json=True, needs_app=True)
-def show(session: Session, arguments: Namespace) -> None:
-    """List the app's review apps; every command works on them with -a NAME."""
+@group.command("list", example="flynn review")
+@json_option
+@with_app
+def list_reviews(session: Session, is_json: bool) -> None:
+    """List the app's review apps. Manage them like any app, with -a NAME."""
     apps = session.request("GET", session.app_path("reviews"), list[App])
-    if arguments.is_json:
+    if is_json:
         output.print_json(apps)
         return
     cluster = session.request("GET", "/cluster", ClusterInfo)
     rows = [
         (app.meta.get(REVIEW_BRANCH, ""), app.name, cluster.url_of(app), output.age(app.updated_at)) for app in apps
     ]
-    output.table(("BRANCH", "APP", "URL", "CHANGED"), rows)
+    output.table(("BRANCH", "APP", "URL", "UPDATED"), rows)
     if REVIEW_TEMPLATE not in session.request("GET", session.app_path(), App).meta:
-        output.note("Pushes make no review apps; to have them: flynn review enable")
+        output.note("Review apps are disabled. To enable them, run: flynn review enable")
 
 
-@command(
-    "review enable",
-    "flynn review enable --from staging",
-    argument("--from", metavar="APP", dest="template", help="new review apps copy this app's variables and limits"),
-    needs_app=True,
+@group.command("enable", example="flynn review enable --from staging")
+@click.option(
+    "--from",
+    "template",
+    metavar="APP",
+    shell_complete=completion.apps,
+    help="Copy this app's variables and limits to new review apps.",
 )
-def enable(session: Session, arguments: Namespace) -> None:
-    """Deploy each other branch that is pushed to an app of its own.
+@with_app
+def enable(session: Session, template: str | None) -> None:
+    """Deploy every additional branch as a separate app.
 
-    `git push flynn BRANCH` makes or updates it, `git push flynn --delete BRANCH` removes it with its data. It has this
-    app's limits and empty volumes; of its variables only APP_BASE, BUILDPACK_URL and PORT. With --from, whoever may
-    push to this app can read the variables of that one.
+    `git push flynn BRANCH` creates or updates the review app, and `git push flynn --delete BRANCH` deletes it with
+    its data. It gets this app's limits, empty volumes, and only the variables APP_BASE, BUILDPACK_URL and PORT.
+
+    With --from, anyone who can push to this app can read the variables of the other app.
     """
-    template = (
-        session.request("GET", f"/apps/{parse_app_name(arguments.template)}", App).id if arguments.template else ""
-    )
+    template_id = session.request("GET", f"/apps/{parse_app_name(template)}", App).id if template else ""
     app = session.request("GET", session.app_path(), App)
-    session.request("POST", session.app_path(), App, AppChange(meta={**app.meta, REVIEW_TEMPLATE: template}))
-    print(f"Branches of {app.name} get review apps: git push flynn BRANCH")
-    if template:
+    session.request("POST", session.app_path(), App, AppChange(meta={**app.meta, REVIEW_TEMPLATE: template_id}))
+    print(f"Review apps are enabled for {app.name}. To create one, run: git push flynn BRANCH")
+    if template_id:
         output.note(
-            f"Warning: every SSH key that can push to {app.name} can now read all variables of {arguments.template}, "
+            f"Warning: every SSH key that can push to {app.name} can now read all variables of {template}, "
             "including keys that are limited with --app"
         )
 
 
-@command("review disable", "flynn review disable", needs_app=True)
-def disable(session: Session, _: Namespace) -> None:
-    """Deploy no more branches; review apps that exist stay until `flynn -a NAME delete`."""
+@group.command("disable", example="flynn review disable")
+@with_app
+def disable(session: Session) -> None:
+    """Stop deploying branches. Existing review apps remain until `flynn -a NAME delete`."""
     app = session.request("GET", session.app_path(), App)
     meta = {name: value for name, value in app.meta.items() if name != REVIEW_TEMPLATE}
     session.request("POST", session.app_path(), App, AppChange(meta=meta))
-    print(f"Branches of {app.name} get no more review apps")
+    print(f"Review apps are disabled for {app.name}")

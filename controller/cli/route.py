@@ -1,157 +1,152 @@
-"""`flynn route list|add http|add tcp|update|remove` (and `route-add-http`): how traffic reaches an app."""
+"""`flynn route`: manage the HTTP and TCP routes to an app."""
 
 from __future__ import annotations
 
-from argparse import BooleanOptionalAction, Namespace
 from pathlib import Path
 
+import click
 from msgspec.structs import replace
 
 from controller.cli import output
 from controller.cli.app import route_url
-from controller.cli.command import argument, command
+from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
 from controller.types import NewRoute, RouteChange
+from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 from router.types import Route, RouteStatus
 
-_SERVICE = argument(
-    "-s", "--service", metavar="SERVICE", default="", help="the service that answers (default: APP-web)"
+_service_option = click.option(
+    "-s", "--service", metavar="SERVICE", default="", help="Service to route to. Default: APP-web."
 )
-_ROUTE = argument("route", metavar="ROUTE", help="id, DOMAIN[/PATH] or tcp:PORT")
+_route_argument = click.argument("name", metavar="ROUTE", help="Route ID, DOMAIN[/PATH] or tcp:PORT.")
+
+group = CliGroup("route", help="Manage the routes to an app.", default_command="list")
 
 
-@command("route list", "flynn route", has_json=True, needs_app=True)
-def show(session: Session, arguments: Namespace) -> None:
+@group.command("list", example="flynn route")
+@json_option
+@with_app
+def list_routes(session: Session, is_json: bool) -> None:
     """List an app's routes."""
     routes = session.request("GET", session.app_path("routes"), list[RouteStatus])
-    if arguments.is_json:
-        output.print_json([replace(route, private_key="") for route in routes])  # which is never printed
+    if is_json:
+        output.print_json([replace(route, private_key="") for route in routes])
         return
-    rows = [
-        (
-            *(_name(route), route.service, route.id, "yes" if route.is_sticky else "no"),
-            *("own" if route.certificate else "", route.problem),
-        )
-        for route in routes
-    ]
+    rows = []
+    for route in routes:
+        sticky, tls = "yes" if route.is_sticky else "no", "custom" if route.certificate else ""
+        rows.append((_label(route), route.service, route.id, sticky, tls, route.problem))
     output.table(("ROUTE", "SERVICE", "ID", "STICKY", "TLS", "PROBLEM"), rows)
 
 
-def _name(route: Route) -> str:
+def _label(route: Route) -> str:
     if route.kind == "tcp":
         return f"tcp:{route.port}"
     return f"http:{route.domain}{'' if route.path == '/' else route.path}"
 
 
-@command(
-    "route add http",
-    "flynn route add http www.example.test",
-    argument("domain", metavar="DOMAIN[/PATH]", help="such as www.example.test, *.example.test, example.test/api"),
-    _SERVICE,
-    argument("-c", "--cert", metavar="FILE", help="PEM certificate chain, for HTTPS"),
-    argument("-k", "--key", metavar="FILE", help="PEM private key of the certificate"),
-    argument("--sticky", action="store_true", dest="is_sticky", help="keep a visitor at one instance (a cookie)"),
-    needs_app=True,
-)
-def add_http(session: Session, arguments: Namespace) -> None:
+@group.group("add")
+def add() -> None:
+    """Add an HTTP or TCP route."""
+
+
+@add.command("http", example="flynn route add http www.example.test")
+@click.argument("location", metavar="DOMAIN[/PATH]", help="For example *.example.test or example.test/api.")
+@_service_option
+@click.option("-c", "--cert", type=click.Path(), help="PEM certificate chain, for HTTPS.")
+@click.option("-k", "--key", type=click.Path(), help="PEM private key of the certificate.")
+@click.option("--sticky", "is_sticky", is_flag=True, help="Use a cookie to keep each client on one instance.")
+@with_app
+def add_http(session: Session, location: str, service: str, cert: str | None, key: str | None, is_sticky: bool) -> None:
     """Route a domain to the app."""
-    domain, slash, path = arguments.domain.partition("/")
-    if "://" in arguments.domain or not domain:
-        raise Invalid(f"{arguments.domain!r} is not a domain", hint="such as www.example.test or www.example.test/api")
-    if bool(arguments.cert) != bool(arguments.key):
-        raise Invalid("a certificate needs its private key", hint="give both -c CERT and -k KEY, PEM files")
-    path = f"/{path.strip('/')}/" if slash and path.strip("/") else "/"
-    new = NewRoute(
+    domain, _, path = location.partition("/")
+    if "://" in location or not domain:
+        raise Invalid(f"{location!r} is not a domain", hint="for example: www.example.test or www.example.test/api")
+    if bool(cert) != bool(key):
+        raise Invalid("--cert and --key must be used together", hint="pass the certificate and its key as PEM files")
+    body = NewRoute(
         kind="http",
         domain=domain.lower(),
-        path=path,
-        service=arguments.service,
-        is_sticky=arguments.is_sticky,
-        certificate=_read(arguments.cert),
-        private_key=_read(arguments.key),
+        path=f"/{path.strip('/')}/" if path.strip("/") else "/",
+        service=service,
+        is_sticky=is_sticky,
+        certificate=_read_pem(cert),
+        private_key=_read_pem(key),
     )
-    route = session.request("POST", session.app_path("routes"), Route, new)
+    route = session.request("POST", session.app_path("routes"), Route, body)
     print(f"Route {route_url(route, session.cluster.git_address)} added ({route.id})")
 
 
-@command(
-    "route add tcp",
-    "flynn route add tcp -s example--db -p 3306",
-    argument("-p", "--port", metavar="PORT", type=int, default=0, help="the port (default: one is chosen)"),
-    _SERVICE,
-    needs_app=True,
+@add.command("tcp", example="flynn route add tcp -s example--db -p 3306")
+@click.option(
+    "-p", "--port", metavar="PORT", type=click.IntRange(0, 65535), default=0, help="Public port. Default: a free port."
 )
-def add_tcp(session: Session, arguments: Namespace) -> None:
+@_service_option
+@with_app
+def add_tcp(session: Session, port: int, service: str) -> None:
     """Route a TCP port to the app.
 
-    An app that speaks no HTTP needs this route before its processes start: without one they are up
-    only once they have answered an HTTP request.
+    If the app does not speak HTTP, add this route before its processes start. Without a TCP route, a process is
+    healthy only after it has answered an HTTP request.
     """
-    if not 0 <= arguments.port <= 65535:
-        raise Invalid(f"{arguments.port} is not a port", hint="1 to 65535, or none to have one chosen")
-    new = NewRoute(kind="tcp", port=arguments.port, service=arguments.service)
-    route = session.request("POST", session.app_path("routes"), Route, new)
+    route = session.request("POST", session.app_path("routes"), Route, NewRoute(kind="tcp", port=port, service=service))
     print(f"Route tcp port {route.port} added ({route.id})")
 
 
-def _read(file: str | None) -> str:
+def _read_pem(file: str | None) -> str:
     if not file:
         return ""
     try:
         return Path(file).expanduser().read_text()
     except OSError as error:
-        raise NotFound(f"{file} cannot be read: {error.strerror}", hint="give a PEM file") from error
+        raise NotFound(f"cannot read {file}: {error.strerror}", hint="pass the path of a PEM file") from error
     except UnicodeDecodeError as error:
-        raise Invalid(
-            f"{file} is not a PEM file", hint="openssl x509 and openssl pkey convert other formats"
-        ) from error
+        raise Invalid(f"{file} is not a PEM file", hint="convert it with `openssl x509` or `openssl pkey`") from error
 
 
-@command(
-    "route update",
-    "flynn route update www.example.test -c new.pem",
-    _ROUTE,
-    argument("-s", "--service", metavar="SERVICE", help="another service that answers"),
-    argument("-c", "--cert", metavar="FILE", help="PEM certificate chain, such as a renewed one"),
-    argument("-k", "--key", metavar="FILE", help="PEM private key, if the certificate has a new one"),
-    argument("--sticky", action=BooleanOptionalAction, dest="is_sticky", help="keep a visitor at one instance"),
-    needs_app=True,
-)
-def update(session: Session, arguments: Namespace) -> None:
-    """Change a route in its place."""
+@group.command("update", example="flynn route update www.example.test -c new.pem")
+@_route_argument
+@click.option("-s", "--service", metavar="SERVICE", help="Service to route to.")
+@click.option("-c", "--cert", type=click.Path(), help="New PEM certificate chain.")
+@click.option("-k", "--key", type=click.Path(), help="PEM private key, if it has changed.")
+@click.option("--sticky/--no-sticky", "is_sticky", default=None, help="Keep each client on one instance.")
+@with_app
+def update(
+    session: Session, name: str, service: str | None, cert: str | None, key: str | None, is_sticky: bool | None
+) -> None:
+    """Change a route in place."""
     change = RouteChange(
-        service=arguments.service,
-        is_sticky=arguments.is_sticky,
-        certificate=_read(arguments.cert) or None,
-        private_key=_read(arguments.key) or None,
+        service=service, is_sticky=is_sticky, certificate=_read_pem(cert) or None, private_key=_read_pem(key) or None
     )
     if change == RouteChange():
-        raise Invalid("there is nothing to change", hint="flynn route update --help lists what can be")
-    route = _find(session, arguments.route)
+        raise Invalid("no setting was given", hint="pass --service, --cert, --key, --sticky or --no-sticky")
+    route = _find(session, name)
     session.request("POST", session.app_path("routes", route.id), Route, change)
-    print(f"Route {_name(route)} updated")
+    print(f"Route {_label(route)} updated")
 
 
-@command("route remove", "flynn route remove www.example.test", _ROUTE, needs_app=True)
-def remove(session: Session, arguments: Namespace) -> None:
+@group.command("remove", example="flynn route remove www.example.test")
+@_route_argument
+@with_app
+def remove(session: Session, name: str) -> None:
     """Remove a route."""
-    route = _find(session, arguments.route)
+    route = _find(session, name)
     session.request("DELETE", session.app_path("routes", route.id))
-    print(f"Route {_name(route)} removed")
+    print(f"Route {_label(route)} removed")
 
 
 def _find(session: Session, name: str) -> RouteStatus:
-    """Return the route with this id, or that routes this domain or port."""
-    wanted = name.removesuffix("/")
+    """Return the route with this ID, domain or port. Raises `NotFound` unless exactly one matches."""
+    name = name.removesuffix("/")
     routes = session.request("GET", session.app_path("routes"), list[RouteStatus])
-    found = [route for route in routes if wanted in _spellings(route)]
-    if len(found) != 1:
-        problem = f"{len(found)} routes match {wanted!r}" if found else f"no route {wanted!r}"
-        raise NotFound(problem, hint="`flynn route` lists the app's routes with their ids")
-    return found[0]
+    matches = [route for route in routes if name in _aliases(route)]
+    if len(matches) != 1:
+        problem = f"{len(matches)} routes match {name!r}" if matches else f"no route matches {name!r}"
+        raise NotFound(problem, hint="`flynn route` lists the app's routes and their IDs")
+    return matches[0]
 
 
-def _spellings(route: Route) -> tuple[str, ...]:
-    name = _name(route).removesuffix("/")
-    return route.id, f"{route.kind}/{route.id}", name, name.removeprefix("http:")
+def _aliases(route: Route) -> tuple[str, ...]:
+    label = _label(route).removesuffix("/")
+    return route.id, f"{route.kind}/{route.id}", label, label.removeprefix("http:")

@@ -1,133 +1,129 @@
-"""`flynn scale`: show or set how many processes of each type run, and watch it happen."""
+"""`flynn scale`: show or set the number of jobs of each process type, and report progress."""
 
 from __future__ import annotations
 
 import time
-from argparse import Namespace
 from collections import Counter
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 
+import click
 import msgspec
 
-from controller.cli import output
-from controller.cli.app import current_release
-from controller.cli.command import Failed, argument, command
+from controller.cli import completion, output
+from controller.cli.app import current_release, get_release
 from controller.cli.deployment import deploy, next_release
-from controller.cli.job import waiting as why_waiting
-from controller.cli.session import Session
+from controller.cli.job import waiting_reasons
+from controller.cli.options import json_option, with_app
+from controller.cli.session import RECONNECT_TIMEOUT_S, Session
 from controller.types import AppJob, Formation, ProcessType, Release, Scale, parse_process_type
 from discovery.wire import clock
+from discovery.wire.cli import CliCommand, CommandFailed
 from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
 
-ENDED = ("down", "crashed", "failed")
-FAILURES_UNTIL_GIVING_UP = 5
-POLL_S = (0.1, 0.5)
-AWAY_S = 30.0
+FINISHED_STATES = ("down", "crashed", "failed")
+MAX_FAILURES = 5
+MIN_POLL_INTERVAL_S = 0.1
+MAX_POLL_INTERVAL_S = 0.5
 MODES = ("global", "singleton")
 
 
 @dataclass(frozen=True)
-class Wish:
-    """What is asked for a process type: a number of jobs, where, and whether it is `global` or a `singleton`."""
+class ScaleRequest:
+    """The requested job count, node tags and mode (one of `MODES`, or empty) of a process type."""
 
     count: int
     tags: dict[str, str]
     mode: str = ""
 
 
-def parse_wishes(texts: list[str]) -> dict[str, Wish]:
-    """Read `web=3,ssd=true agent=global`. Raises `Invalid`."""
-    wishes: dict[str, Wish] = {}
-    for text in texts:
-        first, *pairs = text.split(",")
-        kind, sign, number = first.partition("=")
-        if not sign:
-            raise Invalid(f"{text!r} is not TYPE=N", hint="such as: flynn scale web=3")
-        parse_process_type(kind)
-        mode = number if number in MODES else ""
-        if not mode and (not (number.isascii() and number.isdigit()) or len(number) > 6):
-            raise Invalid(
-                f"{text!r}: {number!r} is not a number of processes", hint="a whole number, such as: flynn scale web=3"
-            )
-        if kind in wishes:
-            raise Invalid(f"process type {kind!r} is named twice")
+def parse_requests(arguments: Iterable[str]) -> dict[str, ScaleRequest]:
+    """Parse arguments such as `web=3,ssd=true` and `agent=global`. Raises `Invalid`."""
+    requests: dict[str, ScaleRequest] = {}
+    for argument in arguments:
+        assignment, *pairs = argument.split(",")
+        name, separator, count = assignment.partition("=")
+        if not separator:
+            raise Invalid(f"{argument!r} is not TYPE=N", hint="for example: flynn scale web=3")
+        parse_process_type(name)
+        mode = count if count in MODES else ""
+        if not mode and (not (count.isascii() and count.isdigit()) or len(count) > 6):
+            raise Invalid(f"invalid count {count!r} for {name}", hint="use a whole number, `global` or `singleton`")
+        if name in requests:
+            raise Invalid(f"process type {name!r} is given twice")
         tags = dict(pair.split("=", 1) for pair in pairs if "=" in pair[1:])
         if len(tags) < len(pairs):
-            raise Invalid(f"{text!r}: tags are TAG=VALUE, each once", hint="such as: flynn scale web=3,ssd=true")
-        wishes[kind] = Wish(1 if mode else int(number), tags, mode)
-    return wishes
+            raise Invalid(f"invalid or repeated tag in {argument!r}", hint="for example: flynn scale web=3,ssd=true")
+        requests[name] = ScaleRequest(1 if mode else int(count), tags, mode)
+    return requests
 
 
-def as_wished(process: ProcessType, wish: Wish) -> ProcessType:
-    """Return the type with its new tags and mode; a mode stays until another one or a number above 1 is asked for."""
-    is_kept = not wish.mode and wish.count <= 1
+def with_placement(process: ProcessType, request: ScaleRequest) -> ProcessType:
+    """Apply the requested tags and mode. The mode changes only if another mode or a count above 1 is requested."""
+    keeps_mode = not request.mode and request.count <= 1
     return msgspec.structs.replace(
         process,
-        tags={name: value for name, value in (process.tags | wish.tags).items() if value},
-        is_global=process.is_global if is_kept else wish.mode == "global",
-        is_singleton=process.is_singleton if is_kept else wish.mode == "singleton",
+        tags={name: value for name, value in (process.tags | request.tags).items() if value},
+        is_global=process.is_global if keeps_mode else request.mode == "global",
+        is_singleton=process.is_singleton if keeps_mode else request.mode == "singleton",
     )
 
 
-@command(
-    "scale",
-    "flynn scale web=3,ssd=true worker=1",
-    argument(
-        "counts",
-        metavar="TYPE=N[,TAG=VALUE]",
-        nargs="*",
-        help="how many of a process type to run: from 0, `global` or `singleton`; and tags of its nodes",
-    ),
-    argument("-n", "--no-wait", action="store_true", dest="is_unwatched", help="return at once"),
-    argument("-r", "--release", metavar="RELEASE", default="", help="id or vN (default: the current one)"),
-    argument("--timeout", metavar="SECONDS", type=float, default=120.0, help="how long to wait (default: 120)"),
-    has_json=True,
-    needs_app=True,
+@click.command("scale", cls=CliCommand, example="flynn scale web=3,ssd=true worker=1")
+@click.argument("arguments", metavar="[TYPE=N[,TAG=VALUE]]...", nargs=-1, shell_complete=completion.scale_assignments)
+@click.option("-n", "--no-wait", is_flag=True, help="Do not wait for the jobs.")
+@click.option(
+    "-r", "--release", "reference", metavar="RELEASE", help="Release ID or version (v3). Default: the current release."
 )
-def scale(session: Session, arguments: Namespace) -> None:
-    """Show or set how many processes of each type run.
+@click.option("--timeout", "timeout_s", metavar="SECONDS", default=120.0, help="How long to wait. Default: 120.")
+@json_option
+@with_app
+def scale(
+    session: Session, arguments: tuple[str, ...], no_wait: bool, reference: str | None, timeout_s: float, is_json: bool
+) -> None:
+    """Show or set the number of jobs of each process type.
 
-    Types that are not named keep their count. Prints each job's changes until the scale is reached.
+    Other process types keep their count. The command prints each job's state changes until the scale is reached.
 
-    web=3,ssd=true runs on nodes with that tag only (`hostd tag`); ssd= takes it back. agent=global runs once on each
-    node, clock=singleton never twice at the same time, whatever fails. Each of these changes makes a release and
-    deploys it.
+    web=3,ssd=true runs only on nodes with that tag (see `hostd tag`), and ssd= removes the constraint. agent=global
+    runs one job on each node. clock=singleton never runs two jobs at the same time, even during a failure. Changing
+    tags or the mode creates and deploys a release.
     """
-    wishes = parse_wishes(arguments.counts)
-    if arguments.release:
-        release: Release | None = session.request("GET", session.app_path("releases", arguments.release), Release)
-    else:
-        release = _deployed(session, current_release(session), wishes)
+    requests = parse_requests(arguments)
+    release = get_release(session, reference) if reference else _deploy_placement(session, requests)
     formations = session.request("GET", session.app_path("formations"), list[Formation])
-    present = next((each.processes for each in formations if release and each.release_id == release.id), {})
-    types = release.processes if release else {}
-    if not wishes:
-        _show(types, present, is_json=arguments.is_json)
+    old_counts = {formation.release_id: formation.processes for formation in formations}.get(
+        release.id if release else "", {}
+    )
+    processes = release.processes if release else {}
+    if not requests:
+        _show(processes, old_counts, is_json=is_json)
         return
-    wanted = {kind: wish.count for kind, wish in wishes.items()}
-    seen: dict[str, str] = {job.id: job.state for job in _jobs(session)}
-    body = Scale(processes=wanted, release_id=release.id if release and arguments.release else "")
+    counts = {name: request.count for name, request in requests.items()}
+    job_states: dict[str, str] = {job.id: job.state for job in _jobs(session)}
+    body = Scale(processes=counts, release_id=release.id if release and reference else "")
     formation = session.request("PUT", session.app_path("scale"), Formation, body)
-    changed = {kind: n for kind, n in wanted.items() if present.get(kind, 0) != n}
-    if arguments.is_json:
+    changed = {name: count for name, count in counts.items() if old_counts.get(name, 0) != count}
+    if is_json:
         output.print_json(formation)
     elif not changed:
         print("requested scale equals current scale, nothing to do!")
     else:
-        print("scaling " + ", ".join(f"{kind}: {present.get(kind, 0)}=>{n}" for kind, n in changed.items()), flush=True)
-    if changed and not arguments.is_unwatched:
-        on_each_node = {kind for kind in changed if kind in types and types[kind].is_global}
-        _watch(session, formation, changed, on_each_node, seen, arguments)
+        summary = ", ".join(f"{name}: {old_counts.get(name, 0)}=>{count}" for name, count in changed.items())
+        print(f"scaling {summary}", flush=True)
+    if changed and not no_wait:
+        global_types = {name for name, process in processes.items() if process.is_global}
+        _ScaleWatcher(session, formation.release_id, changed, global_types, job_states, is_json).wait(timeout_s)
 
 
-def _deployed(session: Session, current: Release | None, wishes: dict[str, Wish]) -> Release | None:
-    """Return the current release, or one that was deployed because its types had other tags or another mode."""
+def _deploy_placement(session: Session, requests: dict[str, ScaleRequest]) -> Release | None:
+    """Deploy a new release if the requests change any tag or mode. Return the app's release afterwards."""
+    current = current_release(session)
     if current is None:
         return None
     processes = {
-        kind: as_wished(process, wishes[kind]) if kind in wishes else process
-        for kind, process in current.processes.items()
+        name: with_placement(process, requests[name]) if name in requests else process
+        for name, process in current.processes.items()
     }
     if processes == current.processes:
         return current
@@ -136,90 +132,99 @@ def _deployed(session: Session, current: Release | None, wishes: dict[str, Wish]
     return release
 
 
-def _show(types: Mapping[str, ProcessType], counts: dict[str, int], *, is_json: bool) -> None:
+def _show(processes: Mapping[str, ProcessType], counts: dict[str, int], *, is_json: bool) -> None:
     if is_json:
         output.print_json(counts)
         return
-    words = []
-    for kind, count in sorted(counts.items()):
-        process = types.get(kind, ProcessType())
+    entries = []
+    for name, count in sorted(counts.items()):
+        process = processes.get(name, ProcessType())
         mode = "global" if process.is_global else "singleton" if process.is_singleton else count
-        words.append(f"{kind}={mode}" + "".join(f",{name}={value}" for name, value in process.tags.items()))
-    print(" ".join(words) or "nothing is scaled; try: flynn scale web=1")
+        entries.append(f"{name}={mode}" + "".join(f",{tag}={value}" for tag, value in process.tags.items()))
+    print(" ".join(entries) or "nothing is scaled; try: flynn scale web=1")
 
 
 def _jobs(session: Session) -> list[AppJob]:
     return session.client.request("GET", session.app_path("jobs"), into=list[AppJob], query={"all": "1"})
 
 
-def _watch(
-    session: Session,
-    formation: Formation,
-    wanted: dict[str, int],
-    on_each_node: set[str],
-    seen: dict[str, str],
-    arguments: Namespace,
-) -> None:
-    """Print every change of state until the counts are reached."""
-    started = clock.monotonic_s()
-    heard, pause_s = started, POLL_S[0]
-    failures: Counter[str] = Counter()
-    told: dict[str, str] = {}
-    with output.Waiting(", ".join(f"{kind}={n}" for kind, n in wanted.items())) as waiting:
-        while True:
-            now = clock.monotonic_s()
-            try:
-                jobs = [job for job in _jobs(session) if job.type in wanted]
-                heard = now
-            except Unavailable:
-                if now - heard > AWAY_S:
-                    raise
-                jobs = None
-            for job in sorted(jobs or (), key=lambda job: job.created_at):
-                if seen.get(job.id) == job.state:
-                    continue
-                seen[job.id] = job.state
-                failures[job.type] += job.state in ("crashed", "failed")
-                if not arguments.is_json:
-                    waiting.line(job_line(job))
-            if jobs is not None and _is_reached(jobs, formation.release_id, wanted, on_each_node):
-                break
-            for kind, why in why_waiting(session).items():
-                if kind in wanted and told.get(kind) != why and not arguments.is_json:
-                    told[kind] = why
-                    waiting.line(f"{output.time_of_day(clock.now_s())} ==> {kind} waits: {why}")
-            _give_up(failures, now - started, arguments.timeout)
-            time.sleep(pause_s)
-            pause_s = min(POLL_S[1], pause_s * 1.3)
-    if not arguments.is_json:
-        print(f"scale completed in {clock.monotonic_s() - started:.2f} s")
+@dataclass
+class _ScaleWatcher:
+    """Poll an app's jobs and print their state changes until `counts` is reached."""
 
+    session: Session
+    release_id: str
+    counts: dict[str, int]
+    global_types: set[str]
+    job_states: dict[str, str]
+    is_quiet: bool
+    failures: Counter[str] = field(default_factory=Counter)
+    reported_reasons: dict[str, str] = field(default_factory=dict)
 
-def _is_reached(jobs: list[AppJob], release_id: str, wanted: dict[str, int], on_each_node: set[str]) -> bool:
-    alive = Counter(job.type for job in jobs if job.state not in ENDED)
-    serving = Counter(job.type for job in jobs if job.state == "up" and job.release_id == release_id)
-    for kind, count in wanted.items():
-        expected = serving[kind] or 1 if count and kind in on_each_node else count
-        if not alive[kind] == serving[kind] == expected:
-            return False
-    return True
+    def wait(self, timeout_s: float) -> None:
+        """Block until the scale is reached. Raises `CommandFailed` for a crash loop, or `DeadlineExceeded`."""
+        started_s = last_response_s = clock.monotonic_s()
+        interval_s = MIN_POLL_INTERVAL_S
+        with output.Spinner(", ".join(f"{name}={count}" for name, count in self.counts.items())) as spinner:
+            while True:
+                now_s = clock.monotonic_s()
+                try:
+                    jobs = [job for job in _jobs(self.session) if job.type in self.counts]
+                except Unavailable:
+                    if now_s - last_response_s > RECONNECT_TIMEOUT_S:
+                        raise
+                else:
+                    last_response_s = now_s
+                    self._report_jobs(spinner, jobs)
+                    if self._is_reached(jobs):
+                        break
+                self._report_waiting(spinner)
+                self._check_limits(now_s - started_s, timeout_s)
+                time.sleep(interval_s)
+                interval_s = min(MAX_POLL_INTERVAL_S, interval_s * 1.3)
+        if not self.is_quiet:
+            print(f"scale completed in {clock.monotonic_s() - started_s:.2f} s")
 
+    def _report(self, spinner: output.Spinner, text: str) -> None:
+        # The time is that of the observation, because jobs do not record when they became healthy.
+        if not self.is_quiet:
+            spinner.print_line(f"{output.time_of_day(clock.now_s())} ==> {text}")
 
-def _give_up(failures: Counter[str], waited_s: float, timeout_s: float) -> None:
-    for kind, count in failures.items():
-        if count >= FAILURES_UNTIL_GIVING_UP:
-            raise Failed(
-                f"{kind} failed {count} times; it is being tried again, more and more slowly",
-                f"flynn log -t {kind} -n 50",
+    def _report_jobs(self, spinner: output.Spinner, jobs: list[AppJob]) -> None:
+        for job in sorted(jobs, key=lambda job: job.created_at):
+            if self.job_states.get(job.id) == job.state:
+                continue
+            self.job_states[job.id] = job.state
+            self.failures[job.type] += job.state in ("crashed", "failed")
+            has_status = job.state == "crashed" and job.exit_status is not None
+            status = f" (exit status {job.exit_status})" if has_status else ""
+            reason = f": {job.error}" if job.error else ""
+            self._report(spinner, f"{job.type} {job.id} {job.state}{status}{reason}")
+
+    def _report_waiting(self, spinner: output.Spinner) -> None:
+        for name, reason in waiting_reasons(self.session).items():
+            if name in self.counts and self.reported_reasons.get(name) != reason:
+                self.reported_reasons[name] = reason
+                self._report(spinner, f"{name} is waiting: {reason}")
+
+    def _is_reached(self, jobs: list[AppJob]) -> bool:
+        active = Counter(job.type for job in jobs if job.state not in FINISHED_STATES)
+        healthy = Counter(job.type for job in jobs if job.state == "up" and job.release_id == self.release_id)
+        for name, count in self.counts.items():
+            expected = max(healthy[name], 1) if count and name in self.global_types else count
+            if not active[name] == healthy[name] == expected:
+                return False
+        return True
+
+    def _check_limits(self, elapsed_s: float, timeout_s: float) -> None:
+        for name, count in self.failures.items():
+            if count >= MAX_FAILURES:
+                raise CommandFailed(
+                    f"{name} failed {count} times; the scheduler keeps restarting it with increasing delays",
+                    f"see `flynn log -t {name} -n 50`",
+                )
+        if elapsed_s > timeout_s:
+            raise DeadlineExceeded(
+                f"the scale was not reached in {timeout_s:g} s",
+                hint="scaling continues in the background; see `flynn ps` and `flynn log`",
             )
-    if waited_s > timeout_s:
-        raise DeadlineExceeded(
-            f"the scale was not reached in {timeout_s:g} s", hint="it goes on without us: flynn ps, flynn log"
-        )
-
-
-def job_line(job: AppJob) -> str:
-    """Say one change of a job's state, with the time when we saw it (a job does not record when it came up)."""
-    why = f" (exit status {job.exit_status})" if job.state == "crashed" and job.exit_status is not None else ""
-    why += f": {job.error}" if job.error else ""
-    return f"{output.time_of_day(clock.now_s())} ==> {job.type or 'run'} {job.id} {job.state}{why}"

@@ -1,8 +1,8 @@
-"""What every command needs: the cluster and app that are meant, and questions to the controller.
+"""Select the cluster and the app for a command, and send requests to the controller.
 
-Everything is found when first needed, so that `flynn version` reads no file and runs no git.
-The app is the flag's, else `FLYNN_APP`, else that of the git remote (`flynn` before others) that
-leads to a configured cluster; the cluster is the flag's, else `FLYNN_CLUSTER`, else the remote's, else the default.
+The app comes from `--app`, then `FLYNN_APP`, then a git remote that points to a configured cluster (`flynn` is
+preferred). The cluster comes from `--cluster`, then `FLYNN_CLUSTER`, then that remote, then the configured default.
+Both are resolved on first use.
 """
 
 from __future__ import annotations
@@ -17,11 +17,12 @@ from pathlib import Path
 from typing import Annotated, Any, TypeVar, overload
 from urllib.parse import quote, urlsplit
 
+import click
 import msgspec
 
 from controller.cli import ssh
 from controller.cli.config import ClientConfig, ClusterProfile, load, save
-from controller.cli.output import Waiting
+from controller.cli.output import Spinner
 from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
@@ -29,42 +30,52 @@ from discovery.wire.tls.services import CA_FILE, TlsFiles, server_name
 
 T = TypeVar("T")
 IPv4 = Annotated[str, msgspec.Meta(pattern=r"^\d{1,3}(\.\d{1,3}){3}\Z")]
-REMOTE = "flynn"
-HERE_TIMEOUT_S = 2.0
-"""How long hostd and a controller on this machine may take to answer."""
-FAILOVER_S, SLOW_LINK_S = 2.0, 6.0
-"""How long each node may take to connect, in the first and in the second round."""
+DEFAULT_REMOTE = "flynn"
+LOCAL_TIMEOUT_S = 2.0
+"""Timeout for hostd and for a controller on this machine."""
+FAST_CONNECT_TIMEOUT_S, SLOW_CONNECT_TIMEOUT_S = 2.0, 6.0
+"""Connect timeouts per node, for the first and the second pass over the nodes."""
 RETRY_TIMEOUT_S = 5.0
-"""How long a controller that restarts is waited for."""
+"""How long to retry an idempotent request while the controller is unavailable."""
+RECONNECT_TIMEOUT_S = 30.0
+"""How long a command that follows progress tolerates an unavailable controller."""
+APP_OPTION, CLUSTER_OPTION = "flynn.app", "flynn.cluster"
+"""The keys of `click.Context.meta` that hold the values of `--app` and `--cluster`."""
 _LOOPBACK = re.compile(r"127(\.\d{1,3}){3}|::1|localhost")
 _APP = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
 
 
 class Session:
-    """One invocation of the command."""
+    """The configuration, selected app and controller client of one command."""
 
     def __init__(self, app: str = "", cluster: str = "") -> None:
         self._app = app or os.environ.get("FLYNN_APP", "")
         self._cluster = cluster or os.environ.get("FLYNN_CLUSTER", "")
 
+    @classmethod
+    def from_context(cls, ctx: click.Context) -> Session:
+        """Create a session for the app and the cluster that the command line selects."""
+        return cls(ctx.meta.get(APP_OPTION, ""), ctx.meta.get(CLUSTER_OPTION, ""))
+
     @cached_property
     def config(self) -> ClientConfig:
+        """The client configuration. Raises `Invalid`."""
         return load()
 
     @cached_property
     def cluster(self) -> ClusterProfile:
-        """The cluster that is meant. Raises `NotFound`."""
+        """The selected cluster. Raises `NotFound`."""
         if not self._cluster and not self._app and self._remote:
             return self._remote[0]
         return self.config.find(self._cluster)
 
     @cached_property
     def app(self) -> str:
-        """The app that is meant, as it was named. Raises `Invalid` when nothing says which."""
+        """The name or ID of the selected app. Raises `Invalid` if no app is selected."""
         if not self._app and self._remote:
             return self._remote[1]
         if not self._app:
-            raise Invalid("no app is given", hint="give -a APP, or work in the git repository of an app")
+            raise Invalid("no app is selected", hint="use `flynn -a APP`, or run this in the app's git repository")
         if not _APP.fullmatch(self._app):
             from controller.types import parse_app_name
 
@@ -75,21 +86,22 @@ class Session:
     def _remote(self) -> tuple[ClusterProfile, str] | None:
         from controller.cli import git
 
-        wanted = self.config.find(self._cluster) if self._cluster else None
-        known = {cluster.git_address: cluster for cluster in reversed(self.config.clusters)}
-        if default := next((c for c in self.config.clusters if c.name == self.config.default), None):
-            known[default.git_address] = default
-        for _, url in sorted(git.remotes().items(), key=lambda item: (item[0] != REMOTE, item[0])):
+        selected = self.config.find(self._cluster) if self._cluster else None
+        by_address = {cluster.git_address: cluster for cluster in reversed(self.config.clusters)}
+        if default := next((cluster for cluster in self.config.clusters if cluster.name == self.config.default), None):
+            by_address[default.git_address] = default
+        for _, url in sorted(git.remotes().items(), key=lambda item: (item[0] != DEFAULT_REMOTE, item[0])):
             parsed = git.parse_url(url)
-            cluster = known.get(parsed[0]) if parsed else None
-            if parsed and wanted and wanted.git_address == parsed[0]:
-                cluster = wanted
-            if parsed and cluster and (wanted is None or cluster.name == wanted.name) and _APP.fullmatch(parsed[1]):
+            cluster = by_address.get(parsed[0]) if parsed else None
+            if parsed and selected and selected.git_address == parsed[0]:
+                cluster = selected
+            if parsed and cluster and selected in (None, cluster) and _APP.fullmatch(parsed[1]):
                 return cluster, parsed[1]
         return None
 
     @cached_property
     def client(self) -> SyncControllerClient:
+        """The client for the selected cluster's controller."""
         return SyncControllerClient(self.cluster)
 
     def refresh(self) -> None:
@@ -98,7 +110,7 @@ class Session:
             refresh(self.cluster, self.client)
 
     def app_path(self, *parts: str) -> str:
-        """Return the path of something of the app: `path("jobs", id)` is `/apps/APP/jobs/ID`."""
+        """Return an API path below the app: `app_path("jobs", id)` is `/apps/APP/jobs/ID`."""
         return "".join("/" + quote(part, safe="") for part in ("apps", self.app, *parts))
 
     @overload
@@ -107,22 +119,24 @@ class Session:
     ) -> T: ...
 
     @overload
-    def request(self, method: str, path: str, into: None = ..., body: Any = ..., query: dict[str, str] | None = ...) -> bytes: ...  # fmt: skip  # noqa: E501
+    def request(
+        self, method: str, path: str, into: None = ..., body: Any = ..., query: dict[str, str] | None = ...
+    ) -> bytes: ...
 
     def request(
         self, method: str, path: str, into: Any = None, body: Any = None, query: dict[str, str] | None = None
     ) -> Any:
-        """Ask the controller, and show that we wait. GET and PUT are repeated while it is away."""
-        caller = self.client
-        deadline = clock.monotonic_s() + RETRY_TIMEOUT_S
-        with Waiting("the controller"):
+        """Send a request, with a spinner if it is slow. GET and PUT are retried for up to `RETRY_TIMEOUT_S`."""
+        client = self.client
+        deadline_s = clock.monotonic_s() + RETRY_TIMEOUT_S
+        with Spinner("the controller"):
             while True:
                 try:
-                    return caller.request(method, path, into=into, body=body, query=query)
+                    return client.request(method, path, into=into, body=body, query=query)
                 except DeadlineExceeded:
                     raise
                 except Unavailable:
-                    if method not in ("GET", "PUT") or clock.monotonic_s() > deadline:
+                    if method not in ("GET", "PUT") or clock.monotonic_s() > deadline_s:
                         raise
                     time.sleep(0.25)
 
@@ -134,56 +148,58 @@ class _Endpoints(msgspec.Struct, frozen=True):
     git_host_keys: tuple[str, ...] = ()
 
 
-def refresh(cluster: ClusterProfile, caller: SyncControllerClient) -> None:
-    """Learn the node addresses and host keys, store them, and configure ssh. On failure the old ones stay."""
+def refresh(cluster: ClusterProfile, client: SyncControllerClient) -> None:
+    """Fetch and store the node addresses and host keys, and configure ssh. On failure, keep the stored values."""
     with contextlib.suppress(ServiceError, msgspec.MsgspecError):
-        told = caller.request("GET", "/cluster", into=_Endpoints, timeout_s=SLOW_LINK_S)
+        endpoints = client.request("GET", "/cluster", into=_Endpoints, timeout_s=SLOW_CONNECT_TIMEOUT_S)
         # The address that the user gave may be the only one that is reachable from here, behind NAT for example.
-        addresses = told.addresses
-        if caller.connect_to in (*addresses, cluster.address):
-            addresses = tuple(dict.fromkeys((caller.connect_to, *addresses)))
-        keys = tuple(key for key in told.git_host_keys if ssh.HOST_KEY.fullmatch(key))
-        learned = msgspec.structs.replace(cluster, addresses=addresses, git_host_keys=keys)
-        known = load()
-        if learned != cluster:
-            known = msgspec.structs.replace(
-                known, clusters=tuple(learned if c == cluster else c for c in known.clusters)
+        addresses = endpoints.addresses
+        if client.connect_to in (*addresses, cluster.address):
+            addresses = tuple(dict.fromkeys((client.connect_to, *addresses)))
+        keys = tuple(key for key in endpoints.git_host_keys if ssh.HOST_KEY.fullmatch(key))
+        updated = msgspec.structs.replace(cluster, addresses=addresses, git_host_keys=keys)
+        settings = load()
+        if updated != cluster:
+            settings = msgspec.structs.replace(
+                settings, clusters=tuple(updated if stored == cluster else stored for stored in settings.clusters)
             )
-            save(known)
-        ssh.install(known)
+            save(settings)
+        ssh.install(settings)
 
 
-def is_clear(cluster: ClusterProfile) -> bool:
-    """Tell whether the key goes to the cluster in clear. Raises `Invalid` if it would leave this machine."""
+def is_plaintext(cluster: ClusterProfile) -> bool:
+    """Return whether the cluster uses plain HTTP. Raises `Invalid` if it does and is not on this machine."""
     parts = urlsplit(cluster.url)
     if parts.scheme == "http" and not _LOOPBACK.fullmatch(cluster.address or parts.hostname or ""):
         raise Invalid(
-            f"{cluster.url} would get the cluster's key in clear, for everybody on the way to read",
-            hint="flynn cluster add with https:// (and -p PIN); http:// is for 127.0.0.1 and localhost",
+            f"refusing to send the controller key unencrypted to {cluster.url}",
+            hint="run `flynn cluster add` with an https:// URL and -p PIN; http:// is allowed only for localhost",
         )
     return parts.scheme == "http"
 
 
 class SyncControllerClient(SyncHttpClient):
-    """Speaks to a cluster's controller; on the node where it runs directly, so that `flynn` needs no router there.
+    """A controller client that fails over between nodes.
 
-    On the direct way the controller is verified with the node's CA bundle, which is beside hostd's socket. That way is
-    open to those who may ask hostd (root); everybody else goes through the router.
+    On a node that runs a controller, it connects directly, so that `flynn` works while the router is down. It then
+    verifies the controller with the node's CA bundle. This needs access to hostd's socket (root). All other users
+    connect through the router.
     """
 
     def __init__(self, cluster: ClusterProfile, timeout_s: float = 30.0) -> None:
-        is_clear(cluster)
+        is_plaintext(cluster)
         super().__init__(cluster.url, key=cluster.key, pin=cluster.pin, connect_to=cluster.address, timeout_s=timeout_s)
         self._host_socket = cluster.host_socket
         self._addresses = cluster.addresses
-        self._configured = cluster.address
+        self._configured_address = cluster.address
         self.has_connected = False
 
     def connect(self) -> socket.socket:
-        for address in self._addresses_here() if self._host_socket else []:
+        """Connect to a controller on this machine if possible, and otherwise to a router."""
+        for address in self._local_addresses() if self._host_socket else []:
             with contextlib.suppress(OSError):
                 context = TlsFiles(Path(self._host_socket).parent.parent / "tls" / CA_FILE).client_context()
-                plain = socket.create_connection(address, HERE_TIMEOUT_S)
+                plain = socket.create_connection(address, LOCAL_TIMEOUT_S)
                 connection = context.wrap_socket(plain, server_hostname=server_name("controller"))
                 connection.settimeout(self.timeout_s)
                 self.has_connected = True
@@ -197,14 +213,14 @@ class SyncControllerClient(SyncHttpClient):
         Raises `Unauthorized` or `Unavailable` if no node does.
         """
         last_used = (self.connect_to,) if self.has_connected else ()
-        addresses = list(dict.fromkeys((*last_used, *self._addresses, self._configured)))
+        addresses = list(dict.fromkeys((*last_used, *self._addresses, self._configured_address)))
         errors: list[ServiceError] = []
-        for timeout_s in (FAILOVER_S, SLOW_LINK_S) if len(addresses) > 1 else (self.timeout_s,):
+        for timeout_s in (FAST_CONNECT_TIMEOUT_S, SLOW_CONNECT_TIMEOUT_S) if len(addresses) > 1 else (self.timeout_s,):
             self.connect_timeout_s = timeout_s
             for self.connect_to in addresses:
                 try:
                     connection = super().connect()
-                except (Unavailable, Unauthorized) as error:  # a former node's address may have a new owner
+                except (Unavailable, Unauthorized) as error:  # A former node's address may have been reassigned.
                     errors.append(error)
                     continue
                 connection.settimeout(self.timeout_s)
@@ -212,10 +228,10 @@ class SyncControllerClient(SyncHttpClient):
                 return connection
         raise next((error for error in errors if isinstance(error, Unauthorized)), errors[0])
 
-    def _addresses_here(self) -> list[tuple[str, int]]:
+    def _local_addresses(self) -> list[tuple[str, int]]:
         from hostd.types import API_VERSION, Job
 
-        hostd = SyncHttpClient(f"unix://{self._host_socket}", timeout_s=HERE_TIMEOUT_S, prefix=f"/v{API_VERSION}")
+        hostd = SyncHttpClient(f"unix://{self._host_socket}", timeout_s=LOCAL_TIMEOUT_S, prefix=f"/v{API_VERSION}")
         query = {"label": "app_name=controller", "active": "1"}
         with contextlib.suppress(ServiceError):
             jobs = hostd.request("GET", "/jobs", into=list[Job], query=query)

@@ -1,6 +1,6 @@
 """Configure OpenSSH for each cluster's git address: host key, failover between nodes, and keepalives.
 
-The settings are in a file of their own, which `~/.ssh/config` includes. Source: ssh_config(5).
+The settings are in a separate file, which `~/.ssh/config` includes. Source: ssh_config(5).
 """
 
 from __future__ import annotations
@@ -20,30 +20,33 @@ _GIT_ADDRESS = re.compile(r"\[?([A-Za-z0-9.:_-]+?)\]?:(\d{1,5})")
 _HEADER = "# Written by flynn. Changes are overwritten.\n"
 
 
-def install(known: config.ClientConfig) -> None:
+def install(client_config: config.ClientConfig) -> None:
     """Write the settings for every cluster whose host key is known. A failure is only a warning."""
-    folder = Path.home() / ".ssh"
-    settings, known_hosts, main = folder / "flynn_config", folder / "flynn_known_hosts", folder / "config"
-    clusters = sorted((each for each in known.clusters if each.git_host_keys), key=lambda c: c.name != known.default)
+    directory = Path.home() / ".ssh"
+    settings, known_hosts = directory / "flynn_config", directory / "flynn_known_hosts"
+    user_config = directory / "config"
+    clusters = [cluster for cluster in client_config.clusters if cluster.git_host_keys]
+    clusters.sort(key=lambda cluster: cluster.name != client_config.default)
     if not clusters and not settings.exists():
         return
     keys = [f"flynn-{cluster.name.lower()} {key}\n" for cluster in clusters for key in cluster.git_host_keys]
     try:
-        folder.mkdir(mode=0o700, exist_ok=True)
+        directory.mkdir(mode=0o700, exist_ok=True)
         _write(known_hosts, _HEADER + "".join(keys))
         _write(settings, _HEADER + "".join(_section(cluster, known_hosts) for cluster in clusters))
-        include, before = f'Include "{settings}"\n', main.read_text() if main.exists() else ""
-        if include not in before:
-            _write(main.resolve(), include + before)  # first, because it would belong to any `Host` block above it
+        include, existing = f'Include "{settings}"\n', user_config.read_text() if user_config.exists() else ""
+        if include not in existing:
+            # The line must come first. Otherwise it would belong to the `Host` block above it.
+            _write(user_config.resolve(), include + existing)
     except (OSError, UnicodeDecodeError) as error:
-        note(f"flynn: warning: cannot configure ssh in {folder}, so `git push` will not fail over: {error}")
+        note(f"flynn: warning: cannot configure ssh in {directory}, so `git push` will not fail over: {error}")
 
 
 def _section(cluster: config.ClusterProfile, known_hosts: Path) -> str:
     address = _GIT_ADDRESS.fullmatch(cluster.git_address)
     if address is None:
         return ""
-    program = [found] if (found := shutil.which("flynn")) else [sys.executable, "-m", "controller.cli.main"]
+    program = [executable] if (executable := shutil.which("flynn")) else [sys.executable, "-m", "controller.cli.main"]
     proxy = shlex.join(["env", f"FLYNNRC={config.path().absolute()}", *program, "cluster", "connect", cluster.name])
     return f"""
 Match originalhost {address[1]} user git exec "test %p = {address[2]}"

@@ -1,52 +1,53 @@
-"""`flynn volume list|add|remove|move|reset`: folders of an app that outlive its processes and releases."""
+"""`flynn volume`: manage an app's persistent volumes."""
 
 from __future__ import annotations
 
 import time
-from argparse import Namespace
 
+import click
 import msgspec
 
 from controller.cli import output
 from controller.cli.app import current_release
-from controller.cli.command import YES, Failed, argument, command
-from controller.cli.deployment import AWAY_S, change
-from controller.cli.limit import format_size, parse_size, process_of, with_processes
-from controller.cli.session import Session
+from controller.cli.deployment import apply_release
+from controller.cli.limit import format_size, get_process_type, parse_size, with_processes
+from controller.cli.options import json_option, with_app, yes_option
+from controller.cli.session import RECONNECT_TIMEOUT_S, Session
 from controller.types import AppVolume, MoveVolume, Release
 from discovery.wire import clock
+from discovery.wire.cli import CliGroup, CommandFailed
 from discovery.wire.errors import AlreadyExists, Invalid, NotFound, Unavailable
 from hostd.types import VolumeMount
 
-_NAME = argument("name", metavar="NAME", help="as `flynn volume` lists it")
+_LIST_HINT = "`flynn volume` lists the volumes"
+
+group = CliGroup("volume", help="Manage an app's persistent volumes.", default_command="list")
 
 
-@command("volume list", "flynn volume", has_json=True, needs_app=True)
-def show(session: Session, arguments: Namespace) -> None:
-    """List the app's volumes: where its processes see them, which node has the data, and whether it is up."""
-    volumes = _volumes(session)
-    if arguments.is_json:
+@group.command("list", example="flynn volume")
+@json_option
+@with_app
+def list_volumes(session: Session, is_json: bool) -> None:
+    """List the app's volumes, with their mount points, nodes and states."""
+    volumes = {volume.name: volume for volume in session.request("GET", session.app_path("volumes"), list[AppVolume])}
+    if is_json:
         output.print_json(list(volumes.values()))
         return
     rows = []
     if release := current_release(session):
-        for kind, process in sorted(release.processes.items()):
+        for process_type, process in sorted(release.processes.items()):
             for mount in process.volumes:
-                name = _plain(release, mount)
-                where = ("every node", "") if process.is_global else _location(volumes.get(name))
-                rows.append((name, mount.path, kind, format_size(mount.size_bytes), *where))
-    used = {row[0] for row in rows}
-    rows += [(name, "", "none", "", *_location(volume)) for name, volume in volumes.items() if name not in used]
+                name = _short_name(release, mount)
+                location = ("every node", "") if process.is_global else _location(volumes.get(name))
+                rows.append((name, mount.path, process_type, format_size(mount.size_bytes), *location))
+    mounted = {row[0] for row in rows}
+    rows += [(name, "", "none", "", *_location(volume)) for name, volume in volumes.items() if name not in mounted]
     output.table(("NAME", "PATH", "TYPE", "SIZE", "NODE", "STATE"), rows)
     for volume in volumes.values():
         if volume.problem:
             print(volume.problem)
         elif volume.error:
             print(f"the last move of volume {volume.name} failed: {volume.error}")
-
-
-def _volumes(session: Session) -> dict[str, AppVolume]:
-    return {each.name: each for each in session.request("GET", session.app_path("volumes"), list[AppVolume])}
 
 
 def _location(volume: AppVolume | None) -> tuple[str, str]:
@@ -57,115 +58,114 @@ def _location(volume: AppVolume | None) -> tuple[str, str]:
     return f"{volume.host_id} ({volume.node_state})", f"moving to {volume.moving_to}" if volume.moving_to else state
 
 
-@command(
-    "volume add",
-    "flynn volume add data:/data",
-    argument("volume", metavar="NAME:PATH", help="a name of your choice, and the folder in the app's processes"),
-    argument("-s", "--size", metavar="SIZE", default="", help="how much it can hold, such as 20G (default: 10G)"),
-    argument("-t", "--type", metavar="TYPE", default="", help="for this process type only (default: for all)"),
-    needs_app=True,
-)
-def add(session: Session, arguments: Namespace) -> None:
-    """Give the app a folder that outlives its processes.
+@group.command("add", example="flynn volume add data:/data")
+@click.argument("volume", metavar="NAME:PATH", help="Name of the volume, and its mount point in the app's jobs.")
+@click.option("-s", "--size", metavar="SIZE", help="Capacity, such as 20G. Default: 10G.")
+@click.option("-t", "--type", "process_type", metavar="TYPE", help="Mount it only in this process type. Default: all.")
+@with_app
+def add(session: Session, volume: str, size: str | None, process_type: str | None) -> None:
+    """Mount a persistent volume in the app's jobs.
 
-    Makes a release and deploys it. `flynn run` sees the folder, too. A volume is on one node, and the processes that
-    have it run there.
+    This creates and deploys a release. `flynn run` also mounts the volume. A volume is stored on one node, and the
+    jobs that use it run on that node.
     """
-    name, _, path = arguments.volume.partition(":")
+    name, _, path = volume.partition(":")
     if not name or not path.startswith("/") or path == "/":
-        raise Invalid(f"{arguments.volume!r} is not NAME:PATH", hint="such as: flynn volume add data:/data")
-    mount = VolumeMount(name=name, path=path, size_bytes=parse_size(arguments.size) if arguments.size else 0)
+        raise Invalid(f"{volume!r} is not NAME:PATH", hint="for example: flynn volume add data:/data")
+    mount = VolumeMount(name=name, path=path, size_bytes=parse_size(size) if size else 0)
     current = current_release(session)
-    kinds = [arguments.type] if arguments.type else sorted(current.processes if current else ()) or ["web"]
-    processes = {kind: process_of(current, kind) for kind in kinds}
-    for kind, process in processes.items():
-        if any(each.path == path for each in process.volumes):
-            raise AlreadyExists(f"{kind} has a volume at {path}", hint="flynn volume lists them")
-        processes[kind] = msgspec.structs.replace(process, volumes=(*process.volumes, mount))
-    change(session, current, with_processes(current, processes))
+    type_names = [process_type] if process_type else sorted(current.processes if current else ()) or ["web"]
+    processes = {}
+    for type_name in type_names:
+        process = get_process_type(current, type_name)
+        if any(existing.path == path for existing in process.volumes):
+            raise AlreadyExists(f"{type_name} already has a volume at {path}", hint=_LIST_HINT)
+        processes[type_name] = msgspec.structs.replace(process, volumes=(*process.volumes, mount))
+    apply_release(session, current, with_processes(current, processes))
 
 
-@command(
-    "volume remove",
-    "flynn volume remove data",
-    _NAME,
-    needs_app=True,
-)
-def remove(session: Session, arguments: Namespace) -> None:
-    """Take a volume out of the app's processes.
+@group.command("remove", example="flynn volume remove data")
+@click.argument("name")
+@with_app
+def remove(session: Session, name: str) -> None:
+    """Unmount a volume from the app's jobs.
 
-    Makes a release and deploys it. The data stays until the app is deleted: `flynn volume add` brings it back.
+    This creates and deploys a release. The data is kept until the app is deleted, and `flynn volume add` mounts it
+    again.
     """
     current = current_release(session)
     processes = {}
     if current:
-        for kind, process in current.processes.items():
-            kept = tuple(mount for mount in process.volumes if _plain(current, mount) != arguments.name)
-            if kept != process.volumes:
-                processes[kind] = msgspec.structs.replace(process, volumes=kept)
+        for process_type, process in current.processes.items():
+            remaining = tuple(mount for mount in process.volumes if _short_name(current, mount) != name)
+            if remaining != process.volumes:
+                processes[process_type] = msgspec.structs.replace(process, volumes=remaining)
     if not processes:
-        raise NotFound(f"no process has a volume {arguments.name!r}", hint="flynn volume lists them")
-    change(session, current, with_processes(current, processes))
+        raise NotFound(f"no process type mounts volume {name!r}", hint=_LIST_HINT)
+    apply_release(session, current, with_processes(current, processes))
 
 
-@command(
-    "volume move",
-    "flynn volume move data node2",
-    _NAME,
-    argument("node", metavar="NODE", help="as `hostd nodes` lists it"),
-    needs_app=True,
-)
-def move(session: Session, arguments: Namespace) -> None:
+@group.command("move", example="flynn volume move data node2")
+@click.argument("name")
+@click.argument("node")
+@with_app
+def move(session: Session, name: str, node: str) -> None:
     """Move a volume to another node.
 
     The processes that use it are stopped while it is copied. Other volumes of these processes move with it. The
     original is deleted only after the copy is verified. If either node fails, the volume stays where it was.
 
     The move continues if this command is interrupted. To cancel it, move the volume to the node that it is on.
+    `hostd nodes` lists the nodes.
     """
-    path = session.app_path("volumes", arguments.name, "node")
-    moving = [each.name for each in session.request("PUT", path, list[AppVolume], MoveVolume(host_id=arguments.node))]
+    moving = session.request(
+        "PUT", session.app_path("volumes", name, "node"), list[AppVolume], MoveVolume(host_id=node)
+    )
     if not moving:
-        print(f"Volume {arguments.name} stays on {arguments.node}")
+        print(f"Volume {name} stays on {node}")
         return
-    print(f"Moving {', '.join(moving)} to {arguments.node}; processes are stopped meanwhile", flush=True)
-    for volume in _wait_for_moves(session, moving):
-        if volume.host_id != arguments.node:
+    names = [volume.name for volume in moving]
+    print(f"Moving {', '.join(names)} to {node}; processes are stopped during the copy", flush=True)
+    for volume in _wait_for_moves(session, names):
+        if volume.host_id != node:
             reason = volume.error or "it was reset"
-            raise Failed(f"volume {volume.name} was not moved: {reason}", "`flynn volume` shows where it is")
+            raise CommandFailed(f"volume {volume.name} was not moved: {reason}", "`flynn volume` shows where it is")
         print(f"Volume {volume.name} is on {volume.host_id}")
 
 
 def _wait_for_moves(session: Session, names: list[str]) -> list[AppVolume]:
-    """Return the volumes once none is moving. Raises `Unavailable` if no controller answers for `AWAY_S`."""
-    heard_s = clock.monotonic_s()
-    with output.Waiting("the copy"):
+    """Return the volumes once none is moving. Raises `Unavailable` after `RECONNECT_TIMEOUT_S` without a response."""
+    last_response_s = clock.monotonic_s()
+    with output.Spinner("the copy"):
         while True:
             try:
-                found = session.client.request("GET", session.app_path("volumes"), into=list[AppVolume])
-                volumes, heard_s = [each for each in found if each.name in names], clock.monotonic_s()
-                if not any(each.moving_to for each in volumes):
+                volumes = session.client.request("GET", session.app_path("volumes"), into=list[AppVolume])
+                last_response_s = clock.monotonic_s()
+                volumes = [volume for volume in volumes if volume.name in names]
+                if not any(volume.moving_to for volume in volumes):
                     return volumes
             except Unavailable:
-                if clock.monotonic_s() - heard_s > AWAY_S:
+                if clock.monotonic_s() - last_response_s > RECONNECT_TIMEOUT_S:
                     raise
             time.sleep(0.3)
 
 
-@command("volume reset", "flynn volume reset data -y", _NAME, YES, needs_app=True)
-def reset(session: Session, arguments: Namespace) -> None:
+@group.command("reset", example="flynn volume reset data -y")
+@click.argument("name")
+@yes_option
+@with_app
+def reset(session: Session, name: str, is_confirmed: bool) -> None:
     """Replace a volume with an empty one.
 
     Use it to start an app whose volume is lost. The processes that use the volume are restarted. If its node is up,
     the old data is deleted. Otherwise it stays on that node's disk and is never used again.
     """
-    question = f"Discard all data in volume {arguments.name} of {session.app}?"
-    if not arguments.is_yes and not output.is_asked(question, flag="-y"):
-        raise Failed("nothing was reset")
-    session.request("POST", session.app_path("volumes", arguments.name, "reset"))
-    print(f"Volume {arguments.name} is reset; its processes start on an empty one")
+    if not is_confirmed and not output.confirm(f"Discard all data in volume {name} of {session.app}?"):
+        raise CommandFailed("cancelled; the volume was not reset")
+    session.request("POST", session.app_path("volumes", name, "reset"))
+    print(f"Volume {name} is reset; its processes restart with an empty volume")
 
 
-def _plain(release: Release, mount: VolumeMount) -> str:
-    """Return a volume's name as people know it: the controller puts the app's id before it."""
+def _short_name(release: Release, mount: VolumeMount) -> str:
+    """Return a volume's name without the app ID that the controller prefixes to it."""
     return mount.name.removeprefix(f"{release.app_id}.")

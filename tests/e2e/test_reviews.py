@@ -17,7 +17,8 @@ def test_a_branch_has_an_app_of_its_own_until_it_is_deleted(lab: Lab) -> None:
     with tried(lab, "static") as app:
         app.flynn("env set SECRET=real")
         app.flynn("volume add data:/data")
-        app.flynn("limit set web memory=200M check=/nothing status=404")
+        app.flynn("limit set web memory=200M")
+        app.flynn("healthcheck set web --path /nothing --status 404")
         app.first_push()
         app.flynn("run touch /data/real")
         app.flynn("cron add note '* * * * *' -z Europe/Berlin 'echo $SECRET >/data/note; echo noted'")

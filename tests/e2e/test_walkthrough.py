@@ -120,7 +120,8 @@ def test_an_app_with_a_database_serves_at_its_first_push(lab: Lab, tmp_path: Pat
         lab.run("flynn", *words, cwd=folder)
     lab.run("git", "push", "flynn", "main", cwd=folder)
     wait_until("it serves", lambda: lab.curl("migrated.flynn.test").out == "pushed 1 times")
-    lab.run("flynn", "limit", "set", "web", "memory=256M", "check=/", cwd=folder)
+    lab.run("flynn", "limit", "set", "web", "memory=256M", cwd=folder)
+    lab.run("flynn", "healthcheck", "set", "web", "--path", "/", cwd=folder)
     assert lab.curl("migrated.flynn.test").out == "pushed 1 times"
     assert lab.run("flynn", "run", "--", "ls", "/data", cwd=folder).out == "pushes\n"
 

@@ -1,4 +1,4 @@
-"""A fake controller, a home folder of its own, and a way to type commands."""
+"""Fixtures for the `flynn` command: a fake controller, an isolated home directory and a command runner."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.controller.cli.fake import KEY, FakeController, serving
 
 @dataclass(frozen=True)
 class CommandResult:
-    """What a command left behind."""
+    """The exit status and output of a command."""
 
     code: int
     out: str
@@ -24,7 +24,7 @@ class CommandResult:
 
 
 class FlynnRunner:
-    """Types `flynn …` in this process: as fast as tests should be."""
+    """Run `flynn` commands in this process and capture their output."""
 
     def __init__(self, capsys: pytest.CaptureFixture[str]) -> None:
         self.capsys = capsys
@@ -36,9 +36,9 @@ class FlynnRunner:
         return CommandResult(code, captured.out, captured.err)
 
     def ok(self, *words: str) -> str:
-        done = self(*words)
-        assert done.code == 0, done
-        return done.out
+        result = self(*words)
+        assert result.code == 0, result
+        return result.out
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def url(controller: FakeController) -> Iterator[str]:
 
 @pytest.fixture
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A home without anything, outside any git repository."""
+    """An empty home directory outside any git repository."""
     for name in [name for name in os.environ if name.startswith(("FLYNN", "GIT_", "SSH_"))]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -65,13 +65,13 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def bare(home: Path, capsys: pytest.CaptureFixture[str]) -> FlynnRunner:
-    """A shell that knows no cluster."""
+    """A runner with no cluster configured."""
     return FlynnRunner(capsys)
 
 
 @pytest.fixture
 def flynn(bare: FlynnRunner, home: Path, url: str) -> FlynnRunner:
-    """A shell that knows the fake cluster."""
+    """A runner with the fake cluster configured."""
     (home / ".flynnrc").write_text(
         f'default = "default"\n\n[[cluster]]\nname = "default"\nurl = "{url}"\n'
         f'key = "{KEY}"\ngit_address = "git.example.test:2222"\n'
@@ -82,8 +82,8 @@ def flynn(bare: FlynnRunner, home: Path, url: str) -> FlynnRunner:
 
 @pytest.fixture
 def repository(home: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A git repository, and we are in it."""
-    folder = home / "work"
-    subprocess.run(["git", "init", "-q", str(folder)], check=True)
-    monkeypatch.chdir(folder)
-    return folder
+    """An empty git repository that is also the working directory."""
+    directory = home / "work"
+    subprocess.run(["git", "init", "-q", str(directory)], check=True)
+    monkeypatch.chdir(directory)
+    return directory

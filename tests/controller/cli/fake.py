@@ -1,4 +1,4 @@
-"""A small controller for the commands' tests: the real API's paths and types over `wire.serve`, state in memory."""
+"""An in-memory controller that serves the paths and types of the real API."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ DOMAIN = "example.test"
 
 
 class FakeController:
-    """State and handlers. `trouble` names what should go wrong; `slow_s` delays every answer."""
+    """State and request handlers. `faults` names the failures to inject, and `delay_s` delays every response."""
 
     def __init__(self) -> None:
         self.host_count = 1
@@ -63,7 +63,7 @@ class FakeController:
         self.id_count += 1
         return f"{kind}{self.id_count:04d}"
 
-    # what tests set up
+    # Test setup
 
     def add_app(self, name: str) -> t.App:
         app = t.App(id=self.new_id("app"), name=name, created_at=clock.now_s())
@@ -74,7 +74,7 @@ class FakeController:
 
     def add_release(self, name: str, **fields: Any) -> t.Release:
         app = self.find(name)
-        given: dict[str, Any] = {
+        defaults: dict[str, Any] = {
             "artifact_ids": ("slug1",),
             "processes": {
                 "web": t.ProcessType(args=("start", "web")),
@@ -86,7 +86,7 @@ class FakeController:
             app_id=app.id,
             number=len(self.releases[app.id]) + 1,
             created_at=clock.now_s() - 300,
-            **(given | fields),
+            **(defaults | fields),
         )
         self.releases[app.id].append(release)
         self.apps[app.id] = msgspec.structs.replace(app, release_id=release.id)
@@ -95,9 +95,15 @@ class FakeController:
     def add_job(self, name: str, type: str = "web", state: t.JobState = "up", **fields: Any) -> t.AppJob:
         app = self.find(name)
         job = t.AppJob(
-            id=self.new_id("job"), app_id=app.id, release_id=app.release_id, type=type, host_id="host1", state=state,
-            created_at=clock.now_s() - 120, **fields,
-        )  # fmt: skip
+            id=self.new_id("job"),
+            app_id=app.id,
+            release_id=app.release_id,
+            type=type,
+            host_id="host1",
+            state=state,
+            created_at=clock.now_s() - 120,
+            **fields,
+        )
         self.jobs[job.id] = job
         return job
 
@@ -107,7 +113,7 @@ class FakeController:
                 return app
         raise AppNotFound(f"no app {name!r}", hint="flynn apps")
 
-    # the API
+    # Request handlers
 
     async def cluster(self, call: serve.RequestContext) -> t.ClusterInfo:
         return t.ClusterInfo(
@@ -118,7 +124,7 @@ class FakeController:
         return list(self.apps.values())
 
     async def create_app(self, call: serve.RequestContext) -> t.App:
-        name = call.body.name or self.new_id("made-up-")
+        name = call.body.name or self.new_id("generated-")
         if any(app.name == name for app in self.apps.values()):
             raise AppExists(f"an app named {name!r} exists already")
         app = self.add_app(name)
@@ -141,10 +147,10 @@ class FakeController:
     async def delete_app(self, call: serve.RequestContext) -> t.AppDeleted:
         app = self.find(call.path["app"])
         del self.apps[app.id]
-        gone = [route for route in self.routes if route.owner == app.id]
+        removed = [route for route in self.routes if route.owner == app.id]
         self.routes = [route for route in self.routes if route.owner != app.id]
         volumes = len(self.volumes.pop(app.id, [])) if call.query_flag("volumes") else 0
-        return t.AppDeleted(app_id=app.id, routes=len(gone), releases=len(self.releases[app.id]), volumes=volumes)
+        return t.AppDeleted(app_id=app.id, routes=len(removed), releases=len(self.releases[app.id]), volumes=volumes)
 
     async def list_releases(self, call: serve.RequestContext) -> list[t.Release]:
         return self.releases[self.find(call.path["app"]).id][::-1]
@@ -152,24 +158,27 @@ class FakeController:
     async def create_release(self, call: serve.RequestContext) -> t.Release:
         app = self.find(call.path["app"])
         release = t.Release(
-            id=self.new_id("release"), app_id=app.id, number=len(self.releases[app.id]) + 1, created_at=clock.now_s(),
+            id=self.new_id("release"),
+            app_id=app.id,
+            number=len(self.releases[app.id]) + 1,
+            created_at=clock.now_s(),
             **{name: value for name, value in msgspec.structs.asdict(call.body).items() if name != "id"},
-        )  # fmt: skip
+        )
         self.releases[app.id].append(release)
         return release
 
     async def get_release(self, call: serve.RequestContext) -> t.Release:
-        wanted = call.path["release"]
+        reference = call.path["release"]
         for release in self.releases[self.find(call.path["app"]).id]:
-            if wanted in (release.id, f"v{release.number}"):
+            if reference in (release.id, f"v{release.number}"):
                 return release
-        raise ReleaseNotFound(f"no release {wanted!r}")
+        raise ReleaseNotFound(f"no release {reference!r}")
 
     async def current_release(self, call: serve.RequestContext) -> t.Release:
         app = self.find(call.path["app"])
         if not app.release_id:
             raise NoRelease(f"{app.name} has no release yet", hint="git push flynn main")
-        return next(one for one in self.releases[app.id] if one.id == app.release_id)
+        return next(release for release in self.releases[app.id] if release.id == app.release_id)
 
     async def set_current(self, call: serve.RequestContext) -> t.Release:
         app = self.find(call.path["app"])
@@ -189,11 +198,13 @@ class FakeController:
                 )
         counts = self.scales[release.app_id] | call.body.processes
         self.scales[release.app_id] = counts
+        if "restart_after_scale" in self.faults:
+            self.faults.add("unavailable")
         return t.Formation(app_id=release.app_id, release_id=release.id, processes=counts)
 
     async def list_jobs(self, call: serve.RequestContext) -> list[t.AppJob]:
-        if "away" in self.faults:
-            self.faults.discard("away")
+        if "unavailable" in self.faults:
+            self.faults.discard("unavailable")
             raise Unavailable("the controller is starting")
         app = self.find(call.path["app"])
         self._schedule(app)
@@ -205,23 +216,26 @@ class FakeController:
     async def list_waiting(self, _: serve.RequestContext) -> dict[str, str]:
         return self.waiting
 
+    async def list_nothing(self, _: object) -> list[object]:
+        return []
+
     def _schedule(self, app: t.App) -> None:
-        """Move every job one state on and fill up to the wanted count: a scheduler that works when looked at."""
+        """Advance every job by one state, and start or stop jobs to match the formation."""
         if "stuck" in self.faults:
             return
         steps: dict[str, t.JobState] = {"pending": "starting", "starting": "up", "stopping": "down"}
         if "crash" in self.faults:
             steps["starting"] = "crashed"
-        for kind, wanted in self.scales[app.id].items():
-            mine = [job for job in self.jobs.values() if job.app_id == app.id and job.type == kind]
-            for job in mine:
+        for kind, count in self.scales[app.id].items():
+            jobs = [job for job in self.jobs.values() if job.app_id == app.id and job.type == kind]
+            for job in jobs:
                 state = steps.get(job.state, job.state)
                 status = 1 if state == "crashed" else None
                 self.jobs[job.id] = msgspec.structs.replace(job, state=state, exit_status=status)
-            alive = [self.jobs[job.id] for job in mine if self.jobs[job.id].state in ("pending", "starting", "up")]
-            for _ in range(wanted - len(alive)):
+            alive = [self.jobs[job.id] for job in jobs if self.jobs[job.id].state in ("pending", "starting", "up")]
+            for _ in range(count - len(alive)):
                 self.add_job(app.name, kind, "pending")
-            for job in alive[wanted:]:
+            for job in alive[count:]:
                 self.jobs[job.id] = msgspec.structs.replace(job, state="stopping")
 
     async def create_job(self, call: serve.RequestContext) -> t.AppJob:
@@ -235,7 +249,7 @@ class FakeController:
         self.jobs[job.id] = msgspec.structs.replace(job, state="down")
 
     async def attach_job(self, call: serve.RequestContext) -> Any:
-        """Run the job's command here, with pipes."""
+        """Run the job's command locally, with pipes."""
         job = self.jobs[call.path["job"]]
         async with serve.open_websocket(call) as websocket:
             process = await asyncio.create_subprocess_exec(
@@ -252,7 +266,7 @@ class FakeController:
                 if isinstance(frame, attach.Data):
                     process.stdin.write(frame.payload)
                 if isinstance(frame, attach.Resize):
-                    break  # a terminal never ends its stdin
+                    break  # A terminal never closes stdin.
             process.stdin.close()
             out, err = await process.communicate()
             for stream, data in ((attach.STDOUT, out), (attach.STDERR, err)):
@@ -267,10 +281,16 @@ class FakeController:
         error = "web job0099 crashed with exit status 1" if status == "failed" else ""
         now = clock.now_s()
         deployment = t.Deployment(
-            id=self.new_id("deployment"), app_id=app.id, old_release_id=app.release_id,
+            id=self.new_id("deployment"),
+            app_id=app.id,
+            old_release_id=app.release_id,
             new_release_id=call.body.release_id,
-            status=status, timeout_s=120, error=error, created_at=now - 2.5, finished_at=now,
-        )  # fmt: skip
+            status=status,
+            timeout_s=120,
+            error=error,
+            created_at=now - 2.5,
+            finished_at=now,
+        )
         self.deployments.append(deployment)
         if status == "complete":
             self.apps[app.id] = msgspec.structs.replace(app, release_id=call.body.release_id)
@@ -280,23 +300,27 @@ class FakeController:
         return self.deployments[::-1]
 
     async def get_deployment(self, call: serve.RequestContext) -> t.Deployment:
-        return next(one for one in self.deployments if one.id == call.path["id"])
+        return next(deployment for deployment in self.deployments if deployment.id == call.path["id"])
 
     async def deployment_events(self, call: serve.RequestContext) -> Any:
         deployment = await self.get_deployment(call)
 
         async def events() -> AsyncIterator[t.DeploymentEvent]:
             for index, state in enumerate(("starting", "up")):
-                if index == 1 and "cut" in self.faults:
-                    self.faults.discard("cut")
-                    raise Unavailable("the controller stops")
+                if index == 1 and "disconnect" in self.faults:
+                    self.faults.discard("disconnect")
+                    raise Unavailable("the controller is shutting down")
                 if index == 1 and "freeze" in self.faults:
                     self.faults.discard("freeze")
                     await asyncio.Event().wait()
                 yield t.DeploymentEvent(
-                    deployment_id=deployment.id, status="running", at=1700000000.0 + index,
-                    job_type="web", job_id="job0099", job_state=state,
-                )  # fmt: skip
+                    deployment_id=deployment.id,
+                    status="running",
+                    at=1700000000.0 + index,
+                    job_type="web",
+                    job_id="job0099",
+                    job_state=state,
+                )
             if deployment.error:
                 yield t.DeploymentEvent(
                     deployment_id=deployment.id, status="running", at=1700000001.5, error=deployment.error
@@ -309,16 +333,16 @@ class FakeController:
 
     async def log(self, call: serve.RequestContext) -> Any:
         async def lines() -> AsyncIterator[LogLine]:
-            wanted = [
+            matching = [
                 line
                 for line in self.lines
                 if call.query.get("type", line.labels["type"]) == line.labels["type"]
                 and call.query.get("job", line.job_id) == line.job_id
             ]
-            for index, line in enumerate(wanted[-call.query_int("lines", 0) :]):
-                if index == 1 and "cut" in self.faults:
-                    self.faults.discard("cut")
-                    raise Unavailable("the controller stops")
+            for index, line in enumerate(matching[-call.query_int("lines", 0) :]):
+                if index == 1 and "disconnect" in self.faults:
+                    self.faults.discard("disconnect")
+                    raise Unavailable("the controller is shutting down")
                 yield line
 
         return await serve.send_events(call, lines())
@@ -334,7 +358,7 @@ class FakeController:
     async def add_route(self, call: serve.RequestContext) -> Route:
         app = self.find(call.path["app"])
         new: t.NewRoute = call.body
-        if any(new.kind == "http" and (one.domain, one.path) == (new.domain, new.path) for one in self.routes):
+        if new.kind == "http" and (new.domain, new.path) in {(route.domain, route.path) for route in self.routes}:
             raise RouteExists(f"a route for {new.domain} exists already", hint="flynn route")
         fields = msgspec.structs.asdict(new) | {"service": new.service or f"{app.name}-web", "port": new.port or 3000}
         if new.kind == "http":
@@ -349,10 +373,10 @@ class FakeController:
         return self.routes[index]
 
     async def remove_route(self, call: serve.RequestContext) -> None:
-        found = [route for route in self.routes if route.id == call.path["route"]]
-        if not found:
+        matches = [route for route in self.routes if route.id == call.path["route"]]
+        if not matches:
             raise RouteNotFound("no such route")
-        self.routes.remove(found[0])
+        self.routes.remove(matches[0])
 
     async def list_keys(self, call: serve.RequestContext) -> list[t.SshKey]:
         return self.keys
@@ -368,16 +392,16 @@ class FakeController:
             comment=comment[0] if comment else "",
             apps=tuple(self.find(app).id for app in call.body.apps),
         )
-        if any(one.fingerprint == key.fingerprint for one in self.keys):
+        if any(existing.fingerprint == key.fingerprint for existing in self.keys):
             raise SshKeyExists(f"key {key.fingerprint} is registered already")
         self.keys.append(key)
         return key
 
     async def remove_key(self, call: serve.RequestContext) -> None:
-        found = [key for key in self.keys if key.fingerprint == call.path["fingerprint"]]
-        if not found:
+        matches = [key for key in self.keys if key.fingerprint == call.path["fingerprint"]]
+        if not matches:
             raise SshKeyNotFound("no such key")
-        self.keys.remove(found[0])
+        self.keys.remove(matches[0])
 
     async def authorize(self, request: HTTPConnection) -> str:
         query = request.scope["query_string"].decode()
@@ -385,15 +409,15 @@ class FakeController:
             f"{request.scope.get('method', 'GET')} {request.scope['path']}" + (f"?{query}" if query else "")
         )
         await asyncio.sleep(self.delay_s)
-        wanted = "Basic " + base64.b64encode(f":{KEY}".encode()).decode()
-        if request.headers.get("Authorization") != wanted:
+        expected = "Basic " + base64.b64encode(f":{KEY}".encode()).decode()
+        if request.headers.get("Authorization") != expected:
             raise Unauthorized("the key is wrong", hint="flynn cluster add")
         if "bug" in self.faults:
             raise RuntimeError("a bug")
         return "admin"
 
     def application(self) -> serve.Application:
-        """Return the API."""
+        """Build the ASGI application."""
         table: list[tuple[str, str, Any, Any]] = [
             ("GET", "/cluster", self.cluster, None),
             ("GET", "/apps", self.list_apps, None),
@@ -423,6 +447,8 @@ class FakeController:
             ("POST", "/apps/{app}/routes", self.add_route, t.NewRoute),
             ("POST", "/apps/{app}/routes/{route}", self.change_route, t.RouteChange),
             ("DELETE", "/apps/{app}/routes/{route}", self.remove_route, None),
+            ("GET", "/apps/{app}/reviews", self.list_nothing, None),
+            ("GET", "/apps/{app}/schedules", self.list_nothing, None),
             ("GET", "/keys", self.list_keys, None),
             ("POST", "/keys", self.add_key, t.NewSshKey),
             ("DELETE", "/keys/{fingerprint}", self.remove_key, None),
@@ -443,7 +469,7 @@ class FakeController:
 
 @contextmanager
 def serving(controller: FakeController) -> Iterator[str]:
-    """Serve on a loopback port from a thread; yields the URL."""
+    """Serve the API on a loopback port from a thread, and yield its URL."""
     loop = asyncio.new_event_loop()
     ready, stop = threading.Event(), asyncio.Event()
     port: list[int] = []

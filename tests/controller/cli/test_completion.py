@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -12,6 +13,15 @@ from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake import FakeController
 
 
+def complete(flynn: FlynnRunner, *words: str) -> list[str]:
+    """Return the candidates that bash would get for the last word."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("_FLYNN_COMPLETE", "bash_complete")
+        patch.setenv("COMP_WORDS", shlex.join(["flynn", *words]))
+        patch.setenv("COMP_CWORD", str(len(words)))
+        return sorted(line.removeprefix("plain,") for line in flynn.ok().split())
+
+
 @pytest.fixture
 def app(controller: FakeController) -> str:
     controller.add_app("example")
@@ -21,7 +31,7 @@ def app(controller: FakeController) -> str:
 
 
 @pytest.mark.parametrize(
-    ("typed", "offered"),
+    ("typed", "candidates"),
     [
         (["rel"], ["release"]),
         (["route", ""], ["add", "list", "remove", "update"]),
@@ -36,34 +46,37 @@ def app(controller: FakeController) -> str:
         (["ps", "--js"], ["--json"]),
         (["cluster", "remove", ""], ["default"]),
         (["completion", "b"], ["bash"]),
-        (["nosuch", ""], []),
+        (["nosuch", "x"], []),
+        (["limit", "set", "-a", "example", "wo"], ["worker"]),
         (["-a", "nosuch", "kill", ""], []),
     ],
 )
-def test_words(flynn: FlynnRunner, app: str, typed: list[str], offered: list[str]) -> None:
-    assert flynn.ok("completion", "words", "--", *typed).split() == offered
+def test_candidates(flynn: FlynnRunner, app: str, typed: list[str], candidates: list[str]) -> None:
+    assert complete(flynn, *typed) == candidates
 
 
-def test_without_a_cluster_nothing_is_offered_and_nothing_breaks(bare: FlynnRunner) -> None:
-    assert bare.ok("completion", "words", "--", "-a", "") == ""
-    assert bare.ok("completion", "words", "--", "kill", "") == ""
+def test_there_are_no_candidates_without_a_cluster(bare: FlynnRunner) -> None:
+    assert complete(bare, "-a", "") == []
+    assert complete(bare, "kill", "") == []
 
 
-def test_bash_asks_us(flynn: FlynnRunner, app: str, home: Path) -> None:
+def test_bash_script_completes_a_process_type(flynn: FlynnRunner, app: str, home: Path) -> None:
     (home / "flynn").write_text(f'#!/bin/sh\nexec {sys.executable} -m controller.cli.main "$@"\n')
     (home / "flynn").chmod(0o755)
-    ask = 'COMP_WORDS=(flynn -a example scale wo); COMP_CWORD=4; _flynn; echo "${COMPREPLY[@]}"'
-    done = subprocess.run(
-        ["bash", "-c", f"source <(flynn completion bash); {ask}"],
+    script = 'COMP_WORDS=(flynn -a example scale wo); COMP_CWORD=4; _flynn_completion flynn; echo "${COMPREPLY[@]}"'
+    result = subprocess.run(
+        ["bash", "-c", f"source <(flynn completion bash); {script}"],
         env={**os.environ, "PATH": f"{home}:{os.environ['PATH']}"},
         capture_output=True,
         text=True,
         timeout=30,
         check=True,
     )
-    assert done.stdout == "worker=\n"
+    assert result.stdout == "worker=\n"
 
 
-@pytest.mark.skipif(shutil.which("zsh") is None, reason="zsh is not installed")
-def test_zsh_parses_the_script(bare: FlynnRunner) -> None:
-    subprocess.run(["zsh", "-n"], input=bare.ok("completion", "zsh"), text=True, check=True)
+@pytest.mark.parametrize("shell", ["zsh", "fish"])
+def test_shell_parses_the_script(bare: FlynnRunner, shell: str) -> None:
+    if shutil.which(shell) is None:
+        pytest.skip(f"{shell} is not installed")
+    subprocess.run([shell, "-n"], input=bare.ok("completion", shell), text=True, check=True)

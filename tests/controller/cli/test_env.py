@@ -17,7 +17,7 @@ def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
     return "example"
 
 
-def current(controller: FakeController) -> dict[str, str]:
+def latest_env(controller: FakeController) -> dict[str, str]:
     return controller.releases[controller.find("example").id][-1].env
 
 
@@ -29,9 +29,9 @@ def test_list_and_get(flynn: FlynnRunner, app: str) -> None:
     assert flynn("env", "get", "NOPE").code == 66
 
 
-def test_set_makes_a_release_and_deploys_it(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_set_creates_and_deploys_a_release(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     lines = flynn.ok("env", "set", "COLOUR=red=ish", "EMPTY=", "B=x y").splitlines()
-    assert current(controller) == {"A": "1", "COLOUR": "red=ish", "EMPTY": "", "B": "x y"}
+    assert latest_env(controller) == {"A": "1", "COLOUR": "red=ish", "EMPTY": "", "B": "x y"}
     assert lines[0] == "Created release v2"
     assert [line.split(" ==> ")[1] for line in lines[1:-1]] == ["web job0099 starting", "web job0099 up"]
     assert lines[-1].startswith("Deployed v2 in ")
@@ -45,26 +45,26 @@ def test_set_makes_a_release_and_deploys_it(flynn: FlynnRunner, controller: Fake
 
 def test_unset(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     flynn.ok("env", "unset", "A")
-    assert current(controller) == {"COLOUR": "blue"}
+    assert latest_env(controller) == {"COLOUR": "blue"}
     assert flynn("env", "unset", "NOPE").code == 66
 
 
-def test_of_one_process_type(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_set_for_one_process_type(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     flynn.ok("env", "set", "-t", "worker", "QUEUE=q")
     release = controller.releases[controller.find("example").id][-1]
     assert release.processes["worker"].env == {"QUEUE": "q"}
     assert release.env == {"COLOUR": "blue", "A": "1"}
     assert flynn.ok("env", "-t", "worker") == "QUEUE=q\n"
-    done = flynn("env", "set", "-t", "nosuch", "X=1")
-    assert (done.code, "web, worker" in done.err) == (66, True)
+    result = flynn("env", "set", "-t", "nosuch", "X=1")
+    assert (result.code, "web, worker" in result.err) == (66, True)
 
 
-def test_no_change_is_no_release(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_unchanged_value_creates_no_release(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     assert flynn.ok("env", "set", "A=1") == "nothing to change\n"
     assert len(controller.releases[controller.find("example").id]) == 1
 
 
-def test_before_the_first_push_it_is_kept_for_it(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_variables_can_be_set_before_the_first_push(flynn: FlynnRunner, controller: FakeController) -> None:
     controller.add_app("fresh")
     assert flynn.ok("-a", "fresh", "env") == ""
     assert flynn.ok("-a", "fresh", "env", "set", "X=1") == "Created release v1\n"
@@ -73,31 +73,31 @@ def test_before_the_first_push_it_is_kept_for_it(flynn: FlynnRunner, controller:
     assert controller.deployments == []
 
 
-def test_a_failed_deployment_says_so_and_is_1(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_failed_deployment_is_reported_with_status_1(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     controller.faults.add("deploy")
-    done = flynn("env", "set", "X=1")
-    assert done.code == 1
-    assert done.err.splitlines()[0] == "flynn: deploying v2 failed: web job0099 crashed with exit status 1"
-    assert "the release before serves on" in done.err
-    assert "==> rolling back: web job0099 crashed with exit status 1" in done.out
+    result = flynn("env", "set", "X=1")
+    assert result.code == 1
+    assert result.err.splitlines()[0] == "flynn: deploying v2 failed: web job0099 crashed with exit status 1"
+    assert "the previous release and its settings remain active" in result.err
+    assert "==> rolling back: web job0099 crashed with exit status 1" in result.out
 
 
 def test_deployment_is_followed_after_the_controller_freezes(
     flynn: FlynnRunner, controller: FakeController, app: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deployment, "STREAM_READ_TIMEOUT_S", 0.5)
-    monkeypatch.setattr(deployment, "AWAY_S", 0.2)  # the silence itself must not count against it
+    monkeypatch.setattr(deployment, "RECONNECT_TIMEOUT_S", 0.2)  # The read timeout must not count toward this.
     controller.faults.add("freeze")
     assert flynn.ok("env", "set", "X=1").splitlines()[-1].startswith("Deployed v2")
 
 
-def test_a_restart_of_the_controller_repeats_no_line(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
-    controller.faults.add("cut")
+def test_controller_restart_repeats_no_line(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+    controller.faults.add("disconnect")
     lines = flynn.ok("env", "set", "X=1").splitlines()
     assert [line.split()[-1] for line in lines[1:-1]] == ["starting", "up"]
 
 
 @pytest.mark.parametrize("word", ["X", "=1", "1X=1", "A B=1", "A-B=1", "PORT=abc", "PORT=65536"])
-def test_nonsense_is_refused(flynn: FlynnRunner, controller: FakeController, app: str, word: str) -> None:
+def test_invalid_assignment_is_rejected(flynn: FlynnRunner, controller: FakeController, app: str, word: str) -> None:
     assert flynn("env", "set", word).code == 64
     assert controller.requests == []

@@ -27,11 +27,11 @@ FIRST, SECOND = "127.0.0.2", "127.0.0.3"
 class Nodes:
     """Two HTTPS servers with one certificate. Each drops the connection after it has read a POST."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.certificate = secrets.tls_certificate(["controller.example.test"], clock.now_s())
-        (folder / "server.pem").write_text(self.certificate["certificate"] + self.certificate["private_key"])
+        (directory / "server.pem").write_text(self.certificate["certificate"] + self.certificate["private_key"])
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(folder / "server.pem")
+        context.load_cert_chain(directory / "server.pem")
         self.host_key, self.addresses, self.port = secrets.ssh_key(), [FIRST], 0
         self.posts: list[str] = []
         self.servers: dict[str, ThreadingHTTPServer] = {}
@@ -62,9 +62,9 @@ class Nodes:
 
 @pytest.fixture
 def nodes(home: Path) -> Iterator[Nodes]:
-    made = Nodes(home)
-    yield made
-    for server in made.servers.values():
+    nodes = Nodes(home)
+    yield nodes
+    for server in nodes.servers.values():
         server.shutdown()
         server.server_close()
 
@@ -74,9 +74,9 @@ def test_client_learns_a_new_node_and_fails_over_to_it(bare: FlynnRunner, nodes:
     nodes.addresses.append(SECOND)
     bare.ok("apps")
     nodes.freeze(FIRST)
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     bare.ok("apps")
-    assert time.monotonic() - began_s < 8
+    assert time.monotonic() - started_s < 8
     assert config.load().find("lab").addresses == (SECOND, FIRST)
 
 
@@ -88,14 +88,17 @@ def test_post_that_may_have_been_executed_is_not_repeated(bare: FlynnRunner, nod
 
 
 def test_ssh_fails_over_and_trusts_the_current_host_key(bare: FlynnRunner, nodes: Nodes, home: Path) -> None:
-    class Open(asyncssh.SSHServer):
+    class NoAuthServer(asyncssh.SSHServer):
         def begin_auth(self, username: str) -> bool:
             return False
 
     async def run_ssh(listener: socket.socket) -> subprocess.CompletedProcess[str]:
         key = asyncssh.import_private_key(nodes.host_key["private_key"])
         async with asyncssh.listen(
-            sock=listener, server_factory=Open, server_host_keys=[key], process_factory=lambda process: process.exit(7)
+            sock=listener,
+            server_factory=NoAuthServer,
+            server_host_keys=[key],
+            process_factory=lambda process: process.exit(7),
         ):
             port = str(listener.getsockname()[1])
             command = ["ssh", "-F", f"{home}/.ssh/config", "-oBatchMode=yes", "-p", port, f"git@{FIRST}", "true"]
@@ -107,5 +110,5 @@ def test_ssh_fails_over_and_trusts_the_current_host_key(bare: FlynnRunner, nodes
         nodes.host_key = secrets.ssh_key()
         nodes.add(bare, listener.getsockname()[1])
         nodes.freeze(FIRST)
-        done = asyncio.run(run_ssh(listener))
-    assert done.returncode == 7, done.stderr
+        result = asyncio.run(run_ssh(listener))
+    assert result.returncode == 7, result.stderr

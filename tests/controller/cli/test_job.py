@@ -54,10 +54,10 @@ def test_ps_names_the_nodes_if_there_are_several(flynn: FlynnRunner, controller:
     assert [line.split()[-1] for line in flynn.ok("ps").splitlines()] == ["NODE", first.host_id, "node-2"]
 
 
-def test_ps_says_why_jobs_wait(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_ps_reports_why_jobs_are_waiting(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     controller.waiting = {"web": "there is no node"}
-    assert flynn.ok("ps").splitlines()[-1] == "web waits: there is no node"
-    assert "waits" not in flynn.ok("ps", "-t", "worker")
+    assert flynn.ok("ps").splitlines()[-1] == "web is waiting: there is no node"
+    assert "waiting" not in flynn.ok("ps", "-t", "worker")
     assert flynn.ok("ps", "-q") == ""
 
 
@@ -69,53 +69,56 @@ def test_kill_stops_jobs(flynn: FlynnRunner, controller: FakeController, app: st
     assert flynn("kill", "../x").code == 64
 
 
-def test_run_gives_the_exit_code_and_both_streams(flynn: FlynnRunner, app: str) -> None:
-    done = subprocess.run(
+def test_run_returns_the_exit_status_and_both_streams(flynn: FlynnRunner, app: str) -> None:
+    result = subprocess.run(
         flynn_process("run", "--", sys.executable, "-c", "import sys; print('out'); sys.stderr.write('err'); exit(42)"),
-        capture_output=True, stdin=subprocess.DEVNULL, timeout=30, check=False,
-    )  # fmt: skip
-    assert (done.returncode, done.stdout, done.stderr) == (42, b"out\n", b"err")
+        capture_output=True,
+        stdin=subprocess.DEVNULL,
+        timeout=30,
+        check=False,
+    )
+    assert (result.returncode, result.stdout, result.stderr) == (42, b"out\n", b"err")
 
 
 def test_run_pipes_stdin(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         flynn_process("run", "-e", "A=b", "sh", "-c", "cat; exit 3"),
         input=b"hello",
         capture_output=True,
         timeout=30,
         check=False,
     )
-    assert (done.returncode, done.stdout) == (3, b"hello")
+    assert (result.returncode, result.stdout) == (3, b"hello")
     new = controller.new_jobs[0]
     assert (new.args, new.env, new.has_tty, new.has_log) == (("sh", "-c", "cat; exit 3"), {"A": "b"}, False, False)
 
 
 def test_run_works_without_any_stdin(flynn: FlynnRunner, app: str) -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         ["sh", "-c", 'exec "$@" <&-', "-", *flynn_process("run", "echo", "hi")],
         capture_output=True,
         timeout=30,
         check=False,
     )
-    assert (done.returncode, done.stdout) == (0, b"hi\n")
+    assert (result.returncode, result.stdout) == (0, b"hi\n")
 
 
-def test_run_at_a_terminal_asks_for_one(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
-    pid, main = pty.fork()
+def test_run_from_a_terminal_requests_a_tty(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+    pid, master = pty.fork()
     if pid == 0:
         os.environ["TERM"] = "xterm-test"
         command = flynn_process("run", "echo", "hi")
         os.execv(command[0], command)
-    seen, limit = b"", time.monotonic() + 30
-    while time.monotonic() < limit:
-        if select.select([main], [], [], 0.2)[0]:
+    received, deadline_s = b"", time.monotonic() + 30
+    while time.monotonic() < deadline_s:
+        if select.select([master], [], [], 0.2)[0]:
             try:
-                seen += os.read(main, 4096)
+                received += os.read(master, 4096)
             except OSError:
                 break
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
-    os.close(main)
-    assert b"hi" in seen
+    os.close(master)
+    assert b"hi" in received
     new = controller.new_jobs[0]
     assert (new.has_tty, new.env) == (True, {"TERM": "xterm-test"})
     assert any(isinstance(frame, attach.Resize) for frame in controller.frames)
@@ -126,7 +129,7 @@ def test_run_detached_prints_the_id(flynn: FlynnRunner, controller: FakeControll
     assert (controller.new_jobs[0].is_detached, controller.new_jobs[0].has_log) == (True, True)
 
 
-def test_run_takes_the_options_of_the_command_for_the_command(
+def test_run_passes_options_after_the_program_to_the_job(
     flynn: FlynnRunner, controller: FakeController, app: str
 ) -> None:
     flynn.ok("run", "-d", "-r", "v1", "ls", "-d", "--", "-x")
@@ -135,6 +138,8 @@ def test_run_takes_the_options_of_the_command_for_the_command(
 
 
 @pytest.mark.parametrize("words", [[], ["--"], ["-e", "nope", "x"], ["-e", "1=2", "x"]])
-def test_run_refuses_nonsense(flynn: FlynnRunner, controller: FakeController, app: str, words: list[str]) -> None:
+def test_run_rejects_invalid_arguments(
+    flynn: FlynnRunner, controller: FakeController, app: str, words: list[str]
+) -> None:
     assert flynn("run", *words).code == 64
     assert controller.new_jobs == []

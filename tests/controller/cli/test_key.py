@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import base64
+import io
 import json
 import subprocess
 from pathlib import Path
@@ -27,7 +28,7 @@ def test_add_takes_the_default_key(flynn: FlynnRunner, controller: FakeControlle
     assert controller.keys[0].comment == "me@home"
 
 
-def test_the_fingerprint_is_that_of_ssh_keygen(flynn: FlynnRunner, home: Path) -> None:
+def test_fingerprint_matches_ssh_keygen(flynn: FlynnRunner, home: Path) -> None:
     (home / ".ssh").mkdir()
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(home / ".ssh/id_ed25519")], check=True)
     shown = subprocess.run(
@@ -42,8 +43,6 @@ def test_the_fingerprint_is_that_of_ssh_keygen(flynn: FlynnRunner, home: Path) -
 def test_add_takes_a_file_or_stdin(
     flynn: FlynnRunner, controller: FakeController, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    import io
-
     (home / "k.pub").write_text(f"# a comment\n{PUBLIC}\n")
     flynn.ok("key", "add", "k.pub")
     controller.keys.clear()
@@ -52,34 +51,34 @@ def test_add_takes_a_file_or_stdin(
     assert controller.keys[0].public_key == f"ssh-ed25519 {BLOB}"
 
 
-def test_no_key_anywhere_says_how_to_make_one(flynn: FlynnRunner) -> None:
-    done = flynn("key-add")
-    assert done.code == 66
-    assert "ssh-keygen" in done.err
+def test_missing_key_suggests_ssh_keygen(flynn: FlynnRunner) -> None:
+    result = flynn("key-add")
+    assert result.code == 66
+    assert "ssh-keygen" in result.err
 
 
 def test_a_private_key_is_never_sent(flynn: FlynnRunner, controller: FakeController, home: Path) -> None:
     (home / "id").write_text("-----BEGIN OPENSSH PRIVATE KEY-----\nabc\n")
-    done = flynn("key", "add", "id")
-    assert done.code == 64
-    assert "id.pub" in done.err
+    result = flynn("key", "add", "id")
+    assert result.code == 64
+    assert "id.pub" in result.err
     assert controller.requests == []
 
 
-def test_something_else_is_refused(flynn: FlynnRunner, home: Path) -> None:
+def test_file_without_a_public_key_is_rejected(flynn: FlynnRunner, home: Path) -> None:
     (home / "x").write_text("hello\n")
     assert flynn("key", "add", "x").code == 64
     assert flynn("key", "add", "missing").code == 66
     assert flynn("key", "add", str(home)).code == 66
 
 
-def test_the_same_key_twice_is_told(flynn: FlynnRunner, home: Path) -> None:
+def test_duplicate_key_is_rejected(flynn: FlynnRunner, home: Path) -> None:
     (home / "k.pub").write_text(PUBLIC)
     flynn.ok("key", "add", "k.pub")
     assert flynn("key", "add", "k.pub").code == 73
 
 
-def test_a_key_is_held_to_apps_and_shown_with_them(flynn: FlynnRunner, controller: FakeController, home: Path) -> None:
+def test_key_can_be_restricted_to_apps(flynn: FlynnRunner, controller: FakeController, home: Path) -> None:
     (home / "k.pub").write_text(PUBLIC)
     ids = tuple(controller.add_app(name).id for name in ("one", "two", "three"))
     assert flynn.ok("key", "add", "k.pub", "--app", "one", "-a", "two").endswith(" added for one, two\n")

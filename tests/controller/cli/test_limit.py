@@ -1,4 +1,4 @@
-"""`flynn limit` and `flynn volume`: each change is a release, of which only what was named differs."""
+"""`flynn limit`, `healthcheck` and `volume`: each change creates a release that differs only in that setting."""
 
 from __future__ import annotations
 
@@ -23,78 +23,93 @@ def before(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> Relea
     return controller.add_release("example", processes={"web": WEB, "worker": ProcessType(args=("start", "worker"))})
 
 
-def now(controller: FakeController, name: str = "example") -> Release:
+def latest_release(controller: FakeController, name: str = "example") -> Release:
     return controller.releases[controller.find(name).id][-1]
 
 
 @given(st.integers(1, 999), st.sampled_from(["", "K", "M", "G", "T"]))
-def test_sizes_are_read_as_they_are_written(count: int, unit: str) -> None:
+def test_size_round_trips(count: int, unit: str) -> None:
     assert parse_size(format_size(parse_size(f"{count}{unit}"))) == parse_size(f"{count}{unit}")
 
 
 def test_limits_change_one_type_only(flynn: FlynnRunner, controller: FakeController, before: Release) -> None:
-    words = "memory=512M cpu=0.5 disk=2GiB shm=1g processes=7 files=9 stop=30 check=/health patience=300".split()
+    words = "memory=512M cpu=0.5 disk=2GiB shm=1g processes=7 files=9 stop-timeout=20".split()
     flynn.ok("limit", "set", "web", *words)
-    found = now(controller).processes
-    assert found["worker"] == before.processes["worker"]
-    assert found["web"].resources == Resources(
-        memory_bytes=512 * MIB, cpu_quota_millis=500, temp_disk_bytes=2048 * MIB, shm_bytes=1024 * MIB, pids_max=7,
+    processes = latest_release(controller).processes
+    assert processes["worker"] == before.processes["worker"]
+    assert processes["web"].resources == Resources(
+        memory_bytes=512 * MIB,
+        cpu_quota_millis=500,
+        temp_disk_bytes=2048 * MIB,
+        shm_bytes=1024 * MIB,
+        pids_max=7,
         open_files_max=9,
-    )  # fmt: skip
-    assert found["web"].stop_grace_s == 30
+    )
+    assert processes["web"].stop_grace_s == 20
+    assert flynn.ok("limit").splitlines()[1].split() == "web 512M 2G 1G 0.5 7 9 20 s".split()
+
+
+def test_health_check_is_set_and_reset(flynn: FlynnRunner, controller: FakeController, before: Release) -> None:
+    flynn.ok("healthcheck", "set", "web", "--path", "/health", "--start-timeout", "300")
     check = HealthCheck(kind="http", path="/health", start_timeout_s=300)
-    assert found["web"].ports == (Port(service="example-web", check=check),)
-    assert flynn.ok("limit").splitlines()[1].split() == "web 512M 2G 1G 0.5 7 9 30 s 300 s /health".split()
-    flynn.ok("limit", "set", "web", "check=", "patience=30")
-    assert now(controller).processes["web"].ports == WEB.ports
+    assert latest_release(controller).processes["web"].ports == (Port(service="example-web", check=check),)
+    assert latest_release(controller).processes["worker"] == before.processes["worker"]
+    assert flynn.ok("healthcheck").splitlines()[1].split() == "web /health - <400 300 s".split()
+    assert flynn.ok("healthcheck", "set", "web", "--path", "/health") == "nothing to change\n"
+    flynn.ok("healthcheck", "set", "web", "--path", "", "--start-timeout", "30")
+    assert latest_release(controller).processes["web"].ports == WEB.ports
 
 
-@pytest.mark.parametrize(
-    "word", ["memory", "memory=0", "memory=1.5G", "cpu=-1", "stop=x", "nosuch=1", "check=health", "patience=0"]
-)
-def test_what_is_no_limit_is_refused(
-    flynn: FlynnRunner, controller: FakeController, before: Release, word: str
+@pytest.mark.parametrize("options", ["", "--path health", "--start-timeout 0", "--status 99", "--host a/b"])
+def test_invalid_health_check_is_rejected(
+    flynn: FlynnRunner, controller: FakeController, before: Release, options: str
 ) -> None:
+    assert flynn("healthcheck", "set", "web", *options.split()).code == 64
+    assert latest_release(controller) == before
+
+
+@pytest.mark.parametrize("word", ["memory", "memory=0", "memory=1.5G", "cpu=-1", "stop-timeout=x", "nosuch=1"])
+def test_invalid_limit_is_rejected(flynn: FlynnRunner, controller: FakeController, before: Release, word: str) -> None:
     assert flynn("limit", "set", "web", word).code == 64
-    assert now(controller) == before
+    assert latest_release(controller) == before
 
 
-def test_a_volume_is_there_for_all_types_until_it_is_removed(
+def test_volume_is_mounted_in_all_types_until_removed(
     flynn: FlynnRunner, controller: FakeController, before: Release
 ) -> None:
     flynn.ok("volume", "add", "data:/data", "-s", "20G")
     mount = VolumeMount(name="data", path="/data", size_bytes=20480 * MIB)
-    assert [process.volumes for process in now(controller).processes.values()] == [(mount,), (mount,)]
+    assert [process.volumes for process in latest_release(controller).processes.values()] == [(mount,), (mount,)]
     assert flynn.ok("volume").splitlines()[1].split() == ["data", "/data", "web", "20G", "none", "yet"]
     assert flynn("volume", "add", "other:/data").code == 73
     assert flynn("volume", "remove", "nosuch").code == 66
     flynn.ok("volume", "remove", "data")
-    assert now(controller).processes == before.processes
+    assert latest_release(controller).processes == before.processes
 
 
-def test_before_the_first_push_both_are_kept_for_it(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_limits_and_volumes_can_be_set_before_the_first_push(flynn: FlynnRunner, controller: FakeController) -> None:
     controller.add_app("fresh")
     flynn.ok("-a", "fresh", "limit", "set", "web", "memory=2G")
     flynn.ok("-a", "fresh", "volume", "add", "data:/data")
     flynn.ok("-a", "fresh", "env", "set", "A=1")
-    wanted = msgspec.structs.replace(
+    expected = msgspec.structs.replace(
         ProcessType(resources=Resources(memory_bytes=2048 * MIB)), volumes=(VolumeMount(name="data", path="/data"),)
     )
-    assert (now(controller, "fresh").processes, controller.deployments) == ({"web": wanted}, [])
+    assert (latest_release(controller, "fresh").processes, controller.deployments) == ({"web": expected}, [])
 
 
-def test_a_slow_app_can_ask_for_patience_before_its_first_push(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_health_check_can_be_set_before_the_first_push(flynn: FlynnRunner, controller: FakeController) -> None:
     controller.add_app("fresh")
-    flynn.ok("-a", "fresh", "limit", "set", "web", "patience=300", "status=401", "check=/admin")
+    flynn.ok("-a", "fresh", "healthcheck", "set", "web", "--start-timeout=300", "--status=401", "--path=/admin")
     check = HealthCheck(kind="http", path="/admin", status=401, start_timeout_s=300)
-    assert now(controller, "fresh").processes["web"].ports == (Port(service="fresh-web", check=check),)
-    assert flynn("-a", "fresh", "limit", "set", "worker", "check=/").code == 64
+    assert latest_release(controller, "fresh").processes["web"].ports == (Port(service="fresh-web", check=check),)
+    assert flynn("-a", "fresh", "healthcheck", "set", "worker", "--path=/").code == 64
 
 
-def test_a_check_may_name_the_host_that_it_asks_for(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_health_check_can_send_a_host_header(flynn: FlynnRunner, controller: FakeController) -> None:
     controller.add_app("fresh")
-    flynn.ok("-a", "fresh", "limit", "set", "web", "check=shop.example/up")
-    (port,) = now(controller, "fresh").processes["web"].ports
+    flynn.ok("-a", "fresh", "healthcheck", "set", "web", "--host=shop.example", "--path=/up")
+    (port,) = latest_release(controller, "fresh").processes["web"].ports
     assert port.check == HealthCheck(kind="http", host="shop.example", path="/up")
-    assert "shop.example/up" in flynn.ok("-a", "fresh", "limit")
-    assert "check=/api/up" in flynn("-a", "fresh", "limit", "set", "web", "check=api/up").err
+    assert "/up   shop.example" in flynn.ok("-a", "fresh", "healthcheck")
+    assert "start with a slash" in flynn("-a", "fresh", "healthcheck", "set", "web", "--path=api/up").err

@@ -28,7 +28,7 @@ def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
     return "example"
 
 
-def test_lines_say_when_and_who(flynn: FlynnRunner, app: str) -> None:
+def test_lines_have_a_timestamp_and_a_source(flynn: FlynnRunner, app: str) -> None:
     assert flynn.ok("log").splitlines() == [
         "2023-11-14T22:13:20.500Z app[web.job1]: Listening on 55000",
         "2023-11-14T22:13:21.000Z app[web.job1]: a warning",
@@ -43,22 +43,22 @@ def test_filters(flynn: FlynnRunner, controller: FakeController, app: str) -> No
     assert "GET /apps/example/log?type=web&lines=1" in controller.requests
 
 
-def test_one_offs_are_the_type_run(flynn: FlynnRunner, app: str) -> None:
+def test_type_run_selects_one_off_jobs(flynn: FlynnRunner, app: str) -> None:
     assert flynn.ok("log", "-r", "-t", "run") == "done\n"
 
 
-def test_no_history_but_what_comes(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_follow_can_skip_the_history(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     flynn.ok("log", "-f", "-n", "0")
     assert "GET /apps/example/log?lines=0&follow=1" in controller.requests
 
 
 def test_stderr_can_be_split_off(flynn: FlynnRunner, app: str) -> None:
-    done = flynn("log", "-r", "-s")
-    assert done.err == "a warning\n"
-    assert "warning" not in done.out
+    result = flynn("log", "-r", "-s")
+    assert result.err == "a warning\n"
+    assert "warning" not in result.out
 
 
-def test_json_is_a_line_each(flynn: FlynnRunner, app: str) -> None:
+def test_json_prints_one_object_per_line(flynn: FlynnRunner, app: str) -> None:
     assert [json.loads(line)["text"] for line in flynn.ok("log", "--json", "-n", "2").splitlines()] == [
         "done",
         "stopped",
@@ -68,22 +68,22 @@ def test_json_is_a_line_each(flynn: FlynnRunner, app: str) -> None:
 def test_following_survives_a_restart_without_loss_or_repetition(
     flynn: FlynnRunner, controller: FakeController, app: str
 ) -> None:
-    controller.faults.add("cut")
+    controller.faults.add("disconnect")
     assert flynn.ok("log", "-f", "-r") == "Listening on 55000\na warning\ndone\nstopped\n"
     assert "GET /apps/example/log?lines=20&follow=1" in controller.requests
 
 
-def test_without_follow_a_break_is_an_error(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
-    controller.faults.add("cut")
+def test_disconnect_is_an_error_without_follow(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+    controller.faults.add("disconnect")
     assert flynn("log").code == 69
 
 
 @pytest.mark.parametrize("lines", ["-3", "x"])
-def test_nonsense_lines_are_refused(flynn: FlynnRunner, app: str, lines: str) -> None:
+def test_invalid_line_count_is_rejected(flynn: FlynnRunner, app: str, lines: str) -> None:
     assert flynn("log", "-n", lines).code == 64
 
 
-def test_a_tenants_escape_sequences_reach_a_pipe_and_no_terminal(
+def test_control_sequences_are_escaped_only_on_a_terminal(
     flynn: FlynnRunner, controller: FakeController, app: str
 ) -> None:
     text = "\x1b]0;title\x07\x1b[31mred\x1b[0m"
@@ -91,8 +91,8 @@ def test_a_tenants_escape_sequences_reach_a_pipe_and_no_terminal(
     command = [sys.executable, "-m", "controller.cli.main", "log", "-r"]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     assert subprocess.run(command, env=environment, capture_output=True, check=True).stdout == f"{text}\n".encode()
-    ours, theirs = pty.openpty()
-    subprocess.run(command, env=environment, stdout=theirs, check=True)
-    os.close(theirs)
-    assert os.read(ours, 4096) == b"^[]0;title^G\x1b[31mred\x1b[0m\x1b[0m\r\n"
-    os.close(ours)
+    master, slave = pty.openpty()
+    subprocess.run(command, env=environment, stdout=slave, check=True)
+    os.close(slave)
+    assert os.read(master, 4096) == b"^[]0;title^G\x1b[31mred\x1b[0m\x1b[0m\r\n"
+    os.close(master)

@@ -5,9 +5,9 @@ import sys
 from pathlib import Path
 
 
-def test_the_page_is_current() -> None:
-    done = subprocess.run(
+def test_reference_page_is_up_to_date() -> None:
+    result = subprocess.run(
         [sys.executable, "-m", "controller.cli.reference"], capture_output=True, text=True, check=True, timeout=30
     )
     page = Path(__file__).parents[3] / "docs" / "cli.md"
-    assert page.read_text() == done.stdout, "python -m controller.cli.reference > docs/cli.md"
+    assert page.read_text() == result.stdout, "python -m controller.cli.reference > docs/cli.md"

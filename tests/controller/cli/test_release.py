@@ -22,7 +22,7 @@ def test_list_is_newest_first(flynn: FlynnRunner, app: str) -> None:
     assert lines[0].split() == ["VERSION", "ID", "CREATED", "COMMIT", "REASON", "OUTCOME"]
     assert [line.split()[0] for line in lines[1:]] == ["v3", "v2", "v1"]
     assert lines[1].endswith("current")
-    assert [one["number"] for one in json.loads(flynn.ok("releases", "--json"))] == [3, 2, 1]
+    assert [release["number"] for release in json.loads(flynn.ok("releases", "--json"))] == [3, 2, 1]
 
 
 def test_show(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
@@ -36,11 +36,11 @@ def test_show(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     assert flynn("-a", "fresh", "release", "show").code == 66
 
 
-def test_rollback_deploys_the_one_before(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_rollback_deploys_the_previous_release(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     assert "Deployed v2" in flynn.ok("release", "rollback", "-y")
     assert "Deployed v1" in flynn.ok("release", "rollback")
-    done = flynn("release", "rollback")
-    assert (done.code, "no earlier release" in done.err) == (66, True)
+    result = flynn("release", "rollback")
+    assert (result.code, "no earlier release" in result.err) == (66, True)
     assert "Deployed v3" in flynn.ok("release", "rollback", "v3")
     assert flynn("release", "rollback", "v3").code == 75
 
@@ -48,12 +48,12 @@ def test_rollback_deploys_the_one_before(flynn: FlynnRunner, controller: FakeCon
 def test_deployments(flynn: FlynnRunner, app: str) -> None:
     flynn.ok("release", "rollback")
     lines = flynn.ok("deployment").splitlines()
-    assert lines[0].split() == ["ID", "STATUS", "FROM", "TO", "CREATED", "TOOK"]
+    assert lines[0].split() == ["ID", "STATUS", "FROM", "TO", "CREATED", "DURATION"]
     assert lines[1].split()[1:4] == ["complete", "v3", "v2"]
     assert lines[1].endswith("2.5 s")
-    id = lines[1].split()[0]
-    assert f"ID:       {id}" in flynn.ok("deployment", "show", id)
-    assert json.loads(flynn.ok("deployment", "show", id, "--json"))["id"] == id
+    deployment_id = lines[1].split()[0]
+    assert f"ID:       {deployment_id}" in flynn.ok("deployment", "show", deployment_id)
+    assert json.loads(flynn.ok("deployment", "show", deployment_id, "--json"))["id"] == deployment_id
     assert flynn("deployment", "show", "..").code == 64
 
 

@@ -16,13 +16,13 @@ def app(controller: FakeController, monkeypatch: pytest.MonkeyPatch) -> str:
     return "example"
 
 
-def test_the_articles_line_adds_an_http_route(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_route_add_http_adds_a_route(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     assert flynn.ok("route-add-http", "www.example.test") == "Route http://www.example.test added (route0002)\n"
     route = controller.routes[0]
     assert (route.domain, route.path, route.service) == ("www.example.test", "/", "example-web")
 
 
-def test_options_of_http(flynn: FlynnRunner, controller: FakeController, app: str, home: Path) -> None:
+def test_http_route_options(flynn: FlynnRunner, controller: FakeController, app: str, home: Path) -> None:
     (home / "c.pem").write_text("CERT")
     (home / "k.pem").write_text("KEY")
     out = flynn.ok(
@@ -35,12 +35,12 @@ def test_options_of_http(flynn: FlynnRunner, controller: FakeController, app: st
     assert "KEY" not in flynn.ok("route", "--json")
 
 
-def test_a_route_is_updated_in_its_place(flynn: FlynnRunner, controller: FakeController, app: str, home: Path) -> None:
+def test_route_is_updated_in_place(flynn: FlynnRunner, controller: FakeController, app: str, home: Path) -> None:
     flynn.ok("route", "add", "http", "--sticky", "www.example.test")
     (home / "c.pem").write_text("CERT")
     (home / "k.pem").write_text("KEY")
-    told = flynn.ok("route", "update", "www.example.test", "-c", "c.pem", "-k", "k.pem", "--no-sticky")
-    assert told == "Route http:www.example.test updated\n"
+    out = flynn.ok("route", "update", "www.example.test", "-c", "c.pem", "-k", "k.pem", "--no-sticky")
+    assert out == "Route http:www.example.test updated\n"
     (route,) = controller.routes
     assert (route.certificate, route.private_key, route.is_sticky, route.service) == (
         "CERT",
@@ -52,21 +52,23 @@ def test_a_route_is_updated_in_its_place(flynn: FlynnRunner, controller: FakeCon
     assert flynn("route", "update", "no.example.test", "--sticky").code == 66
 
 
-def test_an_existing_route_is_told(flynn: FlynnRunner, app: str) -> None:
+def test_duplicate_route_is_rejected(flynn: FlynnRunner, app: str) -> None:
     flynn.ok("route", "add", "http", "www.example.test")
-    done = flynn("route", "add", "http", "www.example.test")
-    assert (done.code, done.err.splitlines()[0]) == (73, "flynn: a route for www.example.test exists already")
+    result = flynn("route", "add", "http", "www.example.test")
+    assert (result.code, result.err.splitlines()[0]) == (73, "flynn: a route for www.example.test exists already")
 
 
 @pytest.mark.parametrize(
     "words", [["http://www.example.test"], [""], ["/x"], ["-c", "x", "d.test"], ["-k", "x", "d.test"]]
 )
-def test_nonsense_is_refused(flynn: FlynnRunner, controller: FakeController, app: str, words: list[str]) -> None:
+def test_invalid_arguments_are_rejected(
+    flynn: FlynnRunner, controller: FakeController, app: str, words: list[str]
+) -> None:
     assert flynn("route", "add", "http", *words).code == 64
     assert controller.requests == []
 
 
-def test_a_missing_certificate_file_is_told(flynn: FlynnRunner, app: str) -> None:
+def test_missing_certificate_file_is_reported(flynn: FlynnRunner, app: str) -> None:
     assert flynn("route", "add", "http", "-c", "no", "-k", "no", "d.test").code == 66
 
 
@@ -90,15 +92,13 @@ def test_list(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     assert json.loads(flynn.ok("routes", "--json"))[0]["domain"] == "www.example.test"
 
 
-@pytest.mark.parametrize("wanted", ["route0002", "http/route0002", "d.test/a", "d.test/a/", "http:d.test/a/"])
-def test_remove_by_id_or_by_what_it_routes(
-    flynn: FlynnRunner, controller: FakeController, app: str, wanted: str
-) -> None:
+@pytest.mark.parametrize("name", ["route0002", "http/route0002", "d.test/a", "d.test/a/", "http:d.test/a/"])
+def test_remove_by_id_or_domain(flynn: FlynnRunner, controller: FakeController, app: str, name: str) -> None:
     flynn.ok("route", "add", "http", "d.test/a")
     flynn.ok("route", "add", "http", "d.test")
-    assert flynn.ok("route", "remove", wanted) == "Route http:d.test/a/ removed\n"
+    assert flynn.ok("route", "remove", name) == "Route http:d.test/a/ removed\n"
     assert [route.path for route in controller.routes] == ["/"]
 
 
-def test_remove_of_no_route_is_told(flynn: FlynnRunner, app: str) -> None:
+def test_removing_an_unknown_route_fails(flynn: FlynnRunner, app: str) -> None:
     assert flynn("route", "remove", "nosuch.test").code == 66

@@ -34,12 +34,12 @@ def test_down_waits_until_the_jobs_are_gone(flynn: FlynnRunner, app: str) -> Non
     assert [line.split()[-1] for line in lines[1:-1]] == ["stopping", "stopping", "down", "down"]
 
 
-def test_the_same_scale_is_nothing_to_do(flynn: FlynnRunner, app: str) -> None:
+def test_unchanged_scale_does_nothing(flynn: FlynnRunner, app: str) -> None:
     flynn.ok("scale", "web=1")
     assert flynn.ok("scale", "web=1") == "requested scale equals current scale, nothing to do!\n"
 
 
-def test_without_counts_it_is_shown(flynn: FlynnRunner, app: str) -> None:
+def test_scale_is_shown_without_arguments(flynn: FlynnRunner, app: str) -> None:
     assert "nothing is scaled" in flynn.ok("scale")
     flynn.ok("scale", "web=1", "worker=2")
     assert flynn.ok("scale") == "web=1 worker=2\n"
@@ -59,12 +59,12 @@ def test_a_release_may_be_named(flynn: FlynnRunner, app: str) -> None:
 @pytest.mark.parametrize(
     "counts", ["web=-1", "web", "web=", "web=x", "web=1.5", "=1", "we b=1", "web=٣", "web=9999999"]
 )
-def test_nonsense_never_reaches_the_controller(
+def test_invalid_count_is_rejected_locally(
     flynn: FlynnRunner, controller: FakeController, app: str, counts: str
 ) -> None:
-    done = flynn("scale", counts)
-    assert done.code == 64
-    assert done.err.startswith("flynn: ")
+    result = flynn("scale", counts)
+    assert result.code == 64
+    assert result.err.startswith("flynn: ")
     assert controller.requests == []
 
 
@@ -72,53 +72,42 @@ def test_a_type_named_twice_is_refused(flynn: FlynnRunner, app: str) -> None:
     assert flynn("scale", "web=1", "web=2").code == 64
 
 
-def test_an_unknown_type_is_told(flynn: FlynnRunner, app: str) -> None:
-    done = flynn("scale", "nosuch=1")
-    assert (done.code, done.err.splitlines()[1]) == (64, "  hint: it has: web, worker")
+def test_unknown_process_type_is_reported(flynn: FlynnRunner, app: str) -> None:
+    result = flynn("scale", "nosuch=1")
+    assert (result.code, result.err.splitlines()[1]) == (64, "  hint: it has: web, worker")
 
 
-def test_before_the_first_push_the_hint_says_push(flynn: FlynnRunner, controller: FakeController) -> None:
+def test_scaling_before_the_first_push_suggests_a_push(flynn: FlynnRunner, controller: FakeController) -> None:
     controller.add_app("empty")
-    done = flynn("-a", "empty", "scale", "web=1")
-    assert done.code == 75
-    assert "git push flynn main" in done.err
+    result = flynn("-a", "empty", "scale", "web=1")
+    assert result.code == 75
+    assert "git push flynn main" in result.err
 
 
-def test_crashes_are_told_and_waiting_ends(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_crash_loop_is_reported_and_ends_the_wait(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     controller.faults.add("crash")
-    done = flynn("scale", "web=1")
-    assert done.code == 1
-    assert "crashed (exit status 1)" in done.out
-    assert "flynn log -t web" in done.err
+    result = flynn("scale", "web=1")
+    assert result.code == 1
+    assert "crashed (exit status 1)" in result.out
+    assert "flynn log -t web" in result.err
 
 
-def test_a_scale_that_is_not_reached_is_a_timeout(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_unreached_scale_times_out(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     controller.faults.add("stuck")
-    done = flynn("scale", "--timeout", "0.3", "web=1")
-    assert done.code == 69
-    assert "flynn ps" in done.err
+    result = flynn("scale", "--timeout", "0.3", "web=1")
+    assert result.code == 69
+    assert "flynn ps" in result.err
 
 
-def test_a_restart_of_the_controller_in_between_is_ridden_out(
-    flynn: FlynnRunner, controller: FakeController, app: str
-) -> None:
-    flynn.ok("scale", "-n", "web=0")
-    original = controller.scale
-
-    async def then_away(call: object) -> object:
-        controller.faults.add("away")
-        return await original(call)  # type: ignore[arg-type]
-
-    for resource in (flynn, controller):
-        assert resource
-    controller.scale = then_away  # type: ignore[method-assign, assignment]
+def test_scale_survives_a_controller_restart(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+    controller.faults.add("restart_after_scale")
     assert flynn("scale", "web=1").code == 0
 
 
-def test_tags_are_deployed_shown_and_taken_back(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
-    said = flynn.ok("scale", "web=2,ssd=true,zone=a")
-    assert "Deployed v2" in said
-    assert "scaling web: 0=>2" in said
+def test_tags_are_deployed_shown_and_removed(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+    out = flynn.ok("scale", "web=2,ssd=true,zone=a")
+    assert "Deployed v2" in out
+    assert "scaling web: 0=>2" in out
     assert flynn.ok("scale") == "web=2,ssd=true,zone=a\n"
     assert "Deployed" not in flynn.ok("scale", "web=2,ssd=true")
     flynn.ok("scale", "web=2,ssd=")
@@ -126,7 +115,7 @@ def test_tags_are_deployed_shown_and_taken_back(flynn: FlynnRunner, controller: 
     assert flynn("scale", "web=2,ssd").code == 64
 
 
-def test_a_mode_is_deployed_and_goes_with_a_number_above_one(
+def test_mode_is_deployed_and_cleared_by_a_count_above_one(
     flynn: FlynnRunner, controller: FakeController, app: str
 ) -> None:
     assert "Deployed" in flynn.ok("scale", "web=global", "worker=singleton")
@@ -136,9 +125,9 @@ def test_a_mode_is_deployed_and_goes_with_a_number_above_one(
     assert flynn.ok("scale") == "web=2 worker=singleton\n"
 
 
-def test_why_jobs_wait_is_told_once(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_waiting_reason_is_reported_once(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     controller.faults.add("stuck")
     controller.waiting = {"web": "no node can take it: is being drained (one)", "worker": "another"}
-    done = flynn("scale", "--timeout", "0.5", "web=1")
-    assert done.out.count("==> web waits: no node can take it: is being drained (one)") == 1
-    assert "another" not in done.out
+    result = flynn("scale", "--timeout", "0.5", "web=1")
+    assert result.out.count("==> web is waiting: no node can take it: is being drained (one)") == 1
+    assert "another" not in result.out

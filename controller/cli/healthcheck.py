@@ -1,0 +1,113 @@
+"""`flynn healthcheck`: configure when the jobs of a process type count as healthy."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import click
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from controller.cli import completion, output
+from controller.cli.app import current_release
+from controller.cli.limit import get_process_type, update_process_type
+from controller.cli.options import json_option, with_app
+from controller.cli.session import Session
+from controller.types import App, is_web, service_name
+from discovery.wire.cli import CliGroup
+from discovery.wire.errors import Invalid
+from hostd.types import HealthCheck, Port
+
+_DEFAULT = HealthCheck()
+
+group = CliGroup("healthcheck", help="Manage the health checks of web processes.", default_command="list")
+
+
+@group.command("list", example="flynn healthcheck")
+@json_option
+@with_app
+def list_checks(session: Session, is_json: bool) -> None:
+    """Show the health check of each process type that has a port."""
+    release = current_release(session)
+    processes = release.processes if release else {}
+    checks = {name: process.ports[0].check for name, process in sorted(processes.items()) if process.ports}
+    if is_json:
+        output.print_json(checks)
+    else:
+        rows = [(name, *_columns(check)) for name, check in checks.items()]
+        output.table(("TYPE", "PATH", "HOST", "STATUS", "START-TIMEOUT"), rows)
+
+
+def _columns(check: HealthCheck) -> tuple[str, ...]:
+    start_timeout = "default" if check.start_timeout_s == _DEFAULT.start_timeout_s else f"{check.start_timeout_s:g} s"
+    if check.kind != "http":
+        return "-", "-", "any", start_timeout
+    return check.path, check.host or "-", str(check.status or "<400"), start_timeout
+
+
+@group.command("set", example="flynn healthcheck set web --path /health --start-timeout 300")
+@click.argument("process_type", metavar="TYPE", shell_complete=completion.process_types)
+@click.option("--path", metavar="PATH", help="Path to request. '' resets the path, the host and the status.")
+@click.option("--host", metavar="HOST", help="Host header to send, for apps that check it. '' resets it.")
+@click.option("--status", metavar="CODE", help="Require exactly this HTTP status. '' accepts any status below 400.")
+@click.option(
+    "--start-timeout",
+    "start_timeout_s",
+    metavar="SECONDS",
+    type=click.IntRange(1, 9999),
+    help="Time that a new job has to become healthy, if it needs longer than the deployment timeout.",
+)
+@with_app
+def set_check(
+    session: Session,
+    process_type: str,
+    path: str | None,
+    host: str | None,
+    status: str | None,
+    start_timeout_s: int | None,
+) -> None:
+    """Change the health check of a process type.
+
+    By default, a web process is healthy once it sends any HTTP response. With --path, it is healthy while that path
+    returns a status below 400. Omitted options keep their values. This creates and deploys a release.
+    """
+    changes = _parse_changes(path, host, status, start_timeout_s)
+    current = current_release(session)
+    process = get_process_type(current, process_type)
+    ports = process.ports
+    if not ports and is_web(process_type):  # Before the first push, the process type has no port yet.
+        app = session.request("GET", session.app_path(), App)
+        ports = (Port(service=service_name(app.name, process_type)),)
+    if not ports:
+        raise Invalid(f"process type {process_type!r} has no port to check", hint="only web processes have a port")
+    ports = tuple(replace(port, check=replace(port.check, **changes)) for port in ports)
+    update_process_type(session, current, process_type, replace(process, ports=ports))
+
+
+def _parse_changes(
+    path: str | None, host: str | None, status: str | None, start_timeout_s: int | None
+) -> dict[str, Any]:
+    """Convert the options to fields of `HealthCheck`. Raises `Invalid`."""
+    if path and not re.fullmatch(r"/\S*", path):
+        raise Invalid(f"invalid path {path!r}", hint="start with a slash and use no spaces, as in --path /health")
+    if host and not re.fullmatch(r"[A-Za-z0-9.-]{1,253}", host):
+        raise Invalid(f"invalid host name {host!r}", hint="for example: --host example.com")
+    if status and not re.fullmatch(r"[2-5][0-9][0-9]", status):
+        raise Invalid(f"invalid HTTP status {status!r}", hint="use a number from 200 to 599")
+    changes: dict[str, Any] = {}
+    if path == "":
+        changes.update(kind=_DEFAULT.kind, path=_DEFAULT.path, host=UNSET, status=UNSET)
+    if path or host or status:
+        changes["kind"] = "http"
+    if path:
+        changes["path"] = path
+    if host is not None:
+        changes["host"] = host or UNSET
+    if status is not None:
+        changes["status"] = int(status) if status else UNSET
+    if start_timeout_s is not None:
+        changes["start_timeout_s"] = float(start_timeout_s)
+    if not changes:
+        raise Invalid("no setting was given", hint="pass --path, --host, --status or --start-timeout")
+    return changes

@@ -1,0 +1,71 @@
+"""Options and decorators that several commands share."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from controller.cli import completion
+from controller.cli.session import APP_OPTION, CLUSTER_OPTION, Session
+
+Callback = Callable[..., int | None]
+
+
+def _store_selection(ctx: click.Context, parameter: click.Parameter, value: str | None) -> None:
+    # All contexts share `meta`, so these options work both before and after the command name.
+    if value:
+        ctx.meta[APP_OPTION if parameter.name == "app" else CLUSTER_OPTION] = value
+
+
+def app_option(*flags: str) -> Callable[[Callback], Callback]:
+    """Create the option that selects the app."""
+    return click.option(
+        *flags,
+        metavar="APP",
+        expose_value=False,
+        callback=_store_selection,
+        shell_complete=completion.apps,
+        help="App to use. Default: FLYNN_APP, then the app of the git remote.",
+    )
+
+
+def cluster_option(*flags: str) -> Callable[[Callback], Callback]:
+    """Create the option that selects the cluster."""
+    return click.option(
+        *flags,
+        metavar="CLUSTER",
+        expose_value=False,
+        callback=_store_selection,
+        shell_complete=completion.clusters,
+        help="Cluster to use. Default: FLYNN_CLUSTER, then the cluster of the git remote, then the default cluster.",
+    )
+
+
+json_option = click.option("--json", "is_json", is_flag=True, help="Print JSON.")
+yes_option = click.option("-y", "--yes", "is_confirmed", is_flag=True, help="Do not ask for confirmation.")
+
+
+def with_cluster(callback: Callback) -> Callback:
+    """Add `--cluster`, and pass a `Session` as the first argument. Must be the innermost decorator."""
+
+    @functools.wraps(callback)
+    def wrapper(**parameters: Any) -> int | None:
+        session = Session.from_context(click.get_current_context())
+        status = callback(session, **parameters)
+        session.refresh()
+        return status
+
+    return cluster_option("--cluster")(wrapper)
+
+
+def with_app(callback: Callback) -> Callback:
+    """Like `with_cluster`, and also add `-a, --app`."""
+    return app_option("-a", "--app")(with_cluster(callback))
+
+
+def job_args(command: tuple[str, ...]) -> tuple[str, ...]:
+    """Return a job's argument vector. A single argument that contains a space is run by the shell."""
+    return ("/bin/sh", "-c", *command) if len(command) == 1 and " " in command[0] else command
