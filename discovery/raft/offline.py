@@ -275,7 +275,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 options.file, options.state_dir, may_discard=options.discard_current, address=options.address
             )
         elif options.command == "adopt":
-            output = {"aside": str(adopt_staged(options.state_dir) or "")}
+            output = {"old_store": str(adopt_staged(options.state_dir) or "")}
         elif options.when_it_starts:
             request_force(options.state_dir)
         else:

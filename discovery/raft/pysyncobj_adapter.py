@@ -219,7 +219,7 @@ class Consensus(SyncObj):
     def on_step_down(self) -> None:
         """Handle the loss of leadership. The subclass overrides this."""
 
-    # Called by pysyncobj
+    # Callbacks and overrides
 
     def _state_changed(self, old: int, new: int) -> None:
         self.is_leader, self.is_candidate = new == _LEADER, new == _CANDIDATE

@@ -1,9 +1,10 @@
 """The write-ahead log (WAL): the durable copy of the Raft log, the current term and the vote.
 
-The WAL is a sequence of append-only *segment* files of checksummed records (see `frames`). Records are synced in
-groups. An entry is durable when `sync` returns, and the term and vote are durable when `set_term` returns. The entries
-since the last snapshot are also held in memory, along with some earlier ones for lagging followers. A segment is
-deleted once a snapshot covers all of it. Records are never rewritten. The first byte gives a record's type:
+The WAL is a sequence of append-only *segment* files named `journal-<number>`, which hold checksummed records (see
+`frames`). Records are synced in groups. An entry is durable when `sync` returns, and the term and vote are durable when
+`set_term` returns. The entries since the last snapshot are also held in memory, along with some earlier ones for
+lagging followers. A segment is deleted once a snapshot covers all of it. Records are never rewritten. The first byte
+gives a record's type:
 
     0 entry     index u64, term u64, command
     1 term      term u64, vote (UTF-8, empty for none)

@@ -387,13 +387,13 @@ def test_upstream_listens_on_all_addresses() -> None:
 
 
 def test_upstream_applies_an_abandoned_command_later(upstream: UpstreamNode) -> None:
-    upstream.core.put("given up long ago")
+    upstream.core.put("abandoned")
     upstream.tick()
     upstream.become_leader()
     upstream.tick()
     upstream.receive("b", type="next_node_idx", next_node_idx=4, reset=False, success=True)
     upstream.tick()
-    assert upstream.applied == ["given up long ago"]
+    assert upstream.applied == ["abandoned"]
 
 
 def test_follower_does_not_append_proposals(node: CoreNode) -> None:

@@ -202,7 +202,7 @@ async def wait_for_snapshot(member: Member) -> None:
     """Write until a snapshot is triggered, and wait for it to finish."""
     async with asyncio.timeout(DEADLINE_S):
         while member.snapshotter.save_task is None:
-            await member.propose(put("poke"))
+            await member.propose(put("filler"))
         await member.snapshotter.save_task
 
 

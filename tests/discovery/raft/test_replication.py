@@ -371,7 +371,7 @@ class FullDisk(DiskIO):
         return 1000
 
 
-async def test_a_follower_with_a_full_disk_forwards_writes_to_the_leader(tmp_path: Path) -> None:
+async def test_follower_with_a_full_disk_forwards_writes_to_the_leader(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
         id = (await cluster.all_voting()).member_id
         await cluster.stop(id)

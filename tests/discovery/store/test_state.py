@@ -229,7 +229,7 @@ def test_duplicate_key_in_a_branch_is_refused() -> None:
     assert state.revision == 1
 
 
-def test_a_missing_key_compares_as_zero_but_has_no_value() -> None:
+def test_missing_key_compares_as_zero_but_has_no_value() -> None:
     state = State()
     for clause, holds in (
         (CompareClause(key=b"a", target="VERSION", result="EQUAL", value=0), True),
@@ -352,7 +352,7 @@ def test_read_at_an_explicit_revision_does_not_see_writes_of_its_transaction() -
     reads = (RangeRequest(key=b"a", revision=state.revision), RangeRequest(key=b"a"))
     outcome = state.apply(TxnRequest(success=(put(b"a", b"new"), *reads)))
     assert isinstance(outcome.result, TxnResult)
-    then, now = outcome.result.responses[1:]
-    assert isinstance(then, RangeResult)
-    assert isinstance(now, RangeResult)
-    assert [then.records[0].value, now.records[0].value] == [b"old", b"new"]
+    at_revision, latest = outcome.result.responses[1:]
+    assert isinstance(at_revision, RangeResult)
+    assert isinstance(latest, RangeResult)
+    assert [at_revision.records[0].value, latest.records[0].value] == [b"old", b"new"]
