@@ -144,10 +144,9 @@ async def test_forwarded_proposal_survives_a_leader_failure(tmp_path: Path) -> N
 async def test_duplicate_entry_is_applied_once(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
         leader = await cluster.all_voting()
-        taken = leader.core.proposals
         await leader.propose(put("a"))
         payloads = [entry[0] for entry in leader._wal.entries if entry[0][:1] == b"\x00"]
-        taken += payloads * 3
+        leader.core.proposals += payloads * 3
         await leader.propose(put("b"))
         assert (await leader.read(RangeRequest(key=b"a"))).records[0].version == 1
         await assert_converged(cluster)

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -28,11 +29,12 @@ def test_draft_left_by_a_crash_is_ignored_and_removed(tmp_path: Path) -> None:
 def test_failed_save_preserves_the_previous_snapshot(tmp_path: Path) -> None:
     snapshot.save(tmp_path, 5, 1, [b"old"])
 
-    def chunks() -> list[bytes]:
+    def chunks() -> Iterator[bytes]:
+        yield b"new"
         raise OSError(28, "No space left on device")
 
     with pytest.raises(OSError):
-        snapshot.save(tmp_path, 6, 1, (chunk for chunk in chunks()))
+        snapshot.save(tmp_path, 6, 1, chunks())
     loaded = snapshot.load(tmp_path)
     assert loaded is not None
     assert loaded.index == 5

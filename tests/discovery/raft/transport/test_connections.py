@@ -88,11 +88,13 @@ async def dial(address: str, context: ssl.SSLContext) -> tuple[asyncio.StreamRea
 
 
 async def is_disconnected(reader: asyncio.StreamReader) -> bool:
-    """Read until the peer closes the connection, and return whether it did."""
-    with contextlib.suppress(OSError):
+    """Return whether the peer closes the connection within `DEADLINE_S`."""
+    try:
         async with asyncio.timeout(DEADLINE_S):
             while await reader.read(65536):
                 pass
+    except OSError as error:  # A reset counts as a disconnection, but `TimeoutError` is also an `OSError`.
+        return not isinstance(error, TimeoutError)
     return True
 
 
