@@ -81,7 +81,7 @@ def decode_snapshot(chunks: list[bytes]) -> tuple[SnapshotMeta, StateSnapshot]:
     """
     try:
         meta = _meta.decode(chunks[0])
-    except msgspec.MsgspecError:
+    except (*_DECODE_ERRORS, IndexError):
         return SnapshotMeta(b"", []), decode_state(chunks)
     return meta, decode_state(chunks[1:])
 

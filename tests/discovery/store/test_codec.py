@@ -23,3 +23,8 @@ def test_snapshot_with_missing_records_raises_codec_error() -> None:
     with pytest.raises(codec.CodecError):
         codec.decode_state(chunks[:-1])
     assert codec.decode_state(chunks).events == [record] * 2500
+
+
+def test_snapshot_without_chunks_raises_codec_error() -> None:
+    with pytest.raises(codec.CodecError):
+        codec.decode_snapshot([])
