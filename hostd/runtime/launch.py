@@ -1,8 +1,8 @@
-"""Launch a job: the ordered list of steps, cgroup, network, files, process, each undone if a later one fails.
+"""Launch a job in ordered steps: cgroup, network, grants, files, process.
 
-Called by `jobs`. It refuses a user or capability that it cannot read (`InvalidSpec`); what a step
-refuses comes up as `LaunchFailed(step)`, or unchanged when the step already says what is wrong
-(any other `ServiceError`, such as `PortTaken`).
+If a step fails, it and all earlier steps are undone. An invalid user or capability raises `InvalidSpec` before the
+first step. A failing step raises `LaunchFailed` with the step's name, unless it raised a more specific `ServiceError`
+such as `PortTaken`.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ _NOTE = msgspec.json.Encoder()
 _LOG = logging.getLogger(__name__)
 
 NETWORK_CAPABILITIES = frozenset({"NET_ADMIN", "NET_RAW", "NET_BROADCAST", "SYS_ADMIN"})
-"""With one of these the job's network namespace is its own, and the firewall holds it to its address."""
+"""A job with any of these owns its network namespace, and the firewall restricts it to its own address."""
 
 FORKS_AT_THE_LIMIT = 8
-"""So many forks at a time get as far as being refused, and counted, by the pids limit."""
+"""How many concurrent forks pass RLIMIT_NPROC and reach the pids limit, which rejects and counts them."""
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 class Granting(Protocol):
-    """What a job gets of the store, if its spec says so, before its files are made: `hostd.node.grants`."""
+    """The launch step that gives a job access to the store prefixes in its spec. It runs before the files step."""
 
     @property
     def url(self) -> str: ...
@@ -54,16 +54,16 @@ class Granting(Protocol):
 
 
 class NoStore:
-    """For a host whose store jobs cannot be granted."""
+    """The `GrantIssuer` of a host that offers jobs no access to the store."""
 
     url = ""
 
     async def apply(self, spec: JobSpec) -> tuple[SecretFile, ...]:
-        """Refuse whoever asks for some of it. Raises `InvalidSpec`: the spec does."""
+        """Raise `InvalidSpec` if the spec asks for store access."""
         if spec.store_prefixes:
             raise InvalidSpec(
-                "store_prefixes: no store listens for jobs here",
-                hint="`discovery_listen` in its settings says where",
+                "store_prefixes: this host does not offer jobs access to the store",
+                hint="set `discovery_listen` in the host's settings",
                 field="store_prefixes",
             )
         return ()
@@ -73,9 +73,9 @@ class NoStore:
 
 
 class Note(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known of a job from just before its program may run until its record says so.
+    """The state needed to recover a job between its spawn and the update of its job record.
 
-    The process that becomes the program adds a byte to it in the last moment, hence `has_begun`.
+    The child appends a newline to the file just before execve. `has_started` reports whether that newline is present.
     """
 
     network: NetworkState
@@ -86,10 +86,10 @@ class Note(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, kw_only=True)
 class Launched:
-    """A running job (or one that waits before exec, if the spec asks for a terminal or stdin).
+    """A running job, or one that is paused before execve because its spec asks for a terminal or stdin.
 
-    `fds` are the caller's to close. `network` is what `NetworkStep.reconcile` wants back after a restart, `uid_base`
-    what `UidAllocator.reserve` does.
+    The caller must close `fds`. After a restart of hostd, `network` goes back to `NetworkStep.reconcile` and `uid_base`
+    to the UID allocator.
     """
 
     fds: Spawned
@@ -100,7 +100,7 @@ class Launched:
 
 @dataclass(frozen=True, kw_only=True)
 class Launcher:
-    """The steps of this host, in order. `proxy_env` is for the jobs that ask for the host's proxy variables."""
+    """The launch steps of this host. `proxy_env` is passed to jobs that ask for the host's proxy variables."""
 
     cgroups: CgroupStep
     network: NetworkStep
@@ -113,8 +113,8 @@ class Launcher:
     proxy_env: Mapping[str, str] = field(default_factory=dict)
 
     async def launch(self, spec: JobSpec) -> Launched:
-        """Take every step; a failure undoes all. Raises `LaunchFailed` or `ServiceError`."""
-        user_of(spec)  # what cannot be read is refused before anything is done
+        """Run all steps, undoing them on failure. Raises `LaunchFailed` or another `ServiceError`."""
+        user_of(spec)  # Reject an invalid user before the first step.
         capabilities, filtered_as = _rights(spec)
         seccomp_path = str(self.seccomp.path_for(filtered_as))
         async with contextlib.AsyncExitStack() as undo:
@@ -161,21 +161,22 @@ class Launcher:
         return Launched(fds=fds, network=network, is_waiting=request.waits, uid_base=uid_base)
 
     async def _run(self, request: SpawnRequest) -> Spawned:
-        """Have the program run; if the spawner is killed meanwhile, `SpawnerUnavailable` says that it never began.
+        """Spawn the job's process, and adopt it if the spawner dies after starting it.
 
         Raises:
-            SpawnerUnavailable, LaunchFailed
+            SpawnerUnavailable: The spawner died, and the job's command never started.
+            LaunchFailed: The child failed before execve.
         """
-        # Ours from the start: a short job may have ended before we hear that the spawner has, with the only other ends.
+        # Create the pipes here. If the spawner held the only read ends and died, a short job's output would be lost.
         pipes: dict[str, int] = {}
         try:
             for name in ("stdout", "stderr"):
                 pipes[name] = make_pipe()
             return await self.process.apply(request, list(pipes.values()))
-        except JobNotFound as error:  # what was made for it went with a spawner that was killed
+        except JobNotFound as error:  # The job's network namespace was lost with a killed spawner.
             raise SpawnerUnavailable(error.message) from error
         except SpawnerUnavailable:
-            # One with a terminal or a stdin was held back, and has died with the spawner.
+            # A job with a terminal or stdin was paused before execve, so it died with the spawner.
             if living := self.find(request.id):
                 belongings = Belongings(request.netns, request.uid_base, 0, pipes)
                 return await self.process.adopt(request.id, living, belongings)
@@ -186,14 +187,14 @@ class Launcher:
             close_fds(pipes.values())
 
     def find(self, job_id: str) -> Living | None:
-        """Return the job's first process if it lives, whether the spawner knows of it or not."""
+        """Return a handle to the job's init process if it is running, even if the spawner does not know it."""
         return adoption.find_job(self.cgroups.pids(job_id))
 
     async def adopt(
         self, job_id: str, living: Living, network: NetworkState, uid_base: int, names: Sequence[str]
     ) -> Spawned:
-        """Tell the spawner of a job that another one started, and take it from there; `living` is ours from here on."""
-        _LOG.info("job %s lives on: process %d is adopted", job_id, living.pid)
+        """Register a job that an earlier spawner started, and return its streams. Takes ownership of `handle`."""
+        _LOG.info("job %s is still running: adopting process %d", job_id, living.pid)
         streams = adoption.open_streams(living.pid, names)
         try:
             belongings = Belongings(network.netns_name or "", uid_base, 0, streams)
@@ -202,7 +203,7 @@ class Launcher:
             close_fds(streams.values())
 
     def noted(self, job_id: str) -> Note | None:
-        """Return what a launch that came as far as the process step noted."""
+        """Return the job's launch record, or None if the launch did not reach the process step."""
         content = self.files.noted(job_id)
         try:
             note = msgspec.json.decode(content, type=Note)
@@ -211,7 +212,7 @@ class Launcher:
         return msgspec.structs.replace(note, has_begun=content.endswith(b"\n"))
 
     def exec_request(self, process_id: str, job: JobSpec, numbers: Sequence[int], spec: ExecSpec) -> ExecRequest:
-        """Translate a program that is to run beside a job's own: what it does not say itself is as for the job."""
+        """Build the request for an extra process in a job. Fields that `spec` leaves empty come from the job."""
         capabilities, filtered_as = _rights(job)
         like = msgspec.structs.replace(job, user=spec.user or job.user, env=job.env | spec.env, has_tty=spec.has_tty)
         uid, gid = user_of(like)
@@ -235,22 +236,22 @@ class Launcher:
         )
 
     async def undo(self, job_id: str) -> None:
-        """Kill what lives of the job and remove all that it had; works from the id alone, any number of times.
+        """Kill the job's processes and release its resources. Idempotent, and needs only the job ID.
 
-        Every step is undone even if another fails; the first failure is raised at the end. How the process
-        ended stays with the spawner until `Spawner.ack`.
+        Every step is undone even if another fails, and the first failure is raised at the end. The spawner keeps the
+        exit status until `Spawner.ack`.
         """
         failures = [
             await _try_to(name, job_id, act)
             for name, act in (
                 ("process", self.process.undo),
-                ("cgroup", self.cgroups.undo),  # kills what is left; before its files go: nothing may still use them
+                ("cgroup", self.cgroups.undo),  # Kills remaining processes, which may still use the files.
                 ("files", self.files.undo),
                 ("network", self.network.undo),
                 ("grants", self.grants.undo),
             )
         ]
-        if failures[:2] == [None, None]:  # else something of it may live
+        if failures[:2] == [None, None]:  # Otherwise a process may still be running with these UIDs.
             self.users.release(job_id)
         for failure in failures:
             if failure is not None:
@@ -258,7 +259,10 @@ class Launcher:
 
 
 def _rights(spec: JobSpec) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return a job's capabilities, and those by which all else judges it: bind mounts alone need SYS_ADMIN, too."""
+    """Return the job's actual capabilities, and the set that selects its seccomp filter and network policy.
+
+    The two differ for a job that may only make bind mounts: the kernel requires SYS_ADMIN for those too.
+    """
     capabilities = capabilities_of(spec)
     if not spec.has_own_mounts or "SYS_ADMIN" in capabilities:
         return capabilities, capabilities
@@ -267,7 +271,7 @@ def _rights(spec: JobSpec) -> tuple[tuple[str, ...], tuple[str, ...]]:
 
 @contextlib.contextmanager
 def _step(name: str) -> Iterator[None]:
-    """Say which step it was. Refusals of the spec stay what they are; bugs of ours do, too."""
+    """Add the step's name to a failure. Spec errors and programming errors pass through unchanged."""
     try:
         yield
     except LaunchFailed as error:
@@ -281,20 +285,21 @@ def _step(name: str) -> Iterator[None]:
 
 
 async def _try_to(step: str, job_id: str, act: Callable[[str], Awaitable[None]]) -> Exception | None:
-    """Undo one step; a failure is logged and returned, for the others have to be undone as well."""
+    """Undo one step. Log and return a failure instead of raising it, so that the other steps are undone too."""
     try:
         await act(job_id)
-    except Exception as error:  # noqa: BLE001 — every other undo has to run, whatever this one met
-        _LOG.warning("undo %s of job %s: %s", step, job_id, error, exc_info=not isinstance(error, OSError))
+    except Exception as error:  # noqa: BLE001 — the remaining steps must be undone regardless
+        _LOG.warning("failed to undo step %s of job %s: %s", step, job_id, error, exc_info=not isinstance(error, OSError))
         return error
     return None
 
 
 def rlimits_of(spec: JobSpec) -> dict[str, int]:
-    """Return the limits that each process, or (NPROC, where the job's users are its own) each user of a job has.
+    """Return the job's resource limits. NPROC is per user, so it is set only for a job with its own UID range.
 
-    The pids limit does the same, but so late in a fork that the parent's memory has been copied by then, under locks
-    that it shares with every job that runs the same program. NPROC lets no more than a few get that far at a time.
+    The pids cgroup also limits processes, but it rejects a fork only after the parent's memory has been copied. That
+    copy takes locks shared with every job that runs the same executable. NPROC lets only a few forks get that far at a
+    time.
     """
     limits = {"NOFILE": spec.resources.open_files_max}
     if spec.user_namespace != "host":
@@ -315,7 +320,7 @@ def proxy_variables(host_env: Mapping[str, str], *, has_credentials: bool) -> di
 def environment(
     spec: JobSpec, numbers: Sequence[int], proxy_env: Mapping[str, str], store_url: str = ""
 ) -> dict[str, str]:
-    """Return the job's whole environment: defaults, host's proxy and store if asked for, the spec's, then the ports."""
+    """Return the job's environment. Later sources win: defaults, proxy and store, the spec, then the ports."""
     env = {"PATH": DEFAULT_PATH, "HOME": "/root" if user_of(spec)[0] == 0 else "/"}
     env["HOSTNAME"] = spec.hostname or spec.id
     if spec.has_tty:
@@ -342,7 +347,7 @@ def request_for(
     env: Mapping[str, str],
     uid_base: int,
 ) -> SpawnRequest:
-    """Translate a job and what its steps prepared into what the spawner is told."""
+    """Build the spawn request from the job's spec and the results of the earlier steps."""
     uid, gid = user_of(spec)
     return SpawnRequest(
         id=spec.id,

@@ -1,10 +1,10 @@
-"""Find again what a spawner that died has left behind: its jobs by their cgroups, plain processes by their command.
+"""Find the processes of a dead spawner: jobs by their cgroup, plain processes by their command line.
 
-A job is known by the process that is pid 1 of the job's pid namespace and sits in the job's own cgroup. A
-child that had not yet become its program still has the spawner's command line, or the executable that `seed`
-has given it: it is a straggler, and is killed before a new spawner starts, so that whatever is in a job's
-cgroup after that is the job. Called by `process`, and to find what a dead spawner left.
-Refuses to guess: what it cannot tell for sure it does not find.
+A job is identified by the process in its cgroup that is PID 1 of a nested PID namespace.
+
+A straggler is a child that has not reached execve. It still has the spawner's command line, or the placeholder
+executable that the zygote gave it. Stragglers are killed before a new spawner starts, so any process that remains in a
+job's cgroup belongs to the job. A process that cannot be identified with certainty is not reported.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _STREAM_FDS = {"stdin": (0, os.O_WRONLY), "stdout": (1, os.O_RDONLY), "stderr": 
 
 
 class Living(NamedTuple):
-    """A process held fast by its pidfd, which is the caller's to close."""
+    """A PID with a pidfd that guards against PID reuse. The caller must close the pidfd."""
 
     pid: int
     pidfd: int
@@ -36,7 +36,7 @@ class Living(NamedTuple):
 
 
 def hold(pid: int) -> Living | None:
-    """Hold a process fast; None if there is none of that number."""
+    """Open a handle to a process, or return None if the PID does not exist."""
     try:
         return Living(pid, os.pidfd_open(pid))
     except OSError:
@@ -44,7 +44,7 @@ def hold(pid: int) -> Living | None:
 
 
 def find_job(pids: Iterable[int]) -> Living | None:
-    """Return the first process of a job's pid namespace, given the processes of the job's cgroup."""
+    """Return the init process of a job's PID namespace, given the PIDs in the job's cgroup."""
     for pid in sorted(pids, key=lambda pid: len(_namespace_pids(pid))):  # the outermost namespace first
         if found := _hold_if(pid, lambda pid: _namespace_pids(pid)[1:][-1:] == [1]):
             return found
@@ -52,14 +52,15 @@ def find_job(pids: Iterable[int]) -> Living | None:
 
 
 def has_command(pid: int, args: Sequence[str]) -> bool:
-    """Tell whether a process has exactly this command line."""
+    """Return whether a process has exactly this command line."""
     return _command_line(pid) == b"".join(os.fsencode(arg) + b"\0" for arg in args)
 
 
 def find_command(args: Sequence[str], *, any_executable: bool = False) -> Living | None:
-    """Return the process whose command line begins with these: one of our own user, and of no job.
+    """Return a process whose command line starts with `args`.
 
-    A process may give itself any command line. With `any_executable`, the first argument is not compared.
+    Any process can forge its command line, so only processes of the current user that are outside all jobs match. With
+    `any_executable`, the first argument is not compared.
     """
     wanted = b"".join(os.fsencode(arg) + b"\0" for arg in args[any_executable:])
 
@@ -74,22 +75,22 @@ def find_command(args: Sequence[str], *, any_executable: bool = False) -> Living
 
 
 def open_streams(pid: int, names: Iterable[str]) -> dict[str, int]:
-    """Open other ends of the pipes that a process has as its standard streams; those that are no pipes are left out.
+    """Open the other ends of a process's standard streams, by name. Streams that are not pipes are omitted.
 
-    The process may put something else there at any moment, so what was looked at is what is opened.
+    The process can replace a stream at any time, so the check and the open use the same O_PATH descriptor.
     """
     found = {}
     for name in names:
         number, flags = _STREAM_FDS[name]
         with contextlib.suppress(OSError), closing(os.open(f"/proc/{pid}/fd/{number}", os.O_PATH | os.O_CLOEXEC)) as fd:
-            path = Path(f"/proc/self/fd/{fd}")  # held fast, but not opened: nobody can change where this leads
+            path = Path(f"/proc/self/fd/{fd}")  # O_PATH pins the file without opening it.
             if str(path.readlink()).startswith("pipe:"):
                 found[name] = os.open(path, flags | os.O_NONBLOCK | os.O_CLOEXEC)
     return found
 
 
 def kill_stragglers(run_dir: Path) -> None:
-    """Kill this node's spawner and all its children that have not become programs; wait until they are gone."""
+    """Kill this node's spawner and its children that have not reached execve, and wait for them to exit."""
     end = b"\0--run-dir\0%b\0" % os.fsencode(run_dir)
     executable = f"/memfd:hostd-child:{str(run_dir)[:200]} (deleted)"
 
@@ -99,7 +100,7 @@ def kill_stragglers(run_dir: Path) -> None:
 
     found = [_hold_if(pid, is_straggler) for pid in _all_pids()]
     held = [living for living in found if living is not None]
-    for living in held:  # all at once, then wait for each
+    for living in held:  # Signal all of them first, so that they exit in parallel.
         with contextlib.suppress(ProcessLookupError):
             signal.pidfd_send_signal(living.pidfd, signal.SIGKILL)
     for living in held:
@@ -107,7 +108,7 @@ def kill_stragglers(run_dir: Path) -> None:
 
 
 def kill(living: Living) -> None:
-    """Kill a process, wait until it is gone and let go of it."""
+    """Kill a process, wait up to `KILL_TIMEOUT_S` for it to exit, and close its pidfd."""
     with contextlib.suppress(ProcessLookupError):
         signal.pidfd_send_signal(living.pidfd, signal.SIGKILL)
     exit_status.is_over(living.pidfd, STRAGGLER_END_S)
@@ -115,8 +116,8 @@ def kill(living: Living) -> None:
 
 
 def _hold_if(pid: int, is_it: Callable[[int], bool]) -> Living | None:
-    """Hold a process fast and look whether it is the one: in this order, for its number may become another's."""
-    if not is_it(pid):  # nearly all: no need to hold them
+    """Open a handle to a process if it matches. The check is repeated after opening because PIDs are reused."""
+    if not is_it(pid):  # Avoid opening a pidfd for every process.
         return None
     living = hold(pid)
     if living is None:
@@ -150,12 +151,12 @@ def _is_own_user(pid: int) -> bool:
 
 
 def _namespace_pids(pid: int) -> list[int]:
-    """Return the process's numbers, from our own pid namespace to its innermost."""
+    """Return the process's PID in each PID namespace, from the current one to its innermost."""
     return _numbers(pid, "NSpid")
 
 
 def _numbers(pid: int, name: str) -> list[int]:
-    """Return the numbers that the process's status has under a name."""
+    """Return the integers in one field of /proc/PID/status, or an empty list if the process is gone."""
     try:
         for line in (_PROC / str(pid) / "status").read_text().splitlines():
             if line.startswith(f"{name}:"):

@@ -1,4 +1,7 @@
-"""What the spawner holds: processes with their pipes, and namespaces. Standard library only; called by `parent`."""
+"""The spawner's process records, and helpers that create pipes and namespaces.
+
+This module runs in the spawner, so it must not import third-party packages.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +20,15 @@ from hostd.runtime.spawner.syscall_program import Note, failure, told
 from netns import syscalls
 from netns.errors import KernelError
 
-PIPE_BYTES = 256 * 1024  # what hostd reads at once; also what a job can say while hostd is away
+PIPE_BYTES = 256 * 1024  # hostd's read size, and the output that a job can buffer while hostd is down.
 USER_IDS = 65536
 
 Asker = tuple[Connection, Any]
-"""Whom an answer goes to: the connection and its number for the call."""
+"""Where to send a reply: the connection and the request number."""
 
 
 class Process:
-    """One process of ours, from clone3 until it is acked; `streams` are our ends of its pipes, by name."""
+    """A process that the spawner tracks from clone3 until `ack`. `streams` are the spawner's pipe ends, by name."""
 
     def __init__(self, job_id: str, pid: int, pidfd: int, channel: socket.socket | None, netns: str) -> None:
         self.id = job_id
@@ -41,8 +44,8 @@ class Process:
         self.ended_at = 0.0
         self.status: int | None = None
         self.failure: dict[str, Any] | None = None
-        self.table: tuple[int, list[Note]] | None = None  # until its program runs, or it is dead
-        self.is_known = False  # its spawn was answered: whoever asked knows that it is there
+        self.table: tuple[int, list[Note]] | None = None  # Set until execve or death.
+        self.is_known = False  # The spawn request has been answered.
         self.asker: Asker | None = None
         self.takers: list[Asker] = []
         self.killers: list[Asker] = []
@@ -52,7 +55,7 @@ class Process:
         return self.state != "exited"
 
     def read_table(self) -> dict[str, Any] | None:
-        """Return what failed of all that it had to do to become its program, and let go of the table."""
+        """Close the syscall program's memfd, and return the error of the call that failed, if any."""
         if self.table is None:
             return None
         fd, notes = self.table
@@ -84,9 +87,9 @@ class Process:
 
 
 def make_streams(request: dict[str, Any], pipes: list[int], mine: dict[str, int], theirs: dict[str, int]) -> None:
-    """Open the standard streams of a child (a terminal it opens itself) and its note, into our ends and its ends.
+    """Open a child's standard streams and launch record, adding the fds to `parent_fds` and `child_fds`.
 
-    Pipes for its output are taken out of `pipes`, if hostd has sent some.
+    Output pipes are taken from `pipes` if hostd sent any. A child with a terminal opens its streams itself.
     """
     if request["note_path"]:
         theirs["note"] = os.open(request["note_path"], os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
@@ -111,10 +114,10 @@ def make_pipe() -> int:
 
 
 def _jobs_end(ours: int) -> int:
-    """Open the other end of a pipe, which can read as well: so the job never writes into a pipe without a reader.
+    """Open the job's end of an output pipe for reading and writing, so that the pipe always has a reader.
 
-    Neither what it prints is lost nor is it killed by SIGPIPE while both hostd and the spawner are gone, and
-    what comes after them gets another end of the pipe from /proc/PID/fd.
+    While both hostd and the spawner are down, the job then neither loses output nor gets SIGPIPE. Their successors
+    reopen the pipe through /proc/PID/fd.
     """
     fcntl.fcntl(ours, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     return os.open(f"/proc/self/fd/{ours}", os.O_RDWR | os.O_CLOEXEC)
@@ -143,7 +146,10 @@ def make_userns(base: int) -> int:
 
 
 def make_netns_of(userns: int) -> int:
-    """Make a network namespace that a user namespace owns: it is made by who is inside, and we could not come back."""
+    """Create a network namespace owned by a user namespace, and return its fd.
+
+    This needs a helper process, because the creator must be inside the user namespace and cannot leave it again.
+    """
 
     def enter() -> None:
         syscalls.setns(userns, syscalls.CLONE_NEWUSER)
@@ -155,7 +161,7 @@ def make_netns_of(userns: int) -> int:
 
 @contextlib.contextmanager
 def _stub(act: Callable[[], None]) -> Iterator[int]:
-    """Have a child of ours do something, and keep it for the body, which looks at it under its pid."""
+    """Run `setup` in a child process and yield its PID. The child stays alive until the block ends."""
     here, there = socket.socketpair()
     pid, pidfd = syscalls.clone3(0, signal.SIGCHLD)
     if pid == 0:
@@ -170,7 +176,7 @@ def _stub(act: Callable[[], None]) -> Iterator[int]:
     there.close()
     try:
         if here.recv(1) != b"d":
-            raise KernelError(errno.EPERM, "unshare", "a namespace in a child of the spawner")
+            raise KernelError(errno.EPERM, "unshare", "in the spawner's namespace helper")
         yield pid
     finally:
         here.close()
@@ -178,4 +184,4 @@ def _stub(act: Callable[[], None]) -> Iterator[int]:
 
 
 def now_s() -> float:
-    return time.time()  # noqa: TID251 — wire.clock is not for the spawner: the standard library only
+    return time.time()  # noqa: TID251 — the spawner cannot import wire.clock

@@ -1,15 +1,13 @@
-"""Speak with the spawner: start it when none answers, have it run processes, hear when they end.
+"""The asyncio client of the spawner, and the process step of a launch.
 
-The spawner (`hostd/runtime/spawner/daemon.py`, where the protocol is drawn) is the parent of every job and
-outlives hostd. `Spawner` is its asyncio client and `ProcessStep` the last step of a launch. Called
-by `launch`, `network` (for namespaces) and the daemon (for its own plain processes).
+The spawner is the parent of every job and outlives hostd. `hostd.runtime.spawner.daemon` describes its protocol.
 
-Jobs outlive the spawner: when it dies, `exits` says so, and `reopen` starts another and tells it of every
-process that lives. Calls that may be made twice wait for that, the others (`spawn`, `create_netns`) fail.
+Jobs also outlive the spawner. When it dies, `Spawner.exits` raises, and `Spawner.reopen` starts a new one and registers
+every running process with it. Idempotent calls wait for the new spawner; others, such as `spawn` and `create_netns`,
+fail.
 
-Refuses to guess: an answer that does not come in time is `DeadlineExceeded`, a spawner that went
-away is `SpawnerUnavailable`, a child that failed before its program ran is `LaunchFailed` with the
-step, the errno and the target; how a process ended that nobody could see is `None`.
+A call raises `DeadlineExceeded` if no reply arrives in time and `SpawnerUnavailable` if the spawner has died. A child
+that fails before execve raises `LaunchFailed` with the step, errno and target. An unknown exit status is None.
 """
 
 from __future__ import annotations
@@ -36,31 +34,29 @@ from hostd.runtime.spawner.connect import START_S, connect_to, reach
 from hostd.runtime.spawner.connection import PROTOCOL, Connection, close_fds
 from hostd.runtime.spawner.messages import Belongings, Child, ExecRequest, Exited, Listing, Netns, Spawned, SpawnRequest
 
-_OUTLIVED_SINCE = 2
-"""Jobs of a spawner with an older protocol die with it."""
 
 
 class _Held(NamedTuple):
-    """A process that we have started or taken: held fast if it lives, and the job that it is an extra process of."""
+    """A process that this client started or took. `job_id` names its job if it is an exec process."""
 
     living: Living | None
     job_id: str = ""
 
 
 _HINTS = {
-    "working_dir": "name a directory inside the job; links such as /proc/self/fd/7 are not followed",
-    "mount_setattr": "jobs have their own users, so `state_dir` and what they mount has to be on ext4, xfs or btrfs",
+    "working_dir": "use a directory inside the job; links such as /proc/self/fd/7 are not followed",
+    "mount_setattr": "jobs use idmapped mounts, so `state_dir` and all mount sources must be on ext4, xfs or btrfs",
 }
-"""By the step that failed, or the system call."""
+"""Hints by the step or system call that failed."""
 _ONCE = frozenset({"spawn", "exec", "create_netns", "quit"})
-"""What must not be asked of a second spawner when the first may have done it."""
+"""Operations that must not be retried on a new spawner, because the old one may have performed them."""
 
 
 class Spawner:
-    """The asyncio client of one spawner. Any number of calls may be under way at once."""
+    """The asyncio client of one spawner. Calls may run concurrently."""
 
     def __init__(self, connection: socket.socket) -> None:
-        """Take a connected socket; `open` is the usual way."""
+        """Wrap a connected socket. Most callers should use `open`."""
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count(1)
         self._calls: dict[int, asyncio.Future[dict[str, Any]]] = {}
@@ -69,23 +65,23 @@ class Spawner:
         self._ended: set[str] = set()
         self._is_closed = False
         self.pid = 0
-        """The spawner's own process id."""
+        """The spawner's PID."""
         self._start_again: Callable[[], Awaitable[socket.socket]] | None = None
         self._run_dir: Path | None = None
         self._is_back = asyncio.Event()
         self._is_back.set()
         self.has_keeper = False
-        """Somebody calls `reopen` when the spawner has died, so what can wait for that does."""
+        """Set if the owner calls `reopen` when the spawner dies. Idempotent calls then wait instead of failing."""
         self._attach(connection)
 
     @classmethod
     async def open(
         cls, run_dir: Path, *, may_start: bool = True, is_outdated: Callable[[int], bool] = lambda _: False
     ) -> Spawner:
-        """Connect to the spawner of `run_dir`, starting one if none answers and `may_start`.
+        """Connect to the spawner of `run_dir`. If none is running and `may_start` is set, start one.
 
-        One of another version hands everything over to a new one of ours, and is ended. Raises `SpawnerUnavailable`:
-        none answers and none could be started; the message says why. A spawner is also replaced if `is_outdated(pid)`.
+        With `may_start`, a spawner is replaced if it speaks another protocol version or if `is_outdated(pid)` is true.
+        The new spawner adopts its processes. Raises `SpawnerUnavailable` if there is no usable spawner.
         """
 
         async def connect() -> socket.socket:
@@ -95,13 +91,13 @@ class Spawner:
         self._run_dir, self._start_again = run_dir, connect
         try:
             protocol = await self._greet()
-            if may_start and (protocol != PROTOCOL or is_outdated(self.pid)) and protocol >= _OUTLIVED_SINCE:
+            if may_start and (protocol != PROTOCOL or is_outdated(self.pid)):
                 await self._replace()
                 protocol = await self._greet()
             if protocol != PROTOCOL:
                 raise SpawnerUnavailable(
-                    f"the spawner {self.pid} speaks protocol {protocol}, we speak {PROTOCOL}",
-                    hint="it is of another version: stop the node's jobs and start it again (hostd down; hostd up)",
+                    f"the spawner (PID {self.pid}) uses protocol {protocol}, but this hostd needs protocol {PROTOCOL}",
+                    hint="stop the node's jobs and restart it: hostd down; hostd up",
                 )
         except BaseException:
             await self.close()
@@ -109,7 +105,7 @@ class Spawner:
         return self
 
     async def _greet(self) -> int:
-        """Say hello and return the protocol; a spawner that is just dying may have let us in."""
+        """Send `hello` and return the protocol version. Retry, because a dying spawner can still accept."""
         for is_last in (False, False, True):
             try:
                 hello = await self._exchange("hello", timeout_s=START_S, is_urgent=True, protocol=PROTOCOL)
@@ -123,7 +119,7 @@ class Spawner:
         return int(hello["protocol"])
 
     async def _replace(self) -> None:
-        """End a spawner of another version and have a new one go on with all that it held."""
+        """Replace the spawner with a new one that adopts all of its processes."""
         assert self._start_again is not None
         assert self._run_dir is not None
         children = [child for child in (await self.listing()).children if child.state in ("running", "exited")]
@@ -142,16 +138,16 @@ class Spawner:
                 await self._adopt_child(child, fds)
 
     async def reopen(self, belongings_of: Callable[[str], Belongings | None]) -> None:
-        """Go on with a new spawner after ours has died, and tell it of all that lives; then calls that wait go on.
+        """Connect to a new spawner after the old one died, register all tracked processes, and resume waiting calls.
 
-        A process whose belongings are `None` is left out. Raises `SpawnerUnavailable`: none could be started; may be
-        called again.
+        A process is dropped if `adoption_info` returns None for it. Raises `SpawnerUnavailable` if no spawner could be
+        started; the call may then be retried.
         """
         assert self._start_again is not None
         self._attach(await self._start_again())
         try:
             if (protocol := await self._greet()) != PROTOCOL:
-                raise SpawnerUnavailable(f"a spawner of protocol {protocol} has come in between")
+                raise SpawnerUnavailable(f"another process started a spawner with protocol {protocol}")
             known = {child.id for child in (await self.listing(is_urgent=True)).children}
             for job_id in [job_id for job_id in self._held if job_id not in known and job_id not in self._ended]:
                 if (belongings := belongings_of(job_id)) is None:
@@ -178,14 +174,14 @@ class Spawner:
         await self._tell(child, belongings.streams if living is None else {"pidfd": living.pidfd, **belongings.streams})
 
     async def _tell(self, child: Child, fds: Mapping[str, int]) -> None:
-        """Tell the spawner of a process that it did not start; one that lives comes with a pidfd."""
+        """Send an `adopt` request. For a running process, `fds` includes its pidfd."""
         told = msgspec.structs.asdict(child) | {"streams": tuple(fds)}
         await self._exchange("adopt", fds=list(fds.values()), is_urgent=True, process=told)
 
     async def adopt(self, living: Living | None, job_id: str, belongings: Belongings) -> None:
-        """Tell the spawner of a process that another one started; `living` is ours from here on, without it has ended.
+        """Register a process that an earlier spawner started. Takes ownership of `handle`; None means it has exited.
 
-        Raises `JobExists`: it holds one of that id.
+        Raises `JobExists` if the spawner already has a process with this ID.
         """
         await self._is_back.wait()
         self._let_go(job_id)
@@ -193,7 +189,7 @@ class Spawner:
         await self._adopt_held(job_id, belongings)
 
     async def _adopt_child(self, child: Child, fds: Spawned) -> None:
-        """Tell the spawner what another one knew."""
+        """Register a process from the previous spawner's listing."""
         if child.state == "exited":
             await self._tell(child, fds.by_name())
         else:
@@ -202,11 +198,11 @@ class Spawner:
 
     @property
     def is_connected(self) -> bool:
-        """Whether the spawner is still there."""
+        """Whether the connection to the spawner is open."""
         return self._connection.is_open
 
     async def close(self) -> None:
-        """Leave the spawner alone with its jobs; calls under way raise `SpawnerUnavailable`."""
+        """Disconnect, leaving the spawner and its jobs running. Pending calls raise `SpawnerUnavailable`."""
         self._is_closed = True
         self._disconnect()
         self._is_back.set()
@@ -214,69 +210,71 @@ class Spawner:
             self._let_go(job_id)
 
     async def create_netns(self, name: str, uid_base: int = 0) -> Netns:
-        """Make a network namespace that lives until `drop_netns`.
+        """Create a network namespace that the spawner keeps until `drop_netns`.
 
-        The user namespace of `uid_base` owns it, so its root can change it (0 = the host's). Raises `JobExists`: the
-        spawner holds one of that name already.
+        The user namespace of `uid_base` owns it, so that namespace's root user can configure it; 0 selects the host's
+        user namespace. Raises `JobExists` if the name is taken.
         """
         answer = await self._exchange("create_netns", name=name, uid_base=uid_base)
         return Netns(*answer["fds"])
 
     async def drop_netns(self, name: str) -> None:
-        """Forget a namespace; the kernel frees it once no process is inside. An unknown name is fine."""
+        """Release a namespace; the kernel frees it once it has no processes. An unknown name is ignored."""
         await self._exchange("drop_netns", name=name)
 
     async def spawn(self, request: SpawnRequest, pipes: Sequence[int] = (), *, timeout_s: float = 30.0) -> Spawned:
-        """Run a process; returns once its program is running (or, with `waits`, about to).
+        """Start a process, and return once its command is running or, with `waits`, is paused before execve.
 
-        `pipes` are the read ends of its stdout and stderr, and stay the caller's; without them the spawner makes some.
-        Raises `LaunchFailed`, whose `detail` has `step`, `errno` and `target`; then nothing is left to `ack`. Raises
-        `JobExists` if the spawner has a process of that id, also an ended one that nobody has acked.
+        `pipes` are the read ends for its stdout and stderr, and remain the caller's. By default the spawner creates
+        them.
+
+        Raises:
+            LaunchFailed: The child failed; `detail` has `step`, `errno` and `target`. No `ack` is needed.
+            JobExists: The spawner has a process with this ID, possibly an exited one that has not been acknowledged.
         """
         answer = await self._exchange("spawn", timeout_s=timeout_s, fds=pipes, request=request)
         return self._held_fast(request.id, answer)
 
     async def exec(self, request: ExecRequest) -> Spawned:
-        """Run a process inside a living job; its end is told like any other's, and wants its `ack`.
+        """Start a process inside a running job. Its exit is reported by `exits` and needs an `ack` like any other.
 
-        Raises `JobNotFound` (the spawner holds no process `job_id`), `Conflict` (the job has ended, or its own program
-        does not run yet), `LaunchFailed` (as `spawn`) or `JobExists` (as `spawn`).
+        Raises `JobNotFound` for an unknown job, `Conflict` if the job has exited or has not reached execve, and
+        `LaunchFailed` or `JobExists` as `spawn` does.
         """
         answer = await self._exchange("exec", request=request)
         return self._held_fast(request.id, answer, request.job_id)
 
     async def start(self, job_id: str) -> None:
-        """Release a process that waits; returns once its program is running. A running one is fine.
+        """Resume a paused process and return once its command is running. Does nothing if it is not paused.
 
-        Raises `JobNotFound` (the spawner holds none of that id) or `LaunchFailed` (its program could not be executed;
-        it ends with status 127, as `exits` tells).
+        Raises `JobNotFound` for an unknown ID. Raises `LaunchFailed` if execve fails; `exits` then reports status 127.
         """
         await self._exchange("start", id=job_id)
 
     async def signal(self, job_id: str, number: int) -> None:
-        """Send a signal to the process alone (a job's init passes it on to the program). An ended one is fine.
+        """Signal one process; a job's init forwards the signal to the command. Does nothing if it has exited.
 
-        Raises `JobNotFound`: the spawner holds none of that id.
+        Raises `JobNotFound` for an unknown ID.
         """
         await self._exchange("signal", id=job_id, number=number)
 
     async def kill(self, job_id: str, *, timeout_s: float = 30.0) -> Exited:
-        """SIGKILL the process (with a pid namespace: everything in it) and return when it is dead.
+        """Send SIGKILL to a process, which also kills its PID namespace if it has one, and wait for it to exit.
 
-        Raises `JobNotFound`: the spawner holds none of that id.
+        Raises `JobNotFound` for an unknown ID.
         """
         return msgspec.convert(await self._exchange("kill", timeout_s=timeout_s, id=job_id), Exited)
 
     async def close_stdin(self, job_id: str) -> None:
-        """Drop the spawner's own copy of the write end, so that closing yours ends the job's stdin. Unknown is fine."""
+        """Close the spawner's copy of stdin, so that closing the caller's sends EOF. An unknown ID is ignored."""
         await self._exchange("close_stdin", id=job_id)
 
     async def take(self, job_id: str) -> Spawned:
-        """Return fresh fds of a process that the spawner holds, living or ended. Raises `JobNotFound`."""
+        """Return new fds for the streams of a running or exited process. Raises `JobNotFound`."""
         return self._held_fast(job_id, await self._exchange("take", id=job_id))
 
     def _held_fast(self, job_id: str, answer: dict[str, Any], extra_of: str = "") -> Spawned:
-        """Hold a process by a pidfd of our own: with it the kernel tells how it ended, whoever its parent is then."""
+        """Track a process by pidfd, which gives access to its exit status even after it has been reparented."""
         streams = {f"{name}_fd": fd for name, fd in zip(answer["streams"], answer["fds"], strict=True)}
         spawned = Spawned(answer["pid"], **streams)
         if job_id not in self._held:
@@ -289,61 +287,61 @@ class Spawner:
             os.close(held.living.pidfd)
 
     def is_alive(self, job_id: str) -> bool:
-        """Tell whether a process lives that this client has started or taken, without asking the spawner."""
+        """Return whether a process that this client started or took is running, without asking the spawner."""
         held = self._held.get(job_id)
         return held is not None and held.living is not None and not held.living.is_over
 
     def has_ended(self, job_id: str) -> bool:
-        """Tell whether the spawner has said that this process ended, and still holds it (False: it may have)."""
+        """Return whether the spawner has reported an unacknowledged exit. False does not imply that it is running."""
         return job_id in self._ended
 
     async def ack(self, job_id: str) -> None:
-        """Forget an ended process: its status and output are safe with you. An unknown id is fine.
+        """Let the spawner forget an exited process once its status and output are saved. An unknown ID is ignored.
 
-        Raises `Conflict`: it has not ended.
+        Raises `Conflict` if the process is still running.
         """
-        self._ended.discard(job_id)  # first: from here on the id may belong to another process
+        self._ended.discard(job_id)  # Before the request, because the ID can be reused as soon as it is sent.
         self._let_go(job_id)
         await self._exchange("ack", id=job_id)
 
     async def fence(self, job_ids: Sequence[str], after_s: float) -> None:
-        """Have these processes killed `after_s` from now, whatever becomes of us, unless this is asked again."""
+        """Have the spawner kill these processes in `after_s`, even if hostd dies, unless `fence` is called again."""
         await self._exchange("fence", timeout_s=1.0, ids=job_ids, after_s=after_s)
 
     async def listing(self, *, is_urgent: bool = False) -> Listing:
-        """Return all that the spawner holds."""
+        """List the spawner's processes and network namespaces. With `is_urgent`, do not wait for `reopen`."""
         return msgspec.convert(await self._exchange("list", is_urgent=is_urgent), Listing)
 
     async def exits(self) -> AsyncIterator[Exited]:
-        """Yield every end of a process: first those that nobody has acked yet, then each as it happens, once.
+        """Yield each process exit once: first the unacknowledged ones, then new ones as they happen.
 
-        Raises `SpawnerUnavailable`: the connection is gone (the iterator never ends otherwise).
+        The iterator ends only by raising `SpawnerUnavailable`, when the connection is lost.
         """
         queue: asyncio.Queue[Exited | None] = asyncio.Queue()
         self._watchers.add(queue)
         try:
-            answer = await self._exchange("watch", is_urgent=True)  # who asks is who calls `reopen`
+            answer = await self._exchange("watch", is_urgent=True)  # The caller is the task that would call `reopen`.
             early = msgspec.convert(answer["exits"], tuple[Exited, ...])
             seen = {(exited.id, exited.pid) for exited in early}
             self._ended |= {exited.id for exited in early}
             for exited in early:
                 yield exited
             while (next_one := await queue.get()) is not None:
-                if (next_one.id, next_one.pid) not in seen:  # a second watcher hears events before its own answer
+                if (next_one.id, next_one.pid) not in seen:  # A second watcher can get an event before its reply.
                     yield next_one
         finally:
             self._watchers.discard(queue)
-        raise SpawnerUnavailable("the spawner is gone")
+        raise SpawnerUnavailable("lost the connection to the spawner")
 
     async def quit(self, *, kill_all: bool = False) -> None:
-        """End the spawner, after SIGKILL to all its processes if `kill_all`. Raises `Conflict`."""
+        """Stop the spawner. With `kill_all`, kill its processes first; otherwise raise `Conflict` if any is running."""
         await self._exchange("quit", kill_all=kill_all)
         await self.close()
 
     async def _exchange(
         self, op: str, *, timeout_s: float = 30.0, fds: Sequence[int] = (), is_urgent: bool = False, **fields: Any
     ) -> dict[str, Any]:
-        """Send one request and wait for its answer, whose fds are the caller's; `fds` go with it and stay ours."""
+        """Send a request and return the reply. The caller keeps `fds` and must close the fds in the reply."""
         try:
             async with asyncio.timeout(timeout_s):
                 while True:
@@ -359,7 +357,7 @@ class Spawner:
 
     async def _ask(self, op: str, fds: Sequence[int], fields: dict[str, Any]) -> dict[str, Any]:
         if not self._connection.is_open:
-            raise SpawnerUnavailable("the spawner is gone")
+            raise SpawnerUnavailable("lost the connection to the spawner")
         number = next(self._numbers)
         future: asyncio.Future[dict[str, Any]] = self._loop.create_future()
         self._calls[number] = future
@@ -371,7 +369,7 @@ class Spawner:
             return await future
         except BaseException:
             if future.done() and not future.cancelled() and future.exception() is None:
-                close_fds(future.result()["fds"])  # the answer came, and nobody takes it
+                close_fds(future.result()["fds"])  # The reply arrived, but the caller was cancelled.
             raise
         finally:
             self._calls.pop(number, None)
@@ -388,7 +386,7 @@ class Spawner:
         self._look()
 
     def _look(self) -> None:
-        """Take note if the spawner is gone."""
+        """Clean up if the connection has been lost."""
         if not self._connection.is_open:
             self._disconnect()
 
@@ -400,7 +398,7 @@ class Spawner:
                 queue.put_nowait(exited)
             return
         future = self._calls.get(message.get("n") or 0)
-        if future is None or future.done():  # nobody waits for it any more
+        if future is None or future.done():  # The caller timed out or was cancelled.
             close_fds(message["fds"])
         elif "error" in message:
             future.set_exception(_refusal(message["error"]))
@@ -417,55 +415,56 @@ class Spawner:
             return
         if self.has_keeper and not self._is_closed:
             self._is_back.clear()
-            if self._run_dir is not None:  # before anyone acts on it: what is alive after this is a program
+            # Do this before waking any caller, so that every surviving child is past execve.
+            if self._run_dir is not None:
                 adoption.kill_stragglers(self._run_dir)
         self._loop.remove_reader(self._connection.sock.fileno())
         self._loop.remove_writer(self._connection.sock.fileno())
         self._connection.close()
         for future in self._calls.values():
             if not future.done():
-                future.set_exception(SpawnerUnavailable("the spawner is gone"))
+                future.set_exception(SpawnerUnavailable("lost the connection to the spawner"))
         for queue in self._watchers:
             queue.put_nowait(None)
 
 
 class ProcessStep:
-    """The last step of a launch: have the spawner run it; undone by killing it."""
+    """The last step of a launch, which starts the job's process through the spawner."""
 
     def __init__(self, spawner: Spawner) -> None:
         self.spawner = spawner
 
     async def apply(self, request: SpawnRequest, pipes: Sequence[int] = ()) -> Spawned:
-        """Run it; see `Spawner.spawn`."""
+        """Start the process; see `Spawner.spawn`."""
         return await self.spawner.spawn(request, pipes)
 
     async def adopt(self, job_id: str, living: Living | None, belongings: Belongings) -> Spawned:
-        """Go on with one that another spawner ran, and that has ended if not `living`, which is ours from here on."""
+        """Adopt a process from an earlier spawner and return its streams; see `Spawner.adopt`."""
         await self.spawner.adopt(living, job_id, belongings)
         return await self.spawner.take(job_id)
 
     async def undo(self, job_id: str) -> None:
-        """Kill what lives of it; may be called twice, or without `apply`.
+        """Kill the process. May be called twice, or without `apply`.
 
-        How it ended stays with the spawner until `Spawner.ack`, for the record has to be written first.
+        The spawner keeps the exit status until `Spawner.ack`, because the job record must be written first.
         """
-        if self.spawner.has_ended(job_id):  # the usual way: no need to ask
+        if self.spawner.has_ended(job_id):  # The common case needs no request.
             return
         with contextlib.suppress(JobNotFound):
             await self.spawner.kill(job_id)
 
     async def discard(self, job_id: str) -> None:
-        """Undo, and forget how it ended: nobody was told that it ran."""
+        """Kill the process and drop its exit status, for a launch that was never reported as successful."""
         await self.undo(job_id)
         await self.spawner.ack(job_id)
 
 
 def _refusal(error: dict[str, Any]) -> ServiceError:
-    """Turn the spawner's error into ours."""
+    """Convert an error reply into an exception."""
     code, message = error.pop("code", ""), error.pop("message", "")
     if code == "step":
         hint = _HINTS.get(error.get("step", "")) or _HINTS.get(error.get("syscall", ""), "")
-        if error.get("step") in ("exec", "working_dir"):  # as shells say it
+        if error.get("step") in ("exec", "working_dir"):  # Use the exit codes of a shell.
             is_missing = error["step"] == "exec" and error.get("errno") == errno.ENOENT
             error["exit_code"] = 127 if is_missing else 126
         return LaunchFailed(message, hint=hint, **error)

@@ -1,6 +1,4 @@
-"""Connect to the spawner of a run directory, started first if there is none. Called by
-`hostd.runtime.spawner.client`.
-"""
+"""Connect to the spawner of a run directory, starting it if necessary."""
 
 from __future__ import annotations
 
@@ -16,31 +14,32 @@ from hostd.runtime.spawner import adoption
 SCRIPT = Path(__file__).with_name("daemon.py")
 SOCKET_NAME = "spawner.sock"
 START_S = 15.0
-NO_RSEQ = "glibc.pthread.rseq=0"  # see `seed`
+NO_RSEQ = "glibc.pthread.rseq=0"  # Required by `zygote`.
 
 
 async def reach(run_dir: Path) -> socket.socket:
-    """Connect to the spawner, or clear away what is left of the last one, start one and connect to that."""
+    """Connect to the spawner. If none is running, kill the stragglers of the last one and start a new one."""
     if connection := _connect(run_dir):
         return connection
     adoption.kill_stragglers(run_dir)
     try:
         await _start(run_dir)
     except SpawnerUnavailable:
-        if connection := _connect(run_dir):  # somebody else has just started one
+        if connection := _connect(run_dir):  # Another process won the race to start one.
             return connection
         raise
     return connect_to(run_dir)
 
 
 def connect_to(run_dir: Path) -> socket.socket:
+    """Connect to a running spawner. Raises `SpawnerUnavailable` if there is none."""
     if connection := _connect(run_dir):
         return connection
-    raise SpawnerUnavailable(f"no spawner answers in {run_dir}")
+    raise SpawnerUnavailable(f"no spawner is listening in {run_dir}")
 
 
 def _connect(run_dir: Path) -> socket.socket | None:
-    """Connect, or return None if nobody listens. A unix socket connects at once or not at all."""
+    """Connect, or return None if there is no listener. A Unix socket connects immediately or not at all."""
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         connection.connect(str(run_dir / SOCKET_NAME))
@@ -54,7 +53,7 @@ def _connect(run_dir: Path) -> socket.socket | None:
 
 
 async def _start(run_dir: Path) -> None:
-    """Start a spawner that outlives us: it leaves our session, and its starter ends once its socket answers."""
+    """Start a spawner in its own session. The starting process exits once the socket is listening."""
     starter = await asyncio.create_subprocess_exec(
         sys.executable,
         "-SIE",

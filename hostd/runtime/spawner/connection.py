@@ -1,8 +1,7 @@
-"""One end between hostd and the spawner: bytes in, messages out, never blocking on who does not read.
+"""Non-blocking message framing for both ends of the connection between hostd and the spawner.
 
-The framing is drawn in `spawner`; `process` has the other end. Standard library only. Refuses messages
-above `MESSAGE_BYTES_MAX`, bytes that are not JSON, and who is too far behind with reading:
-their connection is closed.
+`hostd.runtime.spawner.daemon` describes the format. A connection is closed if a message exceeds `MESSAGE_BYTES_MAX` or
+if the peer falls too far behind in reading. This module runs in the spawner, so it imports only the standard library.
 """
 
 from __future__ import annotations
@@ -17,17 +16,17 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-PROTOCOL = 6
-"""What both ends say in their `hello`."""
+PROTOCOL = 7
+"""The protocol version that both ends exchange in `hello`."""
 MESSAGE_BYTES_MAX = 16 * 1024 * 1024
-BACKLOG_BYTES_MAX = 64 * 1024 * 1024  # a reader that is this far behind is stuck
-READ_BYTES = 64 * 1024  # above 128 KiB malloc maps memory for it, and unmaps it, every time
+BACKLOG_BYTES_MAX = 64 * 1024 * 1024  # A peer this far behind is considered stuck.
+READ_BYTES = 64 * 1024  # Above 128 KiB, malloc would map and unmap the buffer on every read.
 _HEADER = struct.Struct(">I")
 _RIGHTS_BYTES = socket.CMSG_SPACE(16 * 4)
 
 
 def close_fds(fds: Iterable[int]) -> None:
-    """Close them all, whatever one of them says."""
+    """Close all fds, ignoring errors."""
     for fd in fds:
         with contextlib.suppress(OSError):
             os.close(fd)
@@ -38,7 +37,11 @@ def _encode(message: Any) -> bytes:
 
 
 class Connection:
-    """`is_open` turns false when it is to be closed; `is_watching` and `waits_for_room` are the spawner's notes."""
+    """A socket that carries JSON messages and fds.
+
+    `is_open` becomes false when the owner should call `close`. The server keeps its per-connection state in
+    `is_watching` and `is_polling_write`.
+    """
 
     def __init__(self, sock: socket.socket, encode: Callable[[Any], bytes] = _encode) -> None:
         self.sock = sock
@@ -56,9 +59,10 @@ class Connection:
         return bool(self._out)
 
     def messages(self) -> Iterator[dict[str, Any]]:
-        """Yield every whole message that has arrived; closes itself at the end of file or at nonsense.
+        """Read once and yield every complete message. End of file or an oversized message clears `is_open`.
 
-        `fds` of a message is the list of those that came with it; they are the receiver's to close.
+        Each message's `fds` is replaced by the list of fds that came with it, which the caller must close. Raises
+        `ValueError` for invalid JSON or a wrong fd count.
         """
         try:
             data, rights, _, _ = self.sock.recvmsg(READ_BYTES, _RIGHTS_BYTES, socket.MSG_CMSG_CLOEXEC)
@@ -80,12 +84,12 @@ class Connection:
             del self._in[:end]
             count = message.get("fds", 0)
             if not 0 <= count <= len(self._fds):
-                raise ValueError(f"a message says that it brings {count} fds")
+                raise ValueError(f"invalid fd count in message: {count}")
             message["fds"] = [self._fds.popleft() for _ in range(count)]
             yield message
 
     def send(self, message: dict[str, Any], fds: list[int]) -> None:
-        """Send a message with duplicates of `fds`, later if the socket is full."""
+        """Send a message with duplicates of `fds`, queueing it if the socket buffer is full."""
         if fds:
             message["fds"] = len(fds)
         body = self._encode(message)
@@ -96,7 +100,7 @@ class Connection:
             self.is_open = False
 
     def flush(self) -> None:
-        """Send as much of the backlog as the socket takes."""
+        """Send as much of the backlog as the socket accepts."""
         while self._out and self.is_open:
             data, fds = self._out[0]
             rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", fds))] if fds else []
@@ -107,7 +111,7 @@ class Connection:
             except OSError:
                 self.is_open = False
                 return
-            close_fds(fds)  # they went with the first byte
+            close_fds(fds)  # They were sent with the first byte.
             self._out_bytes -= sent
             self._out.popleft()
             if sent < len(data):

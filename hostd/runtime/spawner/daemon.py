@@ -1,60 +1,61 @@
-"""Be the parent of every job: fork it, keep its pipes, remember how it ended, until hostd has it all.
+"""The spawner daemon: the parent of every job, which keeps its pipes and exit status until hostd has saved them.
 
-Started by path, `python3 -SIE daemon.py --run-dir DIR`, by `hostd.runtime.spawner.client`; it puts itself in
-the background and the starting process ends with 0 once the socket answers. One warm process, one
-thread, one epoll loop; it imports the standard library, `netns.syscalls` and its own other files,
-`child`, `root`, `table`, `seed`, `connection` and `ending`. It outlives hostd: a hostd that comes back
-finds all processes, their unread output and the exit statuses nobody has acked. Its processes outlive
-it in turn: a new spawner is told of them one by one (`adopt`) and hears of their end as it can. What is
-left of a child that had not yet become its program ends by itself or is killed by who starts the new spawner.
+It is started by path, as `python3 -SIE daemon.py --run-dir DIR`, and forks into the background. The starting process
+exits with 0 once the socket is listening. The daemon is one thread with one epoll loop, and imports no third-party
+packages. It accepts only peers with UID 0, and only one spawner can run per directory.
 
-Refuses peers that are not uid 0 and a second spawner in the same directory.
+The spawner outlives hostd: a restarted hostd finds all processes, their unread output and their unacknowledged exit
+statuses. The processes in turn outlive the spawner. hostd registers each with the next spawner (`adopt`), which reports
+their exit status if the kernel provides it. A child that had not reached execve exits by itself or is killed before the
+next spawner starts.
 
-The protocol, on the unix stream socket `DIR/spawner.sock`: 4 bytes length, big-endian, then JSON. File
-descriptors travel as SCM_RIGHTS with the first byte of the message that names their number in `fds`.
+The protocol runs on the Unix stream socket `DIR/spawner.sock`. A message is a 4-byte big-endian length followed by
+JSON. File descriptors are sent as SCM_RIGHTS with the first byte of a message, whose `fds` field gives their count.
 
     hostd                                           spawner
-      {"n": 1, "op": "hello", "protocol": 6}  ──▶
-                                              ◀──  {"n": 1, "protocol": 6, "pid": 4711}
+      {"n": 1, "op": "hello", "protocol": 7}  ──▶
+                                              ◀──  {"n": 1, "protocol": 7, "pid": 4711}
       {"n": 2, "op": "create_netns",
        "name": "hostd-7"}                     ──▶
                                               ◀──  {"n": 2, "fds": 2}        + [netns, netlink socket]
       {"n": 3, "op": "spawn", "request": {…}} ──▶        clone3 ─▶ child
-                                                          ◀─ {"pty": 1} + master, end of file (it runs)
+                                                          ◀─ "pty" + master, end of file on execve
                                               ◀──  {"n": 3, "pid": 4720, "streams": ["stdout", "stderr"],
                                                     "fds": 2}                + [stdout, stderr]
       {"n": 4, "op": "watch"}                 ──▶
-                                              ◀──  {"n": 4, "exits": []}     (those not yet acked)
+                                              ◀──  {"n": 4, "exits": []}     (unacknowledged exits)
                                               ◀──  {"event": "exited", "id": …, "pid": …, "status": 0, "at": …}
       {"n": 5, "op": "ack", "id": …}          ──▶
                                               ◀──  {"n": 5}
-      anything refused                        ◀──  {"n": 6, "error": {"code": …, "message": …, …}}
+      a request that fails                    ◀──  {"n": 6, "error": {"code": …, "message": …, …}}
 
-    op             fields             answer
+    op             fields             reply and effect
     hello          protocol           protocol, pid
-    create_netns   name, uid_base     fds: the namespace, a NETLINK_ROUTE datagram socket opened inside
+    create_netns   name, uid_base     fds: the namespace, and a NETLINK_ROUTE datagram socket opened inside it
     drop_netns     name
-    spawn          request, fds       pid, streams; comes when the program runs, or waits, or failed. The fds, if any,
-                                      are the read ends of the pipes to use for stdout and stderr
-    exec           request            the same, for a process inside the job `request.job_id`, in all its namespaces
-    start          id                 comes when the held-back program runs, or failed
+    spawn          request, fds       pid, streams. Sent once the command runs, is paused, or has failed. The optional
+                                      fds are the read ends of the pipes to use for stdout and stderr.
+    exec           request            Like `spawn`, but in all namespaces of the job `request.job_id`.
+    start          id                 Sent once the paused command runs or has failed.
     signal         id, number
-    kill           id                 SIGKILL; comes when it is dead: id, pid, status, at
-    close_stdin    id                 drops the spawner's own copy of the write end
-    take           id                 pid, streams; comes when the program runs, or waits
-    adopt          process, fds       nothing; `process` is as in `list`, and the names of the fds: `pidfd` (none: it
-                                      has ended), its streams
-    ack            id                 forgets an ended process
-    fence          ids, after_s       SIGKILL to these processes `after_s` from now, unless another `fence` comes before
+    kill           id                 id, pid, status, at. Sends SIGKILL and replies once the process has exited.
+    close_stdin    id                 Closes the spawner's copy of the write end.
+    take           id                 pid, streams. Sent once the command runs or is paused.
+    adopt          process, fds       `process` is an entry of `list`, plus the names of the fds in `streams`: its
+                                      streams and, unless it has exited, `pidfd`.
+    ack            id                 Forgets an exited process.
+    fence          ids, after_s       Kills these processes in `after_s` seconds, unless another `fence` arrives first.
     list                              children, netns
-    watch                             exits, then events on this connection
-    quit           kill_all           comes when nothing is left; then the spawner ends
+    watch                             exits. Exit events follow on this connection.
+    quit           kill_all           Sent once no process is running. The spawner then exits.
 
-Error codes: `step` (a child failed before its program ran: step, errno, syscall, target), `not_found`,
-`exists`, `conflict`, `kernel` (a call of the spawner's own was refused: errno, syscall), `invalid`.
-A status of null is one that nobody can know. A new protocol number also replaces a running spawner whose children would
-begin in a way that is no longer safe, as 4 did. `hello`, `list`, `take` and `watch` stay as they are in every later
-protocol, so that a hostd of another version can take everything over before it ends a spawner of this one.
+The error codes are `step` (a child failed before execve; with step, errno, syscall and target), `kernel` (a system call
+of the spawner failed; with errno and syscall), `not_found`, `exists`, `conflict` and `invalid`. A null status means
+that the exit status is unknown.
+
+hostd replaces a running spawner whose protocol version differs, so increment the version for security fixes to the
+child's setup too. `hello`, `list`, `take` and `watch` must stay compatible in all later versions, because hostd uses
+them to take over the processes of the spawner that it replaces.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ import signal
 import socket
 import sys
 
-# Started by path without site-packages; at the end, so that nothing there hides the standard library.
+# This script runs without site-packages. Append the tree so that it cannot shadow the standard library.
 _TREE = os.path.abspath(os.path.join(__file__, "../../../.."))
 if _TREE not in sys.path:
     sys.path.append(_TREE)
@@ -79,7 +80,7 @@ from netns import syscalls  # noqa: E402
 
 
 def _lock(path: str) -> int:
-    """Own the directory: a lock that dies with this process, in the file that says who we are."""
+    """Lock the PID file for the lifetime of this process and write the PID to it."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -102,16 +103,16 @@ def _listen(path: str) -> socket.socket:
 
 
 def _serve(run_dir: str, ready_fd: int) -> None:
-    """Be the spawner, in the background, until told to quit; `ready_fd` is told "ok" once the socket answers."""
+    """Run the spawner until a `quit` request. Write "ok" to `ready_fd` once the socket is listening."""
     os.setsid()
     os.umask(0o077)
     os.chdir("/")
-    # A child may already be among a job's processes when it is not yet its program: nobody but the host's root may
-    # look into it (its memory, its files, its executable), the kernel checks on every way there.
+    # A child can be visible to a job's processes before it reaches execve. If it is not dumpable, the kernel lets only
+    # the host's root access its memory, fds and executable.
     syscalls.prctl(syscalls.PR_SET_DUMPABLE, 0)
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.SIG_IGN)  # only `quit` ends us: without us nobody could start a job
-    for internal in (32, 33):  # make(1) and all that start programs through posix_spawn leave glibc's own two ignored
+        signal.signal(number, signal.SIG_IGN)  # Exit only on `quit`: no job can start without the spawner.
+    for internal in (32, 33):  # posix_spawn, which make(1) uses, leaves glibc's two internal signals ignored.
         syscalls.rt_sigaction_default(internal)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -122,14 +123,14 @@ def _serve(run_dir: str, ready_fd: int) -> None:
     try:
         seed = Seed()
     except OSError as error:
-        raise SystemExit(f"this kernel lets no job begin: {error}") from None
+        raise SystemExit(f"cannot start the zygote, so no job can run on this kernel: {error}") from None
     spawner = Parent(run_dir, _listen(socket_path), seed)
     log = os.open(os.path.join(run_dir, "spawner.log"), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
     null = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
     for target, fd in ((0, null), (1, log), (2, log)):
         os.dup2(fd, target)
     gc.collect()
-    gc.disable()  # we collect by hand, between requests
+    gc.disable()  # The server collects explicitly between requests.
     gc.freeze()
     os.write(ready_fd, b"ok")
     os.close(ready_fd)
@@ -142,10 +143,10 @@ def _serve(run_dir: str, ready_fd: int) -> None:
 
 
 def main() -> int:
-    """Start the spawner in the background; 0 once its socket answers, 1 with the reason on stderr."""
-    words = sys.argv[1:]  # argparse would stay in memory
+    """Start the spawner in the background. Return 0 once it is listening, or 1 with the reason on stderr."""
+    words = sys.argv[1:]  # argparse would stay in memory for the daemon's lifetime.
     if len(words) != 2 or words[0] != "--run-dir":
-        say("usage: python3 -SIE daemon.py --run-dir DIR   (started by hostd, with spawner.sock)")
+        say("usage: python3 -SIE daemon.py --run-dir DIR   (hostd starts this program)")
         return 64
     here, there = os.pipe()
     pid = os.fork()

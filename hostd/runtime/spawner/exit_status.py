@@ -1,8 +1,9 @@
-"""Find out how a process ended, also one that is not a child of ours: it was adopted from a spawner that died.
+"""Get the exit status of a process, including one that was adopted and is not a child of the caller.
 
-Its parent tells exactly. Of a stranger's end the kernel tells what it can: since Linux 6.15 to whoever
-has held a pidfd, before that as long as its zombie lies about. Where neither says, nobody knows, and
-that is the answer. Called by `spawner` and `adoption`; standard library and `netns.syscalls` only.
+A child's status comes from waitid(2). For any other process, Linux 6.15 and later report it through a pidfd. Older
+kernels show it in /proc only until the zombie is reaped, after which the status is unknown.
+
+This module runs in the spawner, so it imports only the standard library and `netns.syscalls`.
 """
 
 from __future__ import annotations
@@ -12,19 +13,22 @@ import select
 
 from netns import syscalls
 
-_STATE, _EXIT_CODE = 0, 49  # of the words after the name; proc_pid_stat(5) counts them from 3
+_STATE, _EXIT_CODE = 0, 49  # Indexes into the fields after the command name, which proc_pid_stat(5) numbers from 3.
 _CAP_SYS_PTRACE = 19
 
 
 def is_over(pidfd: int, timeout_s: float = 0.0) -> bool:
-    """Tell whether the process has ended, reaped or not; wait for that at most so long."""
+    """Return whether the process has exited, reaped or not, waiting up to `timeout_s` for it."""
     poll = select.poll()
     poll.register(pidfd, select.POLLIN)
     return bool(poll.poll(timeout_s * 1000))
 
 
 def status_of(pid: int, pidfd: int) -> tuple[bool, int | None]:
-    """Return (has it ended, exit code or 128+N for signal N); reaps a child of ours. A status of None is unknown."""
+    """Return whether the process has exited and its status, reaping it if it is a child.
+
+    The status is the exit code, 128+N for signal N, or None if unknown.
+    """
     try:
         result = os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOHANG)
     except ChildProcessError:
@@ -39,7 +43,7 @@ def _of_stranger(pid: int, pidfd: int) -> int | None:
     if told is None:
         told = _of_zombie(pid, pidfd)
     if told is None:
-        told = syscalls.pidfd_exit_status(pidfd)  # reaped just now
+        told = syscalls.pidfd_exit_status(pidfd)  # It may have been reaped since the first attempt.
     if told is None:
         return None
     return 128 + (told & 0x7F) if told & 0x7F else told >> 8
@@ -51,7 +55,8 @@ def _of_zombie(pid: int, pidfd: int) -> int | None:
         with open(f"/proc/{pid}/stat", "rb") as file:
             words = file.read().rpartition(b")")[2].split()
         with open(f"/proc/self/fdinfo/{pidfd}", "rb") as file:
-            is_the_same = b"Pid:\t%d\n" % pid in file.read()  # -1 once it is reaped, and the number another's
+            # After reaping, the field is -1 and the PID may be reused.
+            is_the_same = b"Pid:\t%d\n" % pid in file.read()
     except OSError:
         return None
     is_told = is_the_same and words[_STATE] == b"Z" and _is_shown_exit_codes()
@@ -59,7 +64,7 @@ def _of_zombie(pid: int, pidfd: int) -> int | None:
 
 
 def _is_shown_exit_codes() -> bool:
-    """Tell whether /proc shows us the exit code of strangers; without the right to trace it says 0 for all."""
+    """Return whether /proc shows exit codes of other processes. Without CAP_SYS_PTRACE it shows 0."""
     with open("/proc/self/status", "rb") as file:
         held = next(line for line in file if line.startswith(b"CapEff:"))
     return bool(int(held.split()[1], 16) >> _CAP_SYS_PTRACE & 1)

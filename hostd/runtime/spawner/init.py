@@ -1,11 +1,9 @@
-"""The first process of every job's pid namespace, as a program: `init.c`, compiled, for the machines that we know.
+"""The compiled form of `init.c`, which is PID 1 of every job.
 
-Others have tini, whose command line is the same, and which passes SIGTERM to the program alone. Called by
-`hostd.runtime.storage.hostlayer`, which puts it where every job's root has it. It is kept here as bytes because a host
-has no
-compiler; a test compiles the source again and compares, and tries both.
+The binary is embedded because hosts have no compiler. A test recompiles the source, compares the result, and runs both.
+Other architectures use tini, which has the same command line but forwards SIGTERM only to its direct child.
 
-After a change of `init.c`: `python -m tests.hostd.runtime.compiling`, and put what it prints here.
+After changing `init.c`, run `python -m tests.hostd.runtime.compile_init` and paste the output into `IMAGES`.
 """
 
 from __future__ import annotations
@@ -40,13 +38,13 @@ ciBkaXJlY3RvcnksIG9yIGl0cyBpbnRlcnByZXRlcgoAIjogaXQgY2Fubm90IGJlIGV4ZWN1dGVkCgAi
 xvbmU6IHJlZnVzZWQKAA==
     """,
 }
-"""By machine, in base64."""
+"""Base64-encoded ELF files by architecture."""
 
 
 def program() -> bytes:
-    """Return the program, an ELF file. Raises `Unavailable`: there is none for this machine, and no tini."""
+    """Return the init executable. Raises `Unavailable` if this architecture needs tini and it is not installed."""
     if text := IMAGES.get(os.uname().machine):
         return base64.b64decode("".join(text.split()))
     if not TINI.is_file():
-        raise Unavailable(f"{TINI} is missing, jobs need it as their init", hint="apt-get install tini", retry=False)
+        raise Unavailable(f"{TINI} is missing; jobs need it as their init", hint="apt-get install tini", retry=False)
     return TINI.read_bytes()

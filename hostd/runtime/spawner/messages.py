@@ -1,4 +1,4 @@
-"""What hostd and the spawner tell each other, as hostd has it; `hostd.runtime.spawner.daemon` draws the protocol."""
+"""Typed messages of the spawner protocol, as hostd uses them. See `hostd.runtime.spawner.daemon` for the protocol."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ MountStep = Sequence[Any]
 
 
 class _Request(msgspec.Struct, frozen=True, kw_only=True):
-    """What any process to run is told.
+    """The fields common to spawn and exec requests.
 
-    `capabilities` are names without `CAP_`, all others are dropped for good; `None` leaves the spawner's.
-    `rlimits` are by name without `RLIMIT_` (soft and hard alike), cut to what the hard limit allows.
-    `seccomp_path` is a file with compiled BPF. `waits` holds the program back, all set up, until `Spawner.start`.
+    `capabilities` are names without `CAP_`. All others are dropped permanently; None keeps the spawner's. `rlimits` are
+    keyed by name without `RLIMIT_`, set both the soft and the hard limit, and are capped at the spawner's hard limit.
+    `seccomp_path` is a file of compiled BPF. `waits` pauses the process before execve until `Spawner.start`.
     """
 
     id: str
@@ -42,17 +42,19 @@ class _Request(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SpawnRequest(_Request, frozen=True, kw_only=True):
-    """One process to run, isolated or plain.
+    """A request to start an isolated or a plain process.
 
-    `mounts=None` is a plain process of the node: it keeps the host's files (give it no `namespaces`
-    and no `netns` either, and it keeps those, too). Otherwise the steps build its root, which it is
-    moved into; then `namespaces` must hold `mount`. `root` is the directory of the host that they are
-    mounted on until then (in the job's own mount namespace only; "" = one of the spawner's).
-    `netns` names a namespace made with `create_netns`; "net" in `namespaces` makes a new one that has only `lo`.
-    `has_init` runs `args` under `/dev/.hostd-init`.
-    `log_path` (absolute) appends stdout and stderr there instead of to pipes, for what must never block on hostd.
-    With `uid_base` (a multiple of 65536) ids 0 to 65535 of the process are the host's from there on; wants `mounts`.
-    `note_path` is a file of the host that a byte is added to right before the program is executed.
+    Attributes:
+        uid_base: The host ID that the process's ID 0 maps to, a multiple of 65536. Requires `mounts`; 0 = no mapping.
+        netns: The name of a namespace from `create_netns`. Alternatively, "net" in `namespaces` creates one with only
+            `lo`.
+        mounts: The steps that build the process's root; `namespaces` must then include "mount". With None, the process
+            uses the host's file system. A plain process also has no `namespaces` and no `netns`.
+        root: The host directory on which the root is built, visible only in the new mount namespace. By default it is a
+            directory of the spawner.
+        has_init: Run `args` under `/dev/.hostd-init`.
+        log_path: An absolute path to append stdout and stderr to, for a process that must never block on hostd.
+        record_path: A host file to which the child appends one byte just before execve.
     """
 
     uid_base: int = 0
@@ -67,10 +69,10 @@ class SpawnRequest(_Request, frozen=True, kw_only=True):
 
 
 class ExecRequest(_Request, frozen=True, kw_only=True):
-    """One more process inside a living job: in all its namespaces and its root, under the protections given here.
+    """A request to start an extra process in the namespaces and root of a running job.
 
-    `job_id` is the job's process, `id` the new one's own; give it the job's `cgroup_procs`, `capabilities`,
-    `seccomp_path` and `rlimits`. It dies with the job's pid namespace.
+    `job_id` identifies the job and `id` the new process. Restrictions are not inherited, so pass the job's
+    `cgroup_procs`, `capabilities`, `seccomp_path` and `rlimits`. The process dies with the job's PID namespace.
     """
 
     job_id: str
@@ -78,9 +80,9 @@ class ExecRequest(_Request, frozen=True, kw_only=True):
 
 
 class Netns(NamedTuple):
-    """A network namespace made by the spawner, which keeps it until `drop_netns`.
+    """A network namespace that the spawner keeps until `drop_netns`.
 
-    Both fds are the caller's to close: the namespace itself, and a NETLINK_ROUTE datagram socket opened inside.
+    The caller must close both fds: the namespace, and a NETLINK_ROUTE datagram socket opened inside it.
     """
 
     netns_fd: int
@@ -88,9 +90,9 @@ class Netns(NamedTuple):
 
 
 class Spawned(NamedTuple):
-    """A started process and its ends of the pipes; -1 = there is none. The fds are the caller's to close.
+    """A started process and the fds of its streams; -1 means none. The caller must close them.
 
-    With a terminal there is only `pty_fd` (its master), which is input as well as output.
+    A process with a terminal has only `pty_fd`, the master, which carries both input and output.
     """
 
     pid: int
@@ -100,19 +102,19 @@ class Spawned(NamedTuple):
     pty_fd: int = -1
 
     def by_name(self) -> dict[str, int]:
-        """Return the fds that are there by the names that the spawner has for them."""
+        """Return the open fds, keyed by the protocol's stream names."""
         named = {"stdout": self.stdout_fd, "stderr": self.stderr_fd, "stdin": self.stdin_fd, "pty": self.pty_fd}
         return {name: fd for name, fd in named.items() if fd >= 0}
 
     def close(self) -> None:
-        """Close every fd that is there."""
+        """Close all open fds."""
         for fd in self[1:]:
             if fd >= 0:
                 os.close(fd)
 
 
 class Exited(msgspec.Struct, frozen=True, kw_only=True):
-    """A process ended, at `at` seconds since the epoch. `status` is its exit code, 128+N for signal N, None unknown."""
+    """A process exit. `at` is Unix time. `status` is the exit code, 128+N for signal N, or None if unknown."""
 
     id: str
     pid: int
@@ -121,10 +123,10 @@ class Exited(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Child(msgspec.Struct, frozen=True, kw_only=True):
-    """A process that the spawner holds. `exited` ones stay until `ack`, with their unread output.
+    """A process that the spawner tracks. An `exited` process and its unread output are kept until `ack`.
 
-    `waiting` ones are set up and held back until `start`. `started_at` is in seconds since the epoch.
-    `job_id` is the job that one made by `Spawner.exec` runs in, "" for the others.
+    A `waiting` process is paused before execve until `start`. Times are Unix time. `job_id` is the job of a process
+    started by `Spawner.exec`, and is empty for all others.
     """
 
     id: str
@@ -139,14 +141,14 @@ class Child(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Listing(msgspec.Struct, frozen=True, kw_only=True):
-    """All that the spawner holds: processes, and the names of the network namespaces."""
+    """The spawner's processes and the names of its network namespaces."""
 
     children: tuple[Child, ...]
     netns: tuple[str, ...]
 
 
 class Belongings(NamedTuple):
-    """What a new spawner has to know of a process besides its pid; `streams` are our ends, by name, and stay ours."""
+    """What a new spawner needs to adopt a process, besides its PID. The caller keeps the fds in `streams`."""
 
     netns: str = ""
     uid_base: int = 0

@@ -1,11 +1,11 @@
-"""Write down the calls that make a job's root, from the steps of `rootfs.mounts`; called by `child` only.
+"""Compile a mount plan from `rootfs.mounts` into the system calls that build a job's root.
 
-Every target is opened inside the new root first (`open_inside`), so that no symbolic link of an image can point a
-mount at the host. What needs no such care is what lies in a file system that the plan itself has just mounted, on a
-directory right below the root: proc, sysfs, a tmpfs. Nobody else has put anything there. The child goes into such a
-directory, and names what is in it as it is.
+Every target is first opened inside the new root (`open_inside`), so that a symlink in an image cannot redirect a mount
+to the host.
 
-Refuses steps that it does not know and options that the kernel would cut.
+The exception is a trusted mount: a file system such as proc, sysfs or tmpfs that the plan itself has just mounted,
+directly below the root or inside another trusted mount. The image cannot have put anything there, so the child changes
+into that directory and uses relative paths.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _OWN_TYPES = ("proc", "sysfs", "tmpfs", "devpts", "mqueue")
 DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _PASSAGES: dict[Any, tuple[Passage, dict[str, bool], tuple[str, str | None, bool, bool]]] = {}
 _PASSAGES_MAX = 64
-_SEEN: set[tuple[Any, ...]] = set()  # the steps of earlier plans: most are the same for every job
+_SEEN: set[tuple[Any, ...]] = set()  # Steps of earlier plans. Most are the same for every job.
 _SEEN_MAX = 512
 
 
@@ -42,18 +42,22 @@ def open_inside(
     error: Label | None = None,
     more: Label | None = None,
 ) -> None:
-    """Open a path that a job or an image names, below the directory `root` whatever its links say.
+    """Open an untrusted path, resolving all symlinks below the directory fd `root`.
 
-    The fd goes to the next entry, as its first argument, unless `more` leads on. Links of /proc such as `fd/7` or
-    `cwd` are refused (ELOOP): they would lead to wherever the launch itself has something open.
+    The new fd becomes the first argument of the next entry, unless `positive` is given. Magic links such as
+    /proc/self/fd/7 fail with ELOOP, because they could lead to anything that the child has open.
     """
     again = Label()
     how = table.keep(table.words(flags, 0, syscalls.RESOLVE_IN_ROOT | syscalls.RESOLVE_NO_MAGICLINKS))
     store = table.next_argument(0) if more is None else 0
-    table.place(again)  # the kernel could not tell, for a mount elsewhere, whether the walk left the root: EAGAIN
+    # EAGAIN means that a concurrent mount kept the kernel from verifying that the lookup stayed below the root.
+    table.place(again)
     table.call(
         "openat2",
-        *(root, path, how, 24),
+        root,
+        path,
+        how,
+        24,
         target=path,
         message=message,
         accept=-errno.EAGAIN,
@@ -65,7 +69,7 @@ def open_inside(
 
 
 class Places(NamedTuple):
-    """Numbers of fds that nothing else has in the child: texts such as /proc/self/fd/7 have to be known before."""
+    """Fd numbers reserved in the child, so that paths such as /proc/self/fd/7 are known at compile time."""
 
     root: int
     target: int
@@ -75,31 +79,38 @@ class Places(NamedTuple):
 
 
 class Root:
-    """The root directory under construction, in the child's own mount namespace."""
+    """Emits the calls that build a root directory in the child's mount namespace."""
 
     def __init__(self, table: Table, directory: str, places: Places, userns: int = -1) -> None:
-        """Use the (empty) `directory` as the place where the first mount puts the root itself."""
+        """Use the empty `directory` as the mount point for the plan's first mount, which is the root itself."""
         self._table = table
         self._directory = directory
         self._places = places
         self._userns = userns
         self._has_root = False
-        self._is_ours: dict[str, bool] = {}  # what is mounted or linked where; none but us put things there
-        self._inside = ""  # the directory that the child is in then
+        self._is_ours: dict[str, bool] = {}  # For each mount point and symlink so far: is it a trusted mount?
+        self._inside = ""  # The trusted mount that is the child's working directory.
         self._parent_path: str | None = None
         self._has_null = False
         self._has_empty = False
         self._acts: dict[str, Callable[..., None]] = {
-            **{"idmap": self._idmap, "open": self._keep_open, "attach": self._attach},
-            **{"mount": self._mount, "mask": self._mask},
-            **{"mkdir": self._mkdir, "file": self._file, "symlink": self._symlink, "mknod": self._mknod},
-            **{"umount": self._umount, "cover": self._cover},
+            "idmap": self._idmap,
+            "open": self._keep_open,
+            "attach": self._attach,
+            "mount": self._mount,
+            "mask": self._mask,
+            "mkdir": self._mkdir,
+            "file": self._file,
+            "symlink": self._symlink,
+            "mknod": self._mknod,
+            "umount": self._umount,
+            "cover": self._cover,
         }
 
     def carry_out(self, steps: Iterable[Sequence[Any]]) -> None:
-        """Add the steps of a plan; those in a row that other jobs had, too, are worked out once.
+        """Add the steps of a plan. Runs of steps that earlier jobs also had are compiled once and cached.
 
-        Raises `KernelError`: one is none, or the kernel would not do it as told.
+        Raises `KernelError` for an unknown step, or for mount options that the kernel would truncate.
         """
         alike: list[tuple[Any, ...]] = []
         for step in map(tuple, steps):
@@ -115,7 +126,7 @@ class Root:
         self._carry_out_alike(alike)
 
     def _carry_out_alike(self, steps: list[tuple[Any, ...]]) -> None:
-        """Add steps as a passage, which is theirs together with all that they build on."""
+        """Add steps as a cached fragment, keyed by the steps and all state that they depend on."""
         if not steps:
             return
         before = (self._inside, self._parent_path, self._has_null, self._has_empty, frozenset(self._is_ours.items()))
@@ -143,14 +154,14 @@ class Root:
         act(*step[1:])
 
     def enter(self) -> None:
-        """Make it the root and let go of the old one: pivot_root(".", "."), as in pivot_root(2)."""
+        """Switch to the new root and detach the old one, using pivot_root(".", ".") as in pivot_root(2)."""
         call = self._table.call
         call("fchdir", self._places.root)
         call("pivot_root", ".", ".")
         call("umount2", ".", syscalls.MNT_DETACH)
         call("chdir", "/")
 
-    # how to name a place inside the root
+    # Path resolution inside the root
 
     def _open(
         self,
@@ -163,7 +174,7 @@ class Root:
         open_inside(self._table, self._places.root, path, flags, error=error, more=more)
 
     def _go_where_ours(self, target: str) -> str | None:
-        """Go to the directory of ours that holds `target` and return its name there; None: it is in none of ours."""
+        """Change into the trusted mount that contains `target` and return its relative path, or None if there is none."""
         if self._is_ours.get(target) is False:
             return None
         place = target
@@ -180,7 +191,7 @@ class Root:
         return target[len(place) + 1 :]
 
     def _at(self, target: str) -> str:
-        """Return a path that leads, for the next entry, to exactly what `target` means inside the root."""
+        """Return a path that the next entry can use to reach `target` as resolved inside the root."""
         name = self._go_where_ours(target)
         if name is not None:
             return name
@@ -189,9 +200,9 @@ class Root:
         return f"/proc/self/fd/{self._places.target}"
 
     def _parent(self, target: str) -> tuple[int, str]:
-        """Return the fd of the directory that holds `target`, made where it is missing, and the last name.
+        """Return the fd of `target`'s parent directory, creating it if necessary, and `target`'s base name.
 
-        The fd is kept for the next step until something is mounted.
+        The fd is reused by later steps until something is mounted.
         """
         directory, name = posixpath.split(target.rstrip("/"))
         inner = self._go_where_ours(target)
@@ -203,7 +214,7 @@ class Root:
         return self._places.parent, name
 
     def _open_parent(self, path: str) -> None:
-        """Open a directory inside as `parent`, made with its own parents where it is missing."""
+        """Open a directory inside the root as the reserved `parent` fd, creating it and its parents if necessary."""
         table, missing, done = self._table, Label(), Label()
         if path != "/":
             self._open(path, DIRECTORY, error=missing)
@@ -220,7 +231,7 @@ class Root:
         table.place(done)
 
     def _mounted(self, target: str, *, is_ours: bool) -> None:
-        """Remember what is mounted there now, and that it hides what we may have known of it."""
+        """Record a mount on `target`, and invalidate cached state that it may hide."""
         self._is_ours[target] = is_ours
         self._parent_path = None
         if self._inside == target or self._inside.startswith(target.rstrip("/") + "/"):
@@ -228,10 +239,10 @@ class Root:
         if target in ("/", "/dev"):
             self._has_null = False
 
-    # the verbs
+    # Plan steps
 
     def _idmap(self, path: str) -> None:
-        """Lay a mapped copy of a mount of the host over itself; later steps find it under the same path."""
+        """Mount an idmapped clone of a host mount over the original, so that later steps can use the same path."""
         flags = syscalls.OPEN_TREE_CLONE | syscalls.AT_RECURSIVE | os.O_CLOEXEC
         self._table.call("open_tree", AT_FDCWD, path, flags, target=path, store=self._table.next_argument(0))
         self._table.call("dup3", -1, self._places.source, os.O_CLOEXEC)
@@ -243,7 +254,7 @@ class Root:
         self._table.call("dup3", -1, fd, os.O_CLOEXEC)
 
     def _attach(self, source: str, place: str, is_mapped: bool) -> None:
-        """Hang up a mount that another process holds: `source` leads to it through /proc, `place` is the HOST's."""
+        """Attach another process's detached mount. `source` is its path in /proc; `mount_point` is a host path."""
         self._keep_open(source, self._places.source)
         if is_mapped and self._userns >= 0:
             self._shift_owners(source)
@@ -261,7 +272,7 @@ class Root:
 
     def _mount(self, source: str | None, target: str, fstype: str | None, flags: int, data: str | None) -> None:
         table = self._table
-        if data is not None and len(data) >= _PAGE_BYTES:  # the kernel would cut it without a word
+        if data is not None and len(data) >= _PAGE_BYTES:  # The kernel would truncate it silently.
             raise KernelError(errno.E2BIG, "mount", f"{target}: options of {len(data)} bytes")
         if not self._has_root:
             table.call("mount", source or 0, self._directory, fstype or 0, flags, data or 0, target=self._directory)
@@ -272,7 +283,7 @@ class Root:
         is_again = bool(flags & syscalls.MS_REMOUNT)
         is_bind = bool(flags & syscalls.MS_BIND) and not is_again
         path = self._at(target)
-        # A bind of nothing is a bind onto itself, to give a path inside flags of its own.
+        # Without a source, bind the target onto itself so that it can have its own mount flags.
         what = path if is_bind and source is None else source
         table.call("mount", what or 0, path, fstype or 0, flags, data or 0, target=target)
         if is_bind and flags & _PER_MOUNT:  # the kernel ignores these flags on the bind itself
@@ -294,12 +305,12 @@ class Root:
         self._parent_path = None
 
     def _cover(self, target: str) -> None:
-        """Hide a directory behind an empty one: the first is made, the others show that one again."""
+        """Hide a directory behind an empty tmpfs. The first call mounts the tmpfs and later calls bind it."""
         table, path = self._table, self._at(target)
         if self._has_empty:
             table.call("mount", f"/proc/self/fd/{self._places.empty}", path, 0, syscalls.MS_BIND, 0, target=target)
         else:
-            # nr_inodes and size say "nothing fits here" twice; the mount is read-only anyway, and so are its copies.
+            # The tmpfs and its binds are read-only. The size and inode limits are a second safeguard.
             table.call("mount", "tmpfs", path, "tmpfs", _PER_MOUNT, "size=0,nr_inodes=1", target=target)
             self._open(target, DIRECTORY)
             table.call("dup3", -1, self._places.empty, os.O_CLOEXEC)
@@ -325,9 +336,9 @@ class Root:
         self._table.call("mknodat", parent, name, mode | kind, os.makedev(major, minor), target=target)
 
     def _file(self, target: str, mode: int = 0o644) -> None:
-        """Create an empty file unless there is one; a dangling link in its place gives way."""
+        """Create an empty file unless one exists, replacing a dangling symlink."""
         table, missing, done = self._table, Label(), Label()
-        # The fd stays open for a while, and one that is open for writing would make a read-only remount fail.
+        # The fd stays open for a while, and a writable fd would make a read-only remount fail.
         flags = os.O_CREAT | os.O_EXCL | os.O_RDONLY | os.O_CLOEXEC
         ours = self._go_where_ours(target)
         if ours is not None:
@@ -339,4 +350,4 @@ class Root:
         table.call("unlinkat", parent, name, 0, target=target, accept=-errno.ENOENT)
         table.call("openat", parent, name, flags, mode, target=target)
         table.place(done)
-        self._parent_path = None  # that fd is there on one of the two ways only
+        self._parent_path = None  # The parent fd was opened on only one of the two branches.

@@ -1,6 +1,6 @@
-"""The loop of the spawner: serves requests, makes processes, hears of their ends. `spawner` draws the protocol.
+"""The spawner's event loop, which serves requests, starts processes and collects their exit statuses.
 
-One thread, standard library and files of ours that need no more. Refuses peers that are not uid 0.
+`hostd.runtime.spawner.daemon` describes the protocol. This module must not import third-party packages.
 """
 
 from __future__ import annotations
@@ -30,10 +30,18 @@ from netns.errors import KernelError
 COLLECT_EVERY = 512
 FENCE_MAX_S = 3600
 _INSIDE: dict[str, Any] = {
-    **{"hostname": "", "netns": "", "namespaces": [], "mounts": None, "root": ""},
-    **{"uid_base": 0, "has_init": False, "log_path": "", "note_path": "", "waits": False},
+    "hostname": "",
+    "netns": "",
+    "namespaces": [],
+    "mounts": None,
+    "root": "",
+    "uid_base": 0,
+    "has_init": False,
+    "log_path": "",
+    "note_path": "",
+    "waits": False,
 }
-"""What a request for a process inside a job need not say: it is the job's."""
+"""Values for the spawn fields that an exec request omits."""
 
 
 _KINDS: dict[str, type | tuple[type, ...]] = {
@@ -48,7 +56,7 @@ _KINDS: dict[str, type | tuple[type, ...]] = {
 
 
 class Refusal(Exception):
-    """An answer that says no."""
+    """A request failed. `body` is the error to reply with."""
 
     def __init__(self, code: str, message: str, **detail: Any) -> None:
         super().__init__(message)
@@ -56,7 +64,7 @@ class Refusal(Exception):
 
 
 class Parent:
-    """The loop and the tables: processes by id, namespaces by name, handlers by fd."""
+    """The event loop and its state: processes by ID, namespaces by name, and handlers by fd."""
 
     def __init__(self, run_dir: str, listener: socket.socket, seed: Seed) -> None:
         self._seed = seed
@@ -99,19 +107,19 @@ class Parent:
         }
 
     def run(self) -> None:
-        """Serve until told to quit."""
+        """Serve until a `quit` request."""
         self._listen_to(self._listener.fileno(), self._accept)
         while not self._is_done:
             timeout_s = max(0.0, self._fence_at - time.monotonic()) if self._fenced else None
             for fd, events in self._epoll.poll(timeout_s):
-                # A handler may find nothing to do: an earlier one of this round may have closed and reused its fd.
+                # Events can be spurious: an earlier handler in this batch may have closed and reused the fd.
                 handler = self._handlers.get(fd)
                 if handler is not None:
                     handler(events)
             if self._fenced and time.monotonic() >= self._fence_at:
                 self._kill_fenced()
 
-    # The loop's own business
+    # Connections
 
     def _listen_to(self, fd: int, handler: Callable[[int], None]) -> None:
         self._handlers[fd] = handler
@@ -126,13 +134,13 @@ class Parent:
             sock, _address = self._listener.accept()
         except BlockingIOError:
             return
-        except OSError as error:  # no fd left: the connection stays queued; do not spin on it
-            say(f"accept: {error}")
+        except OSError as error:  # Out of fds. The connection stays queued, so sleep to avoid a busy loop.
+            say(f"accept failed: {error}")
             time.sleep(0.05)
             return
         uid = struct.unpack("iII", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[1]
         if uid != 0:
-            say(f"refused a peer of uid {uid}")
+            say(f"rejected a connection from uid {uid}")
             sock.close()
             return
         sock.setblocking(False)
@@ -147,13 +155,13 @@ class Parent:
             try:
                 for message in connection.messages():
                     self._serve(message, (connection, message.get("n")))
-            except (ValueError, AttributeError, TypeError) as error:  # not JSON, or not an object: nobody of ours
-                say(f"closed a connection: {error}")
+            except (ValueError, AttributeError, TypeError) as error:  # Not a JSON object.
+                say(f"closing a connection after a malformed message: {error}")
                 connection.is_open = False
         self._look_after(connection)
 
     def _look_after(self, connection: Connection) -> None:
-        """Wait for room if it has a backlog; close it if it is broken."""
+        """Poll for writability while the connection has a backlog, and close it if it is broken."""
         fd = connection.sock.fileno()
         if fd < 0:
             return
@@ -180,13 +188,13 @@ class Parent:
         except OSError as error:
             body = {"errno": error.errno or 0, "syscall": getattr(error, "syscall", ""), "message": str(error)}
             self._refuse(asker, {"code": "kernel", **body})
-        except Exception as error:  # one request
-            import traceback  # a bug: only now worth its memory
+        except Exception as error:  # A bad request must not stop the spawner.
+            import traceback  # Imported late to save memory: only a bug gets here.
 
             say(traceback.format_exc())
             self._refuse(asker, {"code": "invalid", "message": f"{type(error).__name__}: {error}"})
         finally:
-            close_fds(message.get("fds", ()))  # those that nobody took
+            close_fds(message.get("fds", ()))  # Those that the handler did not take.
 
     def _answer(self, asker: Asker | None, body: dict[str, Any], fds: list[int] | None = None) -> None:
         if asker is not None and asker[0].is_open:
@@ -196,10 +204,10 @@ class Parent:
     def _refuse(self, asker: Asker | None, error: dict[str, Any]) -> None:
         self._answer(asker, {"error": error})
 
-    # The requests
+    # Requests
 
     def _hello(self, message: dict[str, Any], asker: Asker) -> None:
-        """Greet; but first do what others still asked for: a hostd that died may have been the newcomer's last."""
+        """Serve pending requests on other connections, then reply. They may come from the hostd that just died."""
         for connection in self._connections - {asker[0]}:
             self._on_connection(connection, select.EPOLLIN)
         self._answer(asker, {"protocol": PROTOCOL, "pid": os.getpid()})
@@ -227,11 +235,11 @@ class Parent:
             self._answer(asker, {}, [self._netns[name], netlink.fileno()])
 
     def _go_home(self) -> None:
-        """Return to the host's network; a spawner that cannot must not go on as if it were there."""
+        """Return to the host's network namespace, or exit if that fails."""
         try:
             syscalls.setns(self._own_netns, syscalls.CLONE_NEWNET)
         except KernelError as error:
-            say(f"lost in a network namespace: {error}")
+            say(f"cannot return to the host's network namespace: {error}")
             os._exit(1)
 
     def _drop_netns(self, message: dict[str, Any], asker: Asker) -> None:
@@ -246,7 +254,7 @@ class Parent:
         self._create(request, None, asker, message["fds"])
 
     def _exec(self, message: dict[str, Any], asker: Asker) -> None:
-        """Run one more process inside a job: it is told apart from the job's own by its `job_id` only."""
+        """Start an extra process in a job. Only its `job_id` distinguishes it from a job's main process."""
         request = {**_INSIDE, **message["request"]}
         self._check(request)
         job = self._process({"id": request["job_id"]})
@@ -256,7 +264,7 @@ class Parent:
         self._create(request, job, asker, [])
 
     def _create(self, request: dict[str, Any], job: Process | None, asker: Asker, pipes: list[int]) -> None:
-        """Make the child; in `job`, if one is given, whose pid namespace its children are to be born in."""
+        """Create the child process, in the PID namespace of `job` if one is given."""
         mine: dict[str, int] = {}
         theirs: dict[str, int] = {}
         table_fd = -1
@@ -274,7 +282,7 @@ class Parent:
         except children.CannotBegin as error:
             close_fds(mine.values())
             raise Refusal("step", **error.failure) from None
-        except BaseException:  # a field that is not there, too: what is open must not stay open
+        except BaseException:  # Close the fds on any error, including a missing field.
             close_fds([*mine.values(), table_fd])
             raise
         finally:
@@ -313,9 +321,9 @@ class Parent:
         return children.table_of(request, ends, warm, self._program(request["seccomp_path"]))
 
     def _userns_of(self, base: int) -> int:
-        """Return the user namespace in which 0 to 65535 are the host's ids from `base` on; -1 for 0.
+        """Return the fd of the user namespace that maps IDs 0 to 65535 to the host's from `base`; -1 if `base` is 0.
 
-        Made once and kept: hostd gives a range back only when nothing of its job is left.
+        The namespace is cached. That is safe because hostd reuses a range only after all processes of its job are gone.
         """
         if base and base not in self._userns:
             self._userns[base] = make_userns(base)
@@ -325,20 +333,20 @@ class Parent:
         _check_kinds(request)
         job_id = _text(request["id"], "id")
         if self._quitter is not None:
-            raise Refusal("conflict", "the spawner is about to quit")
+            raise Refusal("conflict", "the spawner is shutting down")
         if job_id in self._processes:
             raise Refusal("exists", f"process {job_id} exists")
         if not request["args"] or not all(isinstance(each, str) for each in request["args"]):
-            raise Refusal("invalid", "args: at least one text")
+            raise Refusal("invalid", "args: must be a non-empty list of strings")
         if _uid_base(request["uid_base"]) and request["mounts"] is None:
-            raise Refusal("invalid", "a user namespace needs a root of its own")
+            raise Refusal("invalid", "uid_base: requires mounts")
         if request["mounts"] is not None and "mount" not in request["namespaces"]:
-            raise Refusal("invalid", "mounts without a mount namespace would be the host's")
+            raise Refusal("invalid", "mounts: requires a mount namespace")
         if request["netns"] and request["netns"] not in self._netns:
             raise Refusal("not_found", f"no network namespace {request['netns']}")
 
     def _program(self, path: str) -> bytes:
-        """Return a seccomp filter, read once: its file is named after what is in it."""
+        """Return a seccomp filter. It can be cached because the file name is derived from the content."""
         if path not in self._programs:
             with open(path, "rb") as file:
                 self._programs[path] = file.read()
@@ -351,7 +359,7 @@ class Parent:
         if process.asker is not None:
             raise Refusal("conflict", f"process {process.id} is being started")
         process.asker = asker
-        with contextlib.suppress(OSError):  # it died just now: its end answers
+        with contextlib.suppress(OSError):  # If it has just died, `_on_exit` handles that.
             process.channel.send(b"g")
 
     def _signal(self, message: dict[str, Any], asker: Asker) -> None:
@@ -379,13 +387,13 @@ class Parent:
             self._answer_streams(process, asker)
 
     def _adopt(self, message: dict[str, Any], asker: Asker) -> None:
-        """Take in a process that another spawner started; what is known of its end is all that it will have."""
+        """Track a process that an earlier spawner started."""
         told = message["process"]
         job_id, names = _text(told["id"], "id"), told["streams"]
         if job_id in self._processes:
             raise Refusal("exists", f"process {job_id} exists")
         if len(names) != len(message["fds"]):
-            raise Refusal("invalid", "one fd for each name")
+            raise Refusal("invalid", "streams: the number of names differs from the number of fds")
         fds = dict(zip(names, message.pop("fds"), strict=True))
         process = Process(job_id, told["pid"], fds.pop("pidfd", -1), None, told["netns"])
         process.is_known, process.streams, process.started_at = True, fds, told["started_at"]
@@ -405,7 +413,7 @@ class Parent:
             return
         with contextlib.suppress(OSError):
             fd = os.open(f"/proc/{process.pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-            if exit_status.is_over(process.pidfd):  # its number may be another's by now
+            if exit_status.is_over(process.pidfd):  # The PID may have been reused.
                 os.close(fd)
             else:
                 self._netns[process.netns] = fd
@@ -413,22 +421,22 @@ class Parent:
     def _ack(self, message: dict[str, Any], asker: Asker) -> None:
         process = self._processes.get(message["id"])
         if process is not None and process.is_alive:
-            raise Refusal("conflict", f"process {process.id} has not ended")
+            raise Refusal("conflict", f"process {process.id} has not exited")
         if process is not None:
             self._remove(process)
         self._answer(asker, {})
 
     def _fence(self, message: dict[str, Any], asker: Asker) -> None:
-        """Take the place of the fence before; it holds although hostd should hang or be gone."""
+        """Replace the previous fence. It takes effect even if hostd hangs or dies."""
         ids, after_s = [_text(id, "ids") for id in message["ids"]], message["after_s"]
         if not 0 <= after_s <= FENCE_MAX_S:
-            raise Refusal("invalid", f"after_s {after_s}: 0 to {FENCE_MAX_S}")
+            raise Refusal("invalid", f"after_s {after_s}: must be between 0 and {FENCE_MAX_S}")
         self._fenced, self._fence_at = ids, time.monotonic() + after_s
         self._answer(asker, {})
 
     def _kill_fenced(self) -> None:
         for process in [self._processes[id] for id in self._fenced if id in self._processes]:
-            say(f"{process.id} is killed: hostd has not said that this host still belongs to the cluster")
+            say(f"killing {process.id}: hostd has not confirmed that this host is still in the cluster")
             process.send_signal(signal.SIGKILL)
         self._fenced = []
 
@@ -450,7 +458,7 @@ class Parent:
             process.send_signal(signal.SIGKILL)
         self._end_if_asked()
 
-    # What happens to processes
+    # Process events
 
     def _process(self, message: dict[str, Any]) -> Process:
         process = self._processes.get(message["id"])
@@ -459,7 +467,7 @@ class Parent:
         return process
 
     def _on_channel(self, process: Process) -> None:
-        """Hear what a child says until its program runs; the end of file is the good news."""
+        """Read a child's messages. End of file means that it called execve or died."""
         while process.channel is not None:
             try:
                 flags = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
@@ -475,7 +483,7 @@ class Parent:
                 self._forget(process.channel.fileno())
                 process.channel.close()
                 process.channel = None
-                process.failure = process.read_table()  # told when it is dead
+                process.failure = process.read_table()  # Reported when the child exits.
                 if process.failure is None:
                     self._on_ready(process, "running")
                 return
@@ -501,7 +509,7 @@ class Parent:
         self._answer(asker, body, list(process.streams.values()))
 
     def _on_exit(self, process: Process) -> None:
-        self._on_channel(process)  # what it said comes before its end
+        self._on_channel(process)  # Process its last messages before its exit.
         is_over, process.status = exit_status.status_of(process.pid, process.pidfd)
         if not is_over:
             return
@@ -512,7 +520,7 @@ class Parent:
         process.pidfd = -1
         if process.is_known:
             self._tell_exit(process)
-        else:  # whoever asked hears only that it failed, when nothing of it is left
+        else:  # Remove it first, so that the client has nothing to clean up after the failure.
             self._remove(process)
             for taker in process.takers:
                 self._refuse(taker, {"code": "not_found", "message": f"no process {process.id}"})
@@ -542,30 +550,31 @@ class Parent:
 
 def _uid_base(value: Any) -> int:
     if not isinstance(value, int) or value % USER_IDS or not 0 <= value < 1 << 31:
-        raise Refusal("invalid", f"uid_base {value!r}: a multiple of {USER_IDS}")
+        raise Refusal("invalid", f"uid_base {value!r}: must be a multiple of {USER_IDS}")
     return value
 
 
 def _check_kinds(request: dict[str, Any]) -> None:
-    """Refuse fields of another type before anything is opened for them: half-way, what is open would stay open."""
+    """Reject fields of the wrong type before any fd is opened, so that a later failure cannot leak one."""
     for name, kind in _KINDS.items():
         if name in request and not isinstance(request[name], kind):
-            raise Refusal("invalid", f"{name}: {type(request[name]).__name__} is not possible")
+            raise Refusal("invalid", f"{name}: invalid type {type(request[name]).__name__}")
 
 
 def _text(value: Any, what: str) -> str:
     if not isinstance(value, str) or not 0 < len(value) <= 128:
-        raise Refusal("invalid", f"{what}: 1 to 128 characters")
+        raise Refusal("invalid", f"{what}: must be a string of 1 to 128 characters")
     return value
 
 
 def say(text: str) -> None:
+    """Write a line to stderr, which is `spawner.log` once the daemon has started."""
     sys.stderr.write(text.rstrip() + "\n")
     sys.stderr.flush()
 
 
 def _lower_oom_score() -> bool:
-    """Be the last one the kernel kills for memory: jobs live on, but nobody could start one. Wants CAP_SYS_RESOURCE."""
+    """Make the OOM killer avoid the spawner, without which no job can start. Needs CAP_SYS_RESOURCE."""
     try:
         with open("/proc/self/oom_score_adj", "w") as file:
             file.write("-900")

@@ -1,21 +1,20 @@
-"""A list of system calls that a new process makes one after another, as an image in memory.
+"""Build a syscall program: a memory image that lists the system calls for a new process to make.
 
-The child of the spawner runs no Python: it walks such a table (`seed` says how it comes to be and who walks) until
-execve or until a call fails. `child` fills the table from a request, and reads out of it afterwards which call
-failed. Pure but for the memfd that holds the image.
+A child of the spawner runs no Python. A small interpreter (see `zygote`) executes the program until execve or until a
+call fails. Results are written into the image, a memfd, so the spawner can read which call failed.
 
-An entry is 13 words of 64 bits. Its call is made with six arguments, and then:
+An entry is 13 words of 64 bits: the syscall number, six arguments, and these fields:
 
-    result    what the call returned is written here (PENDING until then)
-    store     and, if not 0, at this address, too: an argument of a later entry, say
-    accept    a result equal to this one counts as 0: -EEXIST for a mkdir
-    error     the address of the entry to go to on a negative result; 0 and above go on
-    zero      … so many bytes further for 0
-    more      … and for more than that
+    result    Receives the return value. It is PENDING until the call has been made.
+    store     If not 0, an address that also receives the return value, such as an argument of a later entry.
+    accept    A return value that is treated as 0, such as -EEXIST for mkdir.
+    error     The address of the next entry after a negative result.
+    zero      The offset in bytes to the next entry after a result of 0.
+    positive  The offset in bytes to the next entry after a positive result.
 
-A call number below 0 makes no call: the result is the first argument, which with `store` sets a word, and else is a
-jump. Entry 0 is the end of all that fail: it exits with FAILED_STATUS. All addresses are those in the child, where
-the image lies at BASE, the same for every child. It refuses tables that outgrow their part of the image.
+A negative syscall number makes no call, and the result is the first argument. Such an entry sets a word or jumps. Entry
+0 is the default error target and exits with FAILED_STATUS. All addresses are those in the child, which maps the image
+at BASE.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from netns import syscalls
 from netns.errors import KernelError
 
 BASE = 0x10_1000_0000
-"""Free in every process of ours, also with 39 bits of address space (the smallest there is): below all libraries."""
+"""An address below all libraries that is free even with 39 bits of address space, the smallest size in use."""
 FAILED_STATUS = 127
 WORDS = 13
 ENTRY_BYTES = WORDS * 8
@@ -40,16 +39,17 @@ NO_CALL = -1
 DATA_AT = 1 << 20
 _LONGEST_ERROR = 4095
 _AFTER = tuple((0,) * (6 - count) + (PENDING,) for count in range(7))
-"""What comes after so many arguments: zeros for the missing ones, and the result."""
+"""By argument count: zeros for the unused arguments, followed by the result word."""
 _TO_WORDS = tuple(bytes(-length % 8) for length in range(8))
 
 Argument = int | str | bytes
 
 
 class Note(NamedTuple):
-    """What a failure of one entry is told as.
+    """The error to report if an entry fails.
 
-    `message` is for the person who wrote the job, "" = the usual words; `%m` in it is the errno's text (syslog(3)).
+    `message` is shown to the user, with `%m` replaced by the errno's text as in syslog(3). If it is empty, the message
+    is built from the syscall and the target.
     """
 
     step: str
@@ -59,7 +59,7 @@ class Note(NamedTuple):
 
 
 class Passage(NamedTuple):
-    """Entries that go into any table, where they have to be moved: the places of their addresses, by what they mean."""
+    """Relocatable entries. `data_relocations` and `entry_relocations` are the indexes of words that hold addresses."""
 
     words: list[int]
     notes: list[Note]
@@ -69,7 +69,7 @@ class Passage(NamedTuple):
 
 
 class Label:
-    """A place in a table that may still be ahead."""
+    """A jump target that can be referenced before it is placed."""
 
     __slots__ = ("index", "users")
 
@@ -79,20 +79,20 @@ class Label:
 
 
 class Table:
-    """The entries, their data, and what to say about each."""
+    """The entries of a program, their data, and the error context of each entry."""
 
     def __init__(self, base: int = BASE) -> None:
-        """Begin one that will lie at the address `base`."""
+        """Start a program that will be mapped at the address `base`."""
         self.step = "start"
         self._base = base
         self.notes: list[Note] = [Note("exit", "exit_group", "")]
         self._numbers = syscalls.syscall_numbers()
         self._words: list[int] = [self._numbers["exit_group"], FAILED_STATUS, 0, 0, 0, 0, 0, PENDING, 0, 0, base, 0, 0]
-        self._data = bytearray(8)  # begins with a word of zeros
+        self._data = bytearray(8)  # The data starts with a zero word.
         self._known: dict[str | bytes, int] = {bytes(8): base + DATA_AT}
 
     def apart(self) -> Table:
-        """Return an empty table for a part of this one."""
+        """Return an empty program with the same base and step, for building a fragment."""
         table = Table(self._base)
         table.step = self.step
         return table
@@ -114,14 +114,14 @@ class Table:
         zero: Label | None = None,
         more: Label | None = None,
     ) -> int:
-        """Add a call and return its index. Texts and bytes are kept as data and given as their address."""
+        """Add a call and return its index. String and bytes arguments are stored as data and passed by address."""
         index = len(self.notes)
         keep = self.keep
         given = [each if isinstance(each, int) else keep(each) for each in arguments]
         after = _AFTER[len(given)]
         self._words += (self._numbers[name], *given, *after, store, accept, self._base, ENTRY_BYTES, ENTRY_BYTES)
         self.notes.append(Note(self.step, name, target, message))
-        if error is not None:  # one by one: this runs for most entries of each job
+        if error is not None:  # Not a loop, because this is a hot path.
             self._lead(index, ERROR, error)
         if zero is not None:
             self._lead(index, ZERO, zero)
@@ -136,18 +136,18 @@ class Table:
         self.notes.append(Note(self.step, "", ""))
 
     def fail(self, number: int, *, target: str, message: str) -> None:
-        """Add an entry that fails with that errno, without a call."""
+        """Add an entry that fails with the errno `number` without making a call."""
         self.set_word(-number, 0)
         self.notes[-1] = Note(self.step, "", target, message)
 
     def jump(self, label: Label) -> None:
-        """Add an entry that only goes elsewhere."""
+        """Add an unconditional jump."""
         index = len(self.notes)
         self.set_word(0, 0)
         self._lead(index, ZERO, label)
 
     def place(self, label: Label) -> None:
-        """Let a label stand for the next entry."""
+        """Point a label at the next entry."""
         label.index = len(self.notes)
         for index, word in label.users:
             self._set_index(index, word, label.index)
@@ -162,16 +162,16 @@ class Table:
         self.set_jump(index, word, self._base + to * ENTRY_BYTES)
 
     def set_jump(self, index: int, word: int, address: int) -> None:
-        """Have an entry go on at an address, in this table or another; `word` is ERROR, ZERO or MORE."""
+        """Set an entry's branch target to an address in any program. `word` is ERROR, ZERO or POSITIVE."""
         here = self._base + index * ENTRY_BYTES
         self._words[index * WORDS + word] = address if word == ERROR else address - here
 
     def word(self, index: int, number: int) -> int:
-        """Return the address of a word of an entry: 1 to 6 are its arguments, or RESULT and so on."""
+        """Return the address of a word of an entry: 1 to 6 for its arguments, or a field such as RESULT."""
         return self._base + index * ENTRY_BYTES + 8 * number
 
     def change_vector(self, index: int, addresses: list[int]) -> None:
-        """Fill in what the second argument of a readv or writev points to: a word at each of the addresses."""
+        """Fill the iovec array of a readv or writev entry with one 8-byte buffer at each address."""
         at = self._words[index * WORDS + 2] - self._base - DATA_AT
         for number, address in enumerate(addresses):
             struct.pack_into("=2q", self._data, at + 16 * number, address, 8)
@@ -181,14 +181,14 @@ class Table:
         return self._base + (len(self.notes) + 1) * ENTRY_BYTES + 8 + 8 * number
 
     def keep(self, value: str | bytes) -> int:
-        """Keep bytes, or a path with its zero byte, and return their address; the same bytes only once."""
+        """Store read-only bytes or a NUL-terminated string and return the address. Equal values share storage."""
         address = self._known.get(value)
         if address is None:
             address = self._known[value] = self.own(_text(value) if isinstance(value, str) else value)
         return address
 
     def own(self, raw: bytes) -> int:
-        """Keep bytes at a place of their own, aligned to words, and return the address: the calls may change them."""
+        """Store bytes in a new word-aligned buffer that calls may modify, and return its address."""
         data = self._data
         address = self._base + DATA_AT + len(data)
         data += raw
@@ -196,15 +196,15 @@ class Table:
         return address
 
     def words(self, *values: int) -> bytes:
-        """Pack words, for structures in memory."""
+        """Pack 64-bit words, to build a C structure."""
         return struct.pack(f"={len(values)}q", *values)
 
     def pointers(self, texts: list[str]) -> int:
-        """Keep an array of texts that ends with a null pointer, as execve takes them."""
+        """Store a NULL-terminated array of strings, as execve takes it, and return its address."""
         return self.own(self.words(*(self.own(_text(text)) for text in texts), 0))
 
     def passage(self) -> Passage:
-        """Return all entries after the first, for `add`; what is kept as data must not hold addresses of its own."""
+        """Return all entries except entry 0 as a fragment. The data must not contain addresses."""
         words, end = self._words[WORDS:], self._base + DATA_AT + len(self._data)
         at = [index for index, word in enumerate(words) if self._base < word < end]
         to_data = [index for index in at if words[index] >= self._base + DATA_AT]
@@ -212,7 +212,7 @@ class Table:
         return Passage(words, self.notes[1:], bytes(self._data), to_data, to_entries)
 
     def add(self, passage: Passage) -> None:
-        """Add the entries of a passage from a table with the same base: a fraction of the work of making them."""
+        """Append a fragment from a program with the same base. This is much faster than rebuilding its entries."""
         by_data, by_entries = len(self._data), (len(self.notes) - 1) * ENTRY_BYTES
         words = passage.words.copy()
         for index in passage.to_data:
@@ -223,15 +223,13 @@ class Table:
         self._data += passage.data
         self.notes += passage.notes
 
-    # the finished table
-
     def write(self) -> int:
-        """Return a memfd with the image. Raises `KernelError`: E2BIG, it is too large."""
+        """Return a memfd that contains the image. Raises `KernelError` with E2BIG if there are too many entries."""
         if len(self.notes) * ENTRY_BYTES > DATA_AT:
-            raise KernelError(errno.E2BIG, "table", f"{len(self.notes)} calls")
-        fd = os.memfd_create("hostd-table", os.MFD_CLOEXEC)
+            raise KernelError(errno.E2BIG, "syscall program", f"{len(self.notes)} calls")
+        fd = os.memfd_create("hostd-syscall-program", os.MFD_CLOEXEC)
         try:
-            os.pwrite(fd, struct.pack(f"{len(self._words)}q", *self._words), 0)  # a third of what an array takes
+            os.pwrite(fd, struct.pack(f"{len(self._words)}q", *self._words), 0)  # Three times as fast as `array`.
             os.pwrite(fd, self._data, DATA_AT)
         except OSError:
             os.close(fd)
@@ -240,12 +238,12 @@ class Table:
 
 
 def _text(value: str) -> bytes:
-    """Return a path or an argument with its zero byte."""
+    """Encode a path or argument as a NUL-terminated string."""
     return (value.encode() if value.isascii() else os.fsencode(value)) + b"\0"
 
 
 def failure(fd: int, notes: list[Note]) -> tuple[Note, int] | None:
-    """Return what failed in the table of that memfd, and its errno; None if nothing did."""
+    """Return the context and errno of the entry that failed in the memfd's program, or None if none failed."""
     words = array("q", os.pread(fd, len(notes) * ENTRY_BYTES, 0))
     for index, result in enumerate(words[RESULT::WORDS]):
         if -_LONGEST_ERROR <= result < 0:
@@ -256,7 +254,7 @@ def failure(fd: int, notes: list[Note]) -> tuple[Note, int] | None:
 
 
 def told(note: Note, number: int) -> dict[str, Any]:
-    """Return a failure in the words that hostd is told."""
+    """Return a failure as the fields of an error reply."""
     message = note.message.replace("%m", os.strerror(number))
     message = message or KernelError(number, note.syscall, note.target).args[-1]
     return {"step": note.step, "errno": number, "syscall": note.syscall, "target": note.target, "message": message}

@@ -1,16 +1,16 @@
-"""Make the children of the spawner, cheaply: from a process with next to nothing in it.
+"""Create the spawner's children cheaply, by cloning a process that has almost no memory.
 
-A copy of the spawner would have to copy Python's page tables, and take them down again, for every job. So the spawner
-makes one process, the seed, that lets go of all memory but two small pieces: 89 bytes of machine code, which walk a
-`table` of system calls, and a table. It waits for a command, copies itself with clone3 (as a sibling: the child's
-parent is the spawner), and the child maps its own table and walks on in that. The seed shares the spawner's fds, which
-is how the child comes to them; memory it shares with nobody: that a job's memory is exhausted while its child is in its
-cgroup already can cost that child only, and whoever looked into one would find its own request and no other's.
+Forking the spawner would copy and tear down Python's page tables for every job. Instead, the spawner creates one zygote
+process, which unmaps everything except an interpreter for syscall programs (89 bytes of machine code) and its own
+control program. For each command, the zygote calls clone3 with CLONE_PARENT, so the child's parent is the spawner. The
+child maps its own syscall program and continues there.
 
-Neither has a name for a program of the host: /proc/self/exe is an empty file that nothing can be written to. Otherwise
-an image with `#!/proc/self/exe` could run, and overwrite, the host's Python (CVE-2019-5736 was such a case).
+The zygote shares the spawner's fd table, which is how a child inherits its fds. It shares no memory. If a job runs out
+of memory after the child has joined its cgroup, only that child can be killed. A child's memory also contains no other
+job's request.
 
-Called by `spawner` only. Refuses machines whose code is not in `CODE` (`KernelError`).
+In both the zygote and its children, /proc/self/exe is an empty sealed memfd. Otherwise an image with `#!/proc/self/exe`
+could execute and overwrite the host's Python, as in CVE-2019-5736.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from netns.errors import KernelError
 CODE_AT = 0x10_0000_0000
 CONTROL_AT = 0x10_0100_0000
 _CONTROL_BYTES = DATA_AT + 0x10000
-_CODE_BYTES = 0x10000  # the largest page there is
+_CODE_BYTES = 0x10000  # The largest page size.
 
-# rdi and x0: the address of the first entry. The word numbers are those of `table`, times 8.
+# rdi or x0 holds the address of the first entry. Offsets are the word indexes of `syscall_program` times 8.
 CODE = {
     "x86_64": bytes.fromhex(
         "4889fb"  # .         mov  %rdi, %rbx
         "488b03"  # next:     mov  (%rbx), %rax          the call's number
         "488b7b08"  # .       mov  8(%rbx), %rdi
         "4885c0"  # .         test %rax, %rax
-        "7818"  # .           js   given
+        "7818"  # .           js   no_call
         "488b7310"  # .       mov  16(%rbx), %rsi
         "488b5318"  # .       mov  24(%rbx), %rdx
         "4c8b5320"  # .       mov  32(%rbx), %r10
@@ -49,18 +49,18 @@ CODE = {
         "4c8b4b30"  # .       mov  48(%rbx), %r9
         "0f05"  # .           syscall
         "eb03"  # .           jmp  done
-        "4889f8"  # given:    mov  %rdi, %rax
+        "4889f8"  # no_call:  mov  %rdi, %rax
         "48894338"  # done:   mov  %rax, 56(%rbx)        RESULT
         "488b4b40"  # .       mov  64(%rbx), %rcx        STORE
         "4885c9"  # .         test %rcx, %rcx
-        "7403"  # .           jz   kept
+        "7403"  # .           jz   check
         "488901"  # .         mov  %rax, (%rcx)
-        "483b4348"  # kept:   cmp  72(%rbx), %rax        ACCEPT
+        "483b4348"  # check:  cmp  72(%rbx), %rax        ACCEPT
         "740d"  # .           je   zero
         "4885c0"  # .         test %rax, %rax
         "7408"  # .           jz   zero
         "780c"  # .           js   error
-        "48035b60"  # .       add  96(%rbx), %rbx        MORE
+        "48035b60"  # .       add  96(%rbx), %rbx        POSITIVE
         "ebb6"  # .           jmp  next
         "48035b58"  # zero:   add  88(%rbx), %rbx        ZERO
         "ebb0"  # .           jmp  next
@@ -77,15 +77,15 @@ CODE = {
         "010000d4"  # .       svc  #0
         "692240f9"  # done:   ldr  x9, [x19, #64]        STORE
         "601e00f9"  # .       str  x0, [x19, #56]        RESULT
-        "490000b4"  # .       cbz  x9, kept
+        "490000b4"  # .       cbz  x9, check
         "200100f9"  # .       str  x0, [x9]
-        "692640f9"  # kept:   ldr  x9, [x19, #72]        ACCEPT
+        "692640f9"  # check:  ldr  x9, [x19, #72]        ACCEPT
         "1f0009eb"  # .       cmp  x0, x9
         "c0000054"  # .       b.eq zero
         "1f0000f1"  # .       cmp  x0, #0
         "80000054"  # .       b.eq zero
         "ab000054"  # .       b.lt error
-        "693240f9"  # .       ldr  x9, [x19, #96]        MORE
+        "693240f9"  # .       ldr  x9, [x19, #96]        POSITIVE
         "05000014"  # .       b    go
         "692e40f9"  # zero:   ldr  x9, [x19, #88]        ZERO
         "03000014"  # .       b    go
@@ -102,7 +102,7 @@ _MAP_FIXED_NOREPLACE = 0x100000
 
 
 class _Report(NamedTuple):
-    """What the seed's calls returned: below 0 an errno."""
+    """The results of the zygote's calls. A negative value is an errno."""
 
     named: int
     entered: int
@@ -111,22 +111,22 @@ class _Report(NamedTuple):
 
 
 class Seed:
-    """The seed process. If it dies (somebody's kill -9), the next child comes from a new one."""
+    """The zygote process. If it is killed, it is restarted for the next child."""
 
     def __init__(self) -> None:
-        """Make it. Raises `KernelError`."""
+        """Start the zygote. Raises `KernelError`, for example if `CODE` lacks this architecture."""
         machine = os.uname().machine
         if machine not in CODE:
-            raise KernelError(errno.EOPNOTSUPP, "seed", machine)
+            raise KernelError(errno.EOPNOTSUPP, "zygote", machine)
         if _NO_RSEQ not in os.environ.get("GLIBC_TUNABLES", ""):
-            raise KernelError(errno.EOPNOTSUPP, "seed", "started without GLIBC_TUNABLES=" + _NO_RSEQ)
-        self._code_fd = _sealed("hostd-walker", CODE[machine])
+            raise KernelError(errno.EOPNOTSUPP, "zygote", "started without GLIBC_TUNABLES=" + _NO_RSEQ)
+        self._code_fd = _sealed("hostd-interpreter", CODE[machine])
         self._executable_fd = _sealed(f"hostd-child:{_run_dir()[:200]}", b"")
         self._pidns_fd = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
         self._start()
 
     def _start(self) -> None:
-        """Make the process; it shows that it is there by a first report."""
+        """Start the process and wait for its first report."""
         control_fd = self._lay_out()
         pid, self._pidfd = syscalls.clone3(syscalls.CLONE_FILES, signal.SIGCHLD)
         if pid == 0:
@@ -141,16 +141,16 @@ class Seed:
         self._poll.register(self._report_fd, select.POLLIN)
         self._poll.register(self._pidfd, select.POLLIN)
         report = self._wait()
-        os.close(control_fd)  # not before: the fds are one and the same
+        os.close(control_fd)  # Not earlier, because the fd table is shared.
         if report is None or report.named < 0:
             self._end()
             raise KernelError(-report.named if report else errno.ESRCH, "prctl", "PR_SET_MM_MAP")
 
     def _lay_out(self) -> int:
-        """Write the seed's own table into a memfd, and make the pipes that it listens to and reports to.
+        """Create the command and report pipes, and return a memfd with the zygote's control program.
 
-        A command is read right into those words of the table that change with every child, and a report written
-        from where the results are: memory of the seed's own, of which a child has a copy as it was.
+        A command is read directly into the words of the program that differ per child, and a report is written directly
+        from the result words. This memory is private to the zygote, and each child gets a copy of it.
         """
         command_fd, self._command_fd = os.pipe()
         self._report_fd, report_fd = os.pipe()
@@ -163,9 +163,9 @@ class Seed:
         call("prctl", syscalls.PR_SET_PDEATHSIG, signal.SIGKILL)
         for number in _RESET_SIGNALS:
             call("rt_sigaction", number, bytes(32), 0, 8)
-        call("rt_sigprocmask", _SIG_SETMASK, b"\xff" * 8, 0, 8)  # a child opens it again, the seed never
-        call("prctl", syscalls.PR_SET_NAME, b"hostd-seed\0")
-        command = b"hostd-seed\0"  # not to be seen: /proc shows no arguments that lie in a file's pages
+        call("rt_sigprocmask", _SIG_SETMASK, b"\xff" * 8, 0, 8)  # Only children unblock signals again.
+        call("prctl", syscalls.PR_SET_NAME, b"hostd-zygote\0")
+        command = b"hostd-zygote\0"  # Never visible: /proc does not show arguments in file-backed pages.
         args = table.own(command)
         args_end = args + len(command)
         places = (CODE_AT, CODE_AT + 1, CONTROL_AT, CONTROL_AT + 1, end, end, CONTROL_AT, args, args_end)
@@ -197,10 +197,10 @@ class Seed:
         return fd
 
     def make(self, table_fd: int, flags: int, job: int = -1) -> tuple[int, int]:
-        """Return (pid, pidfd) of a child of the caller that walks the table in this memfd.
+        """Create a child of the caller that runs the syscall program in `program_fd`, and return its PID and pidfd.
 
-        It is cloned with `flags` (CLONE_*), in the pid namespace of the process that `job` is a pidfd of. The caller's
-        fds as they are now are the child's, too. Raises `KernelError`.
+        `flags` are CLONE_* flags. If `job` is a pidfd, the child is created in that process's PID namespace. The child
+        inherits the caller's current fds. Raises `KernelError`.
         """
         ways = self._ways_through_job if job >= 0 else self._ways
         all_flags = flags | syscalls.CLONE_PIDFD | syscalls.CLONE_PARENT
@@ -210,10 +210,10 @@ class Seed:
             report = self._wait()
             if report is not None:
                 break
-            self._end()  # somebody killed it: the next one does it
+            self._end()  # The zygote was killed. Retry with a new one.
             self._start()
         else:
-            raise KernelError(errno.ESRCH, "clone3", "the seed died twice")
+            raise KernelError(errno.ESRCH, "clone3", "the zygote died twice")
         if job >= 0 and report.entered < 0:
             raise KernelError(-report.entered, "setns", hex(syscalls.CLONE_NEWPID))
         if report.pid < 0:
@@ -221,7 +221,7 @@ class Seed:
         return report.pid, report.pidfd & 0x7FFFFFFF
 
     def _wait(self) -> _Report | None:
-        """Wait for its report; None: it is dead."""
+        """Wait for a report. Return None if the zygote has died."""
         if any(fd == self._report_fd for fd, _ in self._poll.poll()):
             return _Report(*struct.unpack("4q", os.read(self._report_fd, 32)))
         return None
@@ -235,22 +235,23 @@ class Seed:
             os.close(fd)
 
     def close(self) -> None:
-        """End it; its children live on."""
+        """Stop the zygote. The children that it created keep running."""
         self._end()
         for fd in (self._code_fd, self._executable_fd, self._pidns_fd):
             os.close(fd)
 
 
 def _run_dir() -> str:
-    """Return the node's directory, the spawner's last argument: the name of what a child executes until it has become
-    its program bears it, and by that `adoption` knows what a spawner left behind.
+    """Return the run directory, which is the spawner's last argument.
+
+    It becomes part of the placeholder executable's name, by which `adoption` recognizes this node's stragglers.
     """
     with syscalls.closing(os.open("/proc/self/cmdline", os.O_RDONLY | os.O_CLOEXEC)) as fd:
         return os.fsdecode(os.read(fd, 1 << 16).split(b"\0")[-2])
 
 
 def _sealed(name: str, content: bytes) -> int:
-    """Return a memfd that nobody can ever write to."""
+    """Return a memfd with this content, sealed against all changes."""
     fd = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
     os.write(fd, content)
     os.ftruncate(fd, len(content))

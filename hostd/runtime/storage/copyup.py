@@ -1,11 +1,9 @@
-"""Fills a new volume with what the image has at its place: content, owners, modes, as people know it from Docker.
+"""Initialize a new volume with the image's content at its mount point, including owners and modes, as Docker does.
 
-The image's layers are mounted together, read-only, in a mount namespace that ends with the copying. The folder is
-looked up before (`rootfs.layers.lookup`), so no symlink of the image leads cp to a file of the host. Blocking; called
-for a
-volume that `hostd.runtime.storage.volumes` is making.
+The image's layers are mounted as a read-only overlay in a temporary mount namespace. The directory is resolved
+beforehand (`rootfs.layers.lookup`), so a symlink in the image cannot lead cp to a host file. All functions block.
 
-Source: Docker's page about volumes ("populate a volume using a container"); mount(8), `LIBMOUNT_FORCE_MOUNT2`.
+Source: Docker's volume documentation ("populate a volume using a container"); mount(8), `LIBMOUNT_FORCE_MOUNT2`.
 """
 
 from __future__ import annotations
@@ -27,9 +25,9 @@ mount -t overlay -o "ro,nodev,nosuid,noexec,lowerdir=$2" overlay root && exec cp
 
 
 def filling(layers: Sequence[Path], path: str) -> Callable[[Path], None] | None:
-    """Return what copies the folder `path` of an image (its layers bottom first) into another; `None` if it has none.
+    """Return a function that copies the image's directory `path` into a target, or None if there is no such directory.
 
-    That raises `HostFull` if it does not fit.
+    `layers` are ordered bottom first. The function raises `HostFull` if the content does not fit.
     """
     try:
         found = find(layers, path)
@@ -40,9 +38,9 @@ def filling(layers: Sequence[Path], path: str) -> Callable[[Path], None] | None:
 
 def _copy(layers: Sequence[Path], path: str, target: Path) -> None:
     with tempfile.TemporaryDirectory() as place:
-        for name in ("root", "none"):  # without an upper directory, overlayfs wants two lower ones
+        for name in ("root", "none"):  # Without an upper directory, overlayfs requires two lower ones.
             Path(place, name).mkdir()
-        for number, layer in enumerate(reversed(layers)):  # short names: the options have to fit into a page
+        for number, layer in enumerate(reversed(layers)):  # Use short names, because the options must fit in one page.
             Path(place, str(number)).symlink_to(layer)
         lower = ":".join((*map(str, range(len(layers))), "none"))
         command = ("unshare", "--mount", "--propagation", "private", "sh", "-c", _COPY, "copyup")

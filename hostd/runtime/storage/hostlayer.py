@@ -1,11 +1,13 @@
-"""Makes the layer that lies on top of every image: the init, mount points, and the certificates that the host trusts.
+"""Build the layer that goes on top of every image: the init executable, mount points and the host's CA bundle.
 
-The image's own certificates stay in force. Where it has any that the host lacks, it gets a layer with both, at the
-places where programs look, wherever the image's symlinks lead from there. That one is removed with the image's. All are
-made anew after each boot and when one of the host's files changed; those of this boot stay, since jobs from before a
-restart of hostd may stand on them. Blocking; called by `hostd.runtime.storage.manager`.
+The image's own certificates stay trusted. An image with certificates that the host lacks gets its own host layer with a
+merged bundle. The bundle is written to the standard locations, following the image's symlinks, and the layer is removed
+together with the image's layer.
 
-Source: Go's `crypto/x509/root_linux.go` (where distributions have their certificates).
+Layers are rebuilt after each boot and when their inputs change. Layers from the current boot are kept, because jobs
+that survived a restart of hostd may use them. All functions block.
+
+Source: Go's `crypto/x509/root_linux.go` lists the bundle locations of the distributions.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ _KNOWN_MAX = 1024
 
 
 class HostLayers:
-    """The layers of one state directory."""
+    """The host layers of one state directory."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -46,7 +48,7 @@ class HostLayers:
         self._one = threading.Lock()
 
     def open(self) -> None:
-        """Read the host's files and remove what is of an earlier boot. Raises `Unavailable`: there is no init."""
+        """Read the host's files and remove layers from earlier boots. Raises `Unavailable` if there is no init."""
         self._program = init.program()
         self._certificates = _HOSTS_BUNDLE.read_bytes() if _HOSTS_BUNDLE.is_file() else b""
         self._boot = Path("/proc/sys/kernel/random/boot_id").read_text()[:8]
@@ -57,11 +59,11 @@ class HostLayers:
         self._make(dict.fromkeys(_BUNDLES[:1], self._certificates) if self._certificates else {})
 
     def known(self, lower: Sequence[Path]) -> Path | None:
-        """Return the layer for an image of these layers if it has been asked for before."""
+        """Return the host layer for an image if `ensure` has already built it. Does not block."""
         return self._known.get(tuple(lower))
 
     def over(self, lower: Sequence[Path]) -> Path:
-        """Return the layer for an image of these layers, bottom first."""
+        """Return the host layer for an image, building it if necessary. `lower` is ordered bottom first."""
         with self._one:
             if len(self._known) >= _KNOWN_MAX:
                 self._known.clear()
@@ -73,7 +75,7 @@ class HostLayers:
             return self._make({})
         places, own, holder = set(), b"", ""
         for bundle in _BUNDLES:
-            with suppress(NameInvalid):  # nothing that a program could read, either
+            with suppress(NameInvalid):  # Programs in the job could not read this path either.
                 found = find(lower, bundle)
                 if found.content or bundle == _BUNDLES[0]:
                     places.add(found.path)
@@ -83,7 +85,7 @@ class HostLayers:
         return self._make(dict.fromkeys(sorted(places), both), holder if both != self._certificates else "")
 
     def _make(self, files: dict[str, bytes], holder: str = "") -> Path:
-        """Make a layer, unless it is there; it goes with the image layer `holder`."""
+        """Build a layer unless it exists. It is removed together with the image layer `owner_layer`."""
         content = hashlib.sha256(self._program)
         for name, each in files.items():
             content.update(name.encode("utf-8", "surrogateescape") + b"\0" + each)
@@ -103,7 +105,7 @@ class HostLayers:
         return target
 
     def collect(self, kept: set[str]) -> None:
-        """Remove those that go with image layers which are not in `kept` (names of their directories)."""
+        """Remove the host layers that belong to image layers whose directory names are not in `keep`."""
         with self._one:
             for path in self.path.iterdir():
                 holder = path.name.partition(".")[2]
@@ -113,7 +115,7 @@ class HostLayers:
 
 
 def _joined(certificates: bytes, more: bytes) -> bytes:
-    """Return a bundle with what another one has beyond it."""
+    """Return the bundle `certificates`, followed by the certificates in `extra` that it lacks."""
     has = {b"".join(each.split()) for each in _each(certificates)}
     missing = {b"".join(each.split()): each for each in _each(more)}
     blocks = [_BEGIN + each + _END + b"\n" for key, each in missing.items() if key not in has]
@@ -125,6 +127,6 @@ def _each(bundle: bytes) -> list[bytes]:
 
 
 def make_open_dir(path: Path) -> None:
-    """Make a directory that every user of a job may pass through, whatever the daemon's umask."""
+    """Create a directory with mode 0755, regardless of the daemon's umask."""
     path.mkdir(exist_ok=True)
     path.chmod(0o755)

@@ -1,8 +1,7 @@
-"""Mounts files that hold an ext4 file system, without a mount point: for temp disks and for volumes.
+"""Mount ext4 image files through loop devices, without a mount point.
 
-A loop device frees itself with its last user, and a mount that hangs nowhere dies with its last fd, unless a job has
-taken it into its own mount namespace. So nothing is left of either after a crash. Blocking; called by `disks` and
-`volume_disks`.
+A loop device is freed when its last user closes it. A detached mount is freed with its last fd, unless a job has
+attached it in its own mount namespace. A crash therefore leaks neither. All functions block.
 
 Source: loop(4), fsopen(2), move_mount(2).
 """
@@ -20,7 +19,7 @@ from netns.errors import KernelError
 from netns.syscalls import closing
 
 BLOCK_BYTES = 4096
-"""As large as any disk's sectors, so that a loop device can go direct on each."""
+"""At least the sector size of any disk, so that a loop device can always use direct I/O."""
 _CONTROL = "/dev/loop-control"
 _MAJOR = 7
 _ATTEMPTS = 100
@@ -33,7 +32,7 @@ def device(number: int) -> str:
 
 
 def attach(file: int) -> tuple[int, int]:
-    """Return an open loop device that stands for the file until its last user is gone, and its number."""
+    """Attach a file to a free loop device, and return the device's fd and number. It detaches on last close."""
     with closing(os.open(_CONTROL, os.O_RDWR | os.O_CLOEXEC)) as control:
         for _ in range(_ATTEMPTS):
             number = syscalls.loop_get_free(control)
@@ -43,13 +42,13 @@ def attach(file: int) -> tuple[int, int]:
                 return loop, number
             except KernelError as error:
                 os.close(loop)
-                if error.errno != errno.EBUSY:  # EBUSY: another was faster
+                if error.errno != errno.EBUSY:  # EBUSY means that another process took this device first.
                     raise
     raise KernelError(errno.EBUSY, "ioctl", "LOOP_CONFIGURE")
 
 
 def find(path: Path) -> tuple[int, int] | None:
-    """Return the loop device that stands for the file at `path`, open, and its number; `None` if there is none."""
+    """Return an open fd and the number of the loop device attached to `path`, or None if there is none."""
     wanted = path.stat()
     for backing in Path("/sys/block").glob("loop*/loop/backing_file"):
         try:
@@ -57,7 +56,7 @@ def find(path: Path) -> tuple[int, int] | None:
                 continue
             number = int(backing.parts[3].removeprefix("loop"))
             loop = open_device(number)
-        except OSError:  # it has just been freed
+        except OSError:  # The device has just been freed.
             continue
         try:
             if syscalls.loop_file(loop) == (wanted.st_dev, wanted.st_ino):
@@ -75,12 +74,12 @@ def open_device(number: int, access: int = os.O_RDWR) -> int:
     path = f"/dev/loop{number}"
     try:
         return os.open(path, access | os.O_CLOEXEC)
-    except FileNotFoundError:  # a /dev that the kernel does not keep, as in a container
+    except FileNotFoundError:  # /dev is not a devtmpfs, for example in a container.
         os.mknod(path, stat.S_IFBLK | 0o600, os.makedev(_MAJOR, number))
         return os.open(path, access | os.O_CLOEXEC)
 
 
 def mount(number: int, options: Iterable[tuple[str, str | None]]) -> int:
-    """Return a new mount, which hangs nowhere, of the ext4 on a loop device; all mounts of it are one file system."""
+    """Return a new detached mount of the ext4 on a loop device. All its mounts share one superblock."""
     attributes = syscalls.MOUNT_ATTR_NOSUID | syscalls.MOUNT_ATTR_NODEV
     return syscalls.fsmount("ext4", [("source", f"/dev/loop{number}"), *options], attributes)

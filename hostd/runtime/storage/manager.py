@@ -1,16 +1,13 @@
-"""The files step of a launch: layers present, volumes there, an own upper directory, and the plan of mounts.
+"""The files step of a launch: prepare a job's layers, volumes and upper directory, and plan its mounts.
 
-Refuses names that lead out of the state directory and mounts of paths that are not there. Mounts nothing:
-the plan is carried out by the spawner's child in the job's own namespace, so `undo` only removes
-`jobs/<id>` and may be called at any time after the job's last process is gone, twice, or without `apply`.
-It gives the directory another name at once and empties it in the background, one job after the other; what a crash
-cuts short the next `open` removes, by that name.
-Called by `hostd.runtime.launch` and, after a start of hostd, by `hostd.jobs.recovery`.
+The spawner's child executes the plan in the job's own mount namespace, so nothing is mounted in the host's. `undo`
+therefore only removes `jobs/<id>`. It may be called at any time after the job's last process has exited, twice, or
+without `apply`. It renames the directory at once and deletes it in the background. After a crash, `open` finishes the
+deletion.
 
-What is the same for all jobs of this host is one more read-only layer on top (`hostd.runtime.storage.hostlayer`); what
-is the
-job's own (resolv.conf, hosts, hostname) is written straight into its upper directory. Both save mounts, which are what
-a start spends its time on.
+Mounts dominate a job's start time, so two kinds of files avoid them. Files common to all jobs of this host form one
+extra read-only layer (`hostlayer`). The job's own resolv.conf, hosts and hostname are written directly into its upper
+directory.
 """
 
 from __future__ import annotations
@@ -71,10 +68,11 @@ _log = logging.getLogger(__name__)
 
 
 class FilesState(msgspec.Struct, frozen=True, kw_only=True):
-    """What the process step needs: the mount point `root` (a directory of the host) and the `plan` for it.
+    """The result of the files step: the mount `plan` and the host directory `root` on which it builds the root.
 
-    `writable` is where this process finds `upper` and `work`; `device` is `MAJOR:MINOR` of the job's own disk, if it
-    has one, and `volume_devices` are those of its volumes: its io limits have to be set for them, too.
+    `writable` is the path at which this process can reach `upper` and `work`. `device` is the `MAJOR:MINOR` of the
+    job's temp disk, if it has one, and `volume_devices` are those of its volumes. The job's I/O limits must be set on
+    all of them.
     """
 
     root: str
@@ -85,7 +83,7 @@ class FilesState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FilesStep:
-    """Owns `layers`, `downloads`, `host`, `jobs`, `volumes`, `snapshots` of a state directory; reads `images`."""
+    """Manages `layers`, `downloads`, `host`, `jobs`, `volumes` and `snapshots` in the state directory."""
 
     def __init__(
         self,
@@ -96,7 +94,7 @@ class FilesStep:
         others: Callable[[], Iterable[str]] = tuple,
         disk_pool: int = POOL_SIZE,
     ) -> None:
-        """Begin nothing yet; `others` are the APIs of other hosts, which may have a layer that is not here."""
+        """Do no I/O on the state directory yet. `peer_addresses` lists other hosts from which to fetch layers."""
         self.images = Store(state_dir / "images")
         self.layers = Layers(state_dir / "layers")
         self._downloads = Store(state_dir / "downloads")
@@ -118,7 +116,7 @@ class FilesStep:
         self._removals = ThreadPoolExecutor(1, thread_name_prefix="hostd-removal")
 
     async def open(self) -> None:
-        """Make the directories, throw away what a crash left half done. Raises `Unavailable`."""
+        """Create the directories and clean up after a crash. Raises `Unavailable` if there is no init executable."""
         await asyncio.to_thread(self._open)
 
     def _open(self) -> None:
@@ -145,13 +143,20 @@ class FilesStep:
         uid_base: int = 0,
         cgroups: Mapping[str, str] | None = None,
     ) -> FilesState:
-        """Make the job's directories and return its plan; `nameserver=""` copies the host's resolv.conf.
+        """Create the job's directories and return its mount plan.
 
-        `uid_base` is what the host calls the job's uid 0; on disk everything is owned as the job sees it. `cgroups` are
-        the job's own, by controller, to be seen at /sys/fs/cgroup. Fetches and unpacks layers that are missing, which
-        takes seconds; otherwise well under a millisecond's work. Raises `InvalidSpec` (a name, path or mount source
-        that cannot be), `ImageNotFound` (a layer that is nowhere), `Unavailable` (it cannot be fetched now), `HostFull`
-        (no disk left) or `LaunchFailed` (a layer is not what it should be).
+        Missing layers are fetched and unpacked, which takes seconds. Otherwise this takes well under a millisecond.
+
+        An empty `nameserver` copies the host's resolv.conf. `uid_base` is the host UID of the job's root user; files on
+        disk have the owners that the job sees. `cgroups` maps controllers to the job's cgroups, which appear at
+        /sys/fs/cgroup.
+
+        Raises:
+            InvalidSpec: A name, path or mount source is invalid.
+            ImageNotFound: A layer cannot be found.
+            Unavailable: A layer cannot be fetched at the moment.
+            HostFull: The disk is full.
+            LaunchFailed: A layer is corrupt.
         """
         check_files(spec)
         with _told():
@@ -165,9 +170,10 @@ class FilesStep:
             etc = _etc_files(hostname, nameserver, ip)
             if not self.disks.refusal:
                 self._hold(spec.id, await self.disks.take(spec.resources.temp_disk_bytes))
-            if spec.volumes or spec.mounts or (self._jobs / spec.id).exists():  # a disk to sync, paths of strangers
+            # These may sync a disk or access arbitrary paths.
+            if spec.volumes or spec.mounts or (self._jobs / spec.id).exists():
                 return await asyncio.to_thread(self._prepare, spec, lower, etc, uid_base, cgroups)
-            # a few names on the disk: less than it takes to wake a thread
+            # Creating a few files is faster than waking a thread.
             return self._prepare(spec, lower, etc, uid_base, cgroups)
 
     async def _lower(self, layers: tuple[Layer, ...]) -> list[Path]:
@@ -186,7 +192,7 @@ class FilesStep:
         async def get_blob() -> Path:
             if self.images.has_blob(layer.digest):
                 return self.images.blob(layer.digest)
-            if not layer.url:  # it stays while a job here needs it: the host that gave it may be lost
+            if not layer.url:  # Keep the blob while a local job needs it, because the source host may fail.
                 return await self.fetch(layer, self.images)
             return await self._artifacts.fetch(layer.url, layer.digest, layer.size_bytes)
 
@@ -199,7 +205,7 @@ class FilesStep:
     async def fetch(self, layer: Layer, into: Store) -> Path:
         """Fetch a layer of an image from the first other host that has it. Raises `BlobMissing`, `DiskFull`."""
         lock = self._fetching.setdefault(layer.digest, asyncio.Lock())
-        async with lock:  # a new node's first jobs want what it is copying anyway
+        async with lock:  # A new node's first jobs need the layers that it is already replicating.
             return into.blob(layer.digest) if into.has_blob(layer.digest) else await self._fetch(layer, into)
 
     async def _fetch(self, layer: Layer, into: Store) -> Path:
@@ -216,14 +222,14 @@ class FilesStep:
             except (ServiceError, BlobMismatch) as error:
                 _log.debug("cannot fetch layer %s from %s: %s", layer.digest, address, error)
         raise BlobMissing(
-            f"layer {layer.digest} has no URL, and no host that can be reached has it",
-            hint="`hostd image list` shows what there is, `hostd image build` builds the images",
+            f"layer {layer.digest} has no URL, and no reachable host has it",
+            hint="list the images with `hostd image list`, or build them with `hostd image build`",
         )
 
     async def user_in(self, layers: tuple[Layer, ...], text: str) -> ImageUser:
-        """Return whom `USER[:GROUP]` means in an image; its layers are unpacked first if they are not.
+        """Resolve `USER[:GROUP]` in an image, unpacking its layers first if necessary.
 
-        Raises `InvalidSpec`: the image knows nobody of that name. As `apply`, for layers.
+        Raises `InvalidSpec` for an unknown user or group, and the layer errors of `apply`.
         """
         with _told():
             found = await asyncio.to_thread(find_user, await self._lower(layers), text)
@@ -237,15 +243,15 @@ class FilesStep:
                 for image in sorted(images, key=lambda image: sum(layer.size_bytes for layer in image.layers)):
                     for layer in image.layers:
                         await self._ensure(Layer(digest=layer.digest, size_bytes=layer.size_bytes))
-        except (ServiceError, OSError) as error:  # a job that needs the layer will say so, too
-            _log.warning("images are not unpacked ahead of their first job: %s", error)
+        except (ServiceError, OSError) as error:  # A job that needs the layer will report the error too.
+            _log.warning("failed to unpack images in advance: %s", error)
 
     def _prepare(
         self, spec: JobSpec, lower: list[Path], etc: dict[str, str], uid_base: int, cgroups: Mapping[str, str] | None
     ) -> FilesState:
         job = self._jobs / spec.id
         if job.exists():
-            self._discard(spec.id)  # an attempt that a crash cut short
+            self._discard(spec.id)  # Left by a launch that a crash interrupted.
         secrets_place = str(job / SECRETS)
         volumes = self._mount_volumes(spec, lower[:-1])
         binds = [*self._binds(spec, volumes), *secret_files.binds(spec.secrets, secrets_place)]
@@ -272,7 +278,7 @@ class FilesStep:
         steps += mounts.read_only(spec.read_only_paths)
         writable = job if disk is None else disk.path
         try:
-            job.mkdir(mode=0o700)  # nobody inside the job passes through this, nor through `work` and `root`
+            job.mkdir(mode=0o700)  # The job never traverses this directory, `work` or `root`.
             if disk is None:
                 make_open_dir(job / UPPER)
                 for name in (WORK, ROOT, SECRETS):
@@ -292,9 +298,9 @@ class FilesStep:
         )
 
     def _mount_volumes(self, spec: JobSpec, image: list[Path]) -> dict[str, VolumeDisk]:
-        """Mount those volumes that have a size, each for a directory of that name beside the job's files.
+        """Mount the volumes that have a size limit, and return them by the name of their mount point in `jobs/<id>`.
 
-        New ones begin with what the image has at their place.
+        A new volume is initialized with the image's content at its path.
         """
         found = {}
         held = self._volume_disks[spec.id] = []
@@ -307,13 +313,13 @@ class FilesStep:
         return found
 
     def _hold(self, job_id: str, disk: Disk) -> None:
-        """Keep the disk until `undo`, so that the job's last process need not wait for the unmounting."""
+        """Keep the disk open until `undo`, so that the job's last process does not wait for the unmount."""
         self._let_go(job_id)
         self._held[job_id] = disk
         asyncio.get_running_loop().call_later(_DIRECT_AFTER_S, self._go_direct, job_id, disk)
 
     def _go_direct(self, job_id: str, disk: Disk) -> None:
-        if self._held.get(job_id) is disk:  # the job lives on
+        if self._held.get(job_id) is disk:  # The job is still running.
             asyncio.get_running_loop().run_in_executor(None, disk.go_direct)
 
     def _let_go(self, job_id: str) -> None:
@@ -322,7 +328,8 @@ class FilesStep:
         if disk is not None:
             self._closing.append(disk)
         if self._closing:
-            asyncio.get_running_loop().call_soon(self._close_disks)  # who ends need not share the interpreter with that
+            # Deferred so that the thread does not compete with the caller for the GIL.
+            asyncio.get_running_loop().call_soon(self._close_disks)
         if (secrets_fd := self._secrets.pop(job_id, -1)) >= 0:
             os.close(secrets_fd)
 
@@ -331,14 +338,14 @@ class FilesStep:
             self._removals.submit(self._closing.popleft().close)
 
     def adopt(self, spec: JobSpec, pid: int, device: str = "") -> None:
-        """Hold disk and volumes of a job from before a restart of hostd again.
+        """Take over the temp disk and volumes of a job that survived a restart of hostd.
 
-        `pid` is of one of its processes, `device` what `FilesState` said.
+        `pid` is any process of the job, and `device` comes from its `FilesState`.
         """
         self.volumes.hold(spec.id, spec.volumes)
         try:
             root = os.open(f"/proc/{pid}/root", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-        except OSError:  # it has just ended
+        except OSError:  # The process has just exited.
             return
         disk = Disk(root, spec.resources.temp_disk_bytes, device)
         if disk.is_own():
@@ -347,7 +354,7 @@ class FilesStep:
             disk.close()
 
     def usage(self, job_id: str) -> DiskUsage | None:
-        """Return how full the job's temp disk is; `None` if it has none of its own or has ended."""
+        """Return the usage of the job's temp disk, or None if it has none or has ended."""
         disk = self._held.get(job_id)
         return None if disk is None else disk.usage()
 
@@ -361,28 +368,29 @@ class FilesStep:
         for each in spec.mounts:
             source = Path(each.source)
             if not source.exists():
-                raise InvalidSpec(f"mount source {each.source} is not there", hint="mounts never make their source")
+                raise InvalidSpec(f"mount source {each.source} does not exist", hint="create it on the host first")
             if any(os.path.realpath(parent).startswith(f"{own_volumes}/") for parent in source.parents):
                 raise InvalidSpec(
-                    f"mount source {each.source} lies in a volume, where a job could make it a link to anything",
-                    hint="mount the whole volume, by its name",
+                    f"mount source {each.source} is inside a volume, where a job could replace it with a symlink",
+                    hint="mount the whole volume by name",
                 )
             is_file = not source.is_dir()
-            # by its own name: only what is seen to lie in the state directory is mapped together with it
+            # Resolve symlinks, because `_idmaps` decides by path whether a source is in the state directory.
             place = os.path.realpath(source)
             binds.append(Bind(source=place, target=each.path, is_read_only=each.is_read_only, is_file=is_file))
         return binds
 
     def _idmaps(self, binds: list[Bind]) -> list[str]:
-        """Say which paths to map: our directory, what else is mounted in it, and what a bind takes from elsewhere."""
+        """Return the paths to idmap: the state directory, mounts inside it, and bind sources outside it."""
         ours = (f"{self._state_dir}/", f"{os.path.realpath(self._state_dir)}/")
         of_binds = {bind.source for bind in binds if not bind.source.startswith(ours) or os.path.ismount(bind.source)}
         return [*self._own_mounts, *sorted(of_binds - {*self._own_mounts})]
 
     def note(self, job_id: str, content: bytes) -> str:
-        """Write down about a job that is prepared what a hostd killed in this moment would not know; return the path.
+        """Write the launch record of a prepared job and return its path.
 
-        It lives as long as the job's other files; no power cut has to be survived, for no job survives one.
+        The record lets hostd recover the job if it is killed during the launch, and is removed with the job's other
+        files. It is not synced, because no job survives a power failure.
         """
         path = str(self._jobs / job_id / _NOTE)
         with closing(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)) as fd:
@@ -390,14 +398,14 @@ class FilesStep:
         return path
 
     def noted(self, job_id: str) -> bytes:
-        """Return what was noted, nothing if nothing was."""
+        """Return the job's launch record, or empty bytes if there is none."""
         try:
             return (self._jobs / parse_job_id(job_id) / _NOTE).read_bytes()
         except OSError:
             return b""
 
     async def undo(self, job_id: str) -> None:
-        """Remove `jobs/<id>`; nothing happens if it is not there."""
+        """Release the job's disks and volumes, and remove `jobs/<id>` if it exists."""
         self._in_use.pop(parse_job_id(job_id), None)
         self.volumes.let_go(job_id)
         self._let_go(job_id)
@@ -409,35 +417,35 @@ class FilesStep:
             remove_tree(self._jobs / job_id, _log_removal)
 
     def _rename(self, job_id: str) -> bool:
-        """Free the job's name, its files go in the background; False if they have to go in their place."""
+        """Move the job's directory away and delete it in the background. Return False if it cannot be renamed."""
         with suppress(OSError):
             (self._jobs / job_id / _NOTE).unlink(missing_ok=True)
-            (self._jobs / job_id).rmdir()  # all that a job with a disk has here
+            (self._jobs / job_id).rmdir()  # Empty if the job had a temp disk.
             return True
         gone = self._jobs / f"{_GONE}{secrets.token_hex(6)}"
         try:
             (self._jobs / job_id).rename(gone)
         except FileNotFoundError:
             return True
-        except OSError:  # a directory without room for one more name: the disk is full
+        except OSError:  # A full disk may have no space for the new directory entry.
             return False
         self._removals.submit(remove_tree, gone, _log_removal)
         return True
 
     def orphans(self, known: Iterable[str]) -> tuple[str, ...]:
-        """Return the ids that have a directory here and are not in `known`."""
+        """Return the IDs of job directories that are not in `known`."""
         ids = set(known)
         found = (path.name for path in self._jobs.iterdir() if not path.name.startswith("."))
         return tuple(sorted(name for name in found if name not in ids))
 
     def in_use(self) -> set[str]:
-        """Return the layers of all jobs that this hostd has started, until they are undone."""
+        """Return the layer digests of all jobs that this process has launched and not yet undone."""
         return {digest for digests in self._in_use.values() for digest in digests}
 
     async def collect(self, keep: Iterable[str]) -> int:
-        """Remove unpacked layers, of any age, that are neither in `keep` nor part of a stored image; return how many.
+        """Remove unpacked layers that are neither in `keep` nor part of a stored image, and return their number.
 
-        `keep` has to name the layers of all jobs that live, also those from before a restart.
+        Age is ignored. `keep` must include the layers of all running jobs, including those from before a restart.
         """
         wanted = set(keep)
         for image in await asyncio.to_thread(self.images.images):
@@ -447,7 +455,7 @@ class FilesStep:
         return await self.layers.collect(wanted)
 
     async def close(self) -> None:
-        """Wait for the background threads, so that nothing of ended jobs is left."""
+        """Release all disks and wait for background deletions to finish."""
         for job_id in {*self._held, *self._secrets, *self._volume_disks}:
             self._let_go(job_id)
         self._close_disks()
@@ -457,9 +465,9 @@ class FilesStep:
 
 
 def _etc_files(hostname: str, nameserver: str, ip: str) -> dict[str, str]:
-    """Return the files of `/etc` that are the job's own, by name."""
+    """Return the content of the job-specific files in `/etc`, by name."""
     if not _HOSTNAME.fullmatch(hostname):
-        raise InvalidSpec(f"hostname {hostname[:80]!r}", hint="1 to 63 letters, digits, dots and dashes")
+        raise InvalidSpec(f"invalid hostname {hostname[:80]!r}", hint="use 1 to 63 letters, digits, dots and dashes")
     own = ipaddress.ip_address(ip) if ip else "127.0.1.1"
     if nameserver:
         resolv_conf = f"nameserver {ipaddress.ip_address(nameserver)}\n"
@@ -472,7 +480,7 @@ def _etc_files(hostname: str, nameserver: str, ip: str) -> dict[str, str]:
 
 def _write_etc(etc: Path, files: Mapping[str, str]) -> None:
     make_open_dir(etc)
-    for name, content in files.items():  # as few calls as it takes: a start waits for each
+    for name, content in files.items():  # Raw fds need fewer system calls, and each one delays the start.
         with closing(os.open(etc / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC)) as fd:
             os.fchmod(fd, 0o644)
             os.write(fd, content.encode())
@@ -480,7 +488,7 @@ def _write_etc(etc: Path, files: Mapping[str, str]) -> None:
 
 @contextmanager
 def _told() -> Iterator[None]:
-    """Say what rootfs refuses in hostd's own words."""
+    """Translate `rootfs` errors and a full disk into hostd's errors."""
     try:
         yield
     except NameInvalid as error:
@@ -496,8 +504,8 @@ def _told() -> Iterator[None]:
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
-        raise HostFull(f"no room for the job's files: {error}", hint="free some disk space") from error
+        raise HostFull(f"no space left for the job's files: {error}", hint="free some disk space") from error
 
 
 def _log_removal(path: str, error: OSError) -> None:
-    _log.warning("cannot remove %s, the next start tries again: %s", path, error)
+    _log.warning("cannot remove %s, will retry at the next start: %s", path, error)

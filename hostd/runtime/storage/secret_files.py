@@ -1,10 +1,10 @@
-"""Gives a job files that never lie on a disk: a small tmpfs that hostd writes and the job finds read-only.
+"""Provide a job's secret files in a small tmpfs that hostd writes and the job sees read-only.
 
-The content takes no other way: not through the plan, the spawner, an argument or the environment. The tmpfs hangs
-nowhere on the host; it goes with the job's last process and hostd's last fd of it, whoever crashes. Called by
-`hostd.runtime.storage.manager`; `hostd.admission` has checked them.
+The content is never written to a disk, and never passes through the mount plan, the spawner, an argument or the
+environment. The tmpfs is not attached on the host. The kernel frees it once the job's last process and hostd's fd are
+gone, even after a crash. The files must already have been validated by `hostd.admission`.
 
-Source: tmpfs(5), `noswap` in Documentation/filesystems/tmpfs.rst (Linux 6.4; older kernels may swap it out).
+Source: tmpfs(5); `noswap` in Documentation/filesystems/tmpfs.rst (Linux 6.4; older kernels may swap the files out).
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from netns.errors import KernelError
 from rootfs import mounts
 from rootfs.mounts import Bind
 
-_FOLDER_MODE = 0o755  # whatever the daemon's umask
-_OPTIONS = (("size", "4m"), ("mode", "0755"))  # room for whole pages, and directories
-_IN_FOLDER, _ELSEWHERE = "folder", "file-{}"
+_FOLDER_MODE = 0o755  # Set explicitly, regardless of the daemon's umask.
+_OPTIONS = (("size", "4m"), ("mode", "0755"))  # Allows for rounding to whole pages, and for directories.
+_IN_FOLDER, _ELSEWHERE = "directory", "file-{}"
 _ATTRIBUTES = syscalls.MOUNT_ATTR_NOSUID | syscalls.MOUNT_ATTR_NODEV | syscalls.MOUNT_ATTR_NOEXEC
 
 
 def make(secrets: Sequence[SecretFile], uid_base: int) -> int:
-    """Return an fd of a mount that holds them, owned as the job with this range of ids sees it."""
+    """Return the fd of a detached tmpfs that contains the secrets, with owners shifted by `uid_base`."""
     mount = _mount()
     try:
         os.chown(".", uid_base, uid_base, dir_fd=mount)
@@ -41,7 +41,7 @@ def make(secrets: Sequence[SecretFile], uid_base: int) -> int:
 
 
 def binds(secrets: Sequence[SecretFile], place: str) -> list[Bind]:
-    """Say what to bind where, once the mount hangs on `place`."""
+    """Return the bind mounts that expose the secrets once the tmpfs is attached at `mount_point`."""
     files = {_inner_path(index, secret): path_of(secret) for index, secret in enumerate(secrets)}
     places = [(inner, path, True) for inner, path in files.items() if not inner.startswith(_IN_FOLDER + "/")]
     if len(places) < len(files):

@@ -1,17 +1,16 @@
-"""Gives a job a file system of its own for all that it writes, whose size bounds it: ext4 without a journal in a file.
+"""Temp disks: a size-limited file system for each job's writes, as ext4 without a journal in a sparse file.
 
-The file has no name, its loop device frees itself, and its mount hangs nowhere until the job's own mount
-namespace takes it: when the last process of the job and the last fd of ours are gone, the kernel frees all three.
-So a crash leaves nothing behind, and a job that outlives hostd keeps its disk. Made ready ahead (a disk takes 2 ms) by
-threads of this file; refilled behind the starts. Called by `hostd.runtime.storage.manager`.
+The file is unlinked, its loop device detaches automatically, and its mount is attached only in the job's mount
+namespace. The kernel frees all three once the job's last process and hostd's fd are gone. A crash therefore leaks
+nothing, and a job that outlives hostd keeps its disk. Creating a disk takes 2 ms, so background threads keep a pool of
+them.
 
-A disk begins in the host's page cache, so a short job never waits for the host's disk. One whose job lives on goes
-without (`Disk.go_direct`): the kernel would copy all that is written once more, in threads as important as any process
-of the host and in turns of tens of milliseconds, and hold it twice.
+A disk starts out in the host's page cache, so a short job never waits for the host's disk. For a longer job it switches
+to direct I/O (`TempDisk.enable_direct_io`). Otherwise the kernel would cache all data twice, and would copy it in
+threads that compete with the host's processes for tens of milliseconds at a time.
 
-Where the kernel has no loop devices or no ext4 there are no disks, `refusal` says why, and jobs write into
-a plain directory without a bound. The file is sparse: disks promise more than there is, and a job whose host has
-no room left reads EIO, not ENOSPC.
+If the kernel lacks loop devices or ext4, `TempDiskPool.unavailable_reason` is set, and jobs write to a plain directory
+without a limit. Sparse files overcommit the host's disk. When that disk is full, a job gets EIO instead of ENOSPC.
 
 Source: Documentation/admin-guide/ext4.rst, mke2fs(8).
 """
@@ -41,7 +40,7 @@ from netns.syscalls import closing
 POOL_SIZE = 4
 UPPER, WORK, ROOT, SECRETS = "upper", "work", "root", "secrets"
 _TEMPLATES_MAX = 16
-# No journal: what a crash tears dies with the job. `uninit_bg` lets mkfs leave the bitmaps of empty groups unwritten.
+# No journal, because the data does not outlive the job. With `uninit_bg`, mkfs skips the bitmaps of empty groups.
 _FEATURES = (
     "none,64bit,dir_index,dir_nlink,ext_attr,extent,extra_isize,filetype,flex_bg,huge_file,large_file,sparse_super2,"
     "uninit_bg"
@@ -50,7 +49,7 @@ _MKFS = (
     "mkfs.ext4", "-q", "-F", "-t", "ext4", "-b", str(BLOCK_BYTES), "-I", "256", "-i", "16384", "-m", "0",
     "-O", _FEATURES, "-E", "lazy_itable_init=1,nodiscard,num_backup_sb=0",
 )  # fmt: skip
-# nobarrier: nobody needs these bytes after a power cut. discard: what a job deletes goes back to the host.
+# nobarrier: the data is not needed after a power failure. discard: deleted files free space on the host.
 _OPTIONS = (("noinit_itable", None), ("nobarrier", None), ("discard", None), ("errors", "continue"))
 _log = logging.getLogger(__name__)
 
@@ -58,45 +57,45 @@ Extent = tuple[int, bytes]
 
 
 class DiskUsage(NamedTuple):
-    """How much of a disk is used, in bytes; `free_bytes` is what a job can still write."""
+    """The usage of a disk. `free_bytes` is how much a job can still write."""
 
     used_bytes: int
     free_bytes: int
 
     @property
     def is_full(self) -> bool:
-        """Say whether the next larger write fails: less than 1 MiB is left."""
+        """Whether less than 1 MiB is left, so that the next large write will fail."""
         return self.free_bytes < MIB
 
 
 class Disk:
-    """One mounted file system, held by `fd`, which is its top directory (or, adopted, an overlay on top of it)."""
+    """A mounted temp disk. `fd` is its root directory or, for an adopted job, the overlay on top of it."""
 
     def __init__(self, fd: int, size_bytes: int, device: str = "") -> None:
         self.fd = fd
         self.size_bytes = size_bytes
         self.device = device
-        """Its loop device, as `MAJOR:MINOR`; nothing if it is adopted and nobody remembers."""
+        """The loop device as `MAJOR:MINOR`. May be empty for an adopted disk."""
 
     @property
     def path(self) -> Path:
-        """Where this process finds it."""
+        """The path of the disk for this process."""
         return Path(f"/proc/self/fd/{self.fd}")
 
     @property
     def source(self) -> str:
-        """Where another process of this machine finds it."""
+        """The path of the disk for other processes on this host."""
         return f"/proc/{os.getpid()}/fd/{self.fd}"
 
     def usage(self) -> DiskUsage:
-        """Return how full it is now."""
+        """Return the current usage."""
         found = os.fstatvfs(self.fd)
         return DiskUsage((found.f_blocks - found.f_bfree) * found.f_frsize, found.f_bavail * found.f_frsize)
 
     def go_direct(self) -> None:
-        """Have it written past the host's page cache, after what is there; takes as long as writing that.
+        """Switch the loop device to direct I/O, blocking until the cached data has been written.
 
-        Where the host's file system cannot do that, and if nobody remembers the device, all stays as it is.
+        Does nothing if the host's file system does not support direct I/O or if the device is unknown.
         """
         with contextlib.suppress(OSError, ValueError):
             number = int(self.device.partition(":")[2])
@@ -104,19 +103,19 @@ class Disk:
                 syscalls.loop_set_direct_io(loop)
 
     def is_own(self) -> bool:
-        """Say whether `fd` lies on a file system of `size_bytes`, and not on the host's."""
+        """Return whether `fd` is on a file system no larger than `size_bytes`, and so not on the host's."""
         found = os.fstatvfs(self.fd)
         return found.f_blocks * found.f_frsize <= -(-self.size_bytes // MIB) * MIB
 
     def close(self) -> None:
-        """Let go of it; takes milliseconds when nobody else has it, for it is unmounted."""
+        """Close the fd. For the last user this unmounts the disk, which takes milliseconds."""
         fd, self.fd = self.fd, -1
         if fd >= 0:
             os.close(fd)
 
 
 class Disks:
-    """Makes the disks of one state directory, on which their files lie."""
+    """Creates temp disks in a state directory, and keeps a pool of disks of the default size."""
 
     def __init__(self, folder: Path, *, size_bytes: int, pool_size: int = POOL_SIZE) -> None:
         self.refusal = "not opened yet"
@@ -131,11 +130,11 @@ class Disks:
         self._is_closed = False
 
     def __str__(self) -> str:
-        """Say it as `hostd status` shows it."""
-        return f"not bounded: {self.refusal}" if self.refusal else "ext4 on loop"
+        """Describe the pool for `hostd status`."""
+        return f"no size limit: {self.refusal}" if self.refusal else "ext4 on loop"
 
     def open(self) -> None:
-        """Find out, by making one, whether this kernel can; blocking."""
+        """Create a first disk to check that the kernel supports temp disks. Blocks."""
         if not self._pool_size:
             self.refusal = "turned off"
             return
@@ -144,16 +143,16 @@ class Disks:
             self.refusal = ""
         except OSError as error:
             self.refusal = str(error)
-            _log.warning("jobs' temp disks are plain directories without a bound: %s", error)
+            _log.warning("temp disks are unavailable, so jobs use directories without a size limit: %s", error)
             return
         self._threads.submit(self._refill)
 
     async def take(self, size_bytes: int) -> Disk:
-        """Return a disk of this size, rounded up to whole MiB; it is the caller's to close. Raises `OSError`."""
+        """Return a disk of this size, rounded up to whole MiB. The caller must close it. Raises `OSError`."""
         size_bytes = -(-size_bytes // MIB) * MIB
         if size_bytes == self._size_bytes and self._ready:
             disk = self._ready.popleft()
-            asyncio.get_running_loop().call_soon(self._refill_later)  # not in the way of the start that wants this one
+            asyncio.get_running_loop().call_soon(self._refill_later)  # Deferred so that it does not delay this launch.
             return disk
         made = asyncio.get_running_loop().run_in_executor(self._threads, self._make, size_bytes)
         try:
@@ -170,15 +169,15 @@ class Disks:
         while self._has_room():
             try:
                 self._ready.append(self._make(self._size_bytes))
-            except OSError as error:  # the start that needs one will say so, too
-                _log.warning("no temp disk could be made ahead: %s", error)
+            except OSError as error:  # A launch that needs a disk will report the error too.
+                _log.warning("failed to refill the temp disk pool: %s", error)
                 return
             finally:
                 with self._counting:
                     self._making -= 1
 
     def _has_room(self) -> bool:
-        """Say whether the caller has to make one more, and count it: there are two threads."""
+        """Return whether the pool needs another disk, and if so count it as pending for the other thread."""
         with self._counting:
             has_room = len(self._ready) + self._making < self._pool_size and not self._is_closed
             self._making += has_room
@@ -190,7 +189,7 @@ class Disks:
             for offset, content in self._template(size_bytes):
                 os.pwrite(file.fileno(), content, offset)
             loop, number = loopdev.attach(file.fileno())
-        with closing(loop):  # after that the mount alone keeps it
+        with closing(loop):  # Afterwards the mount keeps the device attached.
             fd = loopdev.mount(number, _OPTIONS)
         disk = Disk(fd, size_bytes, loopdev.device(number))
         try:
@@ -203,7 +202,7 @@ class Disks:
         return disk
 
     def _template(self, size_bytes: int) -> list[Extent]:
-        """Return what mkfs writes for this size: some ten pages."""
+        """Return the extents that mkfs writes for this size, about ten pages."""
         if size_bytes not in self._templates:
             if len(self._templates) >= _TEMPLATES_MAX:
                 self._templates.clear()
@@ -211,7 +210,7 @@ class Disks:
         return self._templates[size_bytes]
 
     def close(self) -> None:
-        """Let go of the disks that nobody took, and wait for the threads."""
+        """Wait for the threads and close the unused disks."""
         self._is_closed = True
         self._threads.shutdown()
         while self._ready:

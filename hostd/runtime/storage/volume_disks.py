@@ -1,12 +1,13 @@
-"""Gives a volume a file system of its own, whose size bounds it: ext4 with a journal in a sparse file.
+"""Size-limited volumes: ext4 with a journal in a sparse file.
 
-Jobs see its directory `data`: beside it lies ext4's `lost+found`, and a database wants to begin in an empty place. Each
-job gets a mount of its own, and all mounts are one file system. Before the first mount the file is checked, as a boot
-does it, and grown if more is asked for; it never shrinks. What a job deletes goes back to the host's disk. Blocking;
-called by `hostd.runtime.storage.volumes`, which sees to it that no two do this to one volume at the same time.
+Jobs see the subdirectory `data`, because the root contains `lost+found` and databases require an empty directory. Each
+job gets its own mount of the same file system. Before the first mount, the file system is checked as at boot and grown
+if a larger size is requested. It never shrinks. Deleted files free space on the host.
 
-The file is sparse, so volumes may promise more than there is. On a host without any space left a job reads EIO, not
-ENOSPC, and once the journal cannot be written the volume is read-only until no job has it mounted.
+Sparse files overcommit the host's disk. When that disk is full, a job gets EIO instead of ENOSPC. If the journal cannot
+be written, the volume stays read-only until all jobs have unmounted it.
+
+All functions block. The caller must serialize the operations on each volume.
 
 Source: ext4(5), mke2fs(8), e2fsck(8), resize2fs(8), Documentation/filesystems/ext4/super.rst,
 ioctl_fsfreeze in Documentation/filesystems/locking.rst.
@@ -36,39 +37,39 @@ _MKFS = (
 )  # fmt: skip
 _OPTIONS = (("discard", None), ("errors", "remount-ro"))
 _FSCK_MENDED, _FSCK_DAMAGED = 3, 4
-_SUPERBLOCK_BYTES = 1024  # its size, and where it begins
+_SUPERBLOCK_BYTES = 1024  # Both the size and the offset of the superblock.
 
 
 class VolumeDisk(NamedTuple):
-    """One more mount of a volume: `fd` is its top directory, `device` is `MAJOR:MINOR`."""
+    """One mount of a volume. `fd` is its root directory and `device` is `MAJOR:MINOR`."""
 
     fd: int
     device: str
 
     @property
     def source(self) -> str:
-        """Where another process of this machine finds it."""
+        """The path of the mount for other processes on this host."""
         return f"/proc/{os.getpid()}/fd/{self.fd}"
 
     def close(self) -> None:
-        """Let go of it; when nobody else has the volume mounted, that waits until all is written."""
+        """Close the mount. Closing the last one blocks until all data is written."""
         os.close(self.fd)
 
 
 def make(path: Path, size_bytes: int) -> None:
-    """Make the file of a new volume and bring it to the disk. Raises `OSError`: ENOSPC if the host's disk is full."""
+    """Durably create the image file of a new volume. Raises `OSError`, with ENOSPC if the host's disk is full."""
     with closing(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)) as fd:
         os.ftruncate(fd, size_bytes)
         with tempfile.TemporaryDirectory() as content:
             data = Path(content, DATA)
             data.mkdir()
-            data.chmod(0o755)  # whatever the daemon's umask: users of jobs who are not root pass through here
+            data.chmod(0o755)  # Non-root users in jobs need access, regardless of the daemon's umask.
             _run(*_MKFS, "-d", content, str(path))
         os.fsync(fd)
 
 
 def size_of(path: Path) -> int:
-    """Return the size of the file system in a file; after a crash the file may be larger."""
+    """Return the size in bytes of the file system in an image file. After a crash the file may be larger."""
     with path.open("rb") as file:
         file.seek(_SUPERBLOCK_BYTES)
         superblock = file.read(_SUPERBLOCK_BYTES)
@@ -77,36 +78,36 @@ def size_of(path: Path) -> int:
 
 
 def mount(path: Path, size_bytes: int = 0) -> VolumeDisk:
-    """Mount a volume's file once more; one that nobody has mounted is grown to `size_bytes` first.
+    """Return a new mount of a volume. If it is not mounted yet, grow it to `size_bytes` first.
 
-    Raises `LaunchFailed` (the file system is damaged beyond what a boot would mend) or `OSError` (the kernel cannot).
+    Raises `LaunchFailed` if `e2fsck -p` cannot repair the file system, and `OSError` if the mount fails.
     """
     loop, number = loopdev.find(path) or _attach(path, size_bytes)
-    with closing(loop):  # after that the mount alone keeps it
+    with closing(loop):  # Afterwards the mount keeps the device attached.
         return VolumeDisk(loopdev.mount(number, _OPTIONS), loopdev.device(number))
 
 
 def _attach(path: Path, size_bytes: int) -> tuple[int, int]:
     _check(path, is_thorough=False)
     if size_bytes > size_of(path):
-        _check(path, is_thorough=True)  # resize2fs insists on it
+        _check(path, is_thorough=True)  # resize2fs requires a full check.
         os.truncate(path, max(size_bytes, path.stat().st_size))
         _run("resize2fs", str(path))
     with closing(os.open(path, os.O_RDWR | os.O_CLOEXEC)) as file:
         loop, number = loopdev.attach(file)
-    with contextlib.suppress(KernelError):  # a host's file system that takes no direct writes
+    with contextlib.suppress(KernelError):  # The host's file system may not support direct I/O.
         syscalls.loop_set_direct_io(loop)
     return loop, number
 
 
 def _check(path: Path, *, is_thorough: bool) -> None:
-    """Replay the journal and mend what a boot would mend."""
+    """Replay the journal and make the repairs that are safe without an operator."""
     _run("e2fsck", "-pf" if is_thorough else "-p", str(path), accept=_FSCK_MENDED)
 
 
 @contextlib.contextmanager
 def frozen(path: Path) -> Iterator[None]:
-    """Keep a volume's file complete and unchanged; jobs that write to the volume wait."""
+    """Freeze a volume so that its image file is consistent. Writes by jobs block until the context exits."""
     with closing(mount(path).fd) as fd, closing(_open_top(fd)) as folder:
         syscalls.freeze(folder)
         try:
@@ -116,7 +117,7 @@ def frozen(path: Path) -> Iterator[None]:
 
 
 def thaw(path: Path) -> None:
-    """Let writes go on that a hostd held which was killed meanwhile."""
+    """Thaw a volume that was left frozen by a killed hostd."""
     found = loopdev.find(path)
     if found is None:
         return
@@ -126,17 +127,17 @@ def thaw(path: Path) -> None:
         try:
             syscalls.thaw(folder)
         except KernelError as error:
-            if error.errno != errno.EINVAL:  # EINVAL: nobody held it
+            if error.errno != errno.EINVAL:  # EINVAL means that it was not frozen.
                 raise
 
 
 def _open_top(mount_fd: int) -> int:
-    """Open the top directory of a mount, whose own fd takes no ioctl."""
+    """Open the root directory of a mount, because the mount fd itself does not support ioctl."""
     return os.open(f"/proc/self/fd/{mount_fd}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
 
 
 def _run(*command: str, accept: int = 0) -> None:
-    """Run a program of e2fsprogs."""
+    """Run an e2fsprogs command. Exit codes up to `accept` count as success."""
     done = commands.run(*command)
     if 0 <= done.returncode <= accept:
         return
@@ -146,7 +147,7 @@ def _run(*command: str, accept: int = 0) -> None:
     if command[0] == "e2fsck" and done.returncode >= _FSCK_DAMAGED:
         raise LaunchFailed(
             f"volume {Path(command[-1]).name} is damaged: {said}",
-            hint=f"e2fsck -f {command[-1]} mends it, hostd volume restore brings a snapshot back",
+            hint=f"repair it with `e2fsck -f {command[-1]}`, or restore a snapshot with `hostd volume restore`",
             step="files",
         )
     raise OSError(errno.EIO, f"{command[0]}: {said}")

@@ -1,12 +1,12 @@
-"""Keeps the host's volumes and their snapshots, and who has a volume mounted.
+"""Store the host's volumes and their snapshots, and track which jobs use them.
 
-A volume is a file `volumes/NAME` that holds a file system of the asked size (`hostd.runtime.storage.volume_disks`), or
-a
-directory, bounded by nothing but the host's disk, if no size was asked for when it was made. A snapshot is
-`snapshots/NAME/SNAP/data`, a copy that shares its blocks with the original where the file system can (reflink). A copy
-is made beside, brought to the disk and renamed: it is complete or not there. `open` ends what a crash cut short.
-Refuses a second job on a volume that one of them wants for itself, and to restore or remove one that is used. Blocking
-but for `hold`; called by `hostd.runtime.storage.manager` and, through threads, by the daemon.
+A volume created with a size is an image file `volumes/NAME` (see `volume_disks`). One created without a size is a
+directory, limited only by the host's disk. A snapshot is a copy at `snapshots/NAME/SNAP/data`, which shares blocks with
+the original if the file system supports reflinks. Copies are staged, synced and then renamed, so they appear
+atomically. `open` cleans up after a crash.
+
+An exclusive volume serves one job at a time, and a volume that is in use cannot be restored or removed. Methods that
+access the disk block.
 
 A volume whose name contains an ID (`hostd.types.VolumeName`) is never created by a mount. `reserve` creates it as a
 placeholder, an empty directory of mode 0, which the first mount replaces with the real volume. That mount knows the
@@ -41,7 +41,7 @@ from rootfs.oci.store import sync_dir
 
 DATA, _NEW, _OLD = "data", ".new-", ".old-"
 READING = "being-read-"
-"""Begins the names of snapshots that are read from outside; they go when that ends."""
+"""The name prefix of temporary snapshots that exist while a client reads a volume."""
 _DIGEST_BLOCK_BYTES = 65536
 _log = logging.getLogger(__name__)
 
@@ -59,13 +59,13 @@ class Volumes:
         self._mounting: dict[str, threading.Lock] = {}
 
     def open(self) -> None:
-        """Make the directories; undo or finish what a crash cut short."""
+        """Create the directories, and roll back or finish operations that a crash interrupted."""
         for folder in (self.path, self._snapshots):
             folder.mkdir(parents=True, exist_ok=True)
         for old in self.path.glob(f"{_OLD}*"):
             name = old.name.removeprefix(_OLD)
             if not (self.path / name).exists():
-                old.rename(self.path / name)  # a restore that had not got far enough never was
+                old.rename(self.path / name)  # Roll back an interrupted restore.
             else:
                 remove_tree(old)
         for copying in self._snapshots.glob(f"*/{_NEW}*"):  # its volume may still be frozen
@@ -73,15 +73,15 @@ class Volumes:
                 try:
                     volume_disks.thaw(path)
                 except OSError as error:
-                    _log.error("volume %s may be frozen, jobs that use it have to be restarted: %s", path.name, error)
+                    _log.error("volume %s may still be frozen; restart the jobs that use it: %s", path.name, error)
         copies = (*self._snapshots.glob(f"*/{_NEW}*"), *self._snapshots.glob(f"*/{READING}*"))
         for left in (*self.path.glob(f"{_NEW}*"), *copies):
             remove_tree(left)
 
-    # --- who uses what
+    # Usage tracking
 
     def hold(self, job_id: str, mounts: Iterable[VolumeMount]) -> None:
-        """Note that a job uses volumes. Raises `VolumeInUse`."""
+        """Record that a job uses these volumes. Raises `VolumeInUse`."""
         wanted = tuple(mounts)
         with self._guard:
             for mount in wanted:
@@ -90,7 +90,7 @@ class Volumes:
                 if others and (mount.is_exclusive or any(others.values())):
                     raise VolumeInUse(
                         f"volume {mount.name} is in use by {', '.join(sorted(others))}",
-                        hint="a volume that is_exclusive serves one job at a time",
+                        hint="an exclusive volume can be mounted by only one job at a time",
                     )
             for mount in wanted:
                 self._users.setdefault(mount.name, {})[job_id] = mount.is_exclusive
@@ -100,7 +100,7 @@ class Volumes:
             raise VolumeInUse(f"volume {name} is being copied, restored or removed", hint="try again later")
 
     def let_go(self, job_id: str) -> None:
-        """Note that a job is gone."""
+        """Record that a job no longer uses any volume."""
         with self._guard:
             for name in [name for name, users in self._users.items() if users.pop(job_id, None) is not None]:
                 if not self._users[name]:
@@ -123,15 +123,16 @@ class Volumes:
             with self._guard:
                 self._busy.discard(name)
 
-    # --- volumes
+    # Volumes
 
     def names(self) -> tuple[str, ...]:
+        """Return the names of all volumes, sorted."""
         return tuple(sorted(path.name for path in self.path.iterdir() if is_volume_name(path.name)))
 
     def ensure(self, name: str, size_bytes: int = 0, fill: Callable[[Path], None] | None = None) -> Path:
-        """Return where a volume lies, made if it is not there: with a size as a file, else as a directory.
+        """Return a volume's path, creating it if necessary: as an image file with a size, otherwise as a directory.
 
-        `fill` puts into a new one what it begins with. Raises `HostFull`, or `VolumeMissing` for a name with an ID.
+        `fill` writes the initial content of a new volume. Raises `HostFull`, or `VolumeMissing` for a name with an ID.
         """
         path = self.path / check_volume_name(name)
         with self._mounting.setdefault(name, threading.Lock()):
@@ -187,21 +188,21 @@ class Volumes:
     def _make(path: Path, size_bytes: int, fill: Callable[[Path], None] | None) -> None:
         if not size_bytes:
             path.mkdir()
-            path.chmod(0o755)  # whatever the daemon's umask: users of jobs who are not root pass through here
+            path.chmod(0o755)  # Non-root users in jobs need access, regardless of the daemon's umask.
             if fill is not None:
                 fill(path)
                 _sync(path)
             return
         volume_disks.make(path, size_bytes)
         if fill is not None:
-            with contextlib.closing(volume_disks.mount(path)) as disk:  # closing waits until all is written
+            with contextlib.closing(volume_disks.mount(path)) as disk:  # Closing waits until all data is written.
                 fill(Path(disk.source, volume_disks.DATA))
 
     def mount(self, name: str, size_bytes: int = 0, fill: Callable[[Path], None] | None = None) -> VolumeDisk | None:
-        """Return one more mount of a volume, the caller's to close; `None` if it is a directory.
+        """Return a new mount of a volume, which the caller must close, or None if the volume is a directory.
 
-        One that no job has mounted is grown to `size_bytes` first; none ever shrinks. Raises `LaunchFailed` (the volume
-        is damaged), or as `ensure`.
+        A volume that is not mounted yet is grown to `size_bytes` first; volumes never shrink. Raises `LaunchFailed` if
+        the volume is damaged, and the errors of `ensure`.
         """
         path = self.ensure(name, size_bytes, fill)
         if path.is_dir():
@@ -210,10 +211,10 @@ class Volumes:
             return volume_disks.mount(path, size_bytes)
 
     def resize(self, name: str, size_bytes: int) -> int:
-        """Let a volume that no job uses hold so much, or what it holds already; return how much that is.
+        """Grow an unused volume to at least `size_bytes` and return its new size.
 
-        The content of one without a bound is copied into a file system of its own. Raises `NotFound`, `VolumeInUse` (a
-        job has it mounted) or `HostFull` (no room; nothing changed).
+        A directory volume is converted to an image file. Raises `NotFound`, `VolumeInUse`, `Conflict` if the volume has
+        never been mounted, or `HostFull`, in which case nothing has changed.
         """
         path = self._existing(name)
         if _is_placeholder(path):
@@ -230,7 +231,7 @@ class Volumes:
                     _copy(path, Path(disk.source, volume_disks.DATA))
                 except HostFull as error:
                     text = f"volume {name} holds more than {size_bytes // MIB} MiB, or the host's disk is full"
-                    raise HostFull(text, hint="hostd volume df says how much it holds") from error
+                    raise HostFull(text, hint="check its usage with `hostd volume df`") from error
                 finally:
                     disk.close()
                 self._replace(name, staging)
@@ -239,12 +240,12 @@ class Volumes:
         return size_bytes
 
     def size_bytes(self, name: str) -> int:
-        """Return how much a volume can hold; 0: as much as the host's disk."""
+        """Return a volume's size limit, or 0 if it has none."""
         path = self._existing(name)
         return 0 if path.is_dir() else volume_disks.size_of(path)
 
     def remove(self, name: str) -> None:
-        """Remove a volume and all that is in it; its snapshots stay. Raises `NotFound` or `VolumeInUse`."""
+        """Remove a volume and its content, but not its snapshots. Raises `NotFound` or `VolumeInUse`."""
         path = self._existing(name)
         with self._one, self._kept_from_new_jobs(name):
             gone = self.path / f"{_NEW}{secrets.token_hex(6)}"
@@ -258,10 +259,10 @@ class Volumes:
             raise NotFound(f"no volume {name[:80]!r}", hint="hostd volume list")
         return path
 
-    # --- snapshots
+    # Snapshots
 
     def snapshots(self, name: str = "") -> tuple[Snapshot, ...]:
-        """Return the snapshots of one volume, or of all; oldest first."""
+        """Return the snapshots of one volume, or of all volumes, oldest first."""
         found = [
             Snapshot(volume=path.parent.name, name=path.name, created_at=path.stat().st_mtime)
             for path in self._snapshots.glob(f"{check_volume_name(name) if name else '*'}/*")
@@ -270,9 +271,10 @@ class Volumes:
         return tuple(sorted(found, key=lambda each: (each.created_at, each.name)))
 
     def snapshot(self, name: str, snapshot: str) -> Snapshot:
-        """Copy a volume as it is now; who calls sees to it that nobody writes meanwhile.
+        """Take a snapshot of a volume. The caller must prevent writes until it returns.
 
-        Raises `NotFound`, `AlreadyExists` (a snapshot of that name) or `HostFull` (no room; nothing is left).
+        Raises `NotFound`, `AlreadyExists` if the snapshot name is taken, or `HostFull`. A failure leaves nothing
+        behind.
         """
         source = self._existing(name)
         target = self._snapshots / name / check_volume_name(snapshot)
@@ -301,7 +303,7 @@ class Volumes:
             yield
 
     def restore(self, name: str, snapshot: str) -> None:
-        """Make a volume what it was; the snapshot stays. Raises `NotFound`, `VolumeInUse` or `HostFull`."""
+        """Restore a volume from a snapshot, which is kept. Raises `NotFound`, `VolumeInUse` or `HostFull`."""
         source = self._existing_snapshot(name, snapshot) / DATA
         with self._one, self._kept_from_new_jobs(name):
             staging = self.stage()
@@ -312,11 +314,11 @@ class Volumes:
                 remove_tree(staging)
 
     def stage(self) -> Path:
-        """Make a folder for what is to become a volume (`put`)."""
+        """Create a staging directory for `put`."""
         return Path(tempfile.mkdtemp(dir=self.path, prefix=_NEW))
 
     def put(self, name: str, staging: Path) -> None:
-        """Make a volume what lies in `staging` as `data`. Raises `VolumeInUse`."""
+        """Create or replace a volume from `data` in the staging directory. Raises `VolumeInUse`."""
         check_volume_name(name)
         with self._one, self._kept_from_new_jobs(name):
             _sync(staging)
@@ -327,7 +329,7 @@ class Volumes:
         try:
             if path.exists():
                 path.rename(old)
-            new.rename(path)  # a crash before this leaves `old`, which `open` puts back
+            new.rename(path)  # A crash before this leaves `old`, which `open` restores.
             sync_dir(self.path)
         finally:
             if old.exists() and not path.exists():
@@ -351,7 +353,7 @@ class Volumes:
         return path
 
     def place(self, name: str, snapshot: str = "") -> Path:
-        """Return where a volume, or one of its snapshots, lies."""
+        """Return the path of a volume or of one of its snapshots."""
         return self._snapshots / name / snapshot / DATA if snapshot else self.path / name
 
 
@@ -399,7 +401,7 @@ def _file_digest(path: Path) -> str:
 
 
 def _copy(source: Path, target: Path) -> None:
-    """Copy a tree with all that files have, and bring it to the disk; ends with us if we are killed."""
+    """Copy a tree with all its metadata and sync it. The copy is killed if hostd dies."""
     run("cp", "-a", "--reflink=auto", "-T", source, target)
     _sync(target)
 
@@ -409,10 +411,10 @@ def _sync(path: Path) -> None:
 
 
 def run(*command: str | Path) -> None:
-    """Run a program that writes, such as cp. Raises `HostFull`."""
+    """Run a command that writes files, such as cp. Raises `HostFull` on ENOSPC and `OSError` on other failures."""
     done = commands.run(*command)
     if done.returncode != 0:
         first = done.stderr.strip().partition("\n")[0][:300]
         if os.strerror(errno.ENOSPC) in done.stderr:
-            raise HostFull(f"no room for the copy: {first}", hint="free some disk space")
+            raise HostFull(f"no space left for the copy: {first}", hint="free some disk space")
         raise OSError(errno.EIO, first)
