@@ -119,7 +119,7 @@ class Node:
         group.create_task(parts.network.run())
         group.create_task(dirs.bound_logs(parts.config))
         group.create_task(self.host.space.run())
-        group.create_task(parts.files.warm())
+        group.create_task(parts.files.unpack_images())
         group.create_task(self._jobs.watch_limits())
         group.create_task(self._jobs.sweep(self._takeover.leftovers))
         group.create_task(parts.checks.watch_resources())
@@ -191,7 +191,7 @@ async def open_parts(config: Config) -> AsyncIterator[Parts]:
             config.state_dir,
             resolve=_resolver(services),
             service_tls=TlsFiles(config.tls_dir / CA_FILE, config.member_pem).client_context,
-            others=cluster.others if cluster else tuple,
+            peer_addresses=cluster.others if cluster else tuple,
             disk_pool=config.temp_disk_pool,
         )
         stack.push_async_callback(files.close)

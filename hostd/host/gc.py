@@ -86,8 +86,8 @@ class Space:
     async def df_volumes(self) -> list[DiskUse]:
         """Measure each volume and each snapshot (which may share blocks with its volume)."""
         store = self._files.volumes
-        places = [(name, store.place(name)) for name in store.names()]
-        places += [(f"{each.volume}@{each.name}", store.place(each.volume, each.name)) for each in store.snapshots()]
+        places = [(name, store.path_of(name)) for name in store.names()]
+        places += [(f"{each.volume}@{each.name}", store.path_of(each.volume, each.name)) for each in store.snapshots()]
         return [
             DiskUse(kind=kind, count=1, size_bytes=await asyncio.to_thread(tree_bytes, place)) for kind, place in places
         ]

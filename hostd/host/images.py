@@ -69,7 +69,7 @@ class Images:
                 except (ServiceError, RootfsError) as error:
                     log.warning("the images of another host cannot be copied yet: %s", error)
             await asyncio.sleep(_COPY_RETRY_S)
-        await self._files.warm()
+        await self._files.unpack_images()
 
     async def _copy(self, image: Image) -> None:
         store = self._files.images
@@ -83,7 +83,7 @@ class Images:
     async def user(self, name: str, user: str) -> ImageUser:
         """Return whom a name means in an image (empty: the image's own `User`)."""
         image = await self.get(name)
-        return await self._files.user_in(image.layers, user or image.config.user or "0")
+        return await self._files.resolve_user(image.layers, user or image.config.user or "0")
 
     async def remove(self, name: str) -> None:
         """Forget an image. Raises `Conflict`: a job uses it."""

@@ -21,7 +21,7 @@ from hostd.errors import VolumeInUse
 from hostd.node import tarstream
 from hostd.runtime.cgroup.tree import CgroupStep
 from hostd.runtime.storage.manager import FilesStep
-from hostd.runtime.storage.volumes import DATA, READING, digest
+from hostd.runtime.storage.volumes import DATA, EXPORT_PREFIX, digest
 from hostd.types import Snapshot, Volume, parse_volume_name
 from rootfs.layers.removal import remove_tree
 from rootfs.oci.store import sync_dir
@@ -51,13 +51,13 @@ class Volumes:
     def get(self, name: str) -> Volume:
         """Return one volume. Raises `NotFound`."""
         size_bytes, parsed = self.store.size_bytes(name), parse_volume_name(name)
-        path, app = str(self.store.place(name)), parsed.app if parsed else ""
+        path, app = str(self.store.path_of(name)), parsed.app if parsed else ""
         return Volume(name=name, path=path, used_by=self.store.users(name), size_bytes=size_bytes, app=app)
 
     async def resize(self, name: str, size_bytes: int) -> Volume:
         """Let a volume that no job uses hold more. Raises `Unavailable`: this kernel has no file systems in files."""
-        if self._files.disks.refusal:
-            raise Unavailable(f"volumes have no bound here: {self._files.disks.refusal}")
+        if self._files.disks.unavailable_reason:
+            raise Unavailable(f"volumes have no bound here: {self._files.disks.unavailable_reason}")
         await asyncio.to_thread(self.store.resize, name, size_bytes)
         return self.get(name)
 
@@ -85,10 +85,10 @@ class Volumes:
             limit_retransmission(call.transport.get_extra_info("socket"), MOVE_STALL_S)
             with self.store.unused(name) as path:
                 return await tarstream.send(call, path.parent, name, *_TAR, f"--transform=s,^[^/]*,{DATA},S")
-        copy = f"{READING}{secrets.token_hex(4)}"
+        copy = f"{EXPORT_PREFIX}{secrets.token_hex(4)}"
         try:
             await self.snapshot(name, copy, may_freeze=True)
-            return await tarstream.send(call, self.store.place(name, copy).parent, DATA, *_TAR)
+            return await tarstream.send(call, self.store.path_of(name, copy).parent, DATA, *_TAR)
         finally:
             with contextlib.suppress(NotFound):  # it was never made
                 await _to_its_end(self.store.remove_snapshot, name, copy)

@@ -151,7 +151,7 @@ class Execs:
         """
         job = self.check(job_id)
         if spec.user:
-            user = await self._parts.files.user_in(job.spec.layers, spec.user)
+            user = await self._parts.files.resolve_user(job.spec.layers, spec.user)
             env = {"HOME": user.home or ("/" if user.uid else "/root")} | spec.env
             spec = msgspec.structs.replace(spec, user=user.numbers, env=env)
         admission.check_exec(spec)

@@ -29,7 +29,7 @@ from hostd.jobs.records import has_labels, lost
 from hostd.jobs.store import Record
 from hostd.runtime.cgroup.tree import LimitEvents
 from hostd.runtime.network.manager import NetworkState
-from hostd.runtime.spawner.messages import Belongings, Child, Exited, Listing
+from hostd.runtime.spawner.messages import AdoptionInfo, Child, Exited, Listing
 from hostd.types import ENDED, Job, JobSpec
 
 log = logging.getLogger(__name__)
@@ -124,7 +124,7 @@ class Jobs:
         """Return what a job got for its life, from its record or, if it had just begun, from its launch's note."""
         if record.network is not None:
             return record.network, record.uid_base
-        note = self._parts.launcher.noted(record.job.spec.id)
+        note = self._parts.launcher.read_record(record.job.spec.id)
         return None if note is None else (note.network, note.uid_base)
 
     async def open(self, listing: Listing, leftovers: Iterable[str], *, is_new_boot: bool = False) -> None:
@@ -162,7 +162,7 @@ class Jobs:
     async def _take_up(self, record: Record, child: Child | None, *, is_new_boot: bool) -> bool:
         """Go on with one job; tell whether it has yet to be launched, its run is made then."""
         job, place = record.job, self._place_of(record)
-        note = self._parts.launcher.noted(job.spec.id)
+        note = self._parts.launcher.read_record(job.spec.id)
         if child is not None and place is not None:
             try:
                 fds = await self._parts.spawner.take(job.spec.id)
@@ -177,7 +177,7 @@ class Jobs:
         if child is not None:
             await self._end_stranger(child)
         await undo(self._parts.launcher, job.spec.id)
-        has_begun = note is not None and note.has_begun
+        has_begun = note is not None and note.has_started
         if job.status in ("pending", "starting") and not has_begun and not job.spec.is_singleton:
             self._make_run(record.full_spec())
             return True
@@ -210,10 +210,10 @@ class Jobs:
         if not child.job_id:
             await undo(self._parts.launcher, child.id)
 
-    def belongings(self, job_id: str) -> Belongings | None:
+    def belongings(self, job_id: str) -> AdoptionInfo | None:
         """Return what a new spawner has to know of a process; None if there is nothing to hand over."""
         run = self._runs.get(job_id)
-        return Belongings() if run is None else run.belongings()
+        return AdoptionInfo() if run is None else run.belongings()
 
     def on_exit(self, exited: Exited) -> None:
         """Pass on that a process of the spawner has ended."""

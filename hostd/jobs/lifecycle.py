@@ -27,7 +27,7 @@ from hostd.logs.pump import Input, Output
 from hostd.runtime.cgroup.tree import LimitEvents
 from hostd.runtime.launch import Launched, Launcher
 from hostd.runtime.network.manager import NetworkState
-from hostd.runtime.spawner.messages import Belongings, Exited, Spawned
+from hostd.runtime.spawner.messages import AdoptionInfo, Exited, Spawned
 from hostd.types import MIB, Job, JobSpec, Port
 
 log = logging.getLogger(__name__)
@@ -96,13 +96,13 @@ class JobRun:
         if not self._exited.done():
             self._exited.set_result(exited)
 
-    def belongings(self) -> Belongings | None:
+    def belongings(self) -> AdoptionInfo | None:
         """Return what a new spawner has to know of our process; None if that waited for its start, and so is dead.
 
         Such a job is launched again: its program has not run.
         """
         if self._launched is None:
-            return Belongings()
+            return AdoptionInfo()
         if self._is_waiting and not self._is_released:
             self._has_lost_its_start.set()
             return None
@@ -110,7 +110,7 @@ class JobRun:
         if self.output is not None and self.input is not None:
             streams = self.output.fds() | self.input.fds()
         netns = "" if self._network is None else self._network.netns_name or ""
-        return Belongings(netns, self._uid_base, self._began_at, streams)
+        return AdoptionInfo(netns, self._uid_base, self._began_at, streams)
 
     def release(self) -> None:
         """Let a job that waits for its first client begin."""

@@ -62,7 +62,7 @@ class Takeover:
             if not child.job_id:
                 ranges.reserve(child.id, child.uid_base)
             if child.id in records and child.state != "exited":
-                note = self._parts.launcher.noted(child.id)
+                note = self._parts.launcher.read_record(child.id)
                 device = "" if note is None else note.device
                 self._parts.files.adopt(records.get(child.id).job.spec, child.pid, device)
         for record in records.active():
@@ -76,7 +76,7 @@ class Takeover:
     async def run(self) -> None:
         """Pass on every end of a process, for ever."""
         spawner = self._parts.spawner
-        spawner.has_keeper = True
+        spawner.is_supervised = True
         while True:
             try:
                 async for exited in spawner.exits():

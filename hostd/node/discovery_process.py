@@ -21,7 +21,7 @@ from hostd.node.cluster.roster import read_nodes
 from hostd.node.identity import node_uuid
 from hostd.runtime.spawner import adoption
 from hostd.runtime.spawner.client import Spawner
-from hostd.runtime.spawner.messages import Belongings, Exited, Listing, SpawnRequest
+from hostd.runtime.spawner.messages import AdoptionInfo, Exited, Listing, SpawnRequest
 
 log = logging.getLogger(__name__)
 
@@ -145,7 +145,7 @@ class DiscoveryProcess:
         self._ended.clear()
         if living := adoption.find_command(beginning(self._config), any_executable=True):  # of a dead spawner
             self.pid = living.pid
-            return await self._spawner.adopt(living, NAME, Belongings())
+            return await self._spawner.adopt(living, NAME, AdoptionInfo())
         self._config.discovery_state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         spawned = await self._spawner.spawn(
             SpawnRequest(

@@ -25,15 +25,15 @@ from hostd.runtime.security.idmap import UidAllocator
 from hostd.runtime.security.seccomp import SeccompCache
 from hostd.runtime.security.seccomp_overrides import BIND_MOUNTS
 from hostd.runtime.spawner import adoption
-from hostd.runtime.spawner.adoption import Living
+from hostd.runtime.spawner.adoption import PidHandle
 from hostd.runtime.spawner.children import make_pipe
 from hostd.runtime.spawner.client import ProcessStep
 from hostd.runtime.spawner.connection import close_fds
-from hostd.runtime.spawner.messages import JOB_NAMESPACES, Belongings, ExecRequest, Spawned, SpawnRequest
+from hostd.runtime.spawner.messages import JOB_NAMESPACES, AdoptionInfo, ExecRequest, Spawned, SpawnRequest
 from hostd.runtime.storage.manager import FilesState, FilesStep
 from hostd.types import ExecSpec, JobSpec, SecretFile
 
-_NOTE = msgspec.json.Encoder()
+_RECORD_ENCODER = msgspec.json.Encoder()
 _LOG = logging.getLogger(__name__)
 
 NETWORK_CAPABILITIES = frozenset({"NET_ADMIN", "NET_RAW", "NET_BROADCAST", "SYS_ADMIN"})
@@ -44,7 +44,7 @@ FORKS_AT_THE_LIMIT = 8
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
-class Granting(Protocol):
+class GrantIssuer(Protocol):
     """The launch step that gives a job access to the store prefixes in its spec. It runs before the files step."""
 
     @property
@@ -72,7 +72,7 @@ class NoStore:
         return
 
 
-class Note(msgspec.Struct, frozen=True, kw_only=True):
+class LaunchRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The state needed to recover a job between its spawn and the update of its job record.
 
     The child appends a newline to the file just before execve. `has_started` reports whether that newline is present.
@@ -81,7 +81,7 @@ class Note(msgspec.Struct, frozen=True, kw_only=True):
     network: NetworkState
     uid_base: int
     device: str = ""
-    has_begun: bool = False
+    has_started: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,22 +108,22 @@ class Launcher:
     process: ProcessStep
     seccomp: SeccompCache
     users: UidAllocator = field(default_factory=UidAllocator)
-    grants: Granting = field(default_factory=NoStore)
+    grants: GrantIssuer = field(default_factory=NoStore)
     nameserver: str = ""
     proxy_env: Mapping[str, str] = field(default_factory=dict)
 
     async def launch(self, spec: JobSpec) -> Launched:
         """Run all steps, undoing them on failure. Raises `LaunchFailed` or another `ServiceError`."""
         user_of(spec)  # Reject an invalid user before the first step.
-        capabilities, filtered_as = _rights(spec)
-        seccomp_path = str(self.seccomp.path_for(filtered_as))
+        capabilities, policy_capabilities = _resolve_capabilities(spec)
+        seccomp_path = str(self.seccomp.path_for(policy_capabilities))
         async with contextlib.AsyncExitStack() as undo:
-            undo.push_async_callback(_try_to, "cgroup", spec.id, self.cgroups.undo)
+            undo.push_async_callback(_undo_step, "cgroup", spec.id, self.cgroups.undo)
             with _step("cgroup"):
                 cgroup = await self.cgroups.apply(spec.id, spec.resources)
             undo.callback(self.users.release, spec.id)
             uid_base = 0 if spec.user_namespace == "host" else self.users.allocate(spec.id)
-            undo.push_async_callback(_try_to, "network", spec.id, self.network.undo)
+            undo.push_async_callback(_undo_step, "network", spec.id, self.network.undo)
             with _step("network"):
                 network = await self.network.apply(
                     spec.id,
@@ -131,17 +131,17 @@ class Launcher:
                     spec.has_host_network,
                     reaches_metadata=spec.reaches_metadata,
                     reaches_store=bool(spec.store_prefixes),
-                    has_network_capabilities=not NETWORK_CAPABILITIES.isdisjoint(filtered_as),
+                    has_network_capabilities=not NETWORK_CAPABILITIES.isdisjoint(policy_capabilities),
                     uid_base=uid_base,
                 )
-            undo.push_async_callback(_try_to, "grants", spec.id, self.grants.undo)
+            undo.push_async_callback(_undo_step, "grants", spec.id, self.grants.undo)
             with _step("grants"):
-                granted = await self.grants.apply(spec)
-            undo.push_async_callback(_try_to, "files", spec.id, self.files.undo)
+                grant_files = await self.grants.apply(spec)
+            undo.push_async_callback(_undo_step, "files", spec.id, self.files.undo)
             with _step("files"):
                 hostname = spec.hostname or spec.id
                 files = await self.files.apply(
-                    msgspec.structs.replace(spec, secrets=spec.secrets + granted) if granted else spec,
+                    msgspec.structs.replace(spec, secrets=spec.secrets + grant_files) if grant_files else spec,
                     hostname=hostname,
                     nameserver=self.nameserver,
                     ip=network.ip,
@@ -150,17 +150,19 @@ class Launcher:
                 )
                 for device in filter(None, (files.device, *files.volume_devices)):
                     self.cgroups.limit_disk(spec.id, spec.resources, device)
-            undo.push_async_callback(_try_to, "process", spec.id, self.process.discard)
+            undo.push_async_callback(_undo_step, "process", spec.id, self.process.discard)
             with _step("process"):
                 env = environment(spec, network.host_ports, self.proxy_env, self.grants.url)
-                request = request_for(spec, cgroup, network, files, capabilities, seccomp_path, env, uid_base)
-                note = Note(network=network, uid_base=uid_base, device=files.device)
-                request = msgspec.structs.replace(request, note_path=self.files.note(spec.id, _NOTE.encode(note)))
-                fds = await self._run(request)
+                request = spawn_request(spec, cgroup, network, files, capabilities, seccomp_path, env, uid_base)
+                record = LaunchRecord(network=network, uid_base=uid_base, device=files.device)
+                request = msgspec.structs.replace(
+                    request, record_path=self.files.write_record(spec.id, _RECORD_ENCODER.encode(record))
+                )
+                fds = await self._spawn(request)
             undo.pop_all()
         return Launched(fds=fds, network=network, is_waiting=request.waits, uid_base=uid_base)
 
-    async def _run(self, request: SpawnRequest) -> Spawned:
+    async def _spawn(self, request: SpawnRequest) -> Spawned:
         """Spawn the job's process, and adopt it if the spawner dies after starting it.
 
         Raises:
@@ -177,58 +179,58 @@ class Launcher:
             raise SpawnerUnavailable(error.message) from error
         except SpawnerUnavailable:
             # A job with a terminal or stdin was paused before execve, so it died with the spawner.
-            if living := self.find(request.id):
-                belongings = Belongings(request.netns, request.uid_base, 0, pipes)
-                return await self.process.adopt(request.id, living, belongings)
-            if (noted := self.noted(request.id)) is not None and noted.has_begun:
-                return await self.process.adopt(request.id, None, Belongings(streams=pipes))
+            if handle := self.find(request.id):
+                info = AdoptionInfo(request.netns, request.uid_base, 0, pipes)
+                return await self.process.adopt(request.id, handle, info)
+            if (record := self.read_record(request.id)) is not None and record.has_started:
+                return await self.process.adopt(request.id, None, AdoptionInfo(streams=pipes))
             raise
         finally:
             close_fds(pipes.values())
 
-    def find(self, job_id: str) -> Living | None:
+    def find(self, job_id: str) -> PidHandle | None:
         """Return a handle to the job's init process if it is running, even if the spawner does not know it."""
         return adoption.find_job(self.cgroups.pids(job_id))
 
     async def adopt(
-        self, job_id: str, living: Living, network: NetworkState, uid_base: int, names: Sequence[str]
+        self, job_id: str, handle: PidHandle, network: NetworkState, uid_base: int, names: Sequence[str]
     ) -> Spawned:
         """Register a job that an earlier spawner started, and return its streams. Takes ownership of `handle`."""
-        _LOG.info("job %s is still running: adopting process %d", job_id, living.pid)
-        streams = adoption.open_streams(living.pid, names)
+        _LOG.info("job %s is still running: adopting process %d", job_id, handle.pid)
+        streams = adoption.open_streams(handle.pid, names)
         try:
-            belongings = Belongings(network.netns_name or "", uid_base, 0, streams)
-            return await self.process.adopt(job_id, living, belongings)
+            info = AdoptionInfo(network.netns_name or "", uid_base, 0, streams)
+            return await self.process.adopt(job_id, handle, info)
         finally:
             close_fds(streams.values())
 
-    def noted(self, job_id: str) -> Note | None:
+    def read_record(self, job_id: str) -> LaunchRecord | None:
         """Return the job's launch record, or None if the launch did not reach the process step."""
-        content = self.files.noted(job_id)
+        content = self.files.read_record(job_id)
         try:
-            note = msgspec.json.decode(content, type=Note)
+            record = msgspec.json.decode(content, type=LaunchRecord)
         except msgspec.MsgspecError:
             return None
-        return msgspec.structs.replace(note, has_begun=content.endswith(b"\n"))
+        return msgspec.structs.replace(record, has_begun=content.endswith(b"\n"))
 
-    def exec_request(self, process_id: str, job: JobSpec, numbers: Sequence[int], spec: ExecSpec) -> ExecRequest:
+    def exec_request(self, process_id: str, job: JobSpec, port_numbers: Sequence[int], spec: ExecSpec) -> ExecRequest:
         """Build the request for an extra process in a job. Fields that `spec` leaves empty come from the job."""
-        capabilities, filtered_as = _rights(job)
-        like = msgspec.structs.replace(job, user=spec.user or job.user, env=job.env | spec.env, has_tty=spec.has_tty)
-        uid, gid = user_of(like)
+        capabilities, policy_capabilities = _resolve_capabilities(job)
+        merged = msgspec.structs.replace(job, user=spec.user or job.user, env=job.env | spec.env, has_tty=spec.has_tty)
+        uid, gid = user_of(merged)
         return ExecRequest(
             id=process_id,
             job_id=job.id,
             args=spec.args,
-            env=environment(like, numbers, self.proxy_env, self.grants.url),
+            env=environment(merged, port_numbers, self.proxy_env, self.grants.url),
             working_dir=spec.working_dir or job.working_dir,
             uid=uid,
             gid=gid,
-            groups=groups_of(like),
+            groups=groups_of(merged),
             cgroup_procs=self.cgroups.procs(job.id),
             rlimits=rlimits_of(job),
             capabilities=capabilities,
-            seccomp_path=str(self.seccomp.path_for(filtered_as)),
+            seccomp_path=str(self.seccomp.path_for(policy_capabilities)),
             has_tty=spec.has_tty,
             rows=spec.rows,
             columns=spec.columns,
@@ -242,8 +244,8 @@ class Launcher:
         exit status until `Spawner.ack`.
         """
         failures = [
-            await _try_to(name, job_id, act)
-            for name, act in (
+            await _undo_step(name, job_id, undo)
+            for name, undo in (
                 ("process", self.process.undo),
                 ("cgroup", self.cgroups.undo),  # Kills remaining processes, which may still use the files.
                 ("files", self.files.undo),
@@ -258,7 +260,7 @@ class Launcher:
                 raise failure
 
 
-def _rights(spec: JobSpec) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _resolve_capabilities(spec: JobSpec) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the job's actual capabilities, and the set that selects its seccomp filter and network policy.
 
     The two differ for a job that may only make bind mounts: the kernel requires SYS_ADMIN for those too.
@@ -284,12 +286,14 @@ def _step(name: str) -> Iterator[None]:
         raise LaunchFailed(f"{name}: {error}", step=name, errno=number) from error
 
 
-async def _try_to(step: str, job_id: str, act: Callable[[str], Awaitable[None]]) -> Exception | None:
+async def _undo_step(step: str, job_id: str, undo: Callable[[str], Awaitable[None]]) -> Exception | None:
     """Undo one step. Log and return a failure instead of raising it, so that the other steps are undone too."""
     try:
-        await act(job_id)
+        await undo(job_id)
     except Exception as error:  # noqa: BLE001 — the remaining steps must be undone regardless
-        _LOG.warning("failed to undo step %s of job %s: %s", step, job_id, error, exc_info=not isinstance(error, OSError))
+        _LOG.warning(
+            "failed to undo step %s of job %s: %s", step, job_id, error, exc_info=not isinstance(error, OSError)
+        )
         return error
     return None
 
@@ -310,15 +314,15 @@ def rlimits_of(spec: JobSpec) -> dict[str, int]:
 def proxy_variables(host_env: Mapping[str, str], *, has_credentials: bool) -> dict[str, str]:
     """Return the host's proxy variables for jobs, without `USER:PASSWORD@` unless `has_credentials` is set."""
     names = ("http_proxy", "https_proxy", "no_proxy", "all_proxy")
-    found = {name: value for name, value in host_env.items() if name.lower() in names}
+    variables = {name: value for name, value in host_env.items() if name.lower() in names}
     if has_credentials:
-        return found
+        return variables
     # Not `urlsplit`: the scheme is optional here, and passwords often contain an unescaped `/`, `#` or `@`.
-    return {name: re.sub(r"(?s)^([A-Za-z0-9+]+://)?.*@", r"\1", value) for name, value in found.items()}
+    return {name: re.sub(r"(?s)^([A-Za-z0-9+]+://)?.*@", r"\1", value) for name, value in variables.items()}
 
 
 def environment(
-    spec: JobSpec, numbers: Sequence[int], proxy_env: Mapping[str, str], store_url: str = ""
+    spec: JobSpec, port_numbers: Sequence[int], proxy_env: Mapping[str, str], store_url: str = ""
 ) -> dict[str, str]:
     """Return the job's environment. Later sources win: defaults, proxy and store, the spec, then the ports."""
     env = {"PATH": DEFAULT_PATH, "HOME": "/root" if user_of(spec)[0] == 0 else "/"}
@@ -330,14 +334,14 @@ def environment(
     if spec.store_prefixes:
         env |= {"STORE_URL": store_url, **STORE_FILES}
     env.update(spec.env)
-    for index, (port, number) in enumerate(zip(spec.ports, numbers, strict=True)):
+    for index, (port, number) in enumerate(zip(spec.ports, port_numbers, strict=True)):
         env[f"PORT_{index}"] = str(port.target or number)
-    if numbers:
+    if port_numbers:
         env["PORT"] = env["PORT_0"]
     return env
 
 
-def request_for(
+def spawn_request(
     spec: JobSpec,
     cgroup: CgroupState,
     network: NetworkState,

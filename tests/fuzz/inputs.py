@@ -76,7 +76,7 @@ class JobSpecs:
         binds = [mounts.Bind(source="/x", target=path, is_read_only=True) for path in paths]
         plan = mounts.plan(lower=[Path("/l")], upper=Path("/u"), work=Path("/w"), kernel=self._kernel, binds=binds)
         files = FilesState(root="/r", plan=tuple(plan))
-        request = launch.request_for(made, CgroupState(procs=()), state, files, capabilities, "", env, 0)
+        request = launch.spawn_request(made, CgroupState(procs=()), state, files, capabilities, "", env, 0)
         sent = json.dumps(msgspec.to_builtins(request)).encode()
         if any("\0" in text for text in (*request.args, *request.env, *request.env.values(), request.working_dir)):
             raise Violation("a zero byte comes through")

@@ -19,35 +19,35 @@ from typing import NamedTuple
 from hostd.runtime.spawner import exit_status
 from netns.syscalls import closing
 
-STRAGGLER_END_S = 2.0
+KILL_TIMEOUT_S = 2.0
 _PROC = Path("/proc")
 _STREAM_FDS = {"stdin": (0, os.O_WRONLY), "stdout": (1, os.O_RDONLY), "stderr": (2, os.O_RDONLY)}
 
 
-class Living(NamedTuple):
+class PidHandle(NamedTuple):
     """A PID with a pidfd that guards against PID reuse. The caller must close the pidfd."""
 
     pid: int
     pidfd: int
 
     @property
-    def is_over(self) -> bool:
-        return exit_status.is_over(self.pidfd)
+    def has_exited(self) -> bool:
+        return exit_status.has_exited(self.pidfd)
 
 
-def hold(pid: int) -> Living | None:
+def open_handle(pid: int) -> PidHandle | None:
     """Open a handle to a process, or return None if the PID does not exist."""
     try:
-        return Living(pid, os.pidfd_open(pid))
+        return PidHandle(pid, os.pidfd_open(pid))
     except OSError:
         return None
 
 
-def find_job(pids: Iterable[int]) -> Living | None:
+def find_job(pids: Iterable[int]) -> PidHandle | None:
     """Return the init process of a job's PID namespace, given the PIDs in the job's cgroup."""
     for pid in sorted(pids, key=lambda pid: len(_namespace_pids(pid))):  # the outermost namespace first
-        if found := _hold_if(pid, lambda pid: _namespace_pids(pid)[1:][-1:] == [1]):
-            return found
+        if handle := _open_if(pid, lambda pid: _namespace_pids(pid)[1:][-1:] == [1]):
+            return handle
     return None
 
 
@@ -56,21 +56,21 @@ def has_command(pid: int, args: Sequence[str]) -> bool:
     return _command_line(pid) == b"".join(os.fsencode(arg) + b"\0" for arg in args)
 
 
-def find_command(args: Sequence[str], *, any_executable: bool = False) -> Living | None:
+def find_command(args: Sequence[str], *, any_executable: bool = False) -> PidHandle | None:
     """Return a process whose command line starts with `args`.
 
     Any process can forge its command line, so only processes of the current user that are outside all jobs match. With
     `any_executable`, the first argument is not compared.
     """
-    wanted = b"".join(os.fsencode(arg) + b"\0" for arg in args[any_executable:])
+    prefix = b"".join(os.fsencode(arg) + b"\0" for arg in args[any_executable:])
 
-    def is_it(pid: int) -> bool:
+    def matches(pid: int) -> bool:
         line = _command_line(pid).partition(b"\0")[2] if any_executable else _command_line(pid)
-        return line.startswith(wanted) and _is_own_user(pid) and len(_namespace_pids(pid)) == 1
+        return line.startswith(prefix) and _is_own_user(pid) and len(_namespace_pids(pid)) == 1
 
     for pid in _all_pids():
-        if found := _hold_if(pid, is_it):
-            return found
+        if handle := _open_if(pid, matches):
+            return handle
     return None
 
 
@@ -79,52 +79,52 @@ def open_streams(pid: int, names: Iterable[str]) -> dict[str, int]:
 
     The process can replace a stream at any time, so the check and the open use the same O_PATH descriptor.
     """
-    found = {}
+    streams = {}
     for name in names:
         number, flags = _STREAM_FDS[name]
         with contextlib.suppress(OSError), closing(os.open(f"/proc/{pid}/fd/{number}", os.O_PATH | os.O_CLOEXEC)) as fd:
             path = Path(f"/proc/self/fd/{fd}")  # O_PATH pins the file without opening it.
             if str(path.readlink()).startswith("pipe:"):
-                found[name] = os.open(path, flags | os.O_NONBLOCK | os.O_CLOEXEC)
-    return found
+                streams[name] = os.open(path, flags | os.O_NONBLOCK | os.O_CLOEXEC)
+    return streams
 
 
 def kill_stragglers(run_dir: Path) -> None:
     """Kill this node's spawner and its children that have not reached execve, and wait for them to exit."""
-    end = b"\0--run-dir\0%b\0" % os.fsencode(run_dir)
+    suffix = b"\0--run-dir\0%b\0" % os.fsencode(run_dir)
     executable = f"/memfd:hostd-child:{str(run_dir)[:200]} (deleted)"
 
     def is_straggler(pid: int) -> bool:
         line = _command_line(pid)
-        return (b"/spawner/daemon.py\0" in line and line.endswith(end)) or _executable(pid) == executable
+        return (b"/spawner/daemon.py\0" in line and line.endswith(suffix)) or _executable(pid) == executable
 
-    found = [_hold_if(pid, is_straggler) for pid in _all_pids()]
-    held = [living for living in found if living is not None]
-    for living in held:  # Signal all of them first, so that they exit in parallel.
+    candidates = [_open_if(pid, is_straggler) for pid in _all_pids()]
+    handles = [handle for handle in candidates if handle is not None]
+    for handle in handles:  # Signal all of them first, so that they exit in parallel.
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(living.pidfd, signal.SIGKILL)
-    for living in held:
-        kill(living)
+            signal.pidfd_send_signal(handle.pidfd, signal.SIGKILL)
+    for handle in handles:
+        kill(handle)
 
 
-def kill(living: Living) -> None:
+def kill(handle: PidHandle) -> None:
     """Kill a process, wait up to `KILL_TIMEOUT_S` for it to exit, and close its pidfd."""
     with contextlib.suppress(ProcessLookupError):
-        signal.pidfd_send_signal(living.pidfd, signal.SIGKILL)
-    exit_status.is_over(living.pidfd, STRAGGLER_END_S)
-    os.close(living.pidfd)
+        signal.pidfd_send_signal(handle.pidfd, signal.SIGKILL)
+    exit_status.has_exited(handle.pidfd, KILL_TIMEOUT_S)
+    os.close(handle.pidfd)
 
 
-def _hold_if(pid: int, is_it: Callable[[int], bool]) -> Living | None:
+def _open_if(pid: int, matches: Callable[[int], bool]) -> PidHandle | None:
     """Open a handle to a process if it matches. The check is repeated after opening because PIDs are reused."""
-    if not is_it(pid):  # Avoid opening a pidfd for every process.
+    if not matches(pid):  # Avoid opening a pidfd for every process.
         return None
-    living = hold(pid)
-    if living is None:
+    handle = open_handle(pid)
+    if handle is None:
         return None
-    if is_it(pid) and not living.is_over:
-        return living
-    os.close(living.pidfd)
+    if matches(pid) and not handle.has_exited:
+        return handle
+    os.close(handle.pidfd)
     return None
 
 
@@ -147,15 +147,15 @@ def _executable(pid: int) -> str:
 
 
 def _is_own_user(pid: int) -> bool:
-    return _numbers(pid, "Uid")[:1] == [os.getuid()]
+    return _status_field(pid, "Uid")[:1] == [os.getuid()]
 
 
 def _namespace_pids(pid: int) -> list[int]:
     """Return the process's PID in each PID namespace, from the current one to its innermost."""
-    return _numbers(pid, "NSpid")
+    return _status_field(pid, "NSpid")
 
 
-def _numbers(pid: int, name: str) -> list[int]:
+def _status_field(pid: int, name: str) -> list[int]:
     """Return the integers in one field of /proc/PID/status, or an empty list if the process is gone."""
     try:
         for line in (_PROC / str(pid) / "status").read_text().splitlines():

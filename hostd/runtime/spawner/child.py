@@ -1,28 +1,27 @@
-"""Write down how a new process becomes the program that a spawn request asks for: from clone3 to execve.
+"""Compile a spawn request into the syscall program that a child runs between clone3 and execve.
 
-The result is a `table` of system calls. Read `table_of` top to bottom: that is the whole order, and the order matters:
+`_emit_all` lists the steps. Their order matters:
 
-    cgroup first (so that all that follows is counted, and the cgroup namespace begins there),
-    namespaces, then the root,
-    then every fd of the host's is closed: from here on the child touches what the job names,
-    the terminal (it comes from the new root's devpts), the working directory,
-    then everything that takes rights away: the user namespace, capabilities, seccomp last.
+1. Join the cgroup, so that everything after it is accounted and the cgroup namespace is rooted there.
+2. Enter the namespaces, then build and enter the root.
+3. Close the host's fds. From here on the child accesses paths that the job controls.
+4. Open the terminal from the new root's devpts, and enter the working directory.
+5. Drop privileges: enter the user namespace, drop capabilities, and install the seccomp filter last.
 
-A path that the job names may lead through /proc/self/fd, and so to whatever the child has open: runc's CVE-2024-21626
-was a working directory of that kind. So only what leads nowhere stays open until exec: the standard streams, the
-channel, the note, the user namespace; and nothing is opened with the host's rights through such a link. The program
-itself is found and executed by its path, which scripts need, but as the job's user.
+A path that the job controls can lead through /proc/self/fd to anything that the child has open. runc's CVE-2024-21626
+was such a working directory. Therefore only fds that give no access to a directory stay open until execve: the standard
+streams, the channel, the launch record and the user namespace. Nothing is opened through such a link with the host's
+privileges. The command is looked up and executed by path, which scripts require, but as the job's user.
 
-The root is built with the host's rights, so that the job's own can change none of its mounts, but what is
-created on the way belongs to root of the job: the file ids (setfsuid) are those of its range, with the
-capabilities kept by SECBIT_NO_SETUID_FIXUP, which the user namespace resets. That is also what lets overlayfs make
-its work directory through an idmapped mount, where the host's uid 0 does not exist.
+The root is built with the host's privileges, so that the job cannot change its mounts. Files created along the way must
+still belong to the job's root user. The child therefore sets its file system IDs (setfsuid) to the job's range, and
+keeps its capabilities with SECBIT_NO_SETUID_FIXUP, which entering the user namespace resets. This also lets overlayfs
+create its work directory through an idmapped mount, in which the host's UID 0 does not exist.
 
-The child says little to the spawner, over one SEQPACKET socket: PTY with the terminal's master, and READY when it is
-held back (then it reads one byte, or end of file and exits). End of file means that the program runs, for the socket
-closes on exec, or that the child is dead, and then the table tells what failed.
-
-Called by `spawner`. Refuses what cannot be right, such as capabilities that do not exist (`KernelError`).
+The channel is a SEQPACKET socket to the spawner. The child sends PTY with the terminal's master fd. It sends READY when
+it pauses before execve, and then reads one byte, or exits on end of file. The socket is close-on-exec, so end of file
+tells the spawner that the command is running or that the child died. In the second case the syscall program records
+which call failed.
 """
 
 from __future__ import annotations
@@ -38,8 +37,8 @@ import termios
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from hostd.runtime.spawner.root import AT_FDCWD, DIRECTORY, Places, Root, open_inside
-from hostd.runtime.spawner.syscall_program import FAILED_STATUS, Label, Passage, Table
+from hostd.runtime.spawner.root import AT_FDCWD, DIRECTORY, ReservedFds, RootBuilder, open_inside
+from hostd.runtime.spawner.syscall_program import FAILED_STATUS, Label, ProgramFragment, SyscallProgram
 from netns import syscalls
 from netns.errors import KernelError
 
@@ -61,21 +60,25 @@ _FUTEX_WAIT = 0
 _PATH_BYTES_MAX = 4096
 _F_OK, _X_OK = os.F_OK, os.X_OK
 _CAPABILITY_VERSION_3 = 0x20080522
-_HALF = 0xFFFFFFFF
+_LOW_32_BITS = 0xFFFFFFFF
 NETWORK_SETTINGS = (
     ("/proc/sys/net/ipv4/ip_unprivileged_port_start", b"0"),
     ("/proc/sys/net/ipv4/ping_group_range", b"0 2147483647"),
     ("/proc/sys/net/ipv4/tcp_retries2", b"6"),
 )
-"""Of a new network namespace, over which its root has no power: every user takes low ports and pings, and a connection
-to a machine that is gone breaks after 25 s. The kernel's own 15 minutes are longer than any request or query waits."""
+"""Sysctls for a new network namespace, which the job's root user cannot change.
+
+Any user may bind low ports and ping. A connection to an unreachable machine times out after 25 s, because the kernel's
+default of 15 minutes is longer than any request or query waits.
+"""
 
 
-class Ends(NamedTuple):
-    """The child's fds: its talk with the spawner, its standard streams, the netns and userns to enter (-1 = none).
+class ChildFds(NamedTuple):
+    """The fds that a child inherits; -1 means none.
 
-    `job` is the pidfd of a process that it joins in all its namespaces (in its user namespace as `userns`). `note` gets
-    one byte when there is no way back any more: so the program has begun, though nobody may be left to tell.
+    `channel` is its socket to the spawner. `netns` and `userns` are namespaces to enter. `job` is the pidfd of a
+    process whose namespaces it joins; to join that process's user namespace too, pass the same pidfd as `userns`. The
+    child appends one byte to `record` just before execve, which proves that the job started even if the spawner dies.
     """
 
     channel: int
@@ -85,11 +88,11 @@ class Ends(NamedTuple):
     netns: int
     job: int
     userns: int
-    note: int
+    record: int
 
 
-class Warm(NamedTuple):
-    """What the spawner worked out once for all its children."""
+class SpawnContext(NamedTuple):
+    """Properties of the spawner and the host that a child's setup depends on."""
 
     root_dir: str
     bounding_set: int
@@ -97,206 +100,214 @@ class Warm(NamedTuple):
     has_lowered_oom_score: bool
 
 
-class CannotBegin(Exception):
-    """The request cannot be written down; `failure` is what hostd is told."""
+class InvalidRequest(Exception):
+    """The request cannot be compiled. `failure` is the error to send to hostd."""
 
     def __init__(self, step: str, error: OSError) -> None:
         super().__init__(str(error))
         target = getattr(error, "target", "")
         syscall = getattr(error, "syscall", "")
         self.failure: dict[str, Any] = {
-            **{"step": step, "errno": error.errno or 0, "syscall": syscall, "target": target},
+            "step": step,
+            "errno": error.errno or 0,
+            "syscall": syscall,
+            "target": target,
             "message": error.args[-1],
         }
 
 
 def clone_flags(request: Mapping[str, Any]) -> int:
-    """Return what clone3 itself must do: only the pid namespace; the child unshares the rest.
+    """Return the flags for clone3, which creates only the PID namespace.
 
-    So who makes the children is free again after that, and both cores work when many jobs start at once.
+    The child unshares the other namespaces itself. That frees the zygote sooner, so concurrent starts run in parallel.
     """
     return syscalls.CLONE_NEWPID if "pid" in request["namespaces"] else 0
 
 
-def table_of(request: Mapping[str, Any], ends: Ends, warm: Warm, program: bytes) -> Table:
-    """Return the calls that make a new child the program of `request`; `program` is its seccomp filter, may be empty.
+def compile_request(
+    request: Mapping[str, Any], fds: ChildFds, context: SpawnContext, seccomp_filter: bytes
+) -> SyscallProgram:
+    """Return the syscall program that sets up a child and executes the request's command.
 
-    Raises `CannotBegin`: some part of the request is wrong.
+    `seccomp_filter` is compiled BPF, or empty for no filter. Raises `InvalidRequest`, for example for an unknown
+    capability.
     """
-    table = Table()
+    program = SyscallProgram()
     try:
-        _fill(table, request, ends, warm, program)
+        _emit_all(program, request, fds, context, seccomp_filter)
     except KernelError as error:
-        raise CannotBegin(table.step, error) from error
-    return table
+        raise InvalidRequest(program.step, error) from error
+    return program
 
 
-def _fill(table: Table, request: Mapping[str, Any], ends: Ends, warm: Warm, program: bytes) -> None:
-    call = table.call
-    is_inside = ends.job >= 0
-    execute, gone = Label(), Label()
+def _emit_all(
+    program: SyscallProgram, request: Mapping[str, Any], fds: ChildFds, context: SpawnContext, seccomp_filter: bytes
+) -> None:
+    call = program.call
+    is_exec = fds.job >= 0
+    execute, spawner_died = Label(), Label()
     call("rt_sigprocmask", _SIG_SETMASK, bytes(8), 0, 8)
-    _take_streams(table, request, ends)
-    kept = {ends.channel, ends.netns, ends.job, ends.userns, ends.note}
-    _close_all_but(table, kept)  # a held-back child must not keep another job's stdin open
-    places = _take_places(table, kept) if request["mounts"] is not None else None
+    _set_up_streams(program, request, fds)
+    keep_fds = {fds.channel, fds.netns, fds.job, fds.userns, fds.record}
+    _close_all_but(program, keep_fds)  # A paused child must not keep another job's stdin open.
+    reserved = _reserve_fds(program, keep_fds) if request["mounts"] is not None else None
     call("setsid")
     call("umask", 0)
-    if warm.has_lowered_oom_score:
-        _write(table, "/proc/self/oom_score_adj", b"0")
-    table.step = "cgroup"
+    if context.has_lowered_oom_score:
+        _write(program, "/proc/self/oom_score_adj", b"0")
+    program.step = "cgroup"
     for path in request["cgroup_procs"]:
-        _join_cgroup(table, path)
-    table.step = "namespaces"
-    if is_inside:
-        call("setns", ends.job, _ALL_NAMESPACES)
+        _join_cgroup(program, path)
+    program.step = "namespaces"
+    if is_exec:
+        call("setns", fds.job, _ALL_NAMESPACES)
     else:
-        _enter_namespaces(table, request, ends.netns)
-    if request["mounts"] is not None or is_inside:
-        table.step = "keyring"  # one of its own, so that no key of the host or of another job is at hand
+        _enter_namespaces(program, request, fds.netns)
+    if request["mounts"] is not None or is_exec:
+        program.step = "keyring"  # A new session keyring hides the keys of the host and of other jobs.
         call("keyctl", syscalls.KEYCTL_JOIN_SESSION_KEYRING, 0, accept=-errno.ENOSYS)
-    if ends.userns >= 0:
+    if fds.userns >= 0:
         call("prctl", syscalls.PR_SET_SECUREBITS, syscalls.SECBIT_NO_SETUID_FIXUP)
         call("setfsgid", request["uid_base"])
         call("setfsuid", request["uid_base"])
-    if places is not None:
-        table.step = "mount"
-        root = Root(table, warm.root_dir, places, ends.userns)
-        root.carry_out(request["mounts"])
-        table.step = "pivot_root"
+    if reserved is not None:
+        program.step = "mount"
+        root = RootBuilder(program, context.root_dir, reserved, fds.userns)
+        root.add_steps(request["mounts"])
+        program.step = "pivot_root"
         root.enter()
-    _close_all_but(table, {ends.channel, ends.userns, ends.note})
+    _close_all_but(program, {fds.channel, fds.userns, fds.record})
     if request["has_tty"]:
-        table.step = "tty"
-        _take_terminal(table, request, ends.channel)
-    elif ends.stdin < 0:
-        table.step = "streams"
-        _open_as_stdin(table, "/dev/null", os.O_RDWR)
+        program.step = "tty"
+        _set_up_terminal(program, request, fds.channel)
+    elif fds.stdin < 0:
+        program.step = "streams"
+        _open_as_stdin(program, "/dev/null", os.O_RDWR)
     call("umask", 0o022)
-    if request["working_dir"] != "/":  # where it is already
-        table.step = "working_dir"
-        _enter(table, request["working_dir"])
-    table.step = "rlimits"
+    if request["working_dir"] != "/":  # The child is already in "/".
+        program.step = "working_dir"
+        _enter_working_dir(program, request["working_dir"])
+    program.step = "rlimits"
     for name, value in request["rlimits"].items():
-        _limit(table, name, value)
-    table.step = "privileges"
-    _drop_privileges(table, request, ends.userns, warm)
-    table.step = "exec"
-    _find_program(table, request, execute)
-    if request["waits"]:  # a spawner that went away means that nobody will release us
-        call("sendto", ends.channel, READY, len(READY), socket.MSG_NOSIGNAL, 0, 0)
-        call("recvfrom", ends.channel, table.own(bytes(8)), 1, 0, 0, 0, zero=gone)
-    _end_without_spawner(table, ends.channel, gone)
-    if ends.note >= 0:
-        call("write", ends.note, b"\n", 1)
+        _set_rlimit(program, name, value)
+    program.step = "privileges"
+    _drop_privileges(program, request, fds.userns, context)
+    program.step = "exec"
+    _find_command(program, request, execute)
+    if request["waits"]:  # End of file means that the spawner died and cannot resume this child.
+        call("sendto", fds.channel, READY, len(READY), socket.MSG_NOSIGNAL, 0, 0)
+        call("recvfrom", fds.channel, program.allocate(bytes(8)), 1, 0, 0, 0, zero=spawner_died)
+    _exit_if_spawner_died(program, fds.channel, spawner_died)
+    if fds.record >= 0:
+        call("write", fds.record, b"\n", 1)
     call("close_range", 3, 0x7FFFFFFF, syscalls.CLOSE_RANGE_CLOEXEC)
-    if program:
-        table.step = "seccomp"
-        filter_at = table.words(len(program) // 8, table.own(program))
-        call("prctl", syscalls.PR_SET_SECCOMP, syscalls.SECCOMP_MODE_FILTER, filter_at)
-    table.jump(execute)
-    table.place(gone)
+    if seccomp_filter:
+        program.step = "seccomp"
+        sock_fprog = program.pack_words(len(seccomp_filter) // 8, program.allocate(seccomp_filter))
+        call("prctl", syscalls.PR_SET_SECCOMP, syscalls.SECCOMP_MODE_FILTER, sock_fprog)
+    program.jump(execute)
+    program.place(spawner_died)
     call("exit_group", FAILED_STATUS)
 
 
-def _take_streams(table: Table, request: Mapping[str, Any], ends: Ends) -> None:
-    """Put the child's ends of the pipes at 0, 1 and 2, where the spawner has /dev/null and its log."""
-    is_in_job = request["mounts"] is not None or ends.job >= 0
-    for number, fd in enumerate((ends.stdin, ends.stdout, ends.stderr)):
+def _set_up_streams(program: SyscallProgram, request: Mapping[str, Any], fds: ChildFds) -> None:
+    """Move the child's streams to fds 0, 1 and 2, replacing the spawner's /dev/null and log."""
+    is_in_job = request["mounts"] is not None or fds.job >= 0
+    for number, fd in enumerate((fds.stdin, fds.stdout, fds.stderr)):
         if fd >= 0:
-            table.call("dup3", fd, number, 0)
-            if is_in_job:  # so that the program can open its /dev/stdout
-                table.call("fchown", fd, request["uid_base"] + request["uid"], -1)
+            program.call("dup3", fd, number, 0)
+            if is_in_job:  # Let the job's user open /dev/stdout.
+                program.call("fchown", fd, request["uid_base"] + request["uid"], -1)
         elif number:
-            table.call("dup3", 0, number, 0)
+            program.call("dup3", 0, number, 0)
 
 
-def _close_all_but(table: Table, kept: set[int]) -> None:
-    """Close every fd but the standard streams and these."""
+def _close_all_but(program: SyscallProgram, keep_fds: set[int]) -> None:
+    """Close every fd except the standard streams and `keep_fds`."""
     first = 3
-    for fd in sorted(fd for fd in kept if fd >= first):
+    for fd in sorted(fd for fd in keep_fds if fd >= first):
         if fd > first:
-            table.call("close_range", first, fd - 1, 0)
+            program.call("close_range", first, fd - 1, 0)
         first = fd + 1
-    table.call("close_range", first, 0x7FFFFFFF, 0)
+    program.call("close_range", first, 0x7FFFFFFF, 0)
 
 
-def _take_places(table: Table, kept: set[int]) -> Places:
-    """Take some fd numbers beside those that are `kept`, for building the root."""
-    free = [fd for fd in range(3, 32) if fd not in kept][: len(Places._fields)]
-    for fd in free:  # so that no open gets one of them by chance
-        table.call("dup3", 0, fd, os.O_CLOEXEC)
-    return Places(*free)
+def _reserve_fds(program: SyscallProgram, keep_fds: set[int]) -> ReservedFds:
+    """Reserve fd numbers that are not in `keep_fds`, for building the root."""
+    free = [fd for fd in range(3, 32) if fd not in keep_fds][: len(ReservedFds._fields)]
+    for fd in free:  # Occupy them so that no open returns one of them.
+        program.call("dup3", 0, fd, os.O_CLOEXEC)
+    return ReservedFds(*free)
 
 
-def _write(table: Table, path: str, data: bytes, error: Label | None = None) -> None:
-    """Write to a file of the kernel's; the fd stays open until exec."""
+def _write(program: SyscallProgram, path: str, data: bytes, error: Label | None = None) -> None:
+    """Write to a procfs or cgroup file. The fd is not closed here."""
     flags = os.O_WRONLY | os.O_CLOEXEC
-    table.call("openat", AT_FDCWD, path, flags, target=path, store=table.next_argument(0), error=error)
-    table.call("write", -1, data, len(data), target=path)
+    program.call("openat", AT_FDCWD, path, flags, target=path, store=program.next_argument(0), error=error)
+    program.call("write", -1, data, len(data), target=path)
 
 
-def _join_cgroup(table: Table, procs: str) -> None:
+def _join_cgroup(program: SyscallProgram, procs: str) -> None:
     """Move the child into a cgroup.
 
-    On v1 through `tasks`: it has one thread, and moving just the calling thread skips the machine-wide
-    lock that makes a write to `cgroup.procs` stall for up to 15 ms (cgroup_procs_write_start in
-    kernel/cgroup/cgroup.c). v2 has no `tasks`.
+    On cgroup v1 this writes to `tasks`. The child has one thread, and moving only the calling thread avoids the global
+    lock that stalls a write to `cgroup.procs` for up to 15 ms (cgroup_procs_write_start in kernel/cgroup/cgroup.c).
+    cgroup v2 has no `tasks` file.
     """
-    folder, name = os.path.split(procs)
+    directory, name = os.path.split(procs)
     if name != "cgroup.procs":
-        return _write(table, procs, b"0")
+        return _write(program, procs, b"0")
     is_v2, done = Label(), Label()
-    _write(table, folder + "/tasks", b"0", error=is_v2)
-    table.jump(done)
-    table.place(is_v2)
-    _write(table, procs, b"0")
-    table.place(done)
+    _write(program, directory + "/tasks", b"0", error=is_v2)
+    program.jump(done)
+    program.place(is_v2)
+    _write(program, procs, b"0")
+    program.place(done)
 
 
-def _enter_namespaces(table: Table, request: Mapping[str, Any], netns: int) -> None:
+def _enter_namespaces(program: SyscallProgram, request: Mapping[str, Any], netns: int) -> None:
     flags = 0
     for name in request["namespaces"]:
         flags |= _NAMESPACES.get(name, 0)
     if flags:
-        table.call("unshare", flags, target=hex(flags))
+        program.call("unshare", flags, target=hex(flags))
     if netns >= 0:
-        table.call("setns", netns, syscalls.CLONE_NEWNET)
+        program.call("setns", netns, syscalls.CLONE_NEWNET)
     elif flags & syscalls.CLONE_NEWNET:
         for path, data in NETWORK_SETTINGS:
-            _write(table, path, data)
-        _raise_loopback(table)
+            _write(program, path, data)
+        _bring_up_loopback(program)
     if flags & syscalls.CLONE_NEWNS:
-        table.call("mount", 0, "/", 0, syscalls.MS_REC | syscalls.MS_PRIVATE, 0, target="/")
+        program.call("mount", 0, "/", 0, syscalls.MS_REC | syscalls.MS_PRIVATE, 0, target="/")
     if flags & syscalls.CLONE_NEWUTS and request["hostname"]:
         name = request["hostname"].encode()
-        table.call("sethostname", name, len(name), target=request["hostname"])
+        program.call("sethostname", name, len(name), target=request["hostname"])
 
 
-def _raise_loopback(table: Table) -> None:
+def _bring_up_loopback(program: SyscallProgram) -> None:
     kind = socket.SOCK_DGRAM | socket.SOCK_CLOEXEC
-    table.call("socket", socket.AF_INET, kind, 0, store=table.next_argument(0))
-    table.call("ioctl", -1, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP), target="lo")
+    program.call("socket", socket.AF_INET, kind, 0, store=program.next_argument(0))
+    program.call("ioctl", -1, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP), target="lo")
 
 
-def _open_as_stdin(table: Table, path: str, flags: int) -> None:
-    """Open a device of the job's /dev as fd 0; a job may have put a link there, to what it could not open itself."""
-    table.call("close", 0)  # the lowest number is the next one
-    how = table.words(flags, 0, syscalls.RESOLVE_NO_SYMLINKS)
-    table.call("openat2", AT_FDCWD, path, how, len(how), target=path)
+def _open_as_stdin(program: SyscallProgram, path: str, flags: int) -> None:
+    """Open a device in the job's /dev as fd 0. Reject symlinks, which could lead to files the job may not open."""
+    program.call("close", 0)  # The next open returns the lowest free fd.
+    how = program.pack_words(flags, 0, syscalls.RESOLVE_NO_SYMLINKS)
+    program.call("openat2", AT_FDCWD, path, how, len(how), target=path)
 
 
-def _take_terminal(table: Table, request: Mapping[str, Any], channel: int) -> None:
-    """Open a terminal of the job's own devpts, send its master to the spawner, and make its slave the streams."""
-    call = table.call
+def _set_up_terminal(program: SyscallProgram, request: Mapping[str, Any], channel: int) -> None:
+    """Open a terminal in the job's devpts, send the master to the spawner, and use the slave as the streams."""
+    call = program.call
     flags = os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC
-    _open_as_stdin(table, "/dev/pts/ptmx", flags)
+    _open_as_stdin(program, "/dev/pts/ptmx", flags)
     call("ioctl", 0, _TIOCSPTLCK, bytes(8))
-    call("ioctl", 0, _TIOCGPTPEER, flags, store=table.next_argument(0))
+    call("ioctl", 0, _TIOCGPTPEER, flags, store=program.next_argument(0))
     call("dup3", -1, 1, 0)
     control = struct.pack("QiiiI", 20, socket.SOL_SOCKET, socket.SCM_RIGHTS, 0, 0)
-    vector = table.words(table.keep(PTY), len(PTY))
-    message = table.words(0, 0, table.keep(vector), 1, table.keep(control), len(control), 0)
+    vector = program.pack_words(program.intern(PTY), len(PTY))
+    message = program.pack_words(0, 0, program.intern(vector), 1, program.intern(control), len(control), 0)
     call("sendmsg", channel, message, socket.MSG_NOSIGNAL)
     call("dup3", 1, 0, 0)
     call("dup3", 1, 2, 0)
@@ -306,107 +317,121 @@ def _take_terminal(table: Table, request: Mapping[str, Any], channel: int) -> No
     call("ioctl", 0, termios.TIOCSCTTY, 0)
 
 
-def _enter(table: Table, path: str) -> None:
-    """Go to the working directory, with the host's rights: it may be one that only the job's user can read."""
-    open_inside(table, AT_FDCWD, path, DIRECTORY, message=f'working directory "{path}": %m')
-    table.call("fchdir", -1, target=path)
-    _check_is_inside(table, path)
+def _enter_working_dir(program: SyscallProgram, path: str) -> None:
+    """Enter the working directory with the host's privileges, since only the job's user may have access to it."""
+    open_inside(program, AT_FDCWD, path, DIRECTORY, message=f'working directory "{path}": %m')
+    program.call("fchdir", -1, target=path)
+    _check_cwd_inside_root(program, path)
 
 
-def _check_is_inside(table: Table, path: str) -> None:
-    """Fail if the current directory is not below the root: getcwd says "(unreachable)/..." then.
+def _check_cwd_inside_root(program: SyscallProgram, path: str) -> None:
+    """Fail if the current directory is outside the root, in which case getcwd returns "(unreachable)/...".
 
-    A futex compares four bytes for us: EAGAIN if they are not the expected ones, else it waits, here for no time.
+    A syscall program has no comparison, so FUTEX_WAIT compares the first four bytes. It returns EAGAIN if they differ,
+    and otherwise times out at once.
     """
-    found = table.own(bytes(_PATH_BYTES_MAX))
-    table.call("getcwd", found, _PATH_BYTES_MAX, target=path)
+    cwd = program.allocate(bytes(_PATH_BYTES_MAX))
+    program.call("getcwd", cwd, _PATH_BYTES_MAX, target=path)
     expected = int.from_bytes(b"(unr", sys.byteorder)
-    message = f'working directory "{path}" leads out of the job'
-    no_time = table.words(0, 0)
-    table.call("futex", found, _FUTEX_WAIT, expected, no_time, target=path, message=message, accept=-errno.EAGAIN)
+    message = f'working directory "{path}" is outside the root of the job'
+    zero_timeout = program.pack_words(0, 0)
+    program.call("futex", cwd, _FUTEX_WAIT, expected, zero_timeout, target=path, message=message, accept=-errno.EAGAIN)
 
 
-def _limit(table: Table, name: str, value: int) -> None:
-    """Set a limit, soft and hard, at most the hard limit we have (we may lack CAP_SYS_RESOURCE)."""
+def _set_rlimit(program: SyscallProgram, name: str, value: int) -> None:
+    """Set the soft and hard limit, capped at the spawner's hard limit because it may lack CAP_SYS_RESOURCE."""
     number = getattr(resource, "RLIMIT_" + name)
     hard = resource.getrlimit(number)[1]
-    wanted = value if hard == resource.RLIM_INFINITY else min(value, hard)
-    table.call("prlimit64", 0, number, table.words(wanted, wanted), 0, target=name)
+    limit = value if hard == resource.RLIM_INFINITY else min(value, hard)
+    program.call("prlimit64", 0, number, program.pack_words(limit, limit), 0, target=name)
 
 
-def _drop_privileges(table: Table, request: Mapping[str, Any], userns: int, warm: Warm) -> None:
-    """Enter the user namespace, drop capabilities for good, become the user, and let nothing give rights back."""
-    call = table.call
+def _drop_privileges(program: SyscallProgram, request: Mapping[str, Any], userns: int, context: SpawnContext) -> None:
+    """Enter the user namespace, drop capabilities permanently, switch user, and set no_new_privs if requested."""
+    call = program.call
     uid, gid, names = request["uid"], request["gid"], request["capabilities"]
-    has = warm.bounding_set
+    available = context.bounding_set
     if userns >= 0:
         call("setns", userns, syscalls.CLONE_NEWUSER)
-        has = warm.known_capabilities  # all of them, over what the namespace owns
+        available = context.known_capabilities  # Entering a user namespace grants all capabilities in it.
         if request["mounts"] is not None and names is not None and "SYS_ADMIN" in names:
-            # These it may have as its own: copies, in which it can unmount nothing of what the plan mounted.
+            # Give the job mount and UTS namespaces that it owns. The copied mounts are locked, so it cannot unmount
+            # them.
             call("unshare", syscalls.CLONE_NEWNS | syscalls.CLONE_NEWUTS)
-    keep = has if names is None else syscalls.capability_mask(names) & has
-    table.add(_dropping(has & ~keep, table.step))
-    groups = (gid, *request.get("groups", ()))  # an older hostd says none
+    keep = available if names is None else syscalls.capability_mask(names) & available
+    program.add_fragment(_capability_drop_fragment(available & ~keep, program.step))
+    groups = (gid, *request["groups"])
     call("setgroups", len(groups), struct.pack(f"{len(groups)}I", *groups))
     call("setresgid", gid, gid, gid)
     call("setresuid", uid, uid, uid)
     if names is not None:
-        own = keep if uid == 0 else 0
-        sets = struct.pack("6I", own & _HALF, own & _HALF, 0, own >> 32, own >> 32, 0)
+        effective = keep if uid == 0 else 0
+        sets = struct.pack(
+            "6I", effective & _LOW_32_BITS, effective & _LOW_32_BITS, 0, effective >> 32, effective >> 32, 0
+        )
         call("capset", struct.pack("Ii", _CAPABILITY_VERSION_3, 0), sets)
     if request["has_no_new_privs"]:
         call("prctl", syscalls.PR_SET_NO_NEW_PRIVS, 1)
 
 
 @functools.lru_cache(64)
-def _dropping(capabilities: int, step: str) -> Passage:
-    """Return the calls that take these bits out of the bounding set: the same for most jobs."""
-    table = Table()
-    table.step = step
+def _capability_drop_fragment(capabilities: int, step: str) -> ProgramFragment:
+    """Return the calls that drop these bits from the bounding set. Cached, because most jobs drop the same."""
+    program = SyscallProgram()
+    program.step = step
     for number in range(capabilities.bit_length()):
         if capabilities >> number & 1:
-            table.call("prctl", syscalls.PR_CAPBSET_DROP, number)
-    return table.passage()
+            program.call("prctl", syscalls.PR_CAPBSET_DROP, number)
+    return program.to_fragment()
 
 
-def _find_program(table: Table, request: Mapping[str, Any], execute: Label) -> None:
-    """Find the program as a shell would, in the new root and as the job's user; `execute` gets the execve itself."""
+def _find_command(program: SyscallProgram, request: Mapping[str, Any], execute: Label) -> None:
+    """Look up the command as a shell does, in the new root and as the job's user. Put the execve at `execute`."""
     args, env, after = list(request["args"]), request["env"], Label()
     name = args[0]
-    first = [INIT_PATH, "--"] if request["has_init"] else []
-    environment = table.pointers([f"{key}={value}" for key, value in env.items()])
-    table.jump(after)
-    table.place(execute)
-    path_at = table.word(table.length, 1)
-    table.call("execve", first[0] if first else name, table.pointers([*first, *args]), environment, target=name)
-    table.place(after)
+    init_args = [INIT_PATH, "--"] if request["has_init"] else []
+    environment = program.string_array([f"{key}={value}" for key, value in env.items()])
+    program.jump(after)
+    program.place(execute)
+    path_address = program.word_address(program.length, 1)
+    program.call(
+        "execve",
+        init_args[0] if init_args else name,
+        program.string_array([*init_args, *args]),
+        environment,
+        target=name,
+    )
+    program.place(after)
     if "/" in name:
         denied = f'exec: "{name}": permission denied'
         missing = f'exec: "{name}": no such file or directory'
         found = Label()
-        table.call("faccessat", AT_FDCWD, name, _F_OK, target=name, message=missing)
-        table.call("faccessat", AT_FDCWD, name, _X_OK, target=name, message=denied)
-        table.call("openat", AT_FDCWD, name, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC, error=found)
-        table.fail(errno.EACCES, target=name, message=denied)
-        table.place(found)
+        program.call("faccessat", AT_FDCWD, name, _F_OK, target=name, message=missing)
+        program.call("faccessat", AT_FDCWD, name, _X_OK, target=name, message=denied)
+        program.call("openat", AT_FDCWD, name, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC, error=found)
+        program.fail(errno.EACCES, target=name, message=denied)
+        program.place(found)
         return
     done = Label()
-    for folder in env.get("PATH", "").split(":"):
-        path, other, found = f"{folder or '.'}/{name}", Label(), Label()
-        table.call("faccessat", AT_FDCWD, path, _X_OK, error=other)
-        table.call("openat", AT_FDCWD, path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC, error=found, more=other)
-        table.place(found)
-        if not first:
-            table.set_word(path, path_at)
-        table.jump(done)
-        table.place(other)
-    table.fail(errno.ENOENT, target=name, message=f'exec: "{name}": executable file not found in $PATH')
-    table.place(done)
+    for directory in env.get("PATH", "").split(":"):
+        path, try_next, found = f"{directory or '.'}/{name}", Label(), Label()
+        program.call("faccessat", AT_FDCWD, path, _X_OK, error=try_next)
+        program.call(
+            "openat", AT_FDCWD, path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC, error=found, positive=try_next
+        )
+        program.place(found)
+        if not init_args:
+            program.set_word(path, path_address)
+        program.jump(done)
+        program.place(try_next)
+    program.fail(errno.ENOENT, target=name, message=f'exec: "{name}": executable file not found in $PATH')
+    program.place(done)
 
 
-def _end_without_spawner(table: Table, channel: int, gone: Label) -> None:
-    """Go no further if the spawner is gone: nobody knows of a child that has not become its program yet."""
+def _exit_if_spawner_died(program: SyscallProgram, channel: int, spawner_died: Label) -> None:
+    """Exit if the spawner has died, because the next spawner cannot adopt a child that has not reached execve."""
     running = Label()
-    table.call("recvfrom", channel, table.own(bytes(8)), 1, socket.MSG_DONTWAIT, 0, 0, zero=gone, error=running)
-    table.place(running)
+    program.call(
+        "recvfrom", channel, program.allocate(bytes(8)), 1, socket.MSG_DONTWAIT, 0, 0, zero=spawner_died, error=running
+    )
+    program.place(running)

@@ -15,19 +15,19 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from hostd.runtime.spawner.connection import Connection
-from hostd.runtime.spawner.syscall_program import Note, failure, told
+from hostd.runtime.spawner.connection import SpawnerConnection
+from hostd.runtime.spawner.syscall_program import ErrorContext, describe_failure, find_failure
 from netns import syscalls
 from netns.errors import KernelError
 
 PIPE_BYTES = 256 * 1024  # hostd's read size, and the output that a job can buffer while hostd is down.
 USER_IDS = 65536
 
-Asker = tuple[Connection, Any]
+Requester = tuple[SpawnerConnection, Any]
 """Where to send a reply: the connection and the request number."""
 
 
-class Process:
+class TrackedProcess:
     """A process that the spawner tracks from clone3 until `ack`. `streams` are the spawner's pipe ends, by name."""
 
     def __init__(self, job_id: str, pid: int, pidfd: int, channel: socket.socket | None, netns: str) -> None:
@@ -44,25 +44,25 @@ class Process:
         self.ended_at = 0.0
         self.status: int | None = None
         self.failure: dict[str, Any] | None = None
-        self.table: tuple[int, list[Note]] | None = None  # Set until execve or death.
-        self.is_known = False  # The spawn request has been answered.
-        self.asker: Asker | None = None
-        self.takers: list[Asker] = []
-        self.killers: list[Asker] = []
+        self.program: tuple[int, list[ErrorContext]] | None = None  # Set until execve or death.
+        self.is_reported = False  # The spawn request has been answered.
+        self.requester: Requester | None = None
+        self.take_waiters: list[Requester] = []
+        self.kill_waiters: list[Requester] = []
 
     @property
     def is_alive(self) -> bool:
         return self.state != "exited"
 
-    def read_table(self) -> dict[str, Any] | None:
+    def read_failure(self) -> dict[str, Any] | None:
         """Close the syscall program's memfd, and return the error of the call that failed, if any."""
-        if self.table is None:
+        if self.program is None:
             return None
-        fd, notes = self.table
-        self.table = None
+        fd, contexts = self.program
+        self.program = None
         with syscalls.closing(fd):
-            failed = failure(fd, notes)
-        return told(*failed) if failed is not None else None
+            failed = find_failure(fd, contexts)
+        return describe_failure(*failed) if failed is not None else None
 
     def exit_message(self) -> dict[str, Any]:
         return {"id": self.id, "pid": self.pid, "status": self.status, "at": self.ended_at}
@@ -86,41 +86,43 @@ class Process:
                 signal.pidfd_send_signal(self.pidfd, number)
 
 
-def make_streams(request: dict[str, Any], pipes: list[int], mine: dict[str, int], theirs: dict[str, int]) -> None:
+def make_streams(
+    request: dict[str, Any], pipes: list[int], parent_fds: dict[str, int], child_fds: dict[str, int]
+) -> None:
     """Open a child's standard streams and launch record, adding the fds to `parent_fds` and `child_fds`.
 
     Output pipes are taken from `pipes` if hostd sent any. A child with a terminal opens its streams itself.
     """
-    if request["note_path"]:
-        theirs["note"] = os.open(request["note_path"], os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
+    if request["record_path"]:
+        child_fds["record"] = os.open(request["record_path"], os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
     if request["has_tty"]:
         return
     if request["log_path"]:
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
-        theirs["stdout"] = theirs["stderr"] = os.open(request["log_path"], flags, 0o640)
+        child_fds["stdout"] = child_fds["stderr"] = os.open(request["log_path"], flags, 0o640)
     else:
         for name in ("stdout", "stderr"):
-            mine[name] = pipes.pop(0) if pipes else make_pipe()
-            theirs[name] = _jobs_end(mine[name])
+            parent_fds[name] = pipes.pop(0) if pipes else make_pipe()
+            child_fds[name] = _open_job_end(parent_fds[name])
     if request["has_stdin"]:
-        theirs["stdin"], mine["stdin"] = os.pipe()
+        child_fds["stdin"], parent_fds["stdin"] = os.pipe()
 
 
 def make_pipe() -> int:
     """Return the read end of a new pipe for a job's output."""
-    ours, narrow = os.pipe()
-    os.close(narrow)
-    return ours
+    read_fd, write_fd = os.pipe()
+    os.close(write_fd)
+    return read_fd
 
 
-def _jobs_end(ours: int) -> int:
+def _open_job_end(read_fd: int) -> int:
     """Open the job's end of an output pipe for reading and writing, so that the pipe always has a reader.
 
     While both hostd and the spawner are down, the job then neither loses output nor gets SIGPIPE. Their successors
     reopen the pipe through /proc/PID/fd.
     """
-    fcntl.fcntl(ours, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
-    return os.open(f"/proc/self/fd/{ours}", os.O_RDWR | os.O_CLOEXEC)
+    fcntl.fcntl(read_fd, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+    return os.open(f"/proc/self/fd/{read_fd}", os.O_RDWR | os.O_CLOEXEC)
 
 
 def make_userns(base: int) -> int:
@@ -138,14 +140,14 @@ def make_userns(base: int) -> int:
         os.seteuid(base)
         syscalls.unshare(syscalls.CLONE_NEWUSER)
 
-    with _stub(create) as pid:
+    with _helper_process(create) as pid:
         for kind in ("uid_map", "gid_map"):
             with open(f"/proc/{pid}/{kind}", "w") as file:
                 file.write(f"0 {base} {USER_IDS}")
         return os.open(f"/proc/{pid}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
 
 
-def make_netns_of(userns: int) -> int:
+def make_owned_netns(userns: int) -> int:
     """Create a network namespace owned by a user namespace, and return its fd.
 
     This needs a helper process, because the creator must be inside the user namespace and cannot leave it again.
@@ -155,31 +157,31 @@ def make_netns_of(userns: int) -> int:
         syscalls.setns(userns, syscalls.CLONE_NEWUSER)
         syscalls.unshare(syscalls.CLONE_NEWNET)
 
-    with _stub(enter) as pid:
+    with _helper_process(enter) as pid:
         return os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
 
 
 @contextlib.contextmanager
-def _stub(act: Callable[[], None]) -> Iterator[int]:
+def _helper_process(setup: Callable[[], None]) -> Iterator[int]:
     """Run `setup` in a child process and yield its PID. The child stays alive until the block ends."""
-    here, there = socket.socketpair()
+    parent_sock, child_sock = socket.socketpair()
     pid, pidfd = syscalls.clone3(0, signal.SIGCHLD)
     if pid == 0:
         try:
-            here.close()
-            act()
-            there.send(b"d")
-            there.recv(1)
+            parent_sock.close()
+            setup()
+            child_sock.send(b"d")
+            child_sock.recv(1)
         finally:
             os._exit(0)
     os.close(pidfd)
-    there.close()
+    child_sock.close()
     try:
-        if here.recv(1) != b"d":
+        if parent_sock.recv(1) != b"d":
             raise KernelError(errno.EPERM, "unshare", "in the spawner's namespace helper")
         yield pid
     finally:
-        here.close()
+        parent_sock.close()
         os.waitpid(pid, 0)
 
 

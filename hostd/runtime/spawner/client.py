@@ -29,17 +29,25 @@ from discovery.wire import clock
 from discovery.wire.errors import Conflict, DeadlineExceeded, Internal, Invalid, ServiceError
 from hostd.errors import JobExists, JobNotFound, LaunchFailed, SpawnerUnavailable
 from hostd.runtime.spawner import adoption
-from hostd.runtime.spawner.adoption import Living
-from hostd.runtime.spawner.connect import START_S, connect_to, reach
-from hostd.runtime.spawner.connection import PROTOCOL, Connection, close_fds
-from hostd.runtime.spawner.messages import Belongings, Child, ExecRequest, Exited, Listing, Netns, Spawned, SpawnRequest
+from hostd.runtime.spawner.adoption import PidHandle
+from hostd.runtime.spawner.connect import START_TIMEOUT_S, connect_or_start, connect_to
+from hostd.runtime.spawner.connection import PROTOCOL, SpawnerConnection, close_fds
+from hostd.runtime.spawner.messages import (
+    AdoptionInfo,
+    Child,
+    ExecRequest,
+    Exited,
+    Listing,
+    Netns,
+    Spawned,
+    SpawnRequest,
+)
 
 
-
-class _Held(NamedTuple):
+class _Tracked(NamedTuple):
     """A process that this client started or took. `job_id` names its job if it is an exec process."""
 
-    living: Living | None
+    handle: PidHandle | None
     job_id: str = ""
 
 
@@ -48,7 +56,7 @@ _HINTS = {
     "mount_setattr": "jobs use idmapped mounts, so `state_dir` and all mount sources must be on ext4, xfs or btrfs",
 }
 """Hints by the step or system call that failed."""
-_ONCE = frozenset({"spawn", "exec", "create_netns", "quit"})
+_NON_IDEMPOTENT_OPS = frozenset({"spawn", "exec", "create_netns", "quit"})
 """Operations that must not be retried on a new spawner, because the old one may have performed them."""
 
 
@@ -58,19 +66,19 @@ class Spawner:
     def __init__(self, connection: socket.socket) -> None:
         """Wrap a connected socket. Most callers should use `open`."""
         self._loop = asyncio.get_running_loop()
-        self._numbers = itertools.count(1)
+        self._request_numbers = itertools.count(1)
         self._calls: dict[int, asyncio.Future[dict[str, Any]]] = {}
-        self._held: dict[str, _Held] = {}
+        self._tracked: dict[str, _Tracked] = {}
         self._watchers: set[asyncio.Queue[Exited | None]] = set()
-        self._ended: set[str] = set()
+        self._exited_ids: set[str] = set()
         self._is_closed = False
         self.pid = 0
         """The spawner's PID."""
-        self._start_again: Callable[[], Awaitable[socket.socket]] | None = None
+        self._reconnect: Callable[[], Awaitable[socket.socket]] | None = None
         self._run_dir: Path | None = None
-        self._is_back = asyncio.Event()
-        self._is_back.set()
-        self.has_keeper = False
+        self._is_available = asyncio.Event()
+        self._is_available.set()
+        self.is_supervised = False
         """Set if the owner calls `reopen` when the spawner dies. Idempotent calls then wait instead of failing."""
         self._attach(connection)
 
@@ -85,15 +93,15 @@ class Spawner:
         """
 
         async def connect() -> socket.socket:
-            return await reach(run_dir) if may_start else connect_to(run_dir)
+            return await connect_or_start(run_dir) if may_start else connect_to(run_dir)
 
         self = cls(await connect())
-        self._run_dir, self._start_again = run_dir, connect
+        self._run_dir, self._reconnect = run_dir, connect
         try:
-            protocol = await self._greet()
+            protocol = await self._handshake()
             if may_start and (protocol != PROTOCOL or is_outdated(self.pid)):
                 await self._replace()
-                protocol = await self._greet()
+                protocol = await self._handshake()
             if protocol != PROTOCOL:
                 raise SpawnerUnavailable(
                     f"the spawner (PID {self.pid}) uses protocol {protocol}, but this hostd needs protocol {PROTOCOL}",
@@ -104,15 +112,15 @@ class Spawner:
             raise
         return self
 
-    async def _greet(self) -> int:
+    async def _handshake(self) -> int:
         """Send `hello` and return the protocol version. Retry, because a dying spawner can still accept."""
         for is_last in (False, False, True):
             try:
-                hello = await self._exchange("hello", timeout_s=START_S, is_urgent=True, protocol=PROTOCOL)
+                hello = await self._request("hello", timeout_s=START_TIMEOUT_S, is_urgent=True, protocol=PROTOCOL)
             except SpawnerUnavailable:
-                if is_last or self._start_again is None:
+                if is_last or self._reconnect is None:
                     raise
-                self._attach(await self._start_again())
+                self._attach(await self._reconnect())
             else:
                 break
         self.pid = hello["pid"]
@@ -120,81 +128,85 @@ class Spawner:
 
     async def _replace(self) -> None:
         """Replace the spawner with a new one that adopts all of its processes."""
-        assert self._start_again is not None
+        assert self._reconnect is not None
         assert self._run_dir is not None
         children = [child for child in (await self.listing()).children if child.state in ("running", "exited")]
         with contextlib.ExitStack() as stack:
-            held = []
+            taken = []
             for child in children:
                 fds = await self.take(child.id)
                 stack.callback(fds.close)
-                held.append((child, fds))
+                taken.append((child, fds))
             os.kill(self.pid, signal.SIGKILL)
             self._disconnect()
             adoption.kill_stragglers(self._run_dir)
-            self._attach(await self._start_again())
-            await self._greet()
-            for child, fds in held:
+            self._attach(await self._reconnect())
+            await self._handshake()
+            for child, fds in taken:
                 await self._adopt_child(child, fds)
 
-    async def reopen(self, belongings_of: Callable[[str], Belongings | None]) -> None:
+    async def reopen(self, adoption_info: Callable[[str], AdoptionInfo | None]) -> None:
         """Connect to a new spawner after the old one died, register all tracked processes, and resume waiting calls.
 
         A process is dropped if `adoption_info` returns None for it. Raises `SpawnerUnavailable` if no spawner could be
         started; the call may then be retried.
         """
-        assert self._start_again is not None
-        self._attach(await self._start_again())
+        assert self._reconnect is not None
+        self._attach(await self._reconnect())
         try:
-            if (protocol := await self._greet()) != PROTOCOL:
+            if (protocol := await self._handshake()) != PROTOCOL:
                 raise SpawnerUnavailable(f"another process started a spawner with protocol {protocol}")
             known = {child.id for child in (await self.listing(is_urgent=True)).children}
-            for job_id in [job_id for job_id in self._held if job_id not in known and job_id not in self._ended]:
-                if (belongings := belongings_of(job_id)) is None:
-                    self._let_go(job_id)
+            for job_id in [
+                job_id for job_id in self._tracked if job_id not in known and job_id not in self._exited_ids
+            ]:
+                if (info := adoption_info(job_id)) is None:
+                    self._untrack(job_id)
                 else:
-                    await self._adopt_held(job_id, belongings)
+                    await self._adopt_tracked(job_id, info)
         except BaseException:
             self._disconnect()
             raise
-        self._is_back.set()
+        self._is_available.set()
 
-    async def _adopt_held(self, job_id: str, belongings: Belongings) -> None:
-        living, extra_of = self._held[job_id]
+    async def _adopt_tracked(self, job_id: str, info: AdoptionInfo) -> None:
+        handle, parent_job_id = self._tracked[job_id]
         child = Child(
             id=job_id,
-            pid=0 if living is None else living.pid,
-            state="exited" if living is None else "running",
-            job_id=extra_of,
-            netns=belongings.netns,
-            uid_base=belongings.uid_base,
-            started_at=belongings.started_at,
-            ended_at=clock.now_s() if living is None else 0,
+            pid=0 if handle is None else handle.pid,
+            state="exited" if handle is None else "running",
+            job_id=parent_job_id,
+            netns=info.netns,
+            uid_base=info.uid_base,
+            started_at=info.started_at,
+            ended_at=clock.now_s() if handle is None else 0,
         )
-        await self._tell(child, belongings.streams if living is None else {"pidfd": living.pidfd, **belongings.streams})
+        await self._send_adopt(child, info.streams if handle is None else {"pidfd": handle.pidfd, **info.streams})
 
-    async def _tell(self, child: Child, fds: Mapping[str, int]) -> None:
+    async def _send_adopt(self, child: Child, fds: Mapping[str, int]) -> None:
         """Send an `adopt` request. For a running process, `fds` includes its pidfd."""
-        told = msgspec.structs.asdict(child) | {"streams": tuple(fds)}
-        await self._exchange("adopt", fds=list(fds.values()), is_urgent=True, process=told)
+        process = msgspec.structs.asdict(child) | {"streams": tuple(fds)}
+        await self._request("adopt", fds=list(fds.values()), is_urgent=True, process=process)
 
-    async def adopt(self, living: Living | None, job_id: str, belongings: Belongings) -> None:
+    async def adopt(self, handle: PidHandle | None, job_id: str, info: AdoptionInfo) -> None:
         """Register a process that an earlier spawner started. Takes ownership of `handle`; None means it has exited.
 
         Raises `JobExists` if the spawner already has a process with this ID.
         """
-        await self._is_back.wait()
-        self._let_go(job_id)
-        self._held[job_id] = _Held(living)
-        await self._adopt_held(job_id, belongings)
+        await self._is_available.wait()
+        self._untrack(job_id)
+        self._tracked[job_id] = _Tracked(handle)
+        await self._adopt_tracked(job_id, info)
 
     async def _adopt_child(self, child: Child, fds: Spawned) -> None:
         """Register a process from the previous spawner's listing."""
         if child.state == "exited":
-            await self._tell(child, fds.by_name())
+            await self._send_adopt(child, fds.by_name())
         else:
-            self._held[child.id] = _Held(adoption.hold(child.pid), child.job_id)
-            await self._adopt_held(child.id, Belongings(child.netns, child.uid_base, child.started_at, fds.by_name()))
+            self._tracked[child.id] = _Tracked(adoption.open_handle(child.pid), child.job_id)
+            await self._adopt_tracked(
+                child.id, AdoptionInfo(child.netns, child.uid_base, child.started_at, fds.by_name())
+            )
 
     @property
     def is_connected(self) -> bool:
@@ -205,9 +217,9 @@ class Spawner:
         """Disconnect, leaving the spawner and its jobs running. Pending calls raise `SpawnerUnavailable`."""
         self._is_closed = True
         self._disconnect()
-        self._is_back.set()
-        for job_id in list(self._held):
-            self._let_go(job_id)
+        self._is_available.set()
+        for job_id in list(self._tracked):
+            self._untrack(job_id)
 
     async def create_netns(self, name: str, uid_base: int = 0) -> Netns:
         """Create a network namespace that the spawner keeps until `drop_netns`.
@@ -215,12 +227,12 @@ class Spawner:
         The user namespace of `uid_base` owns it, so that namespace's root user can configure it; 0 selects the host's
         user namespace. Raises `JobExists` if the name is taken.
         """
-        answer = await self._exchange("create_netns", name=name, uid_base=uid_base)
-        return Netns(*answer["fds"])
+        reply = await self._request("create_netns", name=name, uid_base=uid_base)
+        return Netns(*reply["fds"])
 
     async def drop_netns(self, name: str) -> None:
         """Release a namespace; the kernel frees it once it has no processes. An unknown name is ignored."""
-        await self._exchange("drop_netns", name=name)
+        await self._request("drop_netns", name=name)
 
     async def spawn(self, request: SpawnRequest, pipes: Sequence[int] = (), *, timeout_s: float = 30.0) -> Spawned:
         """Start a process, and return once its command is running or, with `waits`, is paused before execve.
@@ -232,8 +244,8 @@ class Spawner:
             LaunchFailed: The child failed; `detail` has `step`, `errno` and `target`. No `ack` is needed.
             JobExists: The spawner has a process with this ID, possibly an exited one that has not been acknowledged.
         """
-        answer = await self._exchange("spawn", timeout_s=timeout_s, fds=pipes, request=request)
-        return self._held_fast(request.id, answer)
+        reply = await self._request("spawn", timeout_s=timeout_s, fds=pipes, request=request)
+        return self._track(request.id, reply)
 
     async def exec(self, request: ExecRequest) -> Spawned:
         """Start a process inside a running job. Its exit is reported by `exits` and needs an `ack` like any other.
@@ -241,76 +253,76 @@ class Spawner:
         Raises `JobNotFound` for an unknown job, `Conflict` if the job has exited or has not reached execve, and
         `LaunchFailed` or `JobExists` as `spawn` does.
         """
-        answer = await self._exchange("exec", request=request)
-        return self._held_fast(request.id, answer, request.job_id)
+        reply = await self._request("exec", request=request)
+        return self._track(request.id, reply, request.job_id)
 
     async def start(self, job_id: str) -> None:
         """Resume a paused process and return once its command is running. Does nothing if it is not paused.
 
         Raises `JobNotFound` for an unknown ID. Raises `LaunchFailed` if execve fails; `exits` then reports status 127.
         """
-        await self._exchange("start", id=job_id)
+        await self._request("start", id=job_id)
 
     async def signal(self, job_id: str, number: int) -> None:
         """Signal one process; a job's init forwards the signal to the command. Does nothing if it has exited.
 
         Raises `JobNotFound` for an unknown ID.
         """
-        await self._exchange("signal", id=job_id, number=number)
+        await self._request("signal", id=job_id, number=number)
 
     async def kill(self, job_id: str, *, timeout_s: float = 30.0) -> Exited:
         """Send SIGKILL to a process, which also kills its PID namespace if it has one, and wait for it to exit.
 
         Raises `JobNotFound` for an unknown ID.
         """
-        return msgspec.convert(await self._exchange("kill", timeout_s=timeout_s, id=job_id), Exited)
+        return msgspec.convert(await self._request("kill", timeout_s=timeout_s, id=job_id), Exited)
 
     async def close_stdin(self, job_id: str) -> None:
         """Close the spawner's copy of stdin, so that closing the caller's sends EOF. An unknown ID is ignored."""
-        await self._exchange("close_stdin", id=job_id)
+        await self._request("close_stdin", id=job_id)
 
     async def take(self, job_id: str) -> Spawned:
         """Return new fds for the streams of a running or exited process. Raises `JobNotFound`."""
-        return self._held_fast(job_id, await self._exchange("take", id=job_id))
+        return self._track(job_id, await self._request("take", id=job_id))
 
-    def _held_fast(self, job_id: str, answer: dict[str, Any], extra_of: str = "") -> Spawned:
+    def _track(self, job_id: str, reply: dict[str, Any], parent_job_id: str = "") -> Spawned:
         """Track a process by pidfd, which gives access to its exit status even after it has been reparented."""
-        streams = {f"{name}_fd": fd for name, fd in zip(answer["streams"], answer["fds"], strict=True)}
-        spawned = Spawned(answer["pid"], **streams)
-        if job_id not in self._held:
-            self._held[job_id] = _Held(adoption.hold(spawned.pid), extra_of)
+        streams = {f"{name}_fd": fd for name, fd in zip(reply["streams"], reply["fds"], strict=True)}
+        spawned = Spawned(reply["pid"], **streams)
+        if job_id not in self._tracked:
+            self._tracked[job_id] = _Tracked(adoption.open_handle(spawned.pid), parent_job_id)
         return spawned
 
-    def _let_go(self, job_id: str) -> None:
-        held = self._held.pop(job_id, None)
-        if held is not None and held.living is not None:
-            os.close(held.living.pidfd)
+    def _untrack(self, job_id: str) -> None:
+        tracked = self._tracked.pop(job_id, None)
+        if tracked is not None and tracked.handle is not None:
+            os.close(tracked.handle.pidfd)
 
     def is_alive(self, job_id: str) -> bool:
         """Return whether a process that this client started or took is running, without asking the spawner."""
-        held = self._held.get(job_id)
-        return held is not None and held.living is not None and not held.living.is_over
+        tracked = self._tracked.get(job_id)
+        return tracked is not None and tracked.handle is not None and not tracked.handle.has_exited
 
     def has_ended(self, job_id: str) -> bool:
         """Return whether the spawner has reported an unacknowledged exit. False does not imply that it is running."""
-        return job_id in self._ended
+        return job_id in self._exited_ids
 
     async def ack(self, job_id: str) -> None:
         """Let the spawner forget an exited process once its status and output are saved. An unknown ID is ignored.
 
         Raises `Conflict` if the process is still running.
         """
-        self._ended.discard(job_id)  # Before the request, because the ID can be reused as soon as it is sent.
-        self._let_go(job_id)
-        await self._exchange("ack", id=job_id)
+        self._exited_ids.discard(job_id)  # Before the request, because the ID can be reused as soon as it is sent.
+        self._untrack(job_id)
+        await self._request("ack", id=job_id)
 
     async def fence(self, job_ids: Sequence[str], after_s: float) -> None:
         """Have the spawner kill these processes in `after_s`, even if hostd dies, unless `fence` is called again."""
-        await self._exchange("fence", timeout_s=1.0, ids=job_ids, after_s=after_s)
+        await self._request("fence", timeout_s=1.0, ids=job_ids, after_s=after_s)
 
     async def listing(self, *, is_urgent: bool = False) -> Listing:
         """List the spawner's processes and network namespaces. With `is_urgent`, do not wait for `reopen`."""
-        return msgspec.convert(await self._exchange("list", is_urgent=is_urgent), Listing)
+        return msgspec.convert(await self._request("list", is_urgent=is_urgent), Listing)
 
     async def exits(self) -> AsyncIterator[Exited]:
         """Yield each process exit once: first the unacknowledged ones, then new ones as they happen.
@@ -320,25 +332,25 @@ class Spawner:
         queue: asyncio.Queue[Exited | None] = asyncio.Queue()
         self._watchers.add(queue)
         try:
-            answer = await self._exchange("watch", is_urgent=True)  # The caller is the task that would call `reopen`.
-            early = msgspec.convert(answer["exits"], tuple[Exited, ...])
-            seen = {(exited.id, exited.pid) for exited in early}
-            self._ended |= {exited.id for exited in early}
-            for exited in early:
+            reply = await self._request("watch", is_urgent=True)  # The caller is the task that would call `reopen`.
+            unacked = msgspec.convert(reply["exits"], tuple[Exited, ...])
+            yielded = {(exited.id, exited.pid) for exited in unacked}
+            self._exited_ids |= {exited.id for exited in unacked}
+            for exited in unacked:
                 yield exited
-            while (next_one := await queue.get()) is not None:
-                if (next_one.id, next_one.pid) not in seen:  # A second watcher can get an event before its reply.
-                    yield next_one
+            while (event := await queue.get()) is not None:
+                if (event.id, event.pid) not in yielded:  # A second watcher can get an event before its reply.
+                    yield event
         finally:
             self._watchers.discard(queue)
         raise SpawnerUnavailable("lost the connection to the spawner")
 
     async def quit(self, *, kill_all: bool = False) -> None:
         """Stop the spawner. With `kill_all`, kill its processes first; otherwise raise `Conflict` if any is running."""
-        await self._exchange("quit", kill_all=kill_all)
+        await self._request("quit", kill_all=kill_all)
         await self.close()
 
-    async def _exchange(
+    async def _request(
         self, op: str, *, timeout_s: float = 30.0, fds: Sequence[int] = (), is_urgent: bool = False, **fields: Any
     ) -> dict[str, Any]:
         """Send a request and return the reply. The caller keeps `fds` and must close the fds in the reply."""
@@ -346,25 +358,25 @@ class Spawner:
             async with asyncio.timeout(timeout_s):
                 while True:
                     if not is_urgent:
-                        await self._is_back.wait()
+                        await self._is_available.wait()
                     try:
-                        return await self._ask(op, fds, fields)
+                        return await self._request_once(op, fds, fields)
                     except SpawnerUnavailable:
-                        if op in _ONCE or is_urgent or self._is_closed or not self.has_keeper:
+                        if op in _NON_IDEMPOTENT_OPS or is_urgent or self._is_closed or not self.is_supervised:
                             raise
         except TimeoutError:
             raise DeadlineExceeded(f"the spawner did not answer {op} within {timeout_s:g} s") from None
 
-    async def _ask(self, op: str, fds: Sequence[int], fields: dict[str, Any]) -> dict[str, Any]:
+    async def _request_once(self, op: str, fds: Sequence[int], fields: dict[str, Any]) -> dict[str, Any]:
         if not self._connection.is_open:
             raise SpawnerUnavailable("lost the connection to the spawner")
-        number = next(self._numbers)
+        number = next(self._request_numbers)
         future: asyncio.Future[dict[str, Any]] = self._loop.create_future()
         self._calls[number] = future
         self._connection.send({"n": number, "op": op, **fields}, list(fds))
         if self._connection.has_backlog:
             self._loop.add_writer(self._connection.sock.fileno(), self._on_writable)
-        self._look()
+        self._check_connection()
         try:
             return await future
         except BaseException:
@@ -378,14 +390,14 @@ class Spawner:
         self._connection.flush()
         if not self._connection.has_backlog:
             self._loop.remove_writer(self._connection.sock.fileno())
-        self._look()
+        self._check_connection()
 
     def _on_readable(self) -> None:
         for message in self._connection.messages():
             self._on_message(message)
-        self._look()
+        self._check_connection()
 
-    def _look(self) -> None:
+    def _check_connection(self) -> None:
         """Clean up if the connection has been lost."""
         if not self._connection.is_open:
             self._disconnect()
@@ -393,7 +405,7 @@ class Spawner:
     def _on_message(self, message: dict[str, Any]) -> None:
         if message.get("event") == "exited":
             exited = msgspec.convert(message, Exited)
-            self._ended.add(exited.id)
+            self._exited_ids.add(exited.id)
             for queue in self._watchers:
                 queue.put_nowait(exited)
             return
@@ -401,20 +413,20 @@ class Spawner:
         if future is None or future.done():  # The caller timed out or was cancelled.
             close_fds(message["fds"])
         elif "error" in message:
-            future.set_exception(_refusal(message["error"]))
+            future.set_exception(_to_exception(message["error"]))
         else:
             future.set_result(message)
 
     def _attach(self, connection: socket.socket) -> None:
         connection.setblocking(False)
-        self._connection = Connection(connection, msgspec.json.encode)
+        self._connection = SpawnerConnection(connection, msgspec.json.encode)
         self._loop.add_reader(connection.fileno(), self._on_readable)
 
     def _disconnect(self) -> None:
         if self._connection.sock.fileno() < 0:
             return
-        if self.has_keeper and not self._is_closed:
-            self._is_back.clear()
+        if self.is_supervised and not self._is_closed:
+            self._is_available.clear()
             # Do this before waking any caller, so that every surviving child is past execve.
             if self._run_dir is not None:
                 adoption.kill_stragglers(self._run_dir)
@@ -438,9 +450,9 @@ class ProcessStep:
         """Start the process; see `Spawner.spawn`."""
         return await self.spawner.spawn(request, pipes)
 
-    async def adopt(self, job_id: str, living: Living | None, belongings: Belongings) -> Spawned:
+    async def adopt(self, job_id: str, handle: PidHandle | None, info: AdoptionInfo) -> Spawned:
         """Adopt a process from an earlier spawner and return its streams; see `Spawner.adopt`."""
-        await self.spawner.adopt(living, job_id, belongings)
+        await self.spawner.adopt(handle, job_id, info)
         return await self.spawner.take(job_id)
 
     async def undo(self, job_id: str) -> None:
@@ -459,7 +471,7 @@ class ProcessStep:
         await self.spawner.ack(job_id)
 
 
-def _refusal(error: dict[str, Any]) -> ServiceError:
+def _to_exception(error: dict[str, Any]) -> ServiceError:
     """Convert an error reply into an exception."""
     code, message = error.pop("code", ""), error.pop("message", "")
     if code == "step":
@@ -470,5 +482,5 @@ def _refusal(error: dict[str, Any]) -> ServiceError:
         return LaunchFailed(message, hint=hint, **error)
     if code == "kernel":
         return LaunchFailed(f"the spawner: {message}", step="spawner", **error)
-    families = {"not_found": JobNotFound, "exists": JobExists, "conflict": Conflict, "invalid": Invalid}
-    return families.get(code, Internal)(message, **error)
+    error_classes = {"not_found": JobNotFound, "exists": JobExists, "conflict": Conflict, "invalid": Invalid}
+    return error_classes.get(code, Internal)(message, **error)

@@ -13,11 +13,11 @@ from hostd.runtime.spawner import adoption
 
 SCRIPT = Path(__file__).with_name("daemon.py")
 SOCKET_NAME = "spawner.sock"
-START_S = 15.0
+START_TIMEOUT_S = 15.0
 NO_RSEQ = "glibc.pthread.rseq=0"  # Required by `zygote`.
 
 
-async def reach(run_dir: Path) -> socket.socket:
+async def connect_or_start(run_dir: Path) -> socket.socket:
     """Connect to the spawner. If none is running, kill the stragglers of the last one and start a new one."""
     if connection := _connect(run_dir):
         return connection
@@ -68,11 +68,11 @@ async def _start(run_dir: Path) -> None:
         env={"PATH": os.defpath, "GLIBC_TUNABLES": NO_RSEQ},
     )
     try:
-        async with asyncio.timeout(START_S):
-            _, complaint = await starter.communicate()
+        async with asyncio.timeout(START_TIMEOUT_S):
+            _, stderr = await starter.communicate()
     except TimeoutError:
         starter.kill()
         await starter.wait()
-        raise SpawnerUnavailable(f"the spawner did not start within {START_S:g} s") from None
+        raise SpawnerUnavailable(f"the spawner did not start within {START_TIMEOUT_S:g} s") from None
     if starter.returncode != 0:
-        raise SpawnerUnavailable(f"the spawner did not start: {complaint.decode(errors='replace').strip()[-500:]}")
+        raise SpawnerUnavailable(f"the spawner did not start: {stderr.decode(errors='replace').strip()[-500:]}")

@@ -36,7 +36,7 @@ def _encode(message: Any) -> bytes:
     return json.dumps(message).encode()
 
 
-class Connection:
+class SpawnerConnection:
     """A socket that carries JSON messages and fds.
 
     `is_open` becomes false when the owner should call `close`. The server keeps its per-connection state in
@@ -46,7 +46,7 @@ class Connection:
     def __init__(self, sock: socket.socket, encode: Callable[[Any], bytes] = _encode) -> None:
         self.sock = sock
         self.is_watching = False
-        self.waits_for_room = False
+        self.is_polling_write = False
         self.is_open = True
         self._encode = encode
         self._in = bytearray()

@@ -74,8 +74,8 @@ _TREE = os.path.abspath(os.path.join(__file__, "../../../.."))
 if _TREE not in sys.path:
     sys.path.append(_TREE)
 
-from hostd.runtime.spawner.server import Parent, say  # noqa: E402
-from hostd.runtime.spawner.zygote import Seed  # noqa: E402
+from hostd.runtime.spawner.server import SpawnerServer, log_line  # noqa: E402
+from hostd.runtime.spawner.zygote import Zygote  # noqa: E402
 from netns import syscalls  # noqa: E402
 
 
@@ -121,10 +121,10 @@ def _serve(run_dir: str, ready_fd: int) -> None:
     lock = _lock(os.path.join(run_dir, "spawner.pid"))
     socket_path = os.path.join(run_dir, "spawner.sock")
     try:
-        seed = Seed()
+        zygote = Zygote()
     except OSError as error:
         raise SystemExit(f"cannot start the zygote, so no job can run on this kernel: {error}") from None
-    spawner = Parent(run_dir, _listen(socket_path), seed)
+    spawner = SpawnerServer(run_dir, _listen(socket_path), zygote)
     log = os.open(os.path.join(run_dir, "spawner.log"), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
     null = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
     for target, fd in ((0, null), (1, log), (2, log)):
@@ -135,7 +135,7 @@ def _serve(run_dir: str, ready_fd: int) -> None:
     os.write(ready_fd, b"ok")
     os.close(ready_fd)
     spawner.run()
-    seed.close()
+    zygote.close()
     for path in (socket_path, os.path.join(run_dir, "spawner.pid")):
         with contextlib.suppress(OSError):
             os.unlink(path)
@@ -144,18 +144,18 @@ def _serve(run_dir: str, ready_fd: int) -> None:
 
 def main() -> int:
     """Start the spawner in the background. Return 0 once it is listening, or 1 with the reason on stderr."""
-    words = sys.argv[1:]  # argparse would stay in memory for the daemon's lifetime.
-    if len(words) != 2 or words[0] != "--run-dir":
-        say("usage: python3 -SIE daemon.py --run-dir DIR   (hostd starts this program)")
+    args = sys.argv[1:]  # argparse would stay in memory for the daemon's lifetime.
+    if len(args) != 2 or args[0] != "--run-dir":
+        log_line("usage: python3 -SIE daemon.py --run-dir DIR   (hostd starts this program)")
         return 64
-    here, there = os.pipe()
+    read_fd, write_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
-        os.close(here)
-        _serve(os.path.abspath(words[1]), there)
+        os.close(read_fd)
+        _serve(os.path.abspath(args[1]), write_fd)
         return 0
-    os.close(there)
-    return 0 if os.read(here, 2) == b"ok" else 1
+    os.close(write_fd)
+    return 0 if os.read(read_fd, 2) == b"ok" else 1
 
 
 if __name__ == "__main__":

@@ -17,14 +17,14 @@ _STATE, _EXIT_CODE = 0, 49  # Indexes into the fields after the command name, wh
 _CAP_SYS_PTRACE = 19
 
 
-def is_over(pidfd: int, timeout_s: float = 0.0) -> bool:
+def has_exited(pidfd: int, timeout_s: float = 0.0) -> bool:
     """Return whether the process has exited, reaped or not, waiting up to `timeout_s` for it."""
     poll = select.poll()
     poll.register(pidfd, select.POLLIN)
     return bool(poll.poll(timeout_s * 1000))
 
 
-def status_of(pid: int, pidfd: int) -> tuple[bool, int | None]:
+def poll_status(pid: int, pidfd: int) -> tuple[bool, int | None]:
     """Return whether the process has exited and its status, reaping it if it is a child.
 
     The status is the exit code, 128+N for signal N, or None if unknown.
@@ -32,39 +32,39 @@ def status_of(pid: int, pidfd: int) -> tuple[bool, int | None]:
     try:
         result = os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOHANG)
     except ChildProcessError:
-        return (True, _of_stranger(pid, pidfd)) if is_over(pidfd) else (False, None)
+        return (True, _non_child_status(pid, pidfd)) if has_exited(pidfd) else (False, None)
     if result is None:
         return False, None
     return True, result.si_status if result.si_code == os.CLD_EXITED else 128 + result.si_status
 
 
-def _of_stranger(pid: int, pidfd: int) -> int | None:
-    told = syscalls.pidfd_exit_status(pidfd)
-    if told is None:
-        told = _of_zombie(pid, pidfd)
-    if told is None:
-        told = syscalls.pidfd_exit_status(pidfd)  # It may have been reaped since the first attempt.
-    if told is None:
+def _non_child_status(pid: int, pidfd: int) -> int | None:
+    wait_status = syscalls.pidfd_exit_status(pidfd)
+    if wait_status is None:
+        wait_status = _zombie_wait_status(pid, pidfd)
+    if wait_status is None:
+        wait_status = syscalls.pidfd_exit_status(pidfd)  # It may have been reaped since the first attempt.
+    if wait_status is None:
         return None
-    return 128 + (told & 0x7F) if told & 0x7F else told >> 8
+    return 128 + (wait_status & 0x7F) if wait_status & 0x7F else wait_status >> 8
 
 
-def _of_zombie(pid: int, pidfd: int) -> int | None:
+def _zombie_wait_status(pid: int, pidfd: int) -> int | None:
     """Read the wait status of a process that its parent has not reaped yet."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
-            words = file.read().rpartition(b")")[2].split()
+            fields = file.read().rpartition(b")")[2].split()
         with open(f"/proc/self/fdinfo/{pidfd}", "rb") as file:
             # After reaping, the field is -1 and the PID may be reused.
-            is_the_same = b"Pid:\t%d\n" % pid in file.read()
+            is_same_process = b"Pid:\t%d\n" % pid in file.read()
     except OSError:
         return None
-    is_told = is_the_same and words[_STATE] == b"Z" and _is_shown_exit_codes()
-    return int(words[_EXIT_CODE]) if is_told else None
+    is_valid = is_same_process and fields[_STATE] == b"Z" and _can_read_exit_codes()
+    return int(fields[_EXIT_CODE]) if is_valid else None
 
 
-def _is_shown_exit_codes() -> bool:
+def _can_read_exit_codes() -> bool:
     """Return whether /proc shows exit codes of other processes. Without CAP_SYS_PTRACE it shows 0."""
     with open("/proc/self/status", "rb") as file:
-        held = next(line for line in file if line.startswith(b"CapEff:"))
-    return bool(int(held.split()[1], 16) >> _CAP_SYS_PTRACE & 1)
+        cap_line = next(line for line in file if line.startswith(b"CapEff:"))
+    return bool(int(cap_line.split()[1], 16) >> _CAP_SYS_PTRACE & 1)

@@ -65,7 +65,7 @@ class SpawnRequest(_Request, frozen=True, kw_only=True):
     root: str = ""
     has_init: bool = False
     log_path: str = ""
-    note_path: str = ""
+    record_path: str = ""
 
 
 class ExecRequest(_Request, frozen=True, kw_only=True):
@@ -147,7 +147,7 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
     netns: tuple[str, ...]
 
 
-class Belongings(NamedTuple):
+class AdoptionInfo(NamedTuple):
     """What a new spawner needs to adopt a process, besides its PID. The caller keeps the fds in `streams`."""
 
     netns: str = ""

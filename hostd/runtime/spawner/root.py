@@ -17,42 +17,42 @@ import stat
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
-from hostd.runtime.spawner.syscall_program import Label, Passage, Table
+from hostd.runtime.spawner.syscall_program import Label, ProgramFragment, SyscallProgram
 from netns import syscalls
 from netns.errors import KernelError
 
 AT_FDCWD = -100
 _PAGE_BYTES = 4096
-_PER_MOUNT = syscalls.MS_RDONLY | syscalls.MS_NOSUID | syscalls.MS_NODEV | syscalls.MS_NOEXEC
-_OWN_TYPES = ("proc", "sysfs", "tmpfs", "devpts", "mqueue")
+_PER_MOUNT_FLAGS = syscalls.MS_RDONLY | syscalls.MS_NOSUID | syscalls.MS_NODEV | syscalls.MS_NOEXEC
+_TRUSTED_FS_TYPES = ("proc", "sysfs", "tmpfs", "devpts", "mqueue")
 DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
-_PASSAGES: dict[Any, tuple[Passage, dict[str, bool], tuple[str, str | None, bool, bool]]] = {}
-_PASSAGES_MAX = 64
-_SEEN: set[tuple[Any, ...]] = set()  # Steps of earlier plans. Most are the same for every job.
-_SEEN_MAX = 512
+_FRAGMENTS: dict[Any, tuple[ProgramFragment, dict[str, bool], tuple[str, str | None, bool, bool]]] = {}
+_FRAGMENTS_MAX = 64
+_KNOWN_STEPS: set[tuple[Any, ...]] = set()  # Steps of earlier plans. Most are the same for every job.
+_KNOWN_STEPS_MAX = 512
 
 
 def open_inside(
-    table: Table,
+    program: SyscallProgram,
     root: int,
     path: str,
     flags: int,
     *,
     message: str = "",
     error: Label | None = None,
-    more: Label | None = None,
+    positive: Label | None = None,
 ) -> None:
     """Open an untrusted path, resolving all symlinks below the directory fd `root`.
 
     The new fd becomes the first argument of the next entry, unless `positive` is given. Magic links such as
     /proc/self/fd/7 fail with ELOOP, because they could lead to anything that the child has open.
     """
-    again = Label()
-    how = table.keep(table.words(flags, 0, syscalls.RESOLVE_IN_ROOT | syscalls.RESOLVE_NO_MAGICLINKS))
-    store = table.next_argument(0) if more is None else 0
+    retry = Label()
+    how = program.intern(program.pack_words(flags, 0, syscalls.RESOLVE_IN_ROOT | syscalls.RESOLVE_NO_MAGICLINKS))
+    store = program.next_argument(0) if positive is None else 0
     # EAGAIN means that a concurrent mount kept the kernel from verifying that the lookup stayed below the root.
-    table.place(again)
-    table.call(
+    program.place(retry)
+    program.call(
         "openat2",
         root,
         path,
@@ -62,13 +62,13 @@ def open_inside(
         message=message,
         accept=-errno.EAGAIN,
         store=store,
-        zero=again,
+        zero=retry,
         error=error,
-        more=more,
+        positive=positive,
     )
 
 
-class Places(NamedTuple):
+class ReservedFds(NamedTuple):
     """Fd numbers reserved in the child, so that paths such as /proc/self/fd/7 are known at compile time."""
 
     root: int
@@ -78,22 +78,22 @@ class Places(NamedTuple):
     empty: int
 
 
-class Root:
+class RootBuilder:
     """Emits the calls that build a root directory in the child's mount namespace."""
 
-    def __init__(self, table: Table, directory: str, places: Places, userns: int = -1) -> None:
+    def __init__(self, program: SyscallProgram, directory: str, reserved: ReservedFds, userns: int = -1) -> None:
         """Use the empty `directory` as the mount point for the plan's first mount, which is the root itself."""
-        self._table = table
+        self._program = program
         self._directory = directory
-        self._places = places
+        self._reserved = reserved
         self._userns = userns
         self._has_root = False
-        self._is_ours: dict[str, bool] = {}  # For each mount point and symlink so far: is it a trusted mount?
-        self._inside = ""  # The trusted mount that is the child's working directory.
+        self._is_trusted: dict[str, bool] = {}  # For each mount point and symlink so far: is it a trusted mount?
+        self._cwd = ""  # The trusted mount that is the child's working directory.
         self._parent_path: str | None = None
         self._has_null = False
         self._has_empty = False
-        self._acts: dict[str, Callable[..., None]] = {
+        self._handlers: dict[str, Callable[..., None]] = {
             "idmap": self._idmap,
             "open": self._keep_open,
             "attach": self._attach,
@@ -107,56 +107,56 @@ class Root:
             "cover": self._cover,
         }
 
-    def carry_out(self, steps: Iterable[Sequence[Any]]) -> None:
+    def add_steps(self, steps: Iterable[Sequence[Any]]) -> None:
         """Add the steps of a plan. Runs of steps that earlier jobs also had are compiled once and cached.
 
         Raises `KernelError` for an unknown step, or for mount options that the kernel would truncate.
         """
-        alike: list[tuple[Any, ...]] = []
+        known_steps: list[tuple[Any, ...]] = []
         for step in map(tuple, steps):
-            if self._has_root and step in _SEEN:
-                alike.append(step)
+            if self._has_root and step in _KNOWN_STEPS:
+                known_steps.append(step)
                 continue
-            self._carry_out_alike(alike)
-            alike = []
-            self._carry_out_one(step)
-            if len(_SEEN) >= _SEEN_MAX:
-                _SEEN.clear()
-            _SEEN.add(step)
-        self._carry_out_alike(alike)
+            self._add_cached_steps(known_steps)
+            known_steps = []
+            self._add_step(step)
+            if len(_KNOWN_STEPS) >= _KNOWN_STEPS_MAX:
+                _KNOWN_STEPS.clear()
+            _KNOWN_STEPS.add(step)
+        self._add_cached_steps(known_steps)
 
-    def _carry_out_alike(self, steps: list[tuple[Any, ...]]) -> None:
+    def _add_cached_steps(self, steps: list[tuple[Any, ...]]) -> None:
         """Add steps as a cached fragment, keyed by the steps and all state that they depend on."""
         if not steps:
             return
-        before = (self._inside, self._parent_path, self._has_null, self._has_empty, frozenset(self._is_ours.items()))
-        key = (tuple(steps), before, self._places, self._userns, self._table.step)
-        if key not in _PASSAGES:
-            whole, self._table = self._table, self._table.apart()
+        before = (self._cwd, self._parent_path, self._has_null, self._has_empty, frozenset(self._is_trusted.items()))
+        key = (tuple(steps), before, self._reserved, self._userns, self._program.step)
+        if key not in _FRAGMENTS:
+            main_program, self._program = self._program, self._program.subprogram()
             try:
                 for step in steps:
-                    self._carry_out_one(step)
-                after = (self._inside, self._parent_path, self._has_null, self._has_empty)
-                _PASSAGES[key] = (self._table.passage(), self._is_ours.copy(), after)
+                    self._add_step(step)
+                after = (self._cwd, self._parent_path, self._has_null, self._has_empty)
+                _FRAGMENTS[key] = (self._program.to_fragment(), self._is_trusted.copy(), after)
             finally:
-                self._table = whole
-            if len(_PASSAGES) > _PASSAGES_MAX:
-                del _PASSAGES[next(iter(_PASSAGES))]
-        passage, is_ours, after = _PASSAGES[key]
-        self._inside, self._parent_path, self._has_null, self._has_empty = after
-        self._is_ours = is_ours.copy()
-        self._table.add(passage)
+                self._program = main_program
+            if len(_FRAGMENTS) > _FRAGMENTS_MAX:
+                del _FRAGMENTS[next(iter(_FRAGMENTS))]
+        fragment, is_trusted, after = _FRAGMENTS[key]
+        self._cwd, self._parent_path, self._has_null, self._has_empty = after
+        self._is_trusted = is_trusted.copy()
+        self._program.add_fragment(fragment)
 
-    def _carry_out_one(self, step: Sequence[Any]) -> None:
-        act = self._acts.get(step[0])
-        if act is None:
+    def _add_step(self, step: Sequence[Any]) -> None:
+        handler = self._handlers.get(step[0])
+        if handler is None:
             raise KernelError(errno.EINVAL, "mount plan", str(step[0]))
-        act(*step[1:])
+        handler(*step[1:])
 
     def enter(self) -> None:
         """Switch to the new root and detach the old one, using pivot_root(".", ".") as in pivot_root(2)."""
-        call = self._table.call
-        call("fchdir", self._places.root)
+        call = self._program.call
+        call("fchdir", self._reserved.root)
         call("pivot_root", ".", ".")
         call("umount2", ".", syscalls.MNT_DETACH)
         call("chdir", "/")
@@ -169,35 +169,35 @@ class Root:
         flags: int = os.O_PATH | os.O_CLOEXEC,
         *,
         error: Label | None = None,
-        more: Label | None = None,
+        positive: Label | None = None,
     ) -> None:
-        open_inside(self._table, self._places.root, path, flags, error=error, more=more)
+        open_inside(self._program, self._reserved.root, path, flags, error=error, positive=positive)
 
-    def _go_where_ours(self, target: str) -> str | None:
+    def _enter_trusted_mount(self, target: str) -> str | None:
         """Change into the trusted mount that contains `target` and return its relative path, or None if there is none."""
-        if self._is_ours.get(target) is False:
+        if self._is_trusted.get(target) is False:
             return None
-        place = target
-        while place:
-            place = place[: place.rfind("/")]
-            if place in self._is_ours:
+        mount_point = target
+        while mount_point:
+            mount_point = mount_point[: mount_point.rfind("/")]
+            if mount_point in self._is_trusted:
                 break
-        if not self._is_ours.get(place):
+        if not self._is_trusted.get(mount_point):
             return None
-        if self._inside != place:
-            self._open(place, DIRECTORY)
-            self._table.call("fchdir", -1, target=place)
-            self._inside = place
-        return target[len(place) + 1 :]
+        if self._cwd != mount_point:
+            self._open(mount_point, DIRECTORY)
+            self._program.call("fchdir", -1, target=mount_point)
+            self._cwd = mount_point
+        return target[len(mount_point) + 1 :]
 
-    def _at(self, target: str) -> str:
+    def _resolve(self, target: str) -> str:
         """Return a path that the next entry can use to reach `target` as resolved inside the root."""
-        name = self._go_where_ours(target)
+        name = self._enter_trusted_mount(target)
         if name is not None:
             return name
         self._open(target)
-        self._table.call("dup3", -1, self._places.target, os.O_CLOEXEC)
-        return f"/proc/self/fd/{self._places.target}"
+        self._program.call("dup3", -1, self._reserved.target, os.O_CLOEXEC)
+        return f"/proc/self/fd/{self._reserved.target}"
 
     def _parent(self, target: str) -> tuple[int, str]:
         """Return the fd of `target`'s parent directory, creating it if necessary, and `target`'s base name.
@@ -205,37 +205,37 @@ class Root:
         The fd is reused by later steps until something is mounted.
         """
         directory, name = posixpath.split(target.rstrip("/"))
-        inner = self._go_where_ours(target)
+        inner = self._enter_trusted_mount(target)
         if inner == name:
             return AT_FDCWD, name
         if directory != self._parent_path:
             self._open_parent(directory or "/")
             self._parent_path = directory
-        return self._places.parent, name
+        return self._reserved.parent, name
 
     def _open_parent(self, path: str) -> None:
         """Open a directory inside the root as the reserved `parent` fd, creating it and its parents if necessary."""
-        table, missing, done = self._table, Label(), Label()
+        program, missing, done = self._program, Label(), Label()
         if path != "/":
             self._open(path, DIRECTORY, error=missing)
-            table.call("dup3", -1, self._places.parent, os.O_CLOEXEC)
-            table.jump(done)
-            table.place(missing)
-            above = "/"
+            program.call("dup3", -1, self._reserved.parent, os.O_CLOEXEC)
+            program.jump(done)
+            program.place(missing)
+            prefix = "/"
             for name in path.strip("/").split("/"):
-                self._open(above, DIRECTORY)
-                table.call("mkdirat", -1, name, 0o755, target=path, accept=-errno.EEXIST)
-                above = posixpath.join(above, name)
+                self._open(prefix, DIRECTORY)
+                program.call("mkdirat", -1, name, 0o755, target=path, accept=-errno.EEXIST)
+                prefix = posixpath.join(prefix, name)
         self._open(path, DIRECTORY)
-        table.call("dup3", -1, self._places.parent, os.O_CLOEXEC)
-        table.place(done)
+        program.call("dup3", -1, self._reserved.parent, os.O_CLOEXEC)
+        program.place(done)
 
-    def _mounted(self, target: str, *, is_ours: bool) -> None:
+    def _record_mount(self, target: str, *, is_trusted: bool) -> None:
         """Record a mount on `target`, and invalidate cached state that it may hide."""
-        self._is_ours[target] = is_ours
+        self._is_trusted[target] = is_trusted
         self._parent_path = None
-        if self._inside == target or self._inside.startswith(target.rstrip("/") + "/"):
-            self._inside = ""
+        if self._cwd == target or self._cwd.startswith(target.rstrip("/") + "/"):
+            self._cwd = ""
         if target in ("/", "/dev"):
             self._has_null = False
 
@@ -244,110 +244,110 @@ class Root:
     def _idmap(self, path: str) -> None:
         """Mount an idmapped clone of a host mount over the original, so that later steps can use the same path."""
         flags = syscalls.OPEN_TREE_CLONE | syscalls.AT_RECURSIVE | os.O_CLOEXEC
-        self._table.call("open_tree", AT_FDCWD, path, flags, target=path, store=self._table.next_argument(0))
-        self._table.call("dup3", -1, self._places.source, os.O_CLOEXEC)
+        self._program.call("open_tree", AT_FDCWD, path, flags, target=path, store=self._program.next_argument(0))
+        self._program.call("dup3", -1, self._reserved.source, os.O_CLOEXEC)
         self._shift_owners(path)
-        self._hang_up(path)
+        self._move_mount(path)
 
     def _keep_open(self, path: str, fd: int) -> None:
-        self._table.call("openat", AT_FDCWD, path, DIRECTORY, target=path, store=self._table.next_argument(0))
-        self._table.call("dup3", -1, fd, os.O_CLOEXEC)
+        self._program.call("openat", AT_FDCWD, path, DIRECTORY, target=path, store=self._program.next_argument(0))
+        self._program.call("dup3", -1, fd, os.O_CLOEXEC)
 
-    def _attach(self, source: str, place: str, is_mapped: bool) -> None:
+    def _attach(self, source: str, mount_point: str, is_mapped: bool) -> None:
         """Attach another process's detached mount. `source` is its path in /proc; `mount_point` is a host path."""
-        self._keep_open(source, self._places.source)
+        self._keep_open(source, self._reserved.source)
         if is_mapped and self._userns >= 0:
             self._shift_owners(source)
-        self._hang_up(place)
+        self._move_mount(mount_point)
 
     def _shift_owners(self, path: str) -> None:
-        table = self._table
-        attributes = table.keep(table.words(syscalls.MOUNT_ATTR_IDMAP, 0, 0, self._userns))
+        program = self._program
+        attributes = program.intern(program.pack_words(syscalls.MOUNT_ATTR_IDMAP, 0, 0, self._userns))
         flags = syscalls.AT_EMPTY_PATH
-        table.call("mount_setattr", self._places.source, "", flags, attributes, 32, target=path)
+        program.call("mount_setattr", self._reserved.source, "", flags, attributes, 32, target=path)
 
-    def _hang_up(self, path: str) -> None:
+    def _move_mount(self, path: str) -> None:
         flags = syscalls.MOVE_MOUNT_F_EMPTY_PATH
-        self._table.call("move_mount", self._places.source, "", AT_FDCWD, path, flags, target=path)
+        self._program.call("move_mount", self._reserved.source, "", AT_FDCWD, path, flags, target=path)
 
     def _mount(self, source: str | None, target: str, fstype: str | None, flags: int, data: str | None) -> None:
-        table = self._table
+        program = self._program
         if data is not None and len(data) >= _PAGE_BYTES:  # The kernel would truncate it silently.
             raise KernelError(errno.E2BIG, "mount", f"{target}: options of {len(data)} bytes")
         if not self._has_root:
-            table.call("mount", source or 0, self._directory, fstype or 0, flags, data or 0, target=self._directory)
-            table.call("openat", AT_FDCWD, self._directory, DIRECTORY, store=table.next_argument(0))
-            table.call("dup3", -1, self._places.root, os.O_CLOEXEC)
+            program.call("mount", source or 0, self._directory, fstype or 0, flags, data or 0, target=self._directory)
+            program.call("openat", AT_FDCWD, self._directory, DIRECTORY, store=program.next_argument(0))
+            program.call("dup3", -1, self._reserved.root, os.O_CLOEXEC)
             self._has_root = True
             return
-        is_again = bool(flags & syscalls.MS_REMOUNT)
-        is_bind = bool(flags & syscalls.MS_BIND) and not is_again
-        path = self._at(target)
+        is_remount = bool(flags & syscalls.MS_REMOUNT)
+        is_bind = bool(flags & syscalls.MS_BIND) and not is_remount
+        path = self._resolve(target)
         # Without a source, bind the target onto itself so that it can have its own mount flags.
-        what = path if is_bind and source is None else source
-        table.call("mount", what or 0, path, fstype or 0, flags, data or 0, target=target)
-        if is_bind and flags & _PER_MOUNT:  # the kernel ignores these flags on the bind itself
-            again = syscalls.MS_REMOUNT | syscalls.MS_BIND | (flags & _PER_MOUNT)
-            table.call("mount", 0, self._at(target), 0, again, 0, target=target)
-        if not is_again and not (is_bind and source is None):
-            is_safe_place = posixpath.dirname(target) == "/" or not path.startswith("/")
-            self._mounted(target, is_ours=not is_bind and fstype in _OWN_TYPES and is_safe_place)
+        mount_source = path if is_bind and source is None else source
+        program.call("mount", mount_source or 0, path, fstype or 0, flags, data or 0, target=target)
+        if is_bind and flags & _PER_MOUNT_FLAGS:  # the kernel ignores these flags on the bind itself
+            remount_flags = syscalls.MS_REMOUNT | syscalls.MS_BIND | (flags & _PER_MOUNT_FLAGS)
+            program.call("mount", 0, self._resolve(target), 0, remount_flags, 0, target=target)
+        if not is_remount and not (is_bind and source is None):
+            is_safe_target = posixpath.dirname(target) == "/" or not path.startswith("/")
+            self._record_mount(target, is_trusted=not is_bind and fstype in _TRUSTED_FS_TYPES and is_safe_target)
 
     def _mask(self, target: str) -> None:
         """Hide a file behind the root's own /dev/null."""
         if not self._has_null:
             self._open("/dev/null")
-            self._table.call("dup3", -1, self._places.source, os.O_CLOEXEC)
+            self._program.call("dup3", -1, self._reserved.source, os.O_CLOEXEC)
             self._has_null = True
-        path = self._at(target)
-        null = f"/proc/self/fd/{self._places.source}"
-        self._table.call("mount", null, path, 0, syscalls.MS_BIND, 0, target=target)
+        path = self._resolve(target)
+        null = f"/proc/self/fd/{self._reserved.source}"
+        self._program.call("mount", null, path, 0, syscalls.MS_BIND, 0, target=target)
         self._parent_path = None
 
     def _cover(self, target: str) -> None:
         """Hide a directory behind an empty tmpfs. The first call mounts the tmpfs and later calls bind it."""
-        table, path = self._table, self._at(target)
+        program, path = self._program, self._resolve(target)
         if self._has_empty:
-            table.call("mount", f"/proc/self/fd/{self._places.empty}", path, 0, syscalls.MS_BIND, 0, target=target)
+            program.call("mount", f"/proc/self/fd/{self._reserved.empty}", path, 0, syscalls.MS_BIND, 0, target=target)
         else:
             # The tmpfs and its binds are read-only. The size and inode limits are a second safeguard.
-            table.call("mount", "tmpfs", path, "tmpfs", _PER_MOUNT, "size=0,nr_inodes=1", target=target)
+            program.call("mount", "tmpfs", path, "tmpfs", _PER_MOUNT_FLAGS, "size=0,nr_inodes=1", target=target)
             self._open(target, DIRECTORY)
-            table.call("dup3", -1, self._places.empty, os.O_CLOEXEC)
+            program.call("dup3", -1, self._reserved.empty, os.O_CLOEXEC)
             self._has_empty = True
-        self._mounted(target, is_ours=False)
+        self._record_mount(target, is_trusted=False)
 
     def _umount(self, target: str) -> None:
-        self._table.call("umount2", self._at(target), syscalls.MNT_DETACH, target=target)
-        self._mounted(target, is_ours=False)
+        self._program.call("umount2", self._resolve(target), syscalls.MNT_DETACH, target=target)
+        self._record_mount(target, is_trusted=False)
 
     def _mkdir(self, target: str, mode: int) -> None:
         parent, name = self._parent(target)
-        self._table.call("mkdirat", parent, name, mode, target=target, accept=-errno.EEXIST)
+        self._program.call("mkdirat", parent, name, mode, target=target, accept=-errno.EEXIST)
 
     def _symlink(self, to: str, target: str) -> None:
         parent, name = self._parent(target)
-        self._table.call("symlinkat", to, parent, name, target=target, accept=-errno.EEXIST)
-        self._is_ours[target] = False
+        self._program.call("symlinkat", to, parent, name, target=target, accept=-errno.EEXIST)
+        self._is_trusted[target] = False
 
     def _mknod(self, target: str, mode: int, major: int, minor: int) -> None:
         parent, name = self._parent(target)
         kind = 0 if stat.S_IFMT(mode) else stat.S_IFCHR
-        self._table.call("mknodat", parent, name, mode | kind, os.makedev(major, minor), target=target)
+        self._program.call("mknodat", parent, name, mode | kind, os.makedev(major, minor), target=target)
 
     def _file(self, target: str, mode: int = 0o644) -> None:
         """Create an empty file unless one exists, replacing a dangling symlink."""
-        table, missing, done = self._table, Label(), Label()
+        program, missing, done = self._program, Label(), Label()
         # The fd stays open for a while, and a writable fd would make a read-only remount fail.
         flags = os.O_CREAT | os.O_EXCL | os.O_RDONLY | os.O_CLOEXEC
-        ours = self._go_where_ours(target)
-        if ours is not None:
-            table.call("openat", AT_FDCWD, ours, flags, mode, target=target, accept=-errno.EEXIST)
+        relative_path = self._enter_trusted_mount(target)
+        if relative_path is not None:
+            program.call("openat", AT_FDCWD, relative_path, flags, mode, target=target, accept=-errno.EEXIST)
             return
-        self._open(target, error=missing, more=done)
-        table.place(missing)
+        self._open(target, error=missing, positive=done)
+        program.place(missing)
         parent, name = self._parent(target)
-        table.call("unlinkat", parent, name, 0, target=target, accept=-errno.ENOENT)
-        table.call("openat", parent, name, flags, mode, target=target)
-        table.place(done)
+        program.call("unlinkat", parent, name, 0, target=target, accept=-errno.ENOENT)
+        program.call("openat", parent, name, flags, mode, target=target)
+        program.place(done)
         self._parent_path = None  # The parent fd was opened on only one of the two branches.

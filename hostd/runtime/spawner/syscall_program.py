@@ -33,19 +33,19 @@ BASE = 0x10_1000_0000
 FAILED_STATUS = 127
 WORDS = 13
 ENTRY_BYTES = WORDS * 8
-RESULT, STORE, ACCEPT, ERROR, ZERO, MORE = range(7, 13)
+RESULT, STORE, ACCEPT, ERROR, ZERO, POSITIVE = range(7, 13)
 PENDING = 1 << 62
 NO_CALL = -1
-DATA_AT = 1 << 20
-_LONGEST_ERROR = 4095
-_AFTER = tuple((0,) * (6 - count) + (PENDING,) for count in range(7))
+DATA_OFFSET = 1 << 20
+_MAX_ERRNO = 4095
+_ARGUMENT_PADDING = tuple((0,) * (6 - count) + (PENDING,) for count in range(7))
 """By argument count: zeros for the unused arguments, followed by the result word."""
-_TO_WORDS = tuple(bytes(-length % 8) for length in range(8))
+_WORD_PADDING = tuple(bytes(-length % 8) for length in range(8))
 
 Argument = int | str | bytes
 
 
-class Note(NamedTuple):
+class ErrorContext(NamedTuple):
     """The error to report if an entry fails.
 
     `message` is shown to the user, with `%m` replaced by the errno's text as in syslog(3). If it is empty, the message
@@ -58,49 +58,49 @@ class Note(NamedTuple):
     message: str = ""
 
 
-class Passage(NamedTuple):
+class ProgramFragment(NamedTuple):
     """Relocatable entries. `data_relocations` and `entry_relocations` are the indexes of words that hold addresses."""
 
     words: list[int]
-    notes: list[Note]
+    contexts: list[ErrorContext]
     data: bytes
-    to_data: list[int]
-    to_entries: list[int]
+    data_relocations: list[int]
+    entry_relocations: list[int]
 
 
 class Label:
     """A jump target that can be referenced before it is placed."""
 
-    __slots__ = ("index", "users")
+    __slots__ = ("index", "references")
 
     def __init__(self) -> None:
         self.index = -1
-        self.users: list[tuple[int, int]] = []
+        self.references: list[tuple[int, int]] = []
 
 
-class Table:
+class SyscallProgram:
     """The entries of a program, their data, and the error context of each entry."""
 
     def __init__(self, base: int = BASE) -> None:
         """Start a program that will be mapped at the address `base`."""
         self.step = "start"
         self._base = base
-        self.notes: list[Note] = [Note("exit", "exit_group", "")]
+        self.contexts: list[ErrorContext] = [ErrorContext("exit", "exit_group", "")]
         self._numbers = syscalls.syscall_numbers()
         self._words: list[int] = [self._numbers["exit_group"], FAILED_STATUS, 0, 0, 0, 0, 0, PENDING, 0, 0, base, 0, 0]
         self._data = bytearray(8)  # The data starts with a zero word.
-        self._known: dict[str | bytes, int] = {bytes(8): base + DATA_AT}
+        self._interned: dict[str | bytes, int] = {bytes(8): base + DATA_OFFSET}
 
-    def apart(self) -> Table:
+    def subprogram(self) -> SyscallProgram:
         """Return an empty program with the same base and step, for building a fragment."""
-        table = Table(self._base)
-        table.step = self.step
-        return table
+        program = SyscallProgram(self._base)
+        program.step = self.step
+        return program
 
     @property
     def length(self) -> int:
         """The number of entries so far, which is the index of the next one."""
-        return len(self.notes)
+        return len(self.contexts)
 
     def call(
         self,
@@ -112,51 +112,51 @@ class Table:
         store: int = 0,
         error: Label | None = None,
         zero: Label | None = None,
-        more: Label | None = None,
+        positive: Label | None = None,
     ) -> int:
         """Add a call and return its index. String and bytes arguments are stored as data and passed by address."""
-        index = len(self.notes)
-        keep = self.keep
-        given = [each if isinstance(each, int) else keep(each) for each in arguments]
-        after = _AFTER[len(given)]
-        self._words += (self._numbers[name], *given, *after, store, accept, self._base, ENTRY_BYTES, ENTRY_BYTES)
-        self.notes.append(Note(self.step, name, target, message))
+        index = len(self.contexts)
+        intern = self.intern
+        values = [argument if isinstance(argument, int) else intern(argument) for argument in arguments]
+        padding = _ARGUMENT_PADDING[len(values)]
+        self._words += (self._numbers[name], *values, *padding, store, accept, self._base, ENTRY_BYTES, ENTRY_BYTES)
+        self.contexts.append(ErrorContext(self.step, name, target, message))
         if error is not None:  # Not a loop, because this is a hot path.
-            self._lead(index, ERROR, error)
+            self._link(index, ERROR, error)
         if zero is not None:
-            self._lead(index, ZERO, zero)
-        if more is not None:
-            self._lead(index, MORE, more)
+            self._link(index, ZERO, zero)
+        if positive is not None:
+            self._link(index, POSITIVE, positive)
         return index
 
     def set_word(self, value: Argument, address: int) -> None:
         """Add an entry that only writes a word."""
-        number = value if isinstance(value, int) else self.keep(value)
+        number = value if isinstance(value, int) else self.intern(value)
         self._words += (NO_CALL, number, 0, 0, 0, 0, 0, PENDING, address, 0, self._base, ENTRY_BYTES, ENTRY_BYTES)
-        self.notes.append(Note(self.step, "", ""))
+        self.contexts.append(ErrorContext(self.step, "", ""))
 
     def fail(self, number: int, *, target: str, message: str) -> None:
         """Add an entry that fails with the errno `number` without making a call."""
         self.set_word(-number, 0)
-        self.notes[-1] = Note(self.step, "", target, message)
+        self.contexts[-1] = ErrorContext(self.step, "", target, message)
 
     def jump(self, label: Label) -> None:
         """Add an unconditional jump."""
-        index = len(self.notes)
+        index = len(self.contexts)
         self.set_word(0, 0)
-        self._lead(index, ZERO, label)
+        self._link(index, ZERO, label)
 
     def place(self, label: Label) -> None:
         """Point a label at the next entry."""
-        label.index = len(self.notes)
-        for index, word in label.users:
+        label.index = len(self.contexts)
+        for index, word in label.references:
             self._set_index(index, word, label.index)
 
-    def _lead(self, index: int, word: int, label: Label) -> None:
+    def _link(self, index: int, word: int, label: Label) -> None:
         if label.index >= 0:
             self._set_index(index, word, label.index)
         else:
-            label.users.append((index, word))
+            label.references.append((index, word))
 
     def _set_index(self, index: int, word: int, to: int) -> None:
         self.set_jump(index, word, self._base + to * ENTRY_BYTES)
@@ -166,95 +166,101 @@ class Table:
         here = self._base + index * ENTRY_BYTES
         self._words[index * WORDS + word] = address if word == ERROR else address - here
 
-    def word(self, index: int, number: int) -> int:
+    def word_address(self, index: int, number: int) -> int:
         """Return the address of a word of an entry: 1 to 6 for its arguments, or a field such as RESULT."""
         return self._base + index * ENTRY_BYTES + 8 * number
 
-    def change_vector(self, index: int, addresses: list[int]) -> None:
+    def set_iovec(self, index: int, addresses: list[int]) -> None:
         """Fill the iovec array of a readv or writev entry with one 8-byte buffer at each address."""
-        at = self._words[index * WORDS + 2] - self._base - DATA_AT
+        offset = self._words[index * WORDS + 2] - self._base - DATA_OFFSET
         for number, address in enumerate(addresses):
-            struct.pack_into("=2q", self._data, at + 16 * number, address, 8)
+            struct.pack_into("=2q", self._data, offset + 16 * number, address, 8)
 
     def next_argument(self, number: int) -> int:
         """Return the address of an argument of the entry after the one that is about to be added."""
-        return self._base + (len(self.notes) + 1) * ENTRY_BYTES + 8 + 8 * number
+        return self._base + (len(self.contexts) + 1) * ENTRY_BYTES + 8 + 8 * number
 
-    def keep(self, value: str | bytes) -> int:
+    def intern(self, value: str | bytes) -> int:
         """Store read-only bytes or a NUL-terminated string and return the address. Equal values share storage."""
-        address = self._known.get(value)
+        address = self._interned.get(value)
         if address is None:
-            address = self._known[value] = self.own(_text(value) if isinstance(value, str) else value)
+            address = self._interned[value] = self.allocate(_c_string(value) if isinstance(value, str) else value)
         return address
 
-    def own(self, raw: bytes) -> int:
+    def allocate(self, raw: bytes) -> int:
         """Store bytes in a new word-aligned buffer that calls may modify, and return its address."""
         data = self._data
-        address = self._base + DATA_AT + len(data)
+        address = self._base + DATA_OFFSET + len(data)
         data += raw
-        data += _TO_WORDS[len(raw) % 8]
+        data += _WORD_PADDING[len(raw) % 8]
         return address
 
-    def words(self, *values: int) -> bytes:
+    def pack_words(self, *values: int) -> bytes:
         """Pack 64-bit words, to build a C structure."""
         return struct.pack(f"={len(values)}q", *values)
 
-    def pointers(self, texts: list[str]) -> int:
+    def string_array(self, texts: list[str]) -> int:
         """Store a NULL-terminated array of strings, as execve takes it, and return its address."""
-        return self.own(self.words(*(self.own(_text(text)) for text in texts), 0))
+        return self.allocate(self.pack_words(*(self.allocate(_c_string(text)) for text in texts), 0))
 
-    def passage(self) -> Passage:
+    def to_fragment(self) -> ProgramFragment:
         """Return all entries except entry 0 as a fragment. The data must not contain addresses."""
-        words, end = self._words[WORDS:], self._base + DATA_AT + len(self._data)
-        at = [index for index, word in enumerate(words) if self._base < word < end]
-        to_data = [index for index in at if words[index] >= self._base + DATA_AT]
-        to_entries = [index for index in at if words[index] < self._base + DATA_AT]
-        return Passage(words, self.notes[1:], bytes(self._data), to_data, to_entries)
+        words, end = self._words[WORDS:], self._base + DATA_OFFSET + len(self._data)
+        relocations = [index for index, word in enumerate(words) if self._base < word < end]
+        data_relocations = [index for index in relocations if words[index] >= self._base + DATA_OFFSET]
+        entry_relocations = [index for index in relocations if words[index] < self._base + DATA_OFFSET]
+        return ProgramFragment(words, self.contexts[1:], bytes(self._data), data_relocations, entry_relocations)
 
-    def add(self, passage: Passage) -> None:
+    def add_fragment(self, fragment: ProgramFragment) -> None:
         """Append a fragment from a program with the same base. This is much faster than rebuilding its entries."""
-        by_data, by_entries = len(self._data), (len(self.notes) - 1) * ENTRY_BYTES
-        words = passage.words.copy()
-        for index in passage.to_data:
-            words[index] += by_data
-        for index in passage.to_entries:
-            words[index] += by_entries
+        data_shift, entry_shift = len(self._data), (len(self.contexts) - 1) * ENTRY_BYTES
+        words = fragment.words.copy()
+        for index in fragment.data_relocations:
+            words[index] += data_shift
+        for index in fragment.entry_relocations:
+            words[index] += entry_shift
         self._words += words
-        self._data += passage.data
-        self.notes += passage.notes
+        self._data += fragment.data
+        self.contexts += fragment.contexts
 
     def write(self) -> int:
         """Return a memfd that contains the image. Raises `KernelError` with E2BIG if there are too many entries."""
-        if len(self.notes) * ENTRY_BYTES > DATA_AT:
-            raise KernelError(errno.E2BIG, "syscall program", f"{len(self.notes)} calls")
+        if len(self.contexts) * ENTRY_BYTES > DATA_OFFSET:
+            raise KernelError(errno.E2BIG, "syscall program", f"{len(self.contexts)} calls")
         fd = os.memfd_create("hostd-syscall-program", os.MFD_CLOEXEC)
         try:
             os.pwrite(fd, struct.pack(f"{len(self._words)}q", *self._words), 0)  # Three times as fast as `array`.
-            os.pwrite(fd, self._data, DATA_AT)
+            os.pwrite(fd, self._data, DATA_OFFSET)
         except OSError:
             os.close(fd)
             raise
         return fd
 
 
-def _text(value: str) -> bytes:
+def _c_string(value: str) -> bytes:
     """Encode a path or argument as a NUL-terminated string."""
     return (value.encode() if value.isascii() else os.fsencode(value)) + b"\0"
 
 
-def failure(fd: int, notes: list[Note]) -> tuple[Note, int] | None:
+def find_failure(fd: int, contexts: list[ErrorContext]) -> tuple[ErrorContext, int] | None:
     """Return the context and errno of the entry that failed in the memfd's program, or None if none failed."""
-    words = array("q", os.pread(fd, len(notes) * ENTRY_BYTES, 0))
+    words = array("q", os.pread(fd, len(contexts) * ENTRY_BYTES, 0))
     for index, result in enumerate(words[RESULT::WORDS]):
-        if -_LONGEST_ERROR <= result < 0:
-            at = index * WORDS
-            if words[at + ERROR] == BASE and result != words[at + ACCEPT]:
-                return notes[index], -result
+        if -_MAX_ERRNO <= result < 0:
+            offset = index * WORDS
+            if words[offset + ERROR] == BASE and result != words[offset + ACCEPT]:
+                return contexts[index], -result
     return None
 
 
-def told(note: Note, number: int) -> dict[str, Any]:
+def describe_failure(context: ErrorContext, number: int) -> dict[str, Any]:
     """Return a failure as the fields of an error reply."""
-    message = note.message.replace("%m", os.strerror(number))
-    message = message or KernelError(number, note.syscall, note.target).args[-1]
-    return {"step": note.step, "errno": number, "syscall": note.syscall, "target": note.target, "message": message}
+    message = context.message.replace("%m", os.strerror(number))
+    message = message or KernelError(number, context.syscall, context.target).args[-1]
+    return {
+        "step": context.step,
+        "errno": number,
+        "syscall": context.syscall,
+        "target": context.target,
+        "message": message,
+    }

@@ -25,13 +25,21 @@ import signal
 import struct
 from typing import NamedTuple
 
-from hostd.runtime.spawner.syscall_program import BASE, DATA_AT, ENTRY_BYTES, MORE, RESULT, Label, Table
+from hostd.runtime.spawner.syscall_program import (
+    BASE,
+    DATA_OFFSET,
+    ENTRY_BYTES,
+    POSITIVE,
+    RESULT,
+    Label,
+    SyscallProgram,
+)
 from netns import syscalls
 from netns.errors import KernelError
 
-CODE_AT = 0x10_0000_0000
-CONTROL_AT = 0x10_0100_0000
-_CONTROL_BYTES = DATA_AT + 0x10000
+CODE_ADDRESS = 0x10_0000_0000
+CONTROL_ADDRESS = 0x10_0100_0000
+_CONTROL_BYTES = DATA_OFFSET + 0x10000
 _CODE_BYTES = 0x10000  # The largest page size.
 
 # rdi or x0 holds the address of the first entry. Offsets are the word indexes of `syscall_program` times 8.
@@ -104,13 +112,13 @@ _MAP_FIXED_NOREPLACE = 0x100000
 class _Report(NamedTuple):
     """The results of the zygote's calls. A negative value is an errno."""
 
-    named: int
-    entered: int
+    set_mm: int
+    setns: int
     pid: int
     pidfd: int
 
 
-class Seed:
+class Zygote:
     """The zygote process. If it is killed, it is restarted for the next child."""
 
     def __init__(self) -> None:
@@ -120,21 +128,21 @@ class Seed:
             raise KernelError(errno.EOPNOTSUPP, "zygote", machine)
         if _NO_RSEQ not in os.environ.get("GLIBC_TUNABLES", ""):
             raise KernelError(errno.EOPNOTSUPP, "zygote", "started without GLIBC_TUNABLES=" + _NO_RSEQ)
-        self._code_fd = _sealed("hostd-interpreter", CODE[machine])
-        self._executable_fd = _sealed(f"hostd-child:{_run_dir()[:200]}", b"")
+        self._code_fd = _sealed_memfd("hostd-interpreter", CODE[machine])
+        self._executable_fd = _sealed_memfd(f"hostd-child:{_run_dir()[:200]}", b"")
         self._pidns_fd = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
         self._start()
 
     def _start(self) -> None:
         """Start the process and wait for its first report."""
-        control_fd = self._lay_out()
+        control_fd = self._write_control_program()
         pid, self._pidfd = syscalls.clone3(syscalls.CLONE_FILES, signal.SIGCHLD)
         if pid == 0:
             try:
-                read, change = mmap.PROT_READ, mmap.PROT_READ | mmap.PROT_WRITE
-                syscalls.map_at(CODE_AT, _CODE_BYTES, read | mmap.PROT_EXEC, mmap.MAP_SHARED, self._code_fd)
-                syscalls.map_at(CONTROL_AT, _CONTROL_BYTES, change, mmap.MAP_PRIVATE, control_fd)
-                syscalls.run_at(CODE_AT, CONTROL_AT + ENTRY_BYTES)
+                read, read_write = mmap.PROT_READ, mmap.PROT_READ | mmap.PROT_WRITE
+                syscalls.map_at(CODE_ADDRESS, _CODE_BYTES, read | mmap.PROT_EXEC, mmap.MAP_SHARED, self._code_fd)
+                syscalls.map_at(CONTROL_ADDRESS, _CONTROL_BYTES, read_write, mmap.MAP_PRIVATE, control_fd)
+                syscalls.run_at(CODE_ADDRESS, CONTROL_ADDRESS + ENTRY_BYTES)
             finally:
                 os._exit(127)
         self._poll = select.poll()
@@ -142,11 +150,11 @@ class Seed:
         self._poll.register(self._pidfd, select.POLLIN)
         report = self._wait()
         os.close(control_fd)  # Not earlier, because the fd table is shared.
-        if report is None or report.named < 0:
-            self._end()
-            raise KernelError(-report.named if report else errno.ESRCH, "prctl", "PR_SET_MM_MAP")
+        if report is None or report.set_mm < 0:
+            self._stop()
+            raise KernelError(-report.set_mm if report else errno.ESRCH, "prctl", "PR_SET_MM_MAP")
 
-    def _lay_out(self) -> int:
+    def _write_control_program(self) -> int:
         """Create the command and report pipes, and return a memfd with the zygote's control program.
 
         A command is read directly into the words of the program that differ per child, and a report is written directly
@@ -154,11 +162,11 @@ class Seed:
         """
         command_fd, self._command_fd = os.pipe()
         self._report_fd, report_fd = os.pipe()
-        self._its_fds = (command_fd, report_fd)
-        table = Table(CONTROL_AT)
-        call, loop, child, report = table.call, Label(), Label(), Label()
-        end = CONTROL_AT + _CONTROL_BYTES
-        call("munmap", 0, CODE_AT)
+        self._zygote_fds = (command_fd, report_fd)
+        program = SyscallProgram(CONTROL_ADDRESS)
+        call, loop, child, report = program.call, Label(), Label(), Label()
+        end = CONTROL_ADDRESS + _CONTROL_BYTES
+        call("munmap", 0, CODE_ADDRESS)
         call("munmap", end, syscalls.highest_address() - end)
         call("prctl", syscalls.PR_SET_PDEATHSIG, signal.SIGKILL)
         for number in _RESET_SIGNALS:
@@ -166,56 +174,73 @@ class Seed:
         call("rt_sigprocmask", _SIG_SETMASK, b"\xff" * 8, 0, 8)  # Only children unblock signals again.
         call("prctl", syscalls.PR_SET_NAME, b"hostd-zygote\0")
         command = b"hostd-zygote\0"  # Never visible: /proc does not show arguments in file-backed pages.
-        args = table.own(command)
+        args = program.allocate(command)
         args_end = args + len(command)
-        places = (CODE_AT, CODE_AT + 1, CONTROL_AT, CONTROL_AT + 1, end, end, CONTROL_AT, args, args_end)
-        memory_map = struct.pack("=12QII", *places, args_end, args_end, 0, 0, self._executable_fd)
-        named = call("prctl", syscalls.PR_SET_MM, syscalls.PR_SET_MM_MAP, memory_map, len(memory_map), error=report)
-        table.jump(report)
-        table.place(loop)
-        read = call("readv", command_fd, table.own(bytes(6 * 16)), 6)
+        addresses = (
+            CODE_ADDRESS,
+            CODE_ADDRESS + 1,
+            CONTROL_ADDRESS,
+            CONTROL_ADDRESS + 1,
+            end,
+            end,
+            CONTROL_ADDRESS,
+            args,
+            args_end,
+        )
+        memory_map = struct.pack("=12QII", *addresses, args_end, args_end, 0, 0, self._executable_fd)
+        set_mm = call("prctl", syscalls.PR_SET_MM, syscalls.PR_SET_MM_MAP, memory_map, len(memory_map), error=report)
+        program.jump(report)
+        program.place(loop)
+        read = call("readv", command_fd, program.allocate(bytes(6 * 16)), 6)
         enter = call("setns", -1, syscalls.CLONE_NEWPID, error=report)
-        pidfd = table.own(bytes(8))
-        clone_args = table.own(struct.pack("11Q", 0, pidfd, *[0] * 9))
+        pidfd = program.allocate(bytes(8))
+        clone_args = program.allocate(struct.pack("11Q", 0, pidfd, *[0] * 9))
         clone = call("clone3", clone_args, 88, zero=child, error=report)
         call("setns", self._pidns_fd, syscalls.CLONE_NEWPID)
-        table.place(report)
-        write = call("writev", report_fd, table.own(bytes(4 * 16)), 4)
-        table.jump(loop)
-        table.place(child)
+        program.place(report)
+        write = call("writev", report_fd, program.allocate(bytes(4 * 16)), 4)
+        program.jump(loop)
+        program.place(child)
         flags = mmap.MAP_SHARED | _MAP_FIXED_NOREPLACE
-        map_own = call("mmap", BASE, 0, mmap.PROT_READ | mmap.PROT_WRITE, flags, -1, 0)
-        table.set_jump(map_own, MORE, BASE + ENTRY_BYTES)
-        self._ways = ((clone - read) * ENTRY_BYTES, (write - clone) * ENTRY_BYTES)
-        self._ways_through_job = ((enter - read) * ENTRY_BYTES, ENTRY_BYTES)
-        word = table.word
-        heard = [word(read, MORE), word(clone, MORE), word(enter, 1), clone_args, word(map_own, 2), word(map_own, 5)]
-        table.change_vector(read, heard)
-        table.change_vector(write, [word(named, RESULT), word(enter, RESULT), word(clone, RESULT), pidfd])
-        fd = table.write()
+        map_program = call("mmap", BASE, 0, mmap.PROT_READ | mmap.PROT_WRITE, flags, -1, 0)
+        program.set_jump(map_program, POSITIVE, BASE + ENTRY_BYTES)
+        self._jumps = ((clone - read) * ENTRY_BYTES, (write - clone) * ENTRY_BYTES)
+        self._jumps_with_setns = ((enter - read) * ENTRY_BYTES, ENTRY_BYTES)
+        word = program.word_address
+        command_words = [
+            word(read, POSITIVE),
+            word(clone, POSITIVE),
+            word(enter, 1),
+            clone_args,
+            word(map_program, 2),
+            word(map_program, 5),
+        ]
+        program.set_iovec(read, command_words)
+        program.set_iovec(write, [word(set_mm, RESULT), word(enter, RESULT), word(clone, RESULT), pidfd])
+        fd = program.write()
         os.ftruncate(fd, _CONTROL_BYTES)
         return fd
 
-    def make(self, table_fd: int, flags: int, job: int = -1) -> tuple[int, int]:
+    def spawn(self, program_fd: int, flags: int, job: int = -1) -> tuple[int, int]:
         """Create a child of the caller that runs the syscall program in `program_fd`, and return its PID and pidfd.
 
         `flags` are CLONE_* flags. If `job` is a pidfd, the child is created in that process's PID namespace. The child
         inherits the caller's current fds. Raises `KernelError`.
         """
-        ways = self._ways_through_job if job >= 0 else self._ways
+        jumps = self._jumps_with_setns if job >= 0 else self._jumps
         all_flags = flags | syscalls.CLONE_PIDFD | syscalls.CLONE_PARENT
-        command = struct.pack("6q", *ways, job, all_flags, os.fstat(table_fd).st_size, table_fd)
+        command = struct.pack("6q", *jumps, job, all_flags, os.fstat(program_fd).st_size, program_fd)
         for _ in range(2):
             os.write(self._command_fd, command)
             report = self._wait()
             if report is not None:
                 break
-            self._end()  # The zygote was killed. Retry with a new one.
+            self._stop()  # The zygote was killed. Retry with a new one.
             self._start()
         else:
             raise KernelError(errno.ESRCH, "clone3", "the zygote died twice")
-        if job >= 0 and report.entered < 0:
-            raise KernelError(-report.entered, "setns", hex(syscalls.CLONE_NEWPID))
+        if job >= 0 and report.setns < 0:
+            raise KernelError(-report.setns, "setns", hex(syscalls.CLONE_NEWPID))
         if report.pid < 0:
             raise KernelError(-report.pid, "clone3", hex(flags))
         return report.pid, report.pidfd & 0x7FFFFFFF
@@ -226,17 +251,17 @@ class Seed:
             return _Report(*struct.unpack("4q", os.read(self._report_fd, 32)))
         return None
 
-    def _end(self) -> None:
+    def _stop(self) -> None:
         with contextlib.suppress(OSError):
             signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
         with contextlib.suppress(OSError):
             os.waitid(os.P_PIDFD, self._pidfd, os.WEXITED)
-        for fd in (self._pidfd, self._command_fd, self._report_fd, *self._its_fds):
+        for fd in (self._pidfd, self._command_fd, self._report_fd, *self._zygote_fds):
             os.close(fd)
 
     def close(self) -> None:
         """Stop the zygote. The children that it created keep running."""
-        self._end()
+        self._stop()
         for fd in (self._code_fd, self._executable_fd, self._pidns_fd):
             os.close(fd)
 
@@ -250,7 +275,7 @@ def _run_dir() -> str:
         return os.fsdecode(os.read(fd, 1 << 16).split(b"\0")[-2])
 
 
-def _sealed(name: str, content: bytes) -> int:
+def _sealed_memfd(name: str, content: bytes) -> int:
     """Return a memfd with this content, sealed against all changes."""
     fd = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
     os.write(fd, content)

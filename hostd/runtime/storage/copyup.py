@@ -24,24 +24,24 @@ mount -t overlay -o "ro,nodev,nosuid,noexec,lowerdir=$2" overlay root && exec cp
 """
 
 
-def filling(layers: Sequence[Path], path: str) -> Callable[[Path], None] | None:
+def make_filler(layers: Sequence[Path], path: str) -> Callable[[Path], None] | None:
     """Return a function that copies the image's directory `path` into a target, or None if there is no such directory.
 
     `layers` are ordered bottom first. The function raises `HostFull` if the content does not fit.
     """
     try:
-        found = find(layers, path)
+        resolved = find(layers, path)
     except NameInvalid:
         return None
-    return partial(_copy, layers, found.path) if found.kind == stat.S_IFDIR else None
+    return partial(_copy, layers, resolved.path) if resolved.kind == stat.S_IFDIR else None
 
 
 def _copy(layers: Sequence[Path], path: str, target: Path) -> None:
-    with tempfile.TemporaryDirectory() as place:
+    with tempfile.TemporaryDirectory() as work_dir:
         for name in ("root", "none"):  # Without an upper directory, overlayfs requires two lower ones.
-            Path(place, name).mkdir()
+            Path(work_dir, name).mkdir()
         for number, layer in enumerate(reversed(layers)):  # Use short names, because the options must fit in one page.
-            Path(place, str(number)).symlink_to(layer)
+            Path(work_dir, str(number)).symlink_to(layer)
         lower = ":".join((*map(str, range(len(layers))), "none"))
         command = ("unshare", "--mount", "--propagation", "private", "sh", "-c", _COPY, "copyup")
-        run(*command, place, lower, path, str(target))
+        run(*command, work_dir, lower, path, str(target))

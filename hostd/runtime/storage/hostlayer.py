@@ -30,10 +30,10 @@ _BUNDLES = (
     "etc/ssl/ca-bundle.pem",
     "etc/ssl/cert.pem",
 )
-_HOSTS_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
-_FOLDERS = ("proc", "sys", "dev", ".hostd", "etc")
+_HOST_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
+_DIRECTORIES = ("proc", "sys", "dev", ".hostd", "etc")
 _BEGIN, _END = b"-----BEGIN CERTIFICATE-----", b"-----END CERTIFICATE-----"
-_KNOWN_MAX = 1024
+_CACHE_MAX = 1024
 
 
 class HostLayers:
@@ -42,15 +42,15 @@ class HostLayers:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._certificates = b""
-        self._program = b""
+        self._init_binary = b""
         self._boot = ""
-        self._known: dict[tuple[Path, ...], Path] = {}
-        self._one = threading.Lock()
+        self._cache: dict[tuple[Path, ...], Path] = {}
+        self._lock = threading.Lock()
 
     def open(self) -> None:
         """Read the host's files and remove layers from earlier boots. Raises `Unavailable` if there is no init."""
-        self._program = init.program()
-        self._certificates = _HOSTS_BUNDLE.read_bytes() if _HOSTS_BUNDLE.is_file() else b""
+        self._init_binary = init.program()
+        self._certificates = _HOST_BUNDLE.read_bytes() if _HOST_BUNDLE.is_file() else b""
         self._boot = Path("/proc/sys/kernel/random/boot_id").read_text()[:8]
         self.path.mkdir(parents=True, exist_ok=True)
         for path in self.path.iterdir():
@@ -58,71 +58,73 @@ class HostLayers:
                 remove_tree(path)
         self._make(dict.fromkeys(_BUNDLES[:1], self._certificates) if self._certificates else {})
 
-    def known(self, lower: Sequence[Path]) -> Path | None:
+    def cached(self, lower: Sequence[Path]) -> Path | None:
         """Return the host layer for an image if `ensure` has already built it. Does not block."""
-        return self._known.get(tuple(lower))
+        return self._cache.get(tuple(lower))
 
-    def over(self, lower: Sequence[Path]) -> Path:
+    def ensure(self, lower: Sequence[Path]) -> Path:
         """Return the host layer for an image, building it if necessary. `lower` is ordered bottom first."""
-        with self._one:
-            if len(self._known) >= _KNOWN_MAX:
-                self._known.clear()
-            found = self._known[tuple(lower)] = self._for(lower)
-            return found
+        with self._lock:
+            if len(self._cache) >= _CACHE_MAX:
+                self._cache.clear()
+            layer = self._cache[tuple(lower)] = self._build_for(lower)
+            return layer
 
-    def _for(self, lower: Sequence[Path]) -> Path:
+    def _build_for(self, lower: Sequence[Path]) -> Path:
         if not self._certificates:
             return self._make({})
-        places, own, holder = set(), b"", ""
+        bundle_paths, image_certificates, owner_layer = set(), b"", ""
         for bundle in _BUNDLES:
             with suppress(NameInvalid):  # Programs in the job could not read this path either.
-                found = find(lower, bundle)
-                if found.content or bundle == _BUNDLES[0]:
-                    places.add(found.path)
-                    own += found.content
-                    holder = holder or found.layer.name
-        both = _joined(self._certificates, own)
-        return self._make(dict.fromkeys(sorted(places), both), holder if both != self._certificates else "")
+                resolved = find(lower, bundle)
+                if resolved.content or bundle == _BUNDLES[0]:
+                    bundle_paths.add(resolved.path)
+                    image_certificates += resolved.content
+                    owner_layer = owner_layer or resolved.layer.name
+        merged = _merge_bundles(self._certificates, image_certificates)
+        return self._make(
+            dict.fromkeys(sorted(bundle_paths), merged), owner_layer if merged != self._certificates else ""
+        )
 
-    def _make(self, files: dict[str, bytes], holder: str = "") -> Path:
+    def _make(self, files: dict[str, bytes], owner_layer: str = "") -> Path:
         """Build a layer unless it exists. It is removed together with the image layer `owner_layer`."""
-        content = hashlib.sha256(self._program)
-        for name, each in files.items():
-            content.update(name.encode("utf-8", "surrogateescape") + b"\0" + each)
-        target = self.path / f"{self._boot}-{content.hexdigest()[:16]}{holder and '.'}{holder}"
+        content = hashlib.sha256(self._init_binary)
+        for name, data in files.items():
+            content.update(name.encode("utf-8", "surrogateescape") + b"\0" + data)
+        target = self.path / f"{self._boot}-{content.hexdigest()[:16]}{owner_layer and '.'}{owner_layer}"
         if target.is_dir():
             return target
         staging = Path(tempfile.mkdtemp(dir=self.path, prefix="new-"))
         staging.chmod(0o755)
-        for name in _FOLDERS:
+        for name in _DIRECTORIES:
             make_open_dir(staging / name)
-        for name, each in ((".hostd/init", self._program), *files.items()):
+        for name, data in ((".hostd/init", self._init_binary), *files.items()):
             for parent in reversed((staging / name).relative_to(staging).parents):
                 make_open_dir(staging / parent)
-            (staging / name).write_bytes(each)
-            (staging / name).chmod(0o755 if each is self._program else 0o644)
+            (staging / name).write_bytes(data)
+            (staging / name).chmod(0o755 if data is self._init_binary else 0o644)
         staging.rename(target)
         return target
 
-    def collect(self, kept: set[str]) -> None:
+    def collect(self, keep: set[str]) -> None:
         """Remove the host layers that belong to image layers whose directory names are not in `keep`."""
-        with self._one:
+        with self._lock:
             for path in self.path.iterdir():
-                holder = path.name.partition(".")[2]
-                if holder and holder not in kept:
-                    self._known = {lower: found for lower, found in self._known.items() if found != path}
+                owner_layer = path.name.partition(".")[2]
+                if owner_layer and owner_layer not in keep:
+                    self._cache = {lower: layer for lower, layer in self._cache.items() if layer != path}
                     remove_tree(path)
 
 
-def _joined(certificates: bytes, more: bytes) -> bytes:
+def _merge_bundles(certificates: bytes, extra: bytes) -> bytes:
     """Return the bundle `certificates`, followed by the certificates in `extra` that it lacks."""
-    has = {b"".join(each.split()) for each in _each(certificates)}
-    missing = {b"".join(each.split()): each for each in _each(more)}
-    blocks = [_BEGIN + each + _END + b"\n" for key, each in missing.items() if key not in has]
+    present = {b"".join(body.split()) for body in _certificate_bodies(certificates)}
+    missing = {b"".join(body.split()): body for body in _certificate_bodies(extra)}
+    blocks = [_BEGIN + body + _END + b"\n" for key, body in missing.items() if key not in present]
     return certificates + (b"\n" if blocks else b"") + b"".join(blocks)
 
 
-def _each(bundle: bytes) -> list[bytes]:
+def _certificate_bodies(bundle: bytes) -> list[bytes]:
     return [part.partition(_END)[0] for part in bundle.split(_BEGIN)[1:] if _END in part]
 
 

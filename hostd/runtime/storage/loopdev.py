@@ -49,7 +49,7 @@ def attach(file: int) -> tuple[int, int]:
 
 def find(path: Path) -> tuple[int, int] | None:
     """Return an open fd and the number of the loop device attached to `path`, or None if there is none."""
-    wanted = path.stat()
+    file_stat = path.stat()
     for backing in Path("/sys/block").glob("loop*/loop/backing_file"):
         try:
             if backing.read_text().rstrip("\n").endswith(_DELETED):  # a temp disk
@@ -59,7 +59,7 @@ def find(path: Path) -> tuple[int, int] | None:
         except OSError:  # The device has just been freed.
             continue
         try:
-            if syscalls.loop_file(loop) == (wanted.st_dev, wanted.st_ino):
+            if syscalls.loop_file(loop) == (file_stat.st_dev, file_stat.st_ino):
                 return loop, number
         except KernelError as error:
             if error.errno != errno.ENXIO:

@@ -34,9 +34,9 @@ from hostd.client import HostClient
 from hostd.errors import HostFull, ImageNotFound, InvalidSpec, LaunchFailed
 from hostd.runtime.storage import copyup, secret_files
 from hostd.runtime.storage.hostlayer import HostLayers, make_open_dir
-from hostd.runtime.storage.temp_disks import POOL_SIZE, ROOT, SECRETS, UPPER, WORK, Disk, Disks, DiskUsage
+from hostd.runtime.storage.temp_disks import POOL_SIZE, ROOT, SECRETS, UPPER, WORK, DiskUsage, TempDisk, TempDiskPool
 from hostd.runtime.storage.volume_disks import DATA, VolumeDisk
-from hostd.runtime.storage.volumes import Volumes
+from hostd.runtime.storage.volumes import VolumeStore
 from hostd.types import ImageUser, JobSpec, Layer, Resources, parse_job_id
 from netns.syscalls import closing
 from rootfs import mounts
@@ -59,9 +59,9 @@ from rootfs.passwd import find_user
 from rootfs.types import hex_of
 
 _HOSTNAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,62})?")
-_GONE = ".gone-"
-_NOTE = "launch.json"
-_DIRECT_AFTER_S = 1.0
+_TRASH_PREFIX = ".gone-"
+_LAUNCH_RECORD = "launch.json"
+_DIRECT_IO_DELAY_S = 1.0
 FETCH_STALL_S = 30.0
 """How long another host may send nothing before a layer is requested from the next one."""
 _log = logging.getLogger(__name__)
@@ -91,7 +91,7 @@ class FilesStep:
         *,
         resolve: Resolve | None = None,
         service_tls: ServiceTls | None = None,
-        others: Callable[[], Iterable[str]] = tuple,
+        peer_addresses: Callable[[], Iterable[str]] = tuple,
         disk_pool: int = POOL_SIZE,
     ) -> None:
         """Do no I/O on the state directory yet. `peer_addresses` lists other hosts from which to fetch layers."""
@@ -99,20 +99,20 @@ class FilesStep:
         self.layers = Layers(state_dir / "layers")
         self._downloads = Store(state_dir / "downloads")
         self._artifacts = Artifacts(self._downloads, resolve=resolve, service_tls=service_tls)
-        self._others = others
+        self._peer_addresses = peer_addresses
         self._fetching: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._state_dir = state_dir
         self._jobs = state_dir / "jobs"
-        self.volumes = Volumes(state_dir)
+        self.volumes = VolumeStore(state_dir)
         self._host_layers = HostLayers(state_dir / "host")
         self._own_mounts: list[str] = []
         self._kernel = mounts.probe()
         self._in_use: dict[str, tuple[str, ...]] = {}
-        self.disks = Disks(state_dir, size_bytes=Resources().temp_disk_bytes, pool_size=disk_pool)
-        self._held: dict[str, Disk] = {}
+        self.disks = TempDiskPool(state_dir, size_bytes=Resources().temp_disk_bytes, pool_size=disk_pool)
+        self._temp_disks: dict[str, TempDisk] = {}
         self._secrets: dict[str, int] = {}
         self._volume_disks: dict[str, list[VolumeDisk]] = {}
-        self._closing: deque[Disk | VolumeDisk] = deque()
+        self._closing: deque[TempDisk | VolumeDisk] = deque()
         self._removals = ThreadPoolExecutor(1, thread_name_prefix="hostd-removal")
 
     async def open(self) -> None:
@@ -122,7 +122,7 @@ class FilesStep:
     def _open(self) -> None:
         self._jobs.mkdir(parents=True, exist_ok=True)
         self.volumes.open()
-        for path in self._jobs.glob(_GONE + "*"):
+        for path in self._jobs.glob(_TRASH_PREFIX + "*"):
             remove_tree(path, _log_removal)
         if self._downloads.path.exists():
             remove_tree(self._downloads.path)
@@ -159,17 +159,17 @@ class FilesStep:
             LaunchFailed: A layer is corrupt.
         """
         check_files(spec)
-        with _told():
+        with _translate_errors():
             self._in_use[spec.id] = tuple(layer.digest for layer in spec.layers)
-            self.volumes.hold(spec.id, spec.volumes)
+            self.volumes.acquire(spec.id, spec.volumes)
             lower = await self._lower(spec.layers)
-            host_layer = self._host_layers.known(lower)
+            host_layer = self._host_layers.cached(lower)
             if host_layer is None:
-                host_layer = await asyncio.to_thread(self._host_layers.over, tuple(lower))
+                host_layer = await asyncio.to_thread(self._host_layers.ensure, tuple(lower))
             lower.append(host_layer)
             etc = _etc_files(hostname, nameserver, ip)
-            if not self.disks.refusal:
-                self._hold(spec.id, await self.disks.take(spec.resources.temp_disk_bytes))
+            if not self.disks.unavailable_reason:
+                self._keep_disk(spec.id, await self.disks.take(spec.resources.temp_disk_bytes))
             # These may sync a disk or access arbitrary paths.
             if spec.volumes or spec.mounts or (self._jobs / spec.id).exists():
                 return await asyncio.to_thread(self._prepare, spec, lower, etc, uid_base, cgroups)
@@ -209,7 +209,7 @@ class FilesStep:
             return into.blob(layer.digest) if into.has_blob(layer.digest) else await self._fetch(layer, into)
 
     async def _fetch(self, layer: Layer, into: Store) -> Path:
-        for address in self._others():
+        for address in self._peer_addresses():
             try:
                 async with HostClient(address) as host, asyncio.timeout(FETCH_STALL_S) as deadline:
                     with into.new_blob(layer.digest, layer.size_bytes) as writer:
@@ -226,19 +226,19 @@ class FilesStep:
             hint="list the images with `hostd image list`, or build them with `hostd image build`",
         )
 
-    async def user_in(self, layers: tuple[Layer, ...], text: str) -> ImageUser:
+    async def resolve_user(self, layers: tuple[Layer, ...], text: str) -> ImageUser:
         """Resolve `USER[:GROUP]` in an image, unpacking its layers first if necessary.
 
         Raises `InvalidSpec` for an unknown user or group, and the layer errors of `apply`.
         """
-        with _told():
-            found = await asyncio.to_thread(find_user, await self._lower(layers), text)
-        return ImageUser(uid=found.uid, gid=found.gid, home=found.home, groups=found.groups)
+        with _translate_errors():
+            user = await asyncio.to_thread(find_user, await self._lower(layers), text)
+        return ImageUser(uid=user.uid, gid=user.gid, home=user.home, groups=user.groups)
 
-    async def warm(self) -> None:
+    async def unpack_images(self) -> None:
         """Unpack the layers of all stored images, small images first, so that no first job has to wait for them."""
         try:
-            with _told():
+            with _translate_errors():
                 images = await asyncio.to_thread(self.images.images)
                 for image in sorted(images, key=lambda image: sum(layer.size_bytes for layer in image.layers)):
                     for layer in image.layers:
@@ -252,15 +252,15 @@ class FilesStep:
         job = self._jobs / spec.id
         if job.exists():
             self._discard(spec.id)  # Left by a launch that a crash interrupted.
-        secrets_place = str(job / SECRETS)
+        secrets_dir = str(job / SECRETS)
         volumes = self._mount_volumes(spec, lower[:-1])
-        binds = [*self._binds(spec, volumes), *secret_files.binds(spec.secrets, secrets_place)]
-        disk = self._held.get(spec.id)
+        binds = [*self._binds(spec, volumes), *secret_files.binds(spec.secrets, secrets_dir)]
+        disk = self._temp_disks.get(spec.id)
         attached = [] if disk is None else [(disk.source, str(job), True)]
         attached += [(volume.source, str(job / name), True) for name, volume in volumes.items()]
         if spec.secrets:
             fd = self._secrets[spec.id] = secret_files.make(spec.secrets, uid_base)
-            attached.append((f"/proc/{os.getpid()}/fd/{fd}", secrets_place, False))
+            attached.append((f"/proc/{os.getpid()}/fd/{fd}", secrets_dir, False))
         steps = mounts.plan(
             lower=lower,
             upper=job / UPPER,
@@ -273,8 +273,8 @@ class FilesStep:
             shm_bytes=spec.resources.shm_bytes,
             attached=attached,
         )
-        folders = [*(spec.folders or ()), *([spec.working_dir] if spec.working_dir != "/" else ())]
-        steps += [("mkdir", path, 0o755) for path in folders]
+        directories = [*(spec.folders or ()), *([spec.working_dir] if spec.working_dir != "/" else ())]
+        steps += [("mkdir", path, 0o755) for path in directories]
         steps += mounts.read_only(spec.read_only_paths)
         writable = job if disk is None else disk.path
         try:
@@ -302,28 +302,28 @@ class FilesStep:
 
         A new volume is initialized with the image's content at its path.
         """
-        found = {}
-        held = self._volume_disks[spec.id] = []
-        for index, each in enumerate(spec.volumes):
-            begin = copyup.filling(image, each.path)
-            disk = self.volumes.mount(each.name, 0 if self.disks.refusal else each.size_bytes, begin)
+        by_name = {}
+        disks = self._volume_disks[spec.id] = []
+        for index, volume in enumerate(spec.volumes):
+            fill = copyup.make_filler(image, volume.path)
+            disk = self.volumes.mount(volume.name, 0 if self.disks.unavailable_reason else volume.size_bytes, fill)
             if disk is not None:
-                held.append(disk)
-                found[f"volume-{index}"] = disk
-        return found
+                disks.append(disk)
+                by_name[f"volume-{index}"] = disk
+        return by_name
 
-    def _hold(self, job_id: str, disk: Disk) -> None:
+    def _keep_disk(self, job_id: str, disk: TempDisk) -> None:
         """Keep the disk open until `undo`, so that the job's last process does not wait for the unmount."""
-        self._let_go(job_id)
-        self._held[job_id] = disk
-        asyncio.get_running_loop().call_later(_DIRECT_AFTER_S, self._go_direct, job_id, disk)
+        self._release(job_id)
+        self._temp_disks[job_id] = disk
+        asyncio.get_running_loop().call_later(_DIRECT_IO_DELAY_S, self._enable_direct_io, job_id, disk)
 
-    def _go_direct(self, job_id: str, disk: Disk) -> None:
-        if self._held.get(job_id) is disk:  # The job is still running.
-            asyncio.get_running_loop().run_in_executor(None, disk.go_direct)
+    def _enable_direct_io(self, job_id: str, disk: TempDisk) -> None:
+        if self._temp_disks.get(job_id) is disk:  # The job is still running.
+            asyncio.get_running_loop().run_in_executor(None, disk.enable_direct_io)
 
-    def _let_go(self, job_id: str) -> None:
-        disk = self._held.pop(job_id, None)
+    def _release(self, job_id: str) -> None:
+        disk = self._temp_disks.pop(job_id, None)
         self._closing.extend(self._volume_disks.pop(job_id, ()))
         if disk is not None:
             self._closing.append(disk)
@@ -342,73 +342,75 @@ class FilesStep:
 
         `pid` is any process of the job, and `device` comes from its `FilesState`.
         """
-        self.volumes.hold(spec.id, spec.volumes)
+        self.volumes.acquire(spec.id, spec.volumes)
         try:
             root = os.open(f"/proc/{pid}/root", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         except OSError:  # The process has just exited.
             return
-        disk = Disk(root, spec.resources.temp_disk_bytes, device)
-        if disk.is_own():
-            self._hold(spec.id, disk)
+        disk = TempDisk(root, spec.resources.temp_disk_bytes, device)
+        if disk.is_dedicated():
+            self._keep_disk(spec.id, disk)
         else:
             disk.close()
 
     def usage(self, job_id: str) -> DiskUsage | None:
         """Return the usage of the job's temp disk, or None if it has none or has ended."""
-        disk = self._held.get(job_id)
+        disk = self._temp_disks.get(job_id)
         return None if disk is None else disk.usage()
 
     def _binds(self, spec: JobSpec, volumes: Mapping[str, VolumeDisk]) -> list[Bind]:
         binds = []
         for index, volume in enumerate(spec.volumes):
             name = f"volume-{index}"
-            source = self._jobs / spec.id / name / DATA if name in volumes else self.volumes.place(volume.name)
+            source = self._jobs / spec.id / name / DATA if name in volumes else self.volumes.path_of(volume.name)
             binds.append(Bind(source=str(source), target=volume.path, is_read_only=volume.is_read_only))
-        own_volumes = os.path.realpath(self.volumes.path)
-        for each in spec.mounts:
-            source = Path(each.source)
+        volumes_dir = os.path.realpath(self.volumes.path)
+        for mount in spec.mounts:
+            source = Path(mount.source)
             if not source.exists():
-                raise InvalidSpec(f"mount source {each.source} does not exist", hint="create it on the host first")
-            if any(os.path.realpath(parent).startswith(f"{own_volumes}/") for parent in source.parents):
+                raise InvalidSpec(f"mount source {mount.source} does not exist", hint="create it on the host first")
+            if any(os.path.realpath(parent).startswith(f"{volumes_dir}/") for parent in source.parents):
                 raise InvalidSpec(
-                    f"mount source {each.source} is inside a volume, where a job could replace it with a symlink",
+                    f"mount source {mount.source} is inside a volume, where a job could replace it with a symlink",
                     hint="mount the whole volume by name",
                 )
             is_file = not source.is_dir()
             # Resolve symlinks, because `_idmaps` decides by path whether a source is in the state directory.
-            place = os.path.realpath(source)
-            binds.append(Bind(source=place, target=each.path, is_read_only=each.is_read_only, is_file=is_file))
+            real_source = os.path.realpath(source)
+            binds.append(Bind(source=real_source, target=mount.path, is_read_only=mount.is_read_only, is_file=is_file))
         return binds
 
     def _idmaps(self, binds: list[Bind]) -> list[str]:
         """Return the paths to idmap: the state directory, mounts inside it, and bind sources outside it."""
-        ours = (f"{self._state_dir}/", f"{os.path.realpath(self._state_dir)}/")
-        of_binds = {bind.source for bind in binds if not bind.source.startswith(ours) or os.path.ismount(bind.source)}
-        return [*self._own_mounts, *sorted(of_binds - {*self._own_mounts})]
+        state_prefixes = (f"{self._state_dir}/", f"{os.path.realpath(self._state_dir)}/")
+        bind_sources = {
+            bind.source for bind in binds if not bind.source.startswith(state_prefixes) or os.path.ismount(bind.source)
+        }
+        return [*self._own_mounts, *sorted(bind_sources - {*self._own_mounts})]
 
-    def note(self, job_id: str, content: bytes) -> str:
+    def write_record(self, job_id: str, content: bytes) -> str:
         """Write the launch record of a prepared job and return its path.
 
         The record lets hostd recover the job if it is killed during the launch, and is removed with the job's other
         files. It is not synced, because no job survives a power failure.
         """
-        path = str(self._jobs / job_id / _NOTE)
+        path = str(self._jobs / job_id / _LAUNCH_RECORD)
         with closing(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)) as fd:
             os.write(fd, content)
         return path
 
-    def noted(self, job_id: str) -> bytes:
+    def read_record(self, job_id: str) -> bytes:
         """Return the job's launch record, or empty bytes if there is none."""
         try:
-            return (self._jobs / parse_job_id(job_id) / _NOTE).read_bytes()
+            return (self._jobs / parse_job_id(job_id) / _LAUNCH_RECORD).read_bytes()
         except OSError:
             return b""
 
     async def undo(self, job_id: str) -> None:
         """Release the job's disks and volumes, and remove `jobs/<id>` if it exists."""
         self._in_use.pop(parse_job_id(job_id), None)
-        self.volumes.let_go(job_id)
-        self._let_go(job_id)
+        self.volumes.release(job_id)
+        self._release(job_id)
         if not self._rename(job_id):
             await asyncio.to_thread(remove_tree, self._jobs / job_id, _log_removal)
 
@@ -419,24 +421,24 @@ class FilesStep:
     def _rename(self, job_id: str) -> bool:
         """Move the job's directory away and delete it in the background. Return False if it cannot be renamed."""
         with suppress(OSError):
-            (self._jobs / job_id / _NOTE).unlink(missing_ok=True)
+            (self._jobs / job_id / _LAUNCH_RECORD).unlink(missing_ok=True)
             (self._jobs / job_id).rmdir()  # Empty if the job had a temp disk.
             return True
-        gone = self._jobs / f"{_GONE}{secrets.token_hex(6)}"
+        trash = self._jobs / f"{_TRASH_PREFIX}{secrets.token_hex(6)}"
         try:
-            (self._jobs / job_id).rename(gone)
+            (self._jobs / job_id).rename(trash)
         except FileNotFoundError:
             return True
         except OSError:  # A full disk may have no space for the new directory entry.
             return False
-        self._removals.submit(remove_tree, gone, _log_removal)
+        self._removals.submit(remove_tree, trash, _log_removal)
         return True
 
     def orphans(self, known: Iterable[str]) -> tuple[str, ...]:
         """Return the IDs of job directories that are not in `known`."""
         ids = set(known)
-        found = (path.name for path in self._jobs.iterdir() if not path.name.startswith("."))
-        return tuple(sorted(name for name in found if name not in ids))
+        names = (path.name for path in self._jobs.iterdir() if not path.name.startswith("."))
+        return tuple(sorted(name for name in names if name not in ids))
 
     def in_use(self) -> set[str]:
         """Return the layer digests of all jobs that this process has launched and not yet undone."""
@@ -447,17 +449,17 @@ class FilesStep:
 
         Age is ignored. `keep` must include the layers of all running jobs, including those from before a restart.
         """
-        wanted = set(keep)
+        referenced = set(keep)
         for image in await asyncio.to_thread(self.images.images):
-            wanted.update(layer.digest for layer in image.layers)
-        wanted |= self.in_use()
-        await asyncio.to_thread(self._host_layers.collect, {hex_of(digest) for digest in wanted})
-        return await self.layers.collect(wanted)
+            referenced.update(layer.digest for layer in image.layers)
+        referenced |= self.in_use()
+        await asyncio.to_thread(self._host_layers.collect, {hex_of(digest) for digest in referenced})
+        return await self.layers.collect(referenced)
 
     async def close(self) -> None:
         """Release all disks and wait for background deletions to finish."""
-        for job_id in {*self._held, *self._secrets, *self._volume_disks}:
-            self._let_go(job_id)
+        for job_id in {*self._temp_disks, *self._secrets, *self._volume_disks}:
+            self._release(job_id)
         self._close_disks()
         await asyncio.to_thread(self._removals.shutdown)
         await asyncio.to_thread(self.disks.close)
@@ -468,13 +470,13 @@ def _etc_files(hostname: str, nameserver: str, ip: str) -> dict[str, str]:
     """Return the content of the job-specific files in `/etc`, by name."""
     if not _HOSTNAME.fullmatch(hostname):
         raise InvalidSpec(f"invalid hostname {hostname[:80]!r}", hint="use 1 to 63 letters, digits, dots and dashes")
-    own = ipaddress.ip_address(ip) if ip else "127.0.1.1"
+    job_ip = ipaddress.ip_address(ip) if ip else "127.0.1.1"
     if nameserver:
         resolv_conf = f"nameserver {ipaddress.ip_address(nameserver)}\n"
     else:
         path = Path("/etc/resolv.conf")
         resolv_conf = path.read_text() if path.exists() else ""
-    hosts = f"127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n{own}\t{hostname}\n"
+    hosts = f"127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n{job_ip}\t{hostname}\n"
     return {"hostname": f"{hostname}\n", "hosts": hosts, "resolv.conf": resolv_conf}
 
 
@@ -487,7 +489,7 @@ def _write_etc(etc: Path, files: Mapping[str, str]) -> None:
 
 
 @contextmanager
-def _told() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     """Translate `rootfs` errors and a full disk into hostd's errors."""
     try:
         yield

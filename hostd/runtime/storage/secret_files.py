@@ -21,9 +21,9 @@ from netns.errors import KernelError
 from rootfs import mounts
 from rootfs.mounts import Bind
 
-_FOLDER_MODE = 0o755  # Set explicitly, regardless of the daemon's umask.
+_DIRECTORY_MODE = 0o755  # Set explicitly, regardless of the daemon's umask.
 _OPTIONS = (("size", "4m"), ("mode", "0755"))  # Allows for rounding to whole pages, and for directories.
-_IN_FOLDER, _ELSEWHERE = "directory", "file-{}"
+_SECRETS_SUBDIR, _STANDALONE_FILE = "directory", "file-{}"
 _ATTRIBUTES = syscalls.MOUNT_ATTR_NOSUID | syscalls.MOUNT_ATTR_NODEV | syscalls.MOUNT_ATTR_NOEXEC
 
 
@@ -40,23 +40,23 @@ def make(secrets: Sequence[SecretFile], uid_base: int) -> int:
     return mount
 
 
-def binds(secrets: Sequence[SecretFile], place: str) -> list[Bind]:
+def binds(secrets: Sequence[SecretFile], mount_point: str) -> list[Bind]:
     """Return the bind mounts that expose the secrets once the tmpfs is attached at `mount_point`."""
     files = {_inner_path(index, secret): path_of(secret) for index, secret in enumerate(secrets)}
-    places = [(inner, path, True) for inner, path in files.items() if not inner.startswith(_IN_FOLDER + "/")]
-    if len(places) < len(files):
-        places.append((_IN_FOLDER, SECRETS, False))
+    targets = [(inner, path, True) for inner, path in files.items() if not inner.startswith(_SECRETS_SUBDIR + "/")]
+    if len(targets) < len(files):
+        targets.append((_SECRETS_SUBDIR, SECRETS, False))
     return [
-        Bind(source=f"{place}/{inner}", target=path, is_read_only=True, is_file=is_file, flags=mounts.MS_NOEXEC)
-        for inner, path, is_file in places
+        Bind(source=f"{mount_point}/{inner}", target=path, is_read_only=True, is_file=is_file, flags=mounts.MS_NOEXEC)
+        for inner, path, is_file in targets
     ]
 
 
 def _inner_path(index: int, secret: SecretFile) -> str:
     path = path_of(secret)
     if path.startswith(SECRETS + "/"):
-        return _IN_FOLDER + path.removeprefix(SECRETS)
-    return _ELSEWHERE.format(index)
+        return _SECRETS_SUBDIR + path.removeprefix(SECRETS)
+    return _STANDALONE_FILE.format(index)
 
 
 def _mount() -> int:
@@ -67,13 +67,13 @@ def _mount() -> int:
 
 
 def _write(mount: int, path: str, secret: SecretFile, uid_base: int) -> None:
-    made = ""
+    directory = ""
     for part in filter(None, posixpath.dirname(path).split("/")):
-        made = posixpath.join(made, part)
+        directory = posixpath.join(directory, part)
         with contextlib.suppress(FileExistsError):
-            os.mkdir(made, dir_fd=mount)
-        os.chmod(made, _FOLDER_MODE, dir_fd=mount)
-        os.chown(made, uid_base, uid_base, dir_fd=mount)
+            os.mkdir(directory, dir_fd=mount)
+        os.chmod(directory, _DIRECTORY_MODE, dir_fd=mount)
+        os.chown(directory, uid_base, uid_base, dir_fd=mount)
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600, dir_fd=mount)
     with os.fdopen(fd, "wb") as file:
         file.write(content_of(secret))

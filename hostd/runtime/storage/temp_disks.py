@@ -68,7 +68,7 @@ class DiskUsage(NamedTuple):
         return self.free_bytes < MIB
 
 
-class Disk:
+class TempDisk:
     """A mounted temp disk. `fd` is its root directory or, for an adopted job, the overlay on top of it."""
 
     def __init__(self, fd: int, size_bytes: int, device: str = "") -> None:
@@ -89,10 +89,10 @@ class Disk:
 
     def usage(self) -> DiskUsage:
         """Return the current usage."""
-        found = os.fstatvfs(self.fd)
-        return DiskUsage((found.f_blocks - found.f_bfree) * found.f_frsize, found.f_bavail * found.f_frsize)
+        stats = os.fstatvfs(self.fd)
+        return DiskUsage((stats.f_blocks - stats.f_bfree) * stats.f_frsize, stats.f_bavail * stats.f_frsize)
 
-    def go_direct(self) -> None:
+    def enable_direct_io(self) -> None:
         """Switch the loop device to direct I/O, blocking until the cached data has been written.
 
         Does nothing if the host's file system does not support direct I/O or if the device is unknown.
@@ -102,10 +102,10 @@ class Disk:
             with closing(loopdev.open_device(number, os.O_RDONLY)) as loop:
                 syscalls.loop_set_direct_io(loop)
 
-    def is_own(self) -> bool:
+    def is_dedicated(self) -> bool:
         """Return whether `fd` is on a file system no larger than `size_bytes`, and so not on the host's."""
-        found = os.fstatvfs(self.fd)
-        return found.f_blocks * found.f_frsize <= -(-self.size_bytes // MIB) * MIB
+        stats = os.fstatvfs(self.fd)
+        return stats.f_blocks * stats.f_frsize <= -(-self.size_bytes // MIB) * MIB
 
     def close(self) -> None:
         """Close the fd. For the last user this unmounts the disk, which takes milliseconds."""
@@ -114,51 +114,51 @@ class Disk:
             os.close(fd)
 
 
-class Disks:
+class TempDiskPool:
     """Creates temp disks in a state directory, and keeps a pool of disks of the default size."""
 
-    def __init__(self, folder: Path, *, size_bytes: int, pool_size: int = POOL_SIZE) -> None:
-        self.refusal = "not opened yet"
-        self._folder = folder
+    def __init__(self, directory: Path, *, size_bytes: int, pool_size: int = POOL_SIZE) -> None:
+        self.unavailable_reason = "not opened yet"
+        self._directory = directory
         self._size_bytes = size_bytes
         self._pool_size = pool_size
-        self._ready: deque[Disk] = deque()
-        self._making = 0
-        self._counting = threading.Lock()
+        self._ready: deque[TempDisk] = deque()
+        self._pending = 0
+        self._pending_lock = threading.Lock()
         self._templates: dict[int, list[Extent]] = {}
         self._threads = ThreadPoolExecutor(2, thread_name_prefix="hostd-disks")
         self._is_closed = False
 
     def __str__(self) -> str:
         """Describe the pool for `hostd status`."""
-        return f"no size limit: {self.refusal}" if self.refusal else "ext4 on loop"
+        return f"no size limit: {self.unavailable_reason}" if self.unavailable_reason else "ext4 on loop"
 
     def open(self) -> None:
         """Create a first disk to check that the kernel supports temp disks. Blocks."""
         if not self._pool_size:
-            self.refusal = "turned off"
+            self.unavailable_reason = "turned off"
             return
         try:
             self._ready.append(self._make(self._size_bytes))
-            self.refusal = ""
+            self.unavailable_reason = ""
         except OSError as error:
-            self.refusal = str(error)
+            self.unavailable_reason = str(error)
             _log.warning("temp disks are unavailable, so jobs use directories without a size limit: %s", error)
             return
         self._threads.submit(self._refill)
 
-    async def take(self, size_bytes: int) -> Disk:
+    async def take(self, size_bytes: int) -> TempDisk:
         """Return a disk of this size, rounded up to whole MiB. The caller must close it. Raises `OSError`."""
         size_bytes = -(-size_bytes // MIB) * MIB
         if size_bytes == self._size_bytes and self._ready:
             disk = self._ready.popleft()
             asyncio.get_running_loop().call_soon(self._refill_later)  # Deferred so that it does not delay this launch.
             return disk
-        made = asyncio.get_running_loop().run_in_executor(self._threads, self._make, size_bytes)
+        future = asyncio.get_running_loop().run_in_executor(self._threads, self._make, size_bytes)
         try:
-            return await asyncio.shield(made)
+            return await asyncio.shield(future)
         except asyncio.CancelledError:
-            made.add_done_callback(_close_unwanted)
+            future.add_done_callback(_close_abandoned)
             raise
 
     def _refill_later(self) -> None:
@@ -166,32 +166,32 @@ class Disks:
             self._threads.submit(self._refill)
 
     def _refill(self) -> None:
-        while self._has_room():
+        while self._claim_refill():
             try:
                 self._ready.append(self._make(self._size_bytes))
             except OSError as error:  # A launch that needs a disk will report the error too.
                 _log.warning("failed to refill the temp disk pool: %s", error)
                 return
             finally:
-                with self._counting:
-                    self._making -= 1
+                with self._pending_lock:
+                    self._pending -= 1
 
-    def _has_room(self) -> bool:
+    def _claim_refill(self) -> bool:
         """Return whether the pool needs another disk, and if so count it as pending for the other thread."""
-        with self._counting:
-            has_room = len(self._ready) + self._making < self._pool_size and not self._is_closed
-            self._making += has_room
-            return has_room
+        with self._pending_lock:
+            is_needed = len(self._ready) + self._pending < self._pool_size and not self._is_closed
+            self._pending += is_needed
+            return is_needed
 
-    def _make(self, size_bytes: int) -> Disk:
-        with tempfile.TemporaryFile(dir=self._folder) as file:
+    def _make(self, size_bytes: int) -> TempDisk:
+        with tempfile.TemporaryFile(dir=self._directory) as file:
             file.truncate(size_bytes)
             for offset, content in self._template(size_bytes):
                 os.pwrite(file.fileno(), content, offset)
             loop, number = loopdev.attach(file.fileno())
         with closing(loop):  # Afterwards the mount keeps the device attached.
             fd = loopdev.mount(number, _OPTIONS)
-        disk = Disk(fd, size_bytes, loopdev.device(number))
+        disk = TempDisk(fd, size_bytes, loopdev.device(number))
         try:
             for name, mode in ((UPPER, 0o755), (WORK, 0o700), (ROOT, 0o700), (SECRETS, 0o700)):
                 os.mkdir(name, dir_fd=fd)
@@ -206,7 +206,7 @@ class Disks:
         if size_bytes not in self._templates:
             if len(self._templates) >= _TEMPLATES_MAX:
                 self._templates.clear()
-            self._templates[size_bytes] = _make_template(self._folder, size_bytes)
+            self._templates[size_bytes] = _make_template(self._directory, size_bytes)
         return self._templates[size_bytes]
 
     def close(self) -> None:
@@ -217,23 +217,23 @@ class Disks:
             self._ready.pop().close()
 
 
-def _close_unwanted(made: asyncio.Future[Disk]) -> None:
-    if not made.cancelled() and made.exception() is None:
-        made.result().close()
+def _close_abandoned(future: asyncio.Future[TempDisk]) -> None:
+    if not future.cancelled() and future.exception() is None:
+        future.result().close()
 
 
-def _make_template(folder: Path, size_bytes: int) -> list[Extent]:
-    with tempfile.TemporaryFile(dir=folder) as file:
+def _make_template(directory: Path, size_bytes: int) -> list[Extent]:
+    with tempfile.TemporaryFile(dir=directory) as file:
         file.truncate(size_bytes)
         fd = file.fileno()
         command = [*_MKFS, f"/proc/self/fd/{fd}"]
-        made = subprocess.run(command, pass_fds=(fd,), stdin=subprocess.DEVNULL, capture_output=True, check=False)
-        if made.returncode != 0:
-            raise OSError(errno.EIO, f"mkfs.ext4: {made.stderr.decode(errors='replace').strip()[-200:]}")
-        return list(_content(fd))
+        result = subprocess.run(command, pass_fds=(fd,), stdin=subprocess.DEVNULL, capture_output=True, check=False)
+        if result.returncode != 0:
+            raise OSError(errno.EIO, f"mkfs.ext4: {result.stderr.decode(errors='replace').strip()[-200:]}")
+        return list(_nonzero_extents(fd))
 
 
-def _content(file: int) -> Iterator[Extent]:
+def _nonzero_extents(file: int) -> Iterator[Extent]:
     """Yield the runs of blocks that are not all zero."""
     offset = 0
     while True:

@@ -36,7 +36,7 @@ _MKFS = (
     "-E", "assume_storage_prezeroed=1,nodiscard",
 )  # fmt: skip
 _OPTIONS = (("discard", None), ("errors", "remount-ro"))
-_FSCK_MENDED, _FSCK_DAMAGED = 3, 4
+_FSCK_REPAIRED, _FSCK_DAMAGED = 3, 4
 _SUPERBLOCK_BYTES = 1024  # Both the size and the offset of the superblock.
 
 
@@ -102,52 +102,52 @@ def _attach(path: Path, size_bytes: int) -> tuple[int, int]:
 
 def _check(path: Path, *, is_thorough: bool) -> None:
     """Replay the journal and make the repairs that are safe without an operator."""
-    _run("e2fsck", "-pf" if is_thorough else "-p", str(path), accept=_FSCK_MENDED)
+    _run("e2fsck", "-pf" if is_thorough else "-p", str(path), accept=_FSCK_REPAIRED)
 
 
 @contextlib.contextmanager
 def frozen(path: Path) -> Iterator[None]:
     """Freeze a volume so that its image file is consistent. Writes by jobs block until the context exits."""
-    with closing(mount(path).fd) as fd, closing(_open_top(fd)) as folder:
-        syscalls.freeze(folder)
+    with closing(mount(path).fd) as fd, closing(_open_root(fd)) as root_fd:
+        syscalls.freeze(root_fd)
         try:
             yield
         finally:
-            syscalls.thaw(folder)
+            syscalls.thaw(root_fd)
 
 
 def thaw(path: Path) -> None:
     """Thaw a volume that was left frozen by a killed hostd."""
-    found = loopdev.find(path)
-    if found is None:
+    attached = loopdev.find(path)
+    if attached is None:
         return
-    loop, number = found
+    loop, number = attached
     os.close(loop)
-    with closing(loopdev.mount(number, _OPTIONS)) as fd, closing(_open_top(fd)) as folder:
+    with closing(loopdev.mount(number, _OPTIONS)) as fd, closing(_open_root(fd)) as root_fd:
         try:
-            syscalls.thaw(folder)
+            syscalls.thaw(root_fd)
         except KernelError as error:
             if error.errno != errno.EINVAL:  # EINVAL means that it was not frozen.
                 raise
 
 
-def _open_top(mount_fd: int) -> int:
+def _open_root(mount_fd: int) -> int:
     """Open the root directory of a mount, because the mount fd itself does not support ioctl."""
     return os.open(f"/proc/self/fd/{mount_fd}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
 
 
 def _run(*command: str, accept: int = 0) -> None:
     """Run an e2fsprogs command. Exit codes up to `accept` count as success."""
-    done = commands.run(*command)
-    if 0 <= done.returncode <= accept:
+    result = commands.run(*command)
+    if 0 <= result.returncode <= accept:
         return
-    said = " ".join((done.stderr or done.stdout).split())[-300:]
-    if os.strerror(errno.ENOSPC) in said:
-        raise OSError(errno.ENOSPC, f"{command[0]}: {said}")
-    if command[0] == "e2fsck" and done.returncode >= _FSCK_DAMAGED:
+    output = " ".join((result.stderr or result.stdout).split())[-300:]
+    if os.strerror(errno.ENOSPC) in output:
+        raise OSError(errno.ENOSPC, f"{command[0]}: {output}")
+    if command[0] == "e2fsck" and result.returncode >= _FSCK_DAMAGED:
         raise LaunchFailed(
-            f"volume {Path(command[-1]).name} is damaged: {said}",
+            f"volume {Path(command[-1]).name} is damaged: {output}",
             hint=f"repair it with `e2fsck -f {command[-1]}`, or restore a snapshot with `hostd volume restore`",
             step="files",
         )
-    raise OSError(errno.EIO, f"{command[0]}: {said}")
+    raise OSError(errno.EIO, f"{command[0]}: {output}")

@@ -40,13 +40,13 @@ from rootfs.layers.removal import remove_tree
 from rootfs.oci.store import sync_dir
 
 DATA, _NEW, _OLD = "data", ".new-", ".old-"
-READING = "being-read-"
+EXPORT_PREFIX = "being-read-"
 """The name prefix of temporary snapshots that exist while a client reads a volume."""
 _DIGEST_BLOCK_BYTES = 65536
 _log = logging.getLogger(__name__)
 
 
-class Volumes:
+class VolumeStore:
     """The volumes of one state directory."""
 
     def __init__(self, state_dir: Path) -> None:
@@ -54,14 +54,14 @@ class Volumes:
         self._snapshots = state_dir / "snapshots"
         self._users: dict[str, dict[str, bool]] = {}
         self._busy: set[str] = set()
-        self._one = threading.Lock()
-        self._guard = threading.Lock()
+        self._operation_lock = threading.Lock()
+        self._usage_lock = threading.Lock()
         self._mounting: dict[str, threading.Lock] = {}
 
     def open(self) -> None:
         """Create the directories, and roll back or finish operations that a crash interrupted."""
-        for folder in (self.path, self._snapshots):
-            folder.mkdir(parents=True, exist_ok=True)
+        for directory in (self.path, self._snapshots):
+            directory.mkdir(parents=True, exist_ok=True)
         for old in self.path.glob(f"{_OLD}*"):
             name = old.name.removeprefix(_OLD)
             if not (self.path / name).exists():
@@ -74,34 +74,38 @@ class Volumes:
                     volume_disks.thaw(path)
                 except OSError as error:
                     _log.error("volume %s may still be frozen; restart the jobs that use it: %s", path.name, error)
-        copies = (*self._snapshots.glob(f"*/{_NEW}*"), *self._snapshots.glob(f"*/{READING}*"))
-        for left in (*self.path.glob(f"{_NEW}*"), *copies):
-            remove_tree(left)
+        copies = (*self._snapshots.glob(f"*/{_NEW}*"), *self._snapshots.glob(f"*/{EXPORT_PREFIX}*"))
+        for leftover in (*self.path.glob(f"{_NEW}*"), *copies):
+            remove_tree(leftover)
 
     # Usage tracking
 
-    def hold(self, job_id: str, mounts: Iterable[VolumeMount]) -> None:
+    def acquire(self, job_id: str, mounts: Iterable[VolumeMount]) -> None:
         """Record that a job uses these volumes. Raises `VolumeInUse`."""
-        wanted = tuple(mounts)
-        with self._guard:
-            for mount in wanted:
-                others = {user: alone for user, alone in self._users.get(mount.name, {}).items() if user != job_id}
+        requested = tuple(mounts)
+        with self._usage_lock:
+            for mount in requested:
+                others = {
+                    user: is_exclusive
+                    for user, is_exclusive in self._users.get(mount.name, {}).items()
+                    if user != job_id
+                }
                 self._check_free(mount.name)
                 if others and (mount.is_exclusive or any(others.values())):
                     raise VolumeInUse(
                         f"volume {mount.name} is in use by {', '.join(sorted(others))}",
                         hint="an exclusive volume can be mounted by only one job at a time",
                     )
-            for mount in wanted:
+            for mount in requested:
                 self._users.setdefault(mount.name, {})[job_id] = mount.is_exclusive
 
     def _check_free(self, name: str) -> None:
         if name in self._busy:
             raise VolumeInUse(f"volume {name} is being copied, restored or removed", hint="try again later")
 
-    def let_go(self, job_id: str) -> None:
+    def release(self, job_id: str) -> None:
         """Record that a job no longer uses any volume."""
-        with self._guard:
+        with self._usage_lock:
             for name in [name for name, users in self._users.items() if users.pop(job_id, None) is not None]:
                 if not self._users[name]:
                     del self._users[name]
@@ -111,16 +115,16 @@ class Volumes:
         return tuple(sorted(self._users.get(name, ())))
 
     @contextlib.contextmanager
-    def _kept_from_new_jobs(self, name: str, *, is_unused: bool = True) -> Iterator[None]:
-        with self._guard:
-            if is_unused and (users := self.users(name)):
+    def _block_new_jobs(self, name: str, *, must_be_unused: bool = True) -> Iterator[None]:
+        with self._usage_lock:
+            if must_be_unused and (users := self.users(name)):
                 raise VolumeInUse(f"volume {name} is in use by {', '.join(users)}", hint="stop these jobs first")
             self._check_free(name)
             self._busy.add(name)
         try:
             yield
         finally:
-            with self._guard:
+            with self._usage_lock:
                 self._busy.discard(name)
 
     # Volumes
@@ -165,7 +169,7 @@ class Volumes:
         Raises `NotFound`, `AlreadyExists` or `VolumeInUse`.
         """
         target = self.path / check_volume_name(new_name)
-        with self._one:
+        with self._operation_lock:
             if target.exists() and (self.path / check_volume_name(name)).exists():
                 raise AlreadyExists(f"volume {new_name} exists", hint="hostd volume list")
             if not target.exists():
@@ -177,10 +181,10 @@ class Volumes:
     def unused(self, name: str) -> Iterator[Path]:
         """Yield the path of a volume, which does not change inside the block. Raises `NotFound`, `VolumeInUse`."""
         path = self._existing(name)
-        with self._kept_from_new_jobs(name):
+        with self._block_new_jobs(name):
             # A file system is unmounted in the background after its last job has ended, and writes until then.
-            if path.is_file() and (found := loopdev.find(path)):
-                os.close(found[0])
+            if path.is_file() and (attached := loopdev.find(path)):
+                os.close(attached[0])
                 raise VolumeInUse(f"volume {name} is still mounted", hint="try again in a moment")
             yield path
 
@@ -219,7 +223,7 @@ class Volumes:
         path = self._existing(name)
         if _is_placeholder(path):
             raise Conflict(f"volume {name} has never been mounted", hint="its first job sets its size")
-        with self._one, self._kept_from_new_jobs(name):
+        with self._operation_lock, self._block_new_jobs(name):
             if path.is_file():
                 volume_disks.mount(path, size_bytes).close()
                 return volume_disks.size_of(path)
@@ -247,11 +251,11 @@ class Volumes:
     def remove(self, name: str) -> None:
         """Remove a volume and its content, but not its snapshots. Raises `NotFound` or `VolumeInUse`."""
         path = self._existing(name)
-        with self._one, self._kept_from_new_jobs(name):
-            gone = self.path / f"{_NEW}{secrets.token_hex(6)}"
-            path.rename(gone)
+        with self._operation_lock, self._block_new_jobs(name):
+            trash = self.path / f"{_NEW}{secrets.token_hex(6)}"
+            path.rename(trash)
             sync_dir(self.path)
-            remove_tree(gone)
+            remove_tree(trash)
 
     def _existing(self, name: str) -> Path:
         path = self.path / check_volume_name(name)
@@ -263,12 +267,12 @@ class Volumes:
 
     def snapshots(self, name: str = "") -> tuple[Snapshot, ...]:
         """Return the snapshots of one volume, or of all volumes, oldest first."""
-        found = [
+        snapshots = [
             Snapshot(volume=path.parent.name, name=path.name, created_at=path.stat().st_mtime)
             for path in self._snapshots.glob(f"{check_volume_name(name) if name else '*'}/*")
             if not path.name.startswith(".")
         ]
-        return tuple(sorted(found, key=lambda each: (each.created_at, each.name)))
+        return tuple(sorted(snapshots, key=lambda snapshot: (snapshot.created_at, snapshot.name)))
 
     def snapshot(self, name: str, snapshot: str) -> Snapshot:
         """Take a snapshot of a volume. The caller must prevent writes until it returns.
@@ -278,14 +282,14 @@ class Volumes:
         """
         source = self._existing(name)
         target = self._snapshots / name / check_volume_name(snapshot)
-        with self._one, self._kept_from_new_jobs(name, is_unused=False):
+        with self._operation_lock, self._block_new_jobs(name, must_be_unused=False):
             if target.exists():
                 raise AlreadyExists(f"volume {name} has a snapshot {snapshot}", hint="choose another name")
             target.parent.mkdir(exist_ok=True)
             sync_dir(self._snapshots)
             staging = Path(tempfile.mkdtemp(dir=target.parent, prefix=_NEW))
             try:
-                with self._still(name, source):
+                with self._frozen(name, source):
                     _copy(source, staging / DATA)
                 staging.rename(target)
                 sync_dir(target.parent)
@@ -295,7 +299,7 @@ class Volumes:
         return Snapshot(volume=name, name=snapshot, created_at=target.stat().st_mtime)
 
     @contextlib.contextmanager
-    def _still(self, name: str, path: Path) -> Iterator[None]:
+    def _frozen(self, name: str, path: Path) -> Iterator[None]:
         if path.is_dir():
             yield
             return
@@ -305,7 +309,7 @@ class Volumes:
     def restore(self, name: str, snapshot: str) -> None:
         """Restore a volume from a snapshot, which is kept. Raises `NotFound`, `VolumeInUse` or `HostFull`."""
         source = self._existing_snapshot(name, snapshot) / DATA
-        with self._one, self._kept_from_new_jobs(name):
+        with self._operation_lock, self._block_new_jobs(name):
             staging = self.stage()
             try:
                 _copy(source, staging / DATA)
@@ -320,7 +324,7 @@ class Volumes:
     def put(self, name: str, staging: Path) -> None:
         """Create or replace a volume from `data` in the staging directory. Raises `VolumeInUse`."""
         check_volume_name(name)
-        with self._one, self._kept_from_new_jobs(name):
+        with self._operation_lock, self._block_new_jobs(name):
             _sync(staging)
             self._replace(name, staging / DATA)
 
@@ -339,10 +343,10 @@ class Volumes:
     def remove_snapshot(self, name: str, snapshot: str) -> None:
         """Remove a snapshot. Raises `NotFound`."""
         path = self._existing_snapshot(name, snapshot)
-        with self._one:
-            gone = path.with_name(f"{_NEW}{secrets.token_hex(6)}")
-            path.rename(gone)
-            remove_tree(gone)
+        with self._operation_lock:
+            trash = path.with_name(f"{_NEW}{secrets.token_hex(6)}")
+            path.rename(trash)
+            remove_tree(trash)
             with contextlib.suppress(OSError):
                 path.parent.rmdir()
 
@@ -352,7 +356,7 @@ class Volumes:
             raise NotFound(f"volume {name} has no snapshot {snapshot[:80]!r}", hint=f"hostd volume snapshots {name}")
         return path
 
-    def place(self, name: str, snapshot: str = "") -> Path:
+    def path_of(self, name: str, snapshot: str = "") -> Path:
         """Return the path of a volume or of one of its snapshots."""
         return self._snapshots / name / snapshot / DATA if snapshot else self.path / name
 
@@ -369,17 +373,17 @@ def digest(top: Path) -> str:
     total, pending = hashlib.sha256(), [top]
     while pending:
         path = pending.pop()
-        found = path.lstat()
+        info = path.lstat()
         content = ""
-        if stat.S_ISSOCK(found.st_mode):
+        if stat.S_ISSOCK(info.st_mode):
             continue
-        if stat.S_ISDIR(found.st_mode):
+        if stat.S_ISDIR(info.st_mode):
             pending += sorted(path.iterdir())
-        elif stat.S_ISLNK(found.st_mode):
+        elif stat.S_ISLNK(info.st_mode):
             content = str(path.readlink())
-        elif stat.S_ISREG(found.st_mode):
-            content = f"{found.st_size} {_file_digest(path)}"
-        total.update(ascii((str(path.relative_to(top)), found.st_mode, found.st_uid, found.st_gid, content)).encode())
+        elif stat.S_ISREG(info.st_mode):
+            content = f"{info.st_size} {_file_digest(path)}"
+        total.update(ascii((str(path.relative_to(top)), info.st_mode, info.st_uid, info.st_gid, content)).encode())
     return total.hexdigest()
 
 
@@ -412,9 +416,9 @@ def _sync(path: Path) -> None:
 
 def run(*command: str | Path) -> None:
     """Run a command that writes files, such as cp. Raises `HostFull` on ENOSPC and `OSError` on other failures."""
-    done = commands.run(*command)
-    if done.returncode != 0:
-        first = done.stderr.strip().partition("\n")[0][:300]
-        if os.strerror(errno.ENOSPC) in done.stderr:
+    result = commands.run(*command)
+    if result.returncode != 0:
+        first = result.stderr.strip().partition("\n")[0][:300]
+        if os.strerror(errno.ENOSPC) in result.stderr:
             raise HostFull(f"no space left for the copy: {first}", hint="free some disk space")
         raise OSError(errno.EIO, first)

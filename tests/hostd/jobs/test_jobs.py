@@ -11,7 +11,7 @@ import pytest
 from hostd.jobs.jobs import Jobs, has_to_restart, restart_delay_s, restarts_after, successor_id, to_forget
 from hostd.jobs.store import Record
 from hostd.runtime.network.manager import NetworkState
-from hostd.runtime.spawner.adoption import Living
+from hostd.runtime.spawner.adoption import PidHandle
 from hostd.runtime.spawner.messages import Spawned
 from hostd.types import parse_job_id
 from tests.hostd.jobs.test_store import a_record
@@ -98,7 +98,7 @@ async def test_a_job_that_ends_as_it_is_found_again_has_its_lost_output_said(std
         return SimpleNamespace(stdout_fd=stdout_fd, close=lambda: None)
 
     assert Spawned(pid=1).stdout_fd == -1  # what a spawner answers for a stream that it was not given
-    launcher = SimpleNamespace(find=lambda _: Living(1, -1), adopt=adopt)
+    launcher = SimpleNamespace(find=lambda _: PidHandle(1, -1), adopt=adopt)
     parts: Any = SimpleNamespace(
         records=SimpleNamespace(active=lambda: [record]),
         logs=SimpleNamespace(say=lambda _, text: said.append(text)),

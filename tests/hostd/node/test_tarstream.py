@@ -13,7 +13,7 @@ import pytest
 from discovery.wire.http import server as serve
 from discovery.wire.http.server import Endpoint, RequestContext
 from hostd.host import volumes
-from hostd.runtime.storage.volumes import Volumes
+from hostd.runtime.storage.volumes import VolumeStore
 
 
 @pytest.mark.parametrize("receiver", ["disconnects", "stalls"])
@@ -21,7 +21,7 @@ async def test_volume_is_released_when_its_receiver_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, receiver: str
 ) -> None:
     monkeypatch.setattr(volumes, "MOVE_STALL_S", 1 if receiver == "stalls" else 600, raising=False)
-    store = Volumes(tmp_path)
+    store = VolumeStore(tmp_path)
     store.open()
     (store.ensure("data") / "file").write_bytes(os.urandom(1024**2) * 48)  # more than all buffers hold
     sender = volumes.Volumes(cast(Any, SimpleNamespace(volumes=store)), cast(Any, None))

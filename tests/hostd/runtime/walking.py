@@ -5,7 +5,7 @@ from __future__ import annotations
 import mmap
 import os
 
-from hostd.runtime.spawner.syscall_program import ACCEPT, BASE, ERROR, MORE, NO_CALL, RESULT, STORE, WORDS, ZERO
+from hostd.runtime.spawner.syscall_program import ACCEPT, BASE, ERROR, NO_CALL, POSITIVE, RESULT, STORE, WORDS, ZERO
 from netns import syscalls
 
 
@@ -24,6 +24,6 @@ def walk(table_fd: int) -> None:
         if result in (0, words[at + ACCEPT]):
             at += words[at + ZERO] // 8
         elif result > 0:
-            at += words[at + MORE] // 8
+            at += words[at + POSITIVE] // 8
         else:
             at = (words[at + ERROR] - BASE) // 8

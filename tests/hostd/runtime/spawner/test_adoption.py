@@ -20,7 +20,7 @@ from hostd.runtime.spawner import client as process
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.connect import SCRIPT
 from hostd.runtime.spawner.connection import PROTOCOL
-from hostd.runtime.spawner.messages import Belongings, SpawnRequest
+from hostd.runtime.spawner.messages import AdoptionInfo, SpawnRequest
 from tests.hostd.runtime.isolation import (
     DEADLINE_S,
     HAS_EXIT_INFO,
@@ -48,7 +48,7 @@ def isolation(tmp_path: Path) -> Isolation:
 @pytest.fixture
 async def spawner(tmp_path: Path) -> AsyncIterator[Spawner]:
     async with spawner_in(tmp_path / "run") as spawner:
-        spawner.has_keeper = True
+        spawner.is_supervised = True
         yield spawner
     assert (tmp_path / "run" / "spawner.log").read_text() == ""
 
@@ -90,7 +90,7 @@ async def test_a_new_spawner_goes_on_where_the_old_one_was_killed(spawner: Spawn
     assert spawner.is_alive("job")
     assert spawner.is_alive("plain")
     held = fds.by_name()
-    await spawner.reopen(lambda id: Belongings("net-1", 0, 5.0, held) if id == "job" else Belongings())
+    await spawner.reopen(lambda id: AdoptionInfo("net-1", 0, 5.0, held) if id == "job" else AdoptionInfo())
     assert spawner.pid != old
     listing = await spawner.listing()
     assert {child.id: (child.pid, child.state) for child in listing.children} == {
@@ -127,7 +127,7 @@ async def test_what_ends_while_there_is_no_spawner(spawner: Spawner, command: st
     await kill_spawner(spawner)
     os.write(fds.stdin_fd, b"go\n")
     await gone(fds.pid)
-    await spawner.reopen(lambda id: Belongings("", 0, 0, fds.by_name()))
+    await spawner.reopen(lambda id: AdoptionInfo("", 0, 0, fds.by_name()))
     exited = await exit_of(spawner, "job")
     assert is_told(exited.status, status)
     fds.close()
@@ -147,7 +147,7 @@ async def test_calls_under_way_wait_for_the_new_one_but_nothing_starts_twice(spa
         await kill_spawner(spawner)
         await asyncio.sleep(0)
         late = group.create_task(spawner.listing())
-        await spawner.reopen(lambda id: Belongings("", 0, 0, fds.by_name()))
+        await spawner.reopen(lambda id: AdoptionInfo("", 0, 0, fds.by_name()))
         assert isinstance(await killed, JobNotFound)
         assert isinstance(await spawned, SpawnerUnavailable)
         assert [child.id for child in (await late).children] == ["job"]
@@ -176,7 +176,7 @@ async def test_who_watches_already_hears_of_one_that_is_adopted_after_its_end(sp
     exits = spawner.exits()
     async with asyncio.timeout(DEADLINE_S):
         for job_id in ("before-the-watch", "after"):
-            await spawner.adopt(None, job_id, Belongings())
+            await spawner.adopt(None, job_id, AdoptionInfo())
             assert (await anext(exits)).id == job_id
 
 
@@ -193,7 +193,7 @@ async def test_what_has_not_become_its_program_is_known_as_such(spawner: Spawner
     run_dir = Path(held_dir(spawner))
     held = await spawner.spawn(isolation.request("held", "sleep", "60", waits=True))
     job = await spawner.spawn(isolation.request("job", "sleep", "60"))
-    spawner.has_keeper = False
+    spawner.is_supervised = False
     adoption.kill_stragglers(Path(f"{run_dir}-of-another-node"))
     assert spawner.is_alive("held")
     os.kill(spawner.pid, signal.SIGSTOP)  # nobody tells the child that it is not needed
@@ -224,7 +224,7 @@ async def test_a_job_is_not_disturbed_while_nobody_reads(spawner: Spawner, isola
     assert found.pid == fds.pid
     new = await Spawner.open(run_dir)
     streams = adoption.open_streams(found.pid, ("stdin", "stdout", "stderr"))
-    await new.adopt(found, "job", Belongings("", 0, 0, streams))
+    await new.adopt(found, "job", AdoptionInfo("", 0, 0, streams))
     taken = await new.take("job")
     for fd in (taken.stdout_fd, taken.stderr_fd):
         os.set_blocking(fd, True)
@@ -245,7 +245,7 @@ async def test_a_terminal_keeps_its_job_when_the_spawner_is_killed(spawner: Spaw
     fds = await spawner.spawn(isolation.request("job", "sh", "-c", script, has_tty=True))
     assert "ready" in (await lines_of(fds.pty_fd, 1))[0]
     await kill_spawner(spawner)
-    await spawner.reopen(lambda id: Belongings("", 0, 0, fds.by_name()))
+    await spawner.reopen(lambda id: AdoptionInfo("", 0, 0, fds.by_name()))
     taken = await spawner.take("job")
     fds.close()
     os.write(taken.pty_fd, b"on\n")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from hostd.runtime.spawner import child
-from hostd.runtime.spawner.syscall_program import Table, failure, told
+from hostd.runtime.spawner.syscall_program import SyscallProgram, describe_failure, find_failure
 from tests.hostd.runtime.walking import walk
 
 pytestmark = pytest.mark.needs_root
@@ -18,8 +18,8 @@ pytestmark = pytest.mark.needs_root
 def test_a_directory_that_is_not_below_the_root_is_refused(tmp_path: Path, place: str, *, is_inside: bool) -> None:
     for name in ("root/app", "other"):
         (tmp_path / name).mkdir(parents=True)
-    table = Table()
-    child._check_is_inside(table, "/proc/self/fd/7")
+    table = SyscallProgram()
+    child._check_cwd_inside_root(table, "/proc/self/fd/7")
     table.call("exit_group", 0)
     fd = table.write()
     if (pid := os.fork()) == 0:
@@ -30,8 +30,8 @@ def test_a_directory_that_is_not_below_the_root_is_refused(tmp_path: Path, place
         finally:
             os._exit(99)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == (0 if is_inside else 127)
-    failed = failure(fd, table.notes)
+    failed = find_failure(fd, table.contexts)
     os.close(fd)
     assert (failed is None) == is_inside
     if failed is not None:
-        assert told(*failed)["message"] == 'working directory "/proc/self/fd/7" leads out of the job'
+        assert describe_failure(*failed)["message"] == 'working directory "/proc/self/fd/7" leads out of the job'

@@ -533,13 +533,13 @@ class TestSeed:
 
     def seed_of(self, spawner: Spawner) -> int:
         children = Path(f"/proc/{spawner.pid}/task/{spawner.pid}/children").read_text().split()
-        (seed,) = [int(pid) for pid in children if Path(f"/proc/{pid}/comm").read_text() == "hostd-seed\n"]
+        (seed,) = [int(pid) for pid in children if Path(f"/proc/{pid}/comm").read_text() == "hostd-zygote\n"]
         return seed
 
     async def test_it_has_nothing_of_the_spawners_memory_and_no_program_of_the_host(self, spawner: Spawner) -> None:
         seed = self.seed_of(spawner)
         names = {line.split(maxsplit=5)[-1].strip() for line in Path(f"/proc/{seed}/maps").read_text().splitlines()}
-        assert names <= {"/memfd:hostd-walker (deleted)", "/memfd:hostd-table (deleted)", "[vsyscall]"}
+        assert names <= {"/memfd:hostd-interpreter (deleted)", "/memfd:hostd-syscall-program (deleted)", "[vsyscall]"}
         held = await spawner.spawn(plain("held", "true", waits=True))
         for pid in (seed, held.pid):
             assert os.readlink(f"/proc/{pid}/exe").startswith("/memfd:hostd-child:")

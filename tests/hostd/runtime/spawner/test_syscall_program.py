@@ -12,8 +12,18 @@ from pathlib import Path
 import pytest
 
 from hostd.runtime.spawner import root, zygote
-from hostd.runtime.spawner.root import Places, Root
-from hostd.runtime.spawner.syscall_program import BASE, DATA_AT, ENTRY_BYTES, RESULT, WORDS, Label, Table, failure, told
+from hostd.runtime.spawner.root import ReservedFds, RootBuilder
+from hostd.runtime.spawner.syscall_program import (
+    BASE,
+    DATA_OFFSET,
+    ENTRY_BYTES,
+    RESULT,
+    WORDS,
+    Label,
+    SyscallProgram,
+    describe_failure,
+    find_failure,
+)
 from netns import syscalls
 from netns.errors import KernelError
 from rootfs.mounts import Bind, KernelPaths, plan
@@ -26,19 +36,19 @@ CHANGE = mmap.PROT_READ | mmap.PROT_WRITE
 def by_code(fd: int) -> None:
     code_fd = os.memfd_create("code")
     os.write(code_fd, zygote.CODE[os.uname().machine])
-    syscalls.map_at(zygote.CODE_AT, 4096, RUN, mmap.MAP_SHARED, code_fd)
+    syscalls.map_at(zygote.CODE_ADDRESS, 4096, RUN, mmap.MAP_SHARED, code_fd)
     syscalls.map_at(BASE, os.fstat(fd).st_size, CHANGE, mmap.MAP_SHARED, fd)
-    syscalls.run_at(zygote.CODE_AT, BASE + ENTRY_BYTES)
+    syscalls.run_at(zygote.CODE_ADDRESS, BASE + ENTRY_BYTES)
 
 
-Walked = Callable[[Table], tuple[int, int]]
+Walked = Callable[[SyscallProgram], tuple[int, int]]
 
 
 @pytest.fixture(params=[by_code, walk], ids=["code", "python"])
 def walked(request: pytest.FixtureRequest) -> Walked:
     """Walk a table in a process of its own and return (its exit status, the table's memfd)."""
 
-    def run(table: Table) -> tuple[int, int]:
+    def run(table: SyscallProgram) -> tuple[int, int]:
         fd = table.write()
         pid = os.fork()
         if pid == 0:
@@ -56,7 +66,7 @@ def result(fd: int, index: int) -> int:
 
 
 def test_calls_are_made_one_after_another_and_their_results_kept(walked: Walked, tmp_path: Path) -> None:
-    table = Table()
+    table = SyscallProgram()
     path = str(tmp_path / "made")
     opened = table.call("openat", -100, path, os.O_CREAT | os.O_WRONLY, 0o600, store=table.next_argument(0))
     written = table.call("write", -1, b"hello", 5)
@@ -66,21 +76,21 @@ def test_calls_are_made_one_after_another_and_their_results_kept(walked: Walked,
     assert (tmp_path / "made").read_text() == "hello"
     assert result(fd, opened) >= 3
     assert result(fd, written) == 5
-    assert failure(fd, table.notes) is None
+    assert find_failure(fd, table.contexts) is None
     os.close(fd)
 
 
 def test_what_fails_ends_it_and_is_told(walked: Walked, tmp_path: Path) -> None:
-    table = Table()
+    table = SyscallProgram()
     table.step = "mount"
     table.call("mkdirat", -100, str(tmp_path), 0o755, target="/there", accept=-errno.EEXIST)
     table.call("mkdirat", -100, str(tmp_path / "no" / "no"), 0o755, target="/not there")
     table.call("mkdirat", -100, str(tmp_path / "never"), 0o755)
     status, fd = walked(table)
     assert status == 127
-    failed = failure(fd, table.notes)
+    failed = find_failure(fd, table.contexts)
     assert failed is not None
-    assert told(*failed) == {
+    assert describe_failure(*failed) == {
         "step": "mount",
         "errno": errno.ENOENT,
         "syscall": "mkdirat",
@@ -92,12 +102,12 @@ def test_what_fails_ends_it_and_is_told(walked: Walked, tmp_path: Path) -> None:
 
 
 def test_ways_part_by_result(walked: Walked, tmp_path: Path) -> None:
-    table = Table()
+    table = SyscallProgram()
     calls: list[tuple[str, str | None, int]] = [("chdir", "/", 0), ("chdir", "/no", 0), ("chdir", "/no", -errno.ENOENT)]
     for place, (name, argument, accept) in enumerate([*calls, ("setsid", None, 0)]):
         ways, done = (Label(), Label(), Label()), Label()
         arguments = () if argument is None else (argument,)
-        table.call(name, *arguments, accept=accept, error=ways[0], zero=ways[1], more=ways[2])
+        table.call(name, *arguments, accept=accept, error=ways[0], zero=ways[1], positive=ways[2])
         for digit, label in enumerate(ways, 1):
             table.place(label)
             table.call("mkdirat", -100, str(tmp_path / f"{place}-{digit}"), 0o755)
@@ -111,14 +121,14 @@ def test_ways_part_by_result(walked: Walked, tmp_path: Path) -> None:
 
 
 def test_a_label_may_lie_behind_and_a_word_be_set(walked: Walked, tmp_path: Path) -> None:
-    table = Table()
+    table = SyscallProgram()
     again, after = Label(), Label()
     table.jump(after)
     table.place(again)
     end = table.call("exit_group", 1)
     table.call("mkdirat", -100, str(tmp_path / "never"), 0o755)
     table.place(after)
-    table.set_word(42, table.word(end, 1))
+    table.set_word(42, table.word_address(end, 1))
     table.jump(again)
     status, fd = walked(table)
     assert status == 42
@@ -127,16 +137,20 @@ def test_a_label_may_lie_behind_and_a_word_be_set(walked: Walked, tmp_path: Path
 
 
 def test_a_failure_without_a_call(walked: Walked) -> None:
-    table = Table()
+    table = SyscallProgram()
     table.fail(errno.EACCES, target="x", message="denied")
     status, fd = walked(table)
-    failed = failure(fd, table.notes)
-    assert (status, failed and told(*failed)["message"], failed and failed[1]) == (127, "denied", errno.EACCES)
+    failed = find_failure(fd, table.contexts)
+    assert (status, failed and describe_failure(*failed)["message"], failed and failed[1]) == (
+        127,
+        "denied",
+        errno.EACCES,
+    )
     os.close(fd)
 
 
 def test_large_results_are_no_errors(walked: Walked) -> None:
-    table = Table()
+    table = SyscallProgram()
     at = 0x10_8000_0000
     mapped = table.call("mmap", at, 4096, mmap.PROT_READ, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x100000, -1, 0)
     table.call("exit_group", 0)
@@ -146,17 +160,17 @@ def test_large_results_are_no_errors(walked: Walked) -> None:
 
 
 def test_equal_data_is_kept_once_unless_calls_may_change_it() -> None:
-    table = Table()
-    assert table.keep("/dev/null") == table.keep("/dev/null")
-    assert table.own(b"x") != table.own(b"x")
-    assert table.keep(b"") % 8 == 0
+    table = SyscallProgram()
+    assert table.intern("/dev/null") == table.intern("/dev/null")
+    assert table.allocate(b"x") != table.allocate(b"x")
+    assert table.intern(b"") % 8 == 0
 
 
-def described(table: Table) -> list[list[int | bytes]]:
+def described(table: SyscallProgram) -> list[list[int | bytes]]:
     """Say what each entry does, whatever lies where in the data."""
 
     def word(value: int) -> int | bytes:
-        at = value - BASE - DATA_AT
+        at = value - BASE - DATA_OFFSET
         if not 0 <= at < len(table._data):
             return value
         end = table._data.find(b"\0", at)
@@ -167,16 +181,18 @@ def described(table: Table) -> list[list[int | bytes]]:
 
 
 def test_what_jobs_have_in_common_is_as_if_worked_out_for_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    def table_of(job: str) -> Table:
+    def table_of(job: str) -> SyscallProgram:
         job_dir, binds = Path("/jobs", job), [Bind(source=f"/vol/{job}", target="/data/x", is_read_only=True)]
         masked, read_only = ("/proc/keys", "/proc/kcore"), ("/proc/bus", "/proc/sys")
         files = KernelPaths(masked_files=masked, masked_dirs=("/proc/acpi",), read_only=read_only, has_mqueue=True)
         cgroups = {name: f"/sys/fs/cgroup/{name}/{job}" for name in ("cpu", "memory")}
         upper, work = job_dir / "upper", job_dir / "work"
         steps = plan(lower=[Path("/l")], upper=upper, work=work, kernel=files, binds=binds, cgroups=cgroups)
-        table = Table()
+        table = SyscallProgram()
         table.call("setsid")
-        Root(table, f"/jobs/{job}/root", Places(20, 21, 22, 23, 24)).carry_out([*steps, ("file", "/etc/motd")])
+        RootBuilder(table, f"/jobs/{job}/root", ReservedFds(20, 21, 22, 23, 24)).add_steps(
+            [*steps, ("file", "/etc/motd")]
+        )
         return table
 
     monkeypatch.setattr(root, "_SEEN_MAX", 0)
@@ -185,15 +201,15 @@ def test_what_jobs_have_in_common_is_as_if_worked_out_for_each(monkeypatch: pyte
     monkeypatch.setattr(root, "_SEEN", set())
     monkeypatch.setattr(root, "_PASSAGES", {})
     together = [table_of(job) for job in ("other", "a", "bb", "a")][1:]
-    assert root._PASSAGES
+    assert root._FRAGMENTS
     for one, other in zip([*apart, apart[0]], together, strict=True):
         assert described(one) == described(other)
-        assert one.notes == other.notes
+        assert one.contexts == other.contexts
 
 
 def test_a_table_that_is_too_long_is_refused() -> None:
-    table = Table()
-    for _ in range(DATA_AT // ENTRY_BYTES):
+    table = SyscallProgram()
+    for _ in range(DATA_OFFSET // ENTRY_BYTES):
         table.call("setsid")
     with pytest.raises(KernelError) as caught:
         table.write()

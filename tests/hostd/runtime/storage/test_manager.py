@@ -73,7 +73,9 @@ print(json.dumps(eval(state["look"])))
 async def step(tmp_path: Path) -> AsyncIterator[FilesStep]:
     found = FilesStep(tmp_path / "state")
     await found.open()
-    found.disks.refusal = "these tests look twice into the same files, which a disk of the job's own allows once"
+    found.disks.unavailable_reason = (
+        "these tests look twice into the same files, which a disk of the job's own allows once"
+    )
     yield found
     await found.close()
 
@@ -230,7 +232,7 @@ async def test_volumes_are_kept_and_read_only_is_read_only(step: FilesStep, tmp_
 
 
 async def test_a_volume_with_a_size_is_as_large_as_that(step: FilesStep, tmp_path: Path) -> None:
-    step.disks.refusal = ""
+    step.disks.unavailable_reason = ""
     volumes = (
         VolumeMount(name="data", path="/data", size_bytes=64 * MIB),
         VolumeMount(name="ro", path="/data/ro", size_bytes=64 * MIB, is_read_only=True),
@@ -248,7 +250,7 @@ async def test_a_volume_with_a_size_is_as_large_as_that(step: FilesStep, tmp_pat
 
 @pytest.mark.parametrize("size_bytes", [0, 64 * MIB])
 async def test_a_new_volume_begins_as_the_images_folder(step: FilesStep, size_bytes: int) -> None:
-    step.disks.refusal = ""
+    step.disks.unavailable_reason = ""
     data = folder("srv/data", mode=0o750, uid=1000)
     members = [data, file("srv/data/old"), file("srv/data/own", b"own", uid=1001), file("srv/data/.hidden")]
     links = [link("data", "/srv/data"), link("out", "/usr/share")]  # the host's has files
@@ -271,7 +273,7 @@ async def test_a_new_volume_begins_as_the_images_folder(step: FilesStep, size_by
 
 
 async def test_a_volume_that_is_too_small_for_what_the_image_has_is_not_made(step: FilesStep) -> None:
-    step.disks.refusal = ""
+    step.disks.unavailable_reason = ""
     big = layer(step, file("data/big", os.urandom(20 * MIB)))
     with pytest.raises(HostFull):
         await step.apply(job(big, volumes=(VolumeMount(name="data", path="/data", size_bytes=16 * MIB),)), hostname="w")
@@ -393,7 +395,7 @@ async def test_a_layer_that_another_host_gave_can_be_given_to_a_third(tmp_path: 
     raw = tar_of(folder("./"), file("app", b"x"))
     digest = "sha256:" + hashlib.sha256(raw).hexdigest()
     async with serving(raw) as (address, _):
-        step = FilesStep(tmp_path / "state", others=lambda: [address])
+        step = FilesStep(tmp_path / "state", peer_addresses=lambda: [address])
         await step.open()
         await step.apply(job(Layer(digest=digest, size_bytes=len(raw))), hostname="web-1")
         await step.close()
@@ -530,9 +532,9 @@ async def test_warming_unpacks_what_stored_images_have(step: FilesStep) -> None:
     kept = base(step)
     stored = ImageLayer(digest=kept.digest, size_bytes=kept.size_bytes, media_type=kept.media_type, diff_id=kept.digest)
     step.images.set_image("base", [stored], ImageConfig())
-    await step.warm()
+    await step.unpack_images()
     assert step.layers.has(kept.digest)
-    await step.warm()
+    await step.unpack_images()
 
 
 async def test_a_disk_that_refuses_only_ends_the_warming(step: FilesStep, caplog: pytest.LogCaptureFixture) -> None:
@@ -542,14 +544,14 @@ async def test_a_disk_that_refuses_only_ends_the_warming(step: FilesStep, caplog
     step.images.set_image("base", [stored], ImageConfig())
     shutil.rmtree(step.layers.path)
     step.layers.path.touch()
-    await step.warm()
+    await step.unpack_images()
     assert "not unpacked ahead" in caplog.text
 
 
 async def test_a_layer_that_two_want_at_a_time_is_fetched_once(tmp_path: Path) -> None:
     other = Server()
     async with web.serving(other.answer) as other.port:
-        step = FilesStep(tmp_path / "state", others=lambda: [f"http://127.0.0.1:{other.port}"])
+        step = FilesStep(tmp_path / "state", peer_addresses=lambda: [f"http://127.0.0.1:{other.port}"])
         layer = Layer(digest=DIGEST, size_bytes=len(CONTENT))
         await asyncio.gather(step.fetch(layer, step.images), step.fetch(layer, step.images))
     assert len(other.requests) == 1
@@ -568,7 +570,7 @@ async def test_layer_fetch_skips_a_host_that_stalls(
 
     async with await asyncio.start_server(stall, "127.0.0.1") as frozen, web.serving(Server().answer) as port:
         ports = frozen.sockets[0].getsockname()[1], port
-        step = FilesStep(tmp_path / "state", others=lambda: [f"http://127.0.0.1:{each}" for each in ports])
+        step = FilesStep(tmp_path / "state", peer_addresses=lambda: [f"http://127.0.0.1:{each}" for each in ports])
         async with asyncio.timeout(5 * SLOWNESS):
             path = await step.fetch(Layer(digest=DIGEST, size_bytes=len(CONTENT)), step.images)
     assert path.read_bytes() == CONTENT

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from hostd.runtime.storage import loopdev, temp_disks
-from hostd.runtime.storage.temp_disks import Disk, Disks
+from hostd.runtime.storage.temp_disks import TempDisk, TempDiskPool
 from hostd.types import MIB
 from netns import syscalls
 from netns.errors import KernelError
@@ -45,11 +45,11 @@ def wait_until(probe: Callable[[], bool], deadline_s: float = 10.0 * SLOWNESS) -
 
 
 @pytest.fixture
-async def made(tmp_path: Path) -> AsyncIterator[Disks]:
-    found = Disks(tmp_path, size_bytes=SIZE_BYTES, pool_size=2)
+async def made(tmp_path: Path) -> AsyncIterator[TempDiskPool]:
+    found = TempDiskPool(tmp_path, size_bytes=SIZE_BYTES, pool_size=2)
     await asyncio.to_thread(found.open)
-    if found.refusal:
-        pytest.skip(f"this kernel has no disks: {found.refusal}")
+    if found.unavailable_reason:
+        pytest.skip(f"this kernel has no disks: {found.unavailable_reason}")
     yield found
     await asyncio.to_thread(found.close)
     wait_until(lambda: not loops_of(tmp_path))
@@ -64,7 +64,7 @@ def fill(folder: Path) -> int:
     return path.stat().st_size
 
 
-async def test_a_disk_holds_what_was_said_and_no_more(made: Disks) -> None:
+async def test_a_disk_holds_what_was_said_and_no_more(made: TempDiskPool) -> None:
     disk = await made.take(SIZE_BYTES)
     before = disk.usage()
     assert before.free_bytes <= SIZE_BYTES
@@ -80,7 +80,7 @@ async def test_a_disk_holds_what_was_said_and_no_more(made: Disks) -> None:
     disk.close()
 
 
-async def test_sizes_of_their_own_and_many_at_once(made: Disks, tmp_path: Path) -> None:
+async def test_sizes_of_their_own_and_many_at_once(made: TempDiskPool, tmp_path: Path) -> None:
     sizes = [SIZE_BYTES] * 40 + [8 * MIB, 100 * MIB, 4096 * MIB, 65536 * MIB] + [9 * MIB + 1] * 4
     taken = await asyncio.gather(*(made.take(size) for size in sizes))
     assert [disk.size_bytes for disk in taken[-5:]] == [65536 * MIB] + [10 * MIB] * 4
@@ -90,7 +90,7 @@ async def test_sizes_of_their_own_and_many_at_once(made: Disks, tmp_path: Path) 
         disk.close()
 
 
-async def test_two_threads_make_no_more_ahead_than_was_said(made: Disks, tmp_path: Path) -> None:
+async def test_two_threads_make_no_more_ahead_than_was_said(made: TempDiskPool, tmp_path: Path) -> None:
     for _ in range(20):
         for disk in [await made.take(SIZE_BYTES) for _ in range(4)]:
             disk.close()
@@ -98,7 +98,7 @@ async def test_two_threads_make_no_more_ahead_than_was_said(made: Disks, tmp_pat
     await asyncio.to_thread(wait_until, lambda: len(loops_of(tmp_path)) <= 2)
 
 
-async def test_nothing_of_a_disk_has_a_name_on_the_host(made: Disks, tmp_path: Path) -> None:
+async def test_nothing_of_a_disk_has_a_name_on_the_host(made: TempDiskPool, tmp_path: Path) -> None:
     disk = await made.take(SIZE_BYTES)
     assert list(tmp_path.iterdir()) == []
     assert str(tmp_path) not in Path("/proc/self/mountinfo").read_text()
@@ -108,11 +108,11 @@ async def test_nothing_of_a_disk_has_a_name_on_the_host(made: Disks, tmp_path: P
 
 def test_a_file_that_is_deleted_goes_back_to_the_host(tmp_path: Path) -> None:
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "none", str(tmp_path)], check=True)  # a host of our own
-    made = Disks(tmp_path, size_bytes=SIZE_BYTES, pool_size=1)
+    made = TempDiskPool(tmp_path, size_bytes=SIZE_BYTES, pool_size=1)
     try:
         made.open()
-        if made.refusal:
-            pytest.skip(made.refusal)
+        if made.unavailable_reason:
+            pytest.skip(made.unavailable_reason)
 
         def host_used_bytes() -> int:
             found = os.statvfs(tmp_path)
@@ -134,7 +134,7 @@ def test_a_file_that_is_deleted_goes_back_to_the_host(tmp_path: Path) -> None:
         subprocess.run(["umount", "-l", str(tmp_path)], check=True)
 
 
-async def test_one_who_goes_away_while_it_is_made_leaves_none(made: Disks, tmp_path: Path) -> None:
+async def test_one_who_goes_away_while_it_is_made_leaves_none(made: TempDiskPool, tmp_path: Path) -> None:
     asking = asyncio.ensure_future(made.take(77 * MIB))
     await asyncio.sleep(0)
     asking.cancel()
@@ -171,17 +171,17 @@ def test_kill_9_of_the_holder_frees_loop_device_and_file(tmp_path: Path) -> None
     assert list(tmp_path.iterdir()) == []
 
 
-def is_direct(disk: Disk) -> bool:
+def is_direct(disk: TempDisk) -> bool:
     return Path(f"/sys/dev/block/{disk.device}/loop/dio").read_text().strip() == "1"
 
 
-async def test_a_disk_that_goes_direct_keeps_what_it_holds(made: Disks) -> None:
+async def test_a_disk_that_goes_direct_keeps_what_it_holds(made: TempDiskPool) -> None:
     disk = await made.take(SIZE_BYTES)
     before, after = os.urandom(MIB), os.urandom(MIB)
     (disk.path / "before").write_bytes(before)
     assert not is_direct(disk)
-    disk.go_direct()
-    disk.go_direct()
+    disk.enable_direct_io()
+    disk.enable_direct_io()
     assert is_direct(disk)
     (disk.path / "after").write_bytes(after)
     os.sync()
@@ -200,13 +200,13 @@ async def test_where_nothing_goes_direct_disks_stay_as_they_are(
         raise KernelError(errno.EINVAL, "ioctl", "LOOP_SET_DIRECT_IO")
 
     monkeypatch.setattr(syscalls, "loop_set_direct_io", refuse)
-    found = Disks(tmp_path, size_bytes=SIZE_BYTES, pool_size=1)
+    found = TempDiskPool(tmp_path, size_bytes=SIZE_BYTES, pool_size=1)
     await asyncio.to_thread(found.open)
     try:
-        if found.refusal:
-            pytest.skip(found.refusal)
+        if found.unavailable_reason:
+            pytest.skip(found.unavailable_reason)
         disk = await found.take(SIZE_BYTES)
-        disk.go_direct()
+        disk.enable_direct_io()
         assert not is_direct(disk)
         disk.close()
     finally:
@@ -215,8 +215,8 @@ async def test_where_nothing_goes_direct_disks_stay_as_they_are(
 
 async def test_without_loop_devices_it_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loopdev, "_CONTROL", str(tmp_path / "none"))
-    found = Disks(tmp_path, size_bytes=SIZE_BYTES)
+    found = TempDiskPool(tmp_path, size_bytes=SIZE_BYTES)
     await asyncio.to_thread(found.open)
-    assert "none" in found.refusal
+    assert "none" in found.unavailable_reason
     await asyncio.to_thread(found.close)
     assert loops_of(tmp_path) == []

@@ -15,7 +15,7 @@ import pytest
 from hostd.errors import HostFull, LaunchFailed, VolumeInUse
 from hostd.runtime.storage import loopdev, volume_disks
 from hostd.runtime.storage.volume_disks import DATA, VolumeDisk
-from hostd.runtime.storage.volumes import Volumes
+from hostd.runtime.storage.volumes import VolumeStore
 from hostd.types import MIB, VolumeMount
 from tests.hostd.disk import on_real_disk
 
@@ -24,15 +24,15 @@ SIZE_BYTES = 64 * MIB
 
 
 @pytest.fixture
-def volumes(tmp_path: Path) -> Iterator[Volumes]:
-    found = Volumes(tmp_path)
+def volumes(tmp_path: Path) -> Iterator[VolumeStore]:
+    found = VolumeStore(tmp_path)
     found.open()
     yield found
     bound = [path.read_text() for path in Path("/sys/block").glob("loop*/loop/backing_file")]
     assert [text for text in bound if str(tmp_path) in text] == [], "a loop device is left"
 
 
-def mounted(volumes: Volumes, name: str = "data", size_bytes: int = SIZE_BYTES) -> VolumeDisk:
+def mounted(volumes: VolumeStore, name: str = "data", size_bytes: int = SIZE_BYTES) -> VolumeDisk:
     found = volumes.mount(name, size_bytes)
     assert found is not None
     return found
@@ -53,7 +53,7 @@ def test_a_full_volume_is_its_jobs_own_trouble_and_deleting_gives_the_space_back
     host = tmp_path / "host"
     host.mkdir()
     with on_real_disk(host, 256 * MIB):
-        volumes = Volumes(host)
+        volumes = VolumeStore(host)
         volumes.open()
         greedy, other = mounted(volumes, "greedy"), mounted(volumes, "other")
         written = fill(inside(greedy) / "big")
@@ -64,14 +64,14 @@ def test_a_full_volume_is_its_jobs_own_trouble_and_deleting_gives_the_space_back
         assert free.f_bavail * free.f_frsize > 128 * MIB
         (inside(greedy) / "big").unlink()
         greedy.close()
-        assert (volumes.place("greedy").stat().st_blocks * 512) < 16 * MIB
+        assert (volumes.path_of("greedy").stat().st_blocks * 512) < 16 * MIB
         assert (inside(other) / "file").read_bytes() == b"y" * 8 * MIB
         other.close()
         volumes.remove("greedy")
         volumes.remove("other")
 
 
-def test_files_without_number_end_at_the_volumes_own(volumes: Volumes) -> None:
+def test_files_without_number_end_at_the_volumes_own(volumes: VolumeStore) -> None:
     disk = mounted(volumes, size_bytes=16 * MIB)
     made = subprocess.run(["sh", "-c", "seq 10000 | xargs touch"], cwd=inside(disk), capture_output=True, text=True)
     assert "No space left" in made.stderr
@@ -81,13 +81,13 @@ def test_files_without_number_end_at_the_volumes_own(volumes: Volumes) -> None:
     disk.close()
 
 
-def test_all_who_mount_it_see_the_same_files(volumes: Volumes) -> None:
+def test_all_who_mount_it_see_the_same_files(volumes: VolumeStore) -> None:
     first, second = mounted(volumes), mounted(volumes)
     (inside(first) / "file").write_text("one")
     assert (inside(second) / "file").read_text() == "one"
     first.close()
     (inside(second) / "file").write_text("two")
-    after_a_restart = Volumes(volumes.path.parent)
+    after_a_restart = VolumeStore(volumes.path.parent)
     after_a_restart.open()
     third = mounted(after_a_restart)
     assert (inside(third) / "file").read_text() == "two"
@@ -96,7 +96,7 @@ def test_all_who_mount_it_see_the_same_files(volumes: Volumes) -> None:
     third.close()
 
 
-def test_it_grows_when_nobody_has_it_and_never_shrinks(volumes: Volumes) -> None:
+def test_it_grows_when_nobody_has_it_and_never_shrinks(volumes: VolumeStore) -> None:
     disk = mounted(volumes)
     (inside(disk) / "file").write_text("kept")
     same = mounted(volumes, size_bytes=2 * SIZE_BYTES)
@@ -111,47 +111,47 @@ def test_it_grows_when_nobody_has_it_and_never_shrinks(volumes: Volumes) -> None
         disk.close()
 
 
-def test_growing_that_was_cut_short_is_done_again(volumes: Volumes) -> None:
+def test_growing_that_was_cut_short_is_done_again(volumes: VolumeStore) -> None:
     mounted(volumes).close()
-    os.truncate(volumes.place("data"), 2 * SIZE_BYTES)
+    os.truncate(volumes.path_of("data"), 2 * SIZE_BYTES)
     assert volumes.size_bytes("data") == SIZE_BYTES
     mounted(volumes, size_bytes=2 * SIZE_BYTES).close()
     assert volumes.size_bytes("data") == 2 * SIZE_BYTES
 
 
-def test_what_was_synced_survives_a_power_cut(volumes: Volumes) -> None:
+def test_what_was_synced_survives_a_power_cut(volumes: VolumeStore) -> None:
     disk = mounted(volumes)
     with (inside(disk) / "file").open("w") as file:
         file.write("synced")
         file.flush()
         os.fsync(file.fileno())
-    shutil.copy(volumes.place("data"), volumes.path / "after")  # as the disk is at this moment
+    shutil.copy(volumes.path_of("data"), volumes.path / "after")  # as the disk is at this moment
     disk.close()
     again = mounted(volumes, "after")
     assert (inside(again) / "file").read_text() == "synced"
     again.close()
 
 
-def test_a_directory_from_before_stays_one(volumes: Volumes) -> None:
+def test_a_directory_from_before_stays_one(volumes: VolumeStore) -> None:
     (volumes.ensure("data") / "file").write_text("old")
     assert volumes.mount("data", SIZE_BYTES) is None
-    assert (volumes.place("data") / "file").read_text() == "old"
+    assert (volumes.path_of("data") / "file").read_text() == "old"
     assert volumes.size_bytes("data") == 0
 
 
-def test_one_without_a_bound_gets_one_with_all_that_it_holds(volumes: Volumes) -> None:
+def test_one_without_a_bound_gets_one_with_all_that_it_holds(volumes: VolumeStore) -> None:
     path = volumes.ensure("data")
     (path / "deep").mkdir(mode=0o750)
     (path / "deep/file").write_text("old")
     path.chmod(0o700)
-    volumes.hold("job", [VolumeMount(name="data", path="/data")])
+    volumes.acquire("job", [VolumeMount(name="data", path="/data")])
     with pytest.raises(VolumeInUse):
         volumes.resize("data", SIZE_BYTES)
-    volumes.let_go("job")
+    volumes.release("job")
     (path / "big").write_bytes(b"x" * 20 * MIB)
     with pytest.raises(HostFull, match="more than 16 MiB"):
         volumes.resize("data", 16 * MIB)
-    assert sorted(each.name for each in volumes.place("data").iterdir()) == ["big", "deep"]
+    assert sorted(each.name for each in volumes.path_of("data").iterdir()) == ["big", "deep"]
     assert volumes.resize("data", SIZE_BYTES) == volumes.size_bytes("data") == SIZE_BYTES
     disk = mounted(volumes)
     assert (inside(disk) / "deep/file").read_text() == "old"
@@ -161,12 +161,12 @@ def test_one_without_a_bound_gets_one_with_all_that_it_holds(volumes: Volumes) -
     assert [each.name for each in volumes.path.iterdir()] == ["data"]
 
 
-def test_snapshot_and_restore_also_while_it_is_mounted(volumes: Volumes) -> None:
+def test_snapshot_and_restore_also_while_it_is_mounted(volumes: VolumeStore) -> None:
     disk = mounted(volumes)
     (inside(disk) / "file").write_text("one")
     volumes.snapshot("data", "first")
     (inside(disk) / "file").write_text("two")
-    assert volumes.place("data", "first").stat().st_blocks * 512 < 16 * MIB
+    assert volumes.path_of("data", "first").stat().st_blocks * 512 < 16 * MIB
     disk.close()
     volumes.restore("data", "first")
     disk = mounted(volumes)
@@ -174,7 +174,7 @@ def test_snapshot_and_restore_also_while_it_is_mounted(volumes: Volumes) -> None
     disk.close()
 
 
-def test_who_is_killed_while_copying_leaves_no_volume_frozen(volumes: Volumes) -> None:
+def test_who_is_killed_while_copying_leaves_no_volume_frozen(volumes: VolumeStore) -> None:
     disk = mounted(volumes)
     program = (
         "import signal, os; from pathlib import Path; from hostd.runtime.storage import volumes as volumes\n"
@@ -186,16 +186,16 @@ def test_who_is_killed_while_copying_leaves_no_volume_frozen(volumes: Volumes) -
     writer = subprocess.Popen(["touch", str(inside(disk) / "file")])
     with pytest.raises(subprocess.TimeoutExpired):  # it is frozen: else this test shows nothing
         writer.wait(0.3)
-    again = Volumes(volumes.path.parent)
+    again = VolumeStore(volumes.path.parent)
     again.open()
     assert writer.wait(10) == 0
     disk.close()
     assert again.snapshots() == ()
 
 
-def test_a_damaged_volume_is_told_and_not_mounted(volumes: Volumes) -> None:
+def test_a_damaged_volume_is_told_and_not_mounted(volumes: VolumeStore) -> None:
     mounted(volumes).close()
-    with volumes.place("data").open("r+b") as file:
+    with volumes.path_of("data").open("r+b") as file:
         file.write(b"\xff" * 8 * MIB)
     with pytest.raises(LaunchFailed, match="volume data is damaged"):
         volumes.mount("data", SIZE_BYTES)
@@ -203,7 +203,7 @@ def test_a_damaged_volume_is_told_and_not_mounted(volumes: Volumes) -> None:
 
 @pytest.mark.parametrize("program", ["exit 1", "kill -9 $$"])
 def test_one_that_cannot_be_made_leaves_nothing(
-    volumes: Volumes, monkeypatch: pytest.MonkeyPatch, program: str
+    volumes: VolumeStore, monkeypatch: pytest.MonkeyPatch, program: str
 ) -> None:
     monkeypatch.setattr(volume_disks, "_MKFS", ("sh", "-c", program))
     with pytest.raises(OSError, match="sh:"):

@@ -16,13 +16,13 @@ import pytest
 from discovery.wire.errors import AlreadyExists, NotFound
 from hostd.errors import HostFull, InvalidSpec, VolumeInUse, VolumeMissing
 from hostd.runtime.storage import volumes as volumes_module
-from hostd.runtime.storage.volumes import Volumes
+from hostd.runtime.storage.volumes import VolumeStore
 from hostd.types import VolumeMount
 
 
 @pytest.fixture
-def volumes(tmp_path: Path) -> Volumes:
-    found = Volumes(tmp_path)
+def volumes(tmp_path: Path) -> VolumeStore:
+    found = VolumeStore(tmp_path)
     found.open()
     return found
 
@@ -35,23 +35,23 @@ def mount(name: str = "data", *, is_exclusive: bool = False) -> VolumeMount:
     return VolumeMount(name=name, path="/data", is_exclusive=is_exclusive)
 
 
-def test_shared_by_default_and_exclusive_when_asked(volumes: Volumes) -> None:
-    volumes.hold("a", [mount()])
-    volumes.hold("b", [mount()])
+def test_shared_by_default_and_exclusive_when_asked(volumes: VolumeStore) -> None:
+    volumes.acquire("a", [mount()])
+    volumes.acquire("b", [mount()])
     with pytest.raises(VolumeInUse, match="a, b"):
-        volumes.hold("c", [mount(is_exclusive=True)])
+        volumes.acquire("c", [mount(is_exclusive=True)])
     assert volumes.users("data") == ("a", "b")
-    volumes.let_go("a")
-    volumes.let_go("b")
-    volumes.let_go("b")
-    volumes.hold("c", [mount(is_exclusive=True)])
-    volumes.hold("c", [mount(is_exclusive=True)])  # a second attempt of the same job
+    volumes.release("a")
+    volumes.release("b")
+    volumes.release("b")
+    volumes.acquire("c", [mount(is_exclusive=True)])
+    volumes.acquire("c", [mount(is_exclusive=True)])  # a second attempt of the same job
     with pytest.raises(VolumeInUse, match="in use by c"):
-        volumes.hold("d", [mount("other"), mount()])
+        volumes.acquire("d", [mount("other"), mount()])
     assert volumes.users("other") == ()
 
 
-def test_a_snapshot_keeps_everything_and_a_restore_brings_it_back(volumes: Volumes) -> None:
+def test_a_snapshot_keeps_everything_and_a_restore_brings_it_back(volumes: VolumeStore) -> None:
     path = volumes.ensure("data")
     (path / "deep").mkdir(mode=0o750)
     (path / "deep/file").write_text("one")
@@ -64,7 +64,7 @@ def test_a_snapshot_keeps_everything_and_a_restore_brings_it_back(volumes: Volum
     (path / "deep/file").write_text("two")
     (path / "new").write_text("new")
     volumes.restore("data", "first")
-    restored = volumes.place("data")
+    restored = volumes.path_of("data")
     assert (restored / "deep/file").read_text() == "one"
     assert not (restored / "new").exists()
     assert (restored / "deep/file").stat().st_ino == (restored / "hard").stat().st_ino
@@ -79,10 +79,10 @@ def test_a_snapshot_keeps_everything_and_a_restore_brings_it_back(volumes: Volum
     assert volumes.names() == ("data",)
     volumes.remove_snapshot("data", "first")
     assert volumes.snapshots() == ()
-    assert [path.name for path in volumes.place("data").parent.parent.rglob(".*")] == []
+    assert [path.name for path in volumes.path_of("data").parent.parent.rglob(".*")] == []
 
 
-def test_refusals(volumes: Volumes) -> None:
+def test_refusals(volumes: VolumeStore) -> None:
     for act in (lambda: volumes.snapshot("no", "x"), lambda: volumes.restore("no", "x"), lambda: volumes.remove("no")):
         with pytest.raises(NotFound):
             act()
@@ -93,13 +93,13 @@ def test_refusals(volumes: Volumes) -> None:
     for name in ("..", "a/b", ".new-x", ""):
         with pytest.raises(InvalidSpec):
             volumes.snapshot("data", name)
-    volumes.hold("job", [mount()])
+    volumes.acquire("job", [mount()])
     for act in (lambda: volumes.restore("data", "x"), lambda: volumes.remove("data")):
         with pytest.raises(VolumeInUse, match="job"):
             act()
 
 
-def test_no_job_comes_in_while_a_volume_is_copied(volumes: Volumes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_job_comes_in_while_a_volume_is_copied(volumes: VolumeStore, monkeypatch: pytest.MonkeyPatch) -> None:
     volumes.ensure("data")
     began, may_end = threading.Event(), threading.Event()
 
@@ -113,31 +113,31 @@ def test_no_job_comes_in_while_a_volume_is_copied(volumes: Volumes, monkeypatch:
     copying.start()
     assert began.wait(10)
     with pytest.raises(VolumeInUse, match="being copied"):
-        volumes.hold("job", [mount()])
+        volumes.acquire("job", [mount()])
     may_end.set()
     copying.join()
-    volumes.hold("job", [mount()])
+    volumes.acquire("job", [mount()])
 
 
 @pytest.mark.needs_root
 def test_a_full_disk_leaves_no_snapshot_and_the_volume_as_it_was(tmp_path: Path) -> None:
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=3m", "none", str(tmp_path)], check=True)
     try:
-        volumes = Volumes(tmp_path)
+        volumes = VolumeStore(tmp_path)
         volumes.open()
         (volumes.ensure("data") / "file").write_bytes(b"x" * (2 << 20))
         with pytest.raises(HostFull):
             volumes.snapshot("data", "x")
         assert volumes.snapshots() == ()
         assert list((tmp_path / "snapshots/data").iterdir()) == []
-        assert volumes.place("data", "").joinpath("file").stat().st_size == 2 << 20
+        assert volumes.path_of("data", "").joinpath("file").stat().st_size == 2 << 20
     finally:
         subprocess.run(["umount", "-l", str(tmp_path)], check=True)
 
 
 @pytest.mark.parametrize("act", ["snapshot", "restore"])
 def test_kill_9_in_the_middle_is_as_if_it_never_was(tmp_path: Path, act: str) -> None:
-    volumes = Volumes(tmp_path)
+    volumes = VolumeStore(tmp_path)
     volumes.open()
     path = volumes.ensure("data")
     for number in range(3000):
@@ -160,33 +160,33 @@ def test_kill_9_in_the_middle_is_as_if_it_never_was(tmp_path: Path, act: str) ->
         running.send_signal(signal.SIGKILL)
         running.wait()
         running.stdout.close()
-        again = Volumes(tmp_path)
+        again = VolumeStore(tmp_path)
         again.open()
         assert [each.name for each in (*tmp_path.glob("*/.*"), *tmp_path.glob("snapshots/*/.*"))] == []
-        now = content(again.place("data"))
+        now = content(again.path_of("data"))
         if act == "snapshot":
             assert now == before
             for snapshot in again.snapshots("data"):
                 if snapshot.name == "second":
-                    assert content(again.place("data", "second")) == before
+                    assert content(again.path_of("data", "second")) == before
                     again.remove_snapshot("data", "second")
         else:
-            assert now in (before, content(again.place("data", "old")))
+            assert now in (before, content(again.path_of("data", "old")))
 
 
-def test_open_puts_back_what_a_restore_had_set_aside(volumes: Volumes) -> None:
+def test_open_puts_back_what_a_restore_had_set_aside(volumes: VolumeStore) -> None:
     (volumes.ensure("data") / "file").write_text("old")
-    volumes.place("data").rename(volumes.path / ".old-data")
+    volumes.path_of("data").rename(volumes.path / ".old-data")
     (volumes.path / ".new-abc").mkdir()
     volumes.open()
-    assert content(volumes.place("data")) == {"file": "old"}
+    assert content(volumes.path_of("data")) == {"file": "old"}
     assert volumes.names() == ("data",)
 
 
 WITH_ID = "shop.data+0123456789abcdef"
 
 
-def test_volume_with_an_id_is_filled_once_and_never_created_by_a_mount(volumes: Volumes) -> None:
+def test_volume_with_an_id_is_filled_once_and_never_created_by_a_mount(volumes: VolumeStore) -> None:
     def fill(path: Path) -> None:
         (path / "seed").write_text("image")
 
@@ -195,7 +195,7 @@ def test_volume_with_an_id_is_filled_once_and_never_created_by_a_mount(volumes: 
     assert volumes.names() == ()
     volumes.reserve(WITH_ID)
     assert content(volumes.ensure(WITH_ID, 0, fill)) == {"seed": "image"}
-    (volumes.place(WITH_ID) / "seed").write_text("changed")
+    (volumes.path_of(WITH_ID) / "seed").write_text("changed")
     volumes.reserve(WITH_ID)
     assert content(volumes.ensure(WITH_ID, 0, fill)) == {"seed": "changed"}
     for _ in range(2):
