@@ -103,7 +103,7 @@ static const char *at(const char *target, char *path, int *fd) {
     return path;
 }
 
-static void carry_out(char **f) {
+static void add_steps(char **f) {
     char path[64], source[4096], data[4096];
     const char *name;
     int fd;
@@ -195,7 +195,7 @@ static void child(const char *id, const char *init, char *program) {
     close(probe);
     MUST(mount(NULL, "/", NULL, MS_REC | MS_PRIVATE, NULL));
     MUST(sethostname(id, strlen(id)));
-    for (int i = 0; i < step_count; i++) carry_out(steps[i]);
+    for (int i = 0; i < step_count; i++) add_steps(steps[i]);
     MUST(fchdir(root_fd));
     MUST(syscall(SYS_pivot_root, ".", "."));
     MUST(umount2(".", MNT_DETACH));

@@ -174,7 +174,7 @@ class RootBuilder:
         open_inside(self._program, self._reserved.root, path, flags, error=error, positive=positive)
 
     def _enter_trusted_mount(self, target: str) -> str | None:
-        """Change into the trusted mount that contains `target` and return its relative path, or None if there is none."""
+        """Enter the trusted mount that contains `target` and return its relative path, or None if there is none."""
         if self._is_trusted.get(target) is False:
             return None
         mount_point = target

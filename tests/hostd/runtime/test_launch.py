@@ -88,11 +88,11 @@ class FakeFiles(FakeStep):
         assert (hostname, nameserver, ip) == ("job", "100.100.0.1", "100.100.0.5")
         return FilesState(root="/jobs/job/root", plan=(("mkdir", "/x", 0o755),))
 
-    def note(self, job_id: str, content: bytes) -> str:
+    def write_record(self, job_id: str, content: bytes) -> str:
         self._recorder.note("note")
         return "/jobs/job/launch.json"
 
-    def noted(self, job_id: str) -> bytes:
+    def read_record(self, job_id: str) -> bytes:
         return b""
 
 
@@ -352,7 +352,7 @@ async def test_a_job_that_ends_before_its_start_is_answered_keeps_its_output(
         (await real.spawner.spawn(*arguments)).close()
         await exit_of(real.spawner, "job")
         await real.spawner.ack("job")
-        raise SpawnerUnavailable("the spawner is gone")
+        raise SpawnerUnavailable("lost the connection to the spawner")
 
     monkeypatch.setattr(real.launcher.process, "apply", unanswered)
     fds = (await real.launcher.launch(real.spec("job", "sh", "-c", "echo out; echo err >&2"))).fds

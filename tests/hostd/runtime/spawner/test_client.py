@@ -190,9 +190,8 @@ async def test_a_spawner_of_before_jobs_outlived_it_is_refused(
     spawner: Spawner, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr("hostd.runtime.spawner.client.PROTOCOL", 99)
-    monkeypatch.setattr("hostd.runtime.spawner.client._OUTLIVED_SINCE", 98)
-    with pytest.raises(SpawnerUnavailable, match=r"speaks protocol \d+, we speak 99"):
-        await Spawner.open(tmp_path / "run")
+    with pytest.raises(SpawnerUnavailable, match=r"uses protocol \d+, but this hostd needs protocol 99"):
+        await Spawner.open(tmp_path / "run", may_start=False)
 
 
 @needs_root

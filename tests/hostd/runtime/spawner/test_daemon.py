@@ -321,7 +321,7 @@ class TestRefusals:
         assert done.stdout.strip() != "" or "ConnectionResetError" in done.stderr or "BrokenPipe" in done.stderr
         assert done.stdout.strip() in ("", "b''"), done
         log = tmp_path / "run" / "spawner.log"
-        assert log.read_text() == "refused a peer of uid 65534\n"
+        assert log.read_text() == "rejected a connection from uid 65534\n"
         log.write_text("")
         for parent in opened:
             parent.chmod(parent.stat().st_mode & ~0o007)

@@ -32,27 +32,27 @@ from tests.support.waiting import SLOWNESS
 
 pytestmark = pytest.mark.needs_root
 
-# Runs in namespaces of its own: carries out a plan as the spawner's child does, then looks around in the new root.
+# Runs in new namespaces. Executes a mount plan like a child of the spawner, then evaluates an expression in the root.
 INSIDE = """
 import contextlib, json, os, sys
 from pathlib import Path
-from hostd.runtime.spawner.root import Places, Root
-from hostd.runtime.spawner.syscall_program import WORDS, ZERO, Table
+from hostd.runtime.spawner.root import ReservedFds, RootBuilder
+from hostd.runtime.spawner.syscall_program import WORDS, ZERO, SyscallProgram
 from tests.hostd.runtime.walking import walk
 state = json.load(sys.stdin)
 os.umask(0)
-table, places = Table(), Places(20, 21, 22, 23, 24)
-for number in places:
-    table.call("dup3", 0, number, os.O_CLOEXEC)
-Root(Table(), "/elsewhere", places).carry_out(state["plan"])  # an earlier job: what is alike is worked out once
-root = Root(table, state["root"], places)
-root.carry_out(state["plan"])
+program, reserved = SyscallProgram(), ReservedFds(20, 21, 22, 23, 24)
+for number in reserved:
+    program.call("dup3", 0, number, os.O_CLOEXEC)
+RootBuilder(SyscallProgram(), "/elsewhere", reserved).add_steps(state["plan"])  # Fill the fragment cache.
+root = RootBuilder(program, state["root"], reserved)
+root.add_steps(state["plan"])
 root.enter()
-last = table.length
-table.set_word(0, 0)
-table._words[last * WORDS + ZERO] = 1 << 40  # out of the table: back to here
+last = program.length
+program.set_word(0, 0)
+program._words[last * WORDS + ZERO] = 1 << 40  # Jump out of the program, which returns here.
 with contextlib.suppress(IndexError):
-    walk(table.write())
+    walk(program.write())
 def can_write(path):
     try:
         with open(path, "w") as file:
@@ -337,7 +337,7 @@ async def test_restart_cleans_what_a_crash_left_and_finds_its_layers(step: Files
 
 
 async def test_layer_that_is_nowhere_is_told(step: FilesStep, tmp_path: Path) -> None:
-    with pytest.raises(ImageNotFound, match="no host that can be reached has it"):
+    with pytest.raises(ImageNotFound, match="no reachable host has it"):
         await step.apply(job(Layer(digest="sha256:" + "0" * 64, size_bytes=1)), hostname="web-1")
     assert tree(tmp_path / "state/jobs") == []
 
@@ -492,7 +492,7 @@ async def test_mount_of_what_is_not_there_is_refused_and_leaves_nothing(step: Fi
 async def test_a_path_in_a_volume_is_not_mounted_for_another_job(step: FilesStep, tmp_path: Path) -> None:
     (step.volumes.ensure("shared") / "public").symlink_to(tmp_path)
     spec = job(base(step), mounts=(BindMount(source=str(step.volumes.path / "shared/public"), path="/x"),))
-    with pytest.raises(InvalidSpec, match="lies in a volume"):
+    with pytest.raises(InvalidSpec, match="is inside a volume"):
         await step.apply(spec, hostname="web-1")
 
 
@@ -545,7 +545,7 @@ async def test_a_disk_that_refuses_only_ends_the_warming(step: FilesStep, caplog
     shutil.rmtree(step.layers.path)
     step.layers.path.touch()
     await step.unpack_images()
-    assert "not unpacked ahead" in caplog.text
+    assert "failed to unpack images in advance" in caplog.text
 
 
 async def test_a_layer_that_two_want_at_a_time_is_fetched_once(tmp_path: Path) -> None:
