@@ -7,7 +7,6 @@ restart of hostd leaves it alone. It is ready when its socket answers. Exit stat
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import gc
@@ -22,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import click
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from discovery.etcd import api, tls_listener
@@ -42,6 +42,7 @@ from discovery.store.watches import WatchRegistry
 from discovery.types import StoreMember, StoreStatus
 from discovery.wire import config
 from discovery.wire import logging as wire_logging
+from discovery.wire.cli import run_cli
 from discovery.wire.config import Setting
 from discovery.wire.errors import Internal, Invalid, ServiceError, Unavailable
 from discovery.wire.http import server as serve
@@ -296,15 +297,18 @@ async def _serve_dns(directory: Directory, settings: dict[str, Any], is_ready: C
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the daemon; return its exit status."""
-    parser = argparse.ArgumentParser(
-        prog="python -m discovery.daemon", description="The store, the services and the DNS of a node."
-    )
-    config.add_flags(parser, SETTINGS)
+    """Run the daemon and return its exit status."""
+    return run_cli(_command, arguments)
+
+
+@click.command("discovery")
+@config.setting_options(SETTINGS)
+def _command(**flags: str | None) -> int:
+    """Run a node's key-value store, service registry and DNS server."""
     wire_logging.configure()
     os.umask(0o077)
     try:
-        settings = config.load(SETTINGS, prefix="DISCOVERY", flags=vars(parser.parse_args(arguments)))
+        settings = config.load(SETTINGS, prefix="DISCOVERY", flags=flags)
         asyncio.run(run(settings))
     except Exception as raised:  # noqa: BLE001 — main: everything becomes a line and a status
         return _report(_first(raised))

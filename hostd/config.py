@@ -160,12 +160,12 @@ SETTINGS: tuple[Setting, ...] = (
         "ADDRESS:PORT of the store for holders of a certificate; gateway: the bridge's, for jobs with a grant only; "
         "0.0.0.0: for other hosts, too; empty: nowhere",
     ),
-    Setting("has_discovery", True, config.to_bool, "start discovery on this host (tests without it turn it off)"),
-    Setting("is_kept", True, config.to_bool, "a daemon that `hostd up` started is started again when it is killed"),
+    Setting("has_discovery", True, config.parse_bool, "start discovery on this host (tests without it turn it off)"),
+    Setting("is_kept", True, config.parse_bool, "a daemon that `hostd up` started is started again when it is killed"),
     Setting(
         "shares_proxy_credentials",
         False,
-        config.to_bool,
+        config.parse_bool,
         "builds and `hostd run` get the user and password in the host's proxy variables; every pusher can read them",
     ),
     Setting("netns_pool", 4, _COUNT, "network namespaces kept ready for the next jobs"),

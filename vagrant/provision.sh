@@ -103,7 +103,7 @@ make_venv() {
         # Unpacking Debian's own pip does what ensurepip does, in a tenth of the time.
         [ -d "$(site_of "$dir")/pip" ] || $python -m zipfile -e /usr/share/python-wheels/pip-*.whl "$(site_of "$dir")"
         # From Python 3.12 on a new environment has no setuptools. It comes first, so that nothing is built with another one.
-        pip_install "$dir" --no-compile -r "$here/vagrant/build.lock" -r <(pinned 'msgspec|zstandard')
+        pip_install "$dir" --no-compile -r "$here/vagrant/build.lock" -r <(pinned 'click|msgspec|zstandard')
         if [ -z "$extra$has_no_images" ]; then begin_images; fi
         pip_install "$dir" --no-deps --no-build-isolation -r "$here/requirements.lock"
         if [ -n "$extra" ]; then
@@ -114,7 +114,7 @@ make_venv() {
     fi
 }
 
-# Debian's packages take longest, and need only two libraries: they are installed while pip gets the others, and go first.
+# Debian's packages take longest, and need only three libraries: they are installed while pip gets the others, and go first.
 begin_images() {
     PYTHONPATH=$here PYTHONDONTWRITEBYTECODE=1 nice -n -10 "$libraries/bin/python" -P -m hostd.cli image build stack >/dev/null 2>&1 &
     trap 'kill %1 2>/dev/null || true' EXIT

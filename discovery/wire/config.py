@@ -1,25 +1,29 @@
-"""One table of settings feeds the config file, the environment, the flags, `--help` and the reference page.
+"""Declare a program's settings once, and read them from a file, the environment and the command line.
 
-Later sources win: default, file (TOML), environment (`PREFIX_NAME`), flag (`--name`). Unknown keys in
-the file are errors, so that a typing mistake never passes for a setting.
+Later sources override earlier ones: the default, the TOML file, the variable `PREFIX_NAME`, the option `--name`.
+An unknown key in the file is an error, so that a typo is never silently ignored.
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
+
+import click
 
 from discovery.wire.errors import Invalid
+
+_Callback = TypeVar("_Callback", bound=Callable[..., Any])
+_BOOLEANS = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 
 
 @dataclass(frozen=True)
 class Setting:
-    """One setting; `parse` turns text into its value and raises `ValueError` for nonsense."""
+    """One setting. `parse` converts text to its value, and raises `ValueError` if the text is invalid."""
 
     name: str
     default: Any
@@ -28,14 +32,25 @@ class Setting:
 
     @property
     def flag(self) -> str:
+        """The command-line option, such as `--state-dir`."""
         return "--" + self.name.replace("_", "-")
 
 
-def add_flags(parser: argparse.ArgumentParser, settings: Sequence[Setting]) -> None:
-    """Add one flag a setting; a flag that is not given stays `None`."""
-    for setting in settings:
-        shown = setting.default if setting.default not in ("", None) else "none"
-        parser.add_argument(setting.flag, dest=setting.name, metavar="VALUE", help=f"{setting.help} (default: {shown})")
+def setting_options(settings: Sequence[Setting], *, hidden: bool = False) -> Callable[[_Callback], _Callback]:
+    """Return a decorator that adds one option per setting to a click command.
+
+    The callback receives each setting as a keyword argument: unparsed text, or `None` if the option was omitted.
+    Pass these to `load` as `flags`.
+    """
+
+    def decorate(callback: _Callback) -> _Callback:
+        for setting in reversed(settings):
+            default = "none" if setting.default in ("", None) else setting.default
+            text = f"{setting.help}  [default: {default}]"
+            callback = click.option(setting.flag, setting.name, metavar="VALUE", help=text, hidden=hidden)(callback)
+        return callback
+
+    return decorate
 
 
 def load(
@@ -46,37 +61,40 @@ def load(
     environment: Mapping[str, str] = os.environ,
     flags: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
-    """Return every setting's value by name. Raises `Invalid`."""
-    table = {setting.name: setting for setting in settings}
+    """Return the value of every setting by name. A missing file is ignored.
+
+    Raises `Invalid` if the file is malformed or has an unknown key, or if a value is invalid.
+    """
+    by_name = {setting.name: setting for setting in settings}
+    variables = {name: f"{prefix}_{name.upper()}" for name in by_name}
+    sources = [
+        (str(file), _read_file(file, by_name) if file is not None and file.exists() else {}),
+        ("the environment", {name: environment[key] for name, key in variables.items() if key in environment}),
+        ("the command line", {name: flags[name] for name in by_name if flags and flags.get(name) is not None}),
+    ]
     values = {setting.name: setting.default for setting in settings}
-    sources: list[tuple[str, Mapping[str, Any]]] = []
-    if file is not None and file.exists():
-        try:
-            content = tomllib.loads(file.read_text())
-        except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-            raise Invalid(f"{file} does not parse: {error}") from error
-        if unknown := sorted(set(content) - set(table)):
-            raise Invalid(f"{file}: unknown setting {unknown[0]!r}", hint="known: " + ", ".join(sorted(table)))
-        sources.append((str(file), content))
-    named = {
-        name: environment[f"{prefix}_{name.upper()}"] for name in table if f"{prefix}_{name.upper()}" in environment
-    }
-    sources.append(("environment", named))
-    sources.append(
-        ("flag", {name: value for name, value in (flags or {}).items() if name in table and value is not None})
-    )
-    for where, found in sources:
-        for name, value in found.items():
+    for source, overrides in sources:
+        for name, value in overrides.items():
             try:
-                values[name] = table[name].parse(value) if isinstance(value, str) else value
+                values[name] = by_name[name].parse(value) if isinstance(value, str) else value
             except ValueError as error:
-                raise Invalid(f"{where}: {name}={value!r}: {error}", hint=table[name].help) from error
+                message = f"invalid setting {name}={value!r} from {source}: {error}"
+                raise Invalid(message, hint=f"{name}: {by_name[name].help}") from error
     return values
 
 
-def to_bool(text: str) -> bool:
-    """Read a switch. Raises `ValueError`."""
-    known = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
-    if text.lower() not in known:
+def _read_file(file: Path, settings: Mapping[str, Setting]) -> dict[str, Any]:
+    try:
+        content = tomllib.loads(file.read_text())
+    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        raise Invalid(f"{file} is not valid TOML: {error}") from error
+    if unknown := sorted(content.keys() - settings.keys()):
+        raise Invalid(f"{file}: unknown setting {unknown[0]!r}", hint="known settings: " + ", ".join(sorted(settings)))
+    return content
+
+
+def parse_bool(text: str) -> bool:
+    """Parse true/false, yes/no or 1/0, ignoring case. Raises `ValueError` for anything else."""
+    if text.lower() not in _BOOLEANS:
         raise ValueError("expected true or false")
-    return known[text.lower()]
+    return _BOOLEANS[text.lower()]

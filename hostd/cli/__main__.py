@@ -1,4 +1,4 @@
-"""`python -m hostd.cli`: the same as the command `hostd`."""
+"""Run the `hostd` command as `python -m hostd.cli`."""
 
 from __future__ import annotations
 

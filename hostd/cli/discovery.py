@@ -1,8 +1,7 @@
-"""The store of a node: how it is, snapshots of it. Speaks to the discovery daemon of this machine."""
+"""`hostd discovery`: inspect and maintain the cluster's store, through this machine's discovery daemon."""
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
 import signal
@@ -12,272 +11,270 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import Any
 from urllib.parse import quote
 
+import click
 import msgspec
 
-from discovery.types import StoreStatus
+from discovery.types import StoreMember, StoreStatus
 from discovery.wire import clock
+from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Conflict, ErrorBody, Internal, Invalid, ServiceError, Unavailable
-from discovery.wire.http.sync_client import SyncHttpClient
-from hostd.cli.command import add, add_group
-from hostd.cli.connect import local_caller, local_config
-from hostd.cli.output import mebibytes, print_json, print_list
+from hostd.cli.options import json_option
+from hostd.cli.output import format_mib, print_json, print_list
+from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget, local_client
 from hostd.config import Config
 from hostd.types import HostStatus
 
-_RESTART_S = 30.0
+_RESTART_TIMEOUT_S = 30.0
+_UCRED = struct.Struct("iII")
+"""`struct ucred` in unix(7): pid, uid and gid."""
 
 
-class _Contents(msgspec.Struct):
-    """What a snapshot holds, as `discovery.raft.offline` and `discovery.proxy.migrate` say it."""
+class _SnapshotSummary(msgspec.Struct):
+    """The output of `discovery.raft.offline` and `discovery.proxy.migrate`."""
 
     revision: int = 0
     keys: int = 0
     leases: int = 0
 
 
-def _caller(config: Config, timeout_s: float = 30.0) -> SyncHttpClient:
-    return local_caller("discovery", config.discovery_socket, timeout_s)
+def member_role(member: StoreMember) -> str:
+    """Return `leader`, `voter` or `learner`."""
+    return "leader" if member.is_leader else "voter" if member.is_voter else "learner"
 
 
-def _status(config: Config) -> StoreStatus:
-    return _caller(config).request("GET", "/status", into=StoreStatus)
+def _store_status(config: Config) -> StoreStatus:
+    return local_client("discovery", config.discovery_socket).request("GET", "/status", into=StoreStatus)
 
 
-def show_status(arguments: argparse.Namespace) -> None:
-    status = _status(local_config(arguments))
-    if arguments.json:
+@click.group("discovery", cls=CliGroup, example="hostd discovery status")
+def discovery_group() -> None:
+    """Inspect and maintain the cluster's key-value store."""
+
+
+@discovery_group.command("status", example="hostd discovery status --json")
+@json_option
+@click.pass_obj
+def show_status(target: DaemonTarget, as_json: bool) -> None:
+    """Show the status of the store on this node."""
+    status = _store_status(target.local_config())
+    if as_json:
         print_json(status)
         return
     for name, value in msgspec.structs.asdict(status).items():
         if name == "members":
             value = ", ".join(member.id for member in status.members) or "-"
         elif name == "disk_bytes":
-            value = mebibytes(status.disk_bytes)
+            value = format_mib(status.disk_bytes)
         print(f"{name.replace('_', ' ') + ':':<22} {value}")
 
 
-def list_members(arguments: argparse.Namespace) -> None:
-    status = _status(local_config(arguments))
-    rows = [
-        (each.id, each.address or "-", "leader" if each.is_leader else "voter" if each.is_voter else "learner")
-        for each in status.members
-    ]
-    print_list(arguments, status.members, ("MEMBER", "ADDRESS", "ROLE"), rows)
+@discovery_group.command("members", example="hostd discovery members")
+@json_option
+@click.pass_obj
+def list_members(target: DaemonTarget, as_json: bool) -> None:
+    """List the members of the store."""
+    members = _store_status(target.local_config()).members
+    rows = [(member.id, member.address or "-", member_role(member)) for member in members]
+    print_list(members, ("MEMBER", "ADDRESS", "ROLE"), rows, as_json=as_json)
 
 
-def change_member(arguments: argparse.Namespace) -> None:
-    """Promote or demote; the leader carries it out, wherever it is."""
-    verb, query = arguments.verb, {"address": arguments.address} if arguments.address else None
-    path = f"/members/{quote(arguments.member, safe='')}/{verb}"
-    _caller(local_config(arguments)).request("POST", path, query=query)
-    said = {
-        "promote": "may have a vote: there are 1, 3 or 5, for members that have caught up",
-        "demote": "has no vote, and gets none until it is promoted",
-        "remove": "is no member",
-    }
-    print(f"{arguments.member} {said[verb]}")
+@discovery_group.command("promote", example="hostd discovery promote node4")
+@click.argument("member")
+@click.option("--address", metavar="HOST:PORT", help="Raft address, if it is not a member yet.")
+@click.pass_obj
+def promote_member(target: DaemonTarget, member: str, address: str | None) -> None:
+    """Make a member eligible to vote, or add a new one.
+
+    The store automatically keeps 1, 3 or 5 voters, chosen from the eligible members that have caught up.
+    """
+    _change_member(target, member, "promote", {"address": address} if address else None)
+    print(f"{member} is eligible to vote; the store keeps 1, 3 or 5 voters among the members that have caught up")
 
 
-def force_new_cluster(arguments: argparse.Namespace) -> None:
-    config = local_config(arguments)
+@discovery_group.command("demote", example="hostd discovery demote node4")
+@click.argument("member")
+@click.option("--remove", is_flag=True, help="Also remove it from the member list.")
+@click.pass_obj
+def demote_member(target: DaemonTarget, member: str, remove: bool) -> None:
+    """Make a member a learner until it is promoted.
+
+    A learner keeps replicating the store, but does not vote.
+    """
+    _change_member(target, member, "remove" if remove else "demote")
+    print(f"{member} is no longer a member" if remove else f"{member} has no vote until it is promoted")
+
+
+def _change_member(target: DaemonTarget, member: str, action: str, query: dict[str, str] | None = None) -> None:
+    """Request a membership change. The local daemon forwards it to the leader."""
+    client = local_client("discovery", target.local_config().discovery_socket)
+    client.request("POST", f"/members/{quote(member, safe='')}/{action}", query=query)
+
+
+@discovery_group.command("force-new-cluster", example="hostd discovery force-new-cluster --accept-data-loss")
+@click.option("--accept-data-loss", is_flag=True, help="Confirm that writes which only other members have are lost.")
+@click.option("--ignore-leader", is_flag=True, help="Proceed even if the store has a leader.")
+@click.pass_obj
+def force_new_cluster(target: DaemonTarget, accept_data_loss: bool, ignore_leader: bool) -> None:
+    """Continue with this member alone after losing quorum.
+
+    Use this only if most members are permanently lost. The new cluster has all of this member's data. The previous
+    store is renamed, not deleted.
+    """
+    config = target.local_config()
     if config.store:
-        raise Invalid("the store is elsewhere: this node is no member", hint=config.store)
+        raise Invalid(f"this node uses the external store {config.store}", hint="recover it with etcd's own tools")
     from hostd.node import identity
     from hostd.node.cluster import roster
 
     if retirement := identity.retirement(config):
         raise Conflict(retirement.message, hint=retirement.hint)
-    before = roster.read(config)
-    pid = _pid_of_daemon(config)
-    status = _status(config) if pid else None
-    if status and status.leader_id and not arguments.despite_leader:
+    old_roster = roster.read(config)
+    pid = _discovery_pid(config)
+    status = _store_status(config) if pid else None
+    if status and status.leader_id and not ignore_leader:
         raise Conflict(
-            f"the store has a leader, {status.leader_id}: nothing needs to be forced",
-            hint="--despite-leader says that this is meant; what other members write from now on is not seen here",
+            f"the store has a leader, {status.leader_id}, and needs no recovery",
+            hint="pass --ignore-leader to proceed anyway; this node then receives no more writes from other members",
         )
-    if not arguments.lose_what_others_have:
+    if not accept_data_loss:
         raise Invalid(
-            "this member would go on alone with what it has; what only the others have is lost",
-            hint="--lose-what-others-have says that this is meant. Choose the member with the highest revision",
+            "forcing a new cluster loses the writes that only other members have",
+            hint="run this on the member with the highest revision, and pass --accept-data-loss",
         )
     if pid:
-        _offline("force", "--state-dir", str(config.discovery_state_dir), "--when-it-starts")
-        _restart(config, pid)
-        _wait_for_new_generation(config, before.cluster.generation)
+        _run_offline("force", "--state-dir", str(config.discovery_state_dir), "--when-it-starts")
+        _restart_discovery(config, pid)
+        _wait_for_new_generation(config, old_roster.cluster.generation)
     else:
-        _offline("force", "--state-dir", str(config.discovery_state_dir))
+        _run_offline("force", "--state-dir", str(config.discovery_state_dir))
     print(f"{config.host_id} continues alone, as a new generation of the cluster.")
-    if others := sorted(before.nodes.keys() - {config.host_id}):
+    if others := sorted(old_roster.nodes.keys() - {config.host_id}):
         print(f"Superseded: {', '.join(others)}. If one of them returns, it stops its jobs and keeps its volumes.")
         print("Run `hostd remove NODE` for each. To add a machine again, run the line from `hostd token` on it.")
 
 
-def _wait_for_new_generation(config: Config, old: str) -> None:
-    """Wait until hostd has shut out the other nodes. Raises `Unavailable`."""
-    deadline_s = clock.monotonic_s() + _RESTART_S
+def _wait_for_new_generation(config: Config, old_generation: str) -> None:
+    """Wait until hostd has fenced off the other nodes. Raises `Unavailable` on timeout."""
+    deadline_s = clock.monotonic_s() + _RESTART_TIMEOUT_S
     while clock.monotonic_s() < deadline_s:
         with contextlib.suppress(ServiceError):
-            if (
-                local_caller("hostd", config.api_socket, 5.0).request("GET", "/status", into=HostStatus).generation
-                != old
-            ):
+            status = local_client("hostd", config.api_socket, 5.0).request("GET", "/status", into=HostStatus)
+            if status.generation != old_generation:
                 return
         time.sleep(0.2)
-    raise Unavailable("the store was forced, but hostd has not begun the new generation", hint="hostd status")
+    raise Unavailable("the new store is running, but hostd has not started a new generation", hint="run `hostd status`")
 
 
-def save_snapshot(arguments: argparse.Namespace) -> None:
-    """Write beside, check, sync, rename: the file is there as a whole or not at all."""
-    path = Path(arguments.file)
-    if path.exists() and not arguments.replace:
-        raise Conflict(f"{path} exists", hint="another name, or --replace")
-    draft = path.with_name(f".{path.name}.{os.getpid()}.draft")
-    caller = _caller(local_config(arguments), timeout_s=600.0)
+@click.group("snapshot", cls=CliGroup, example="hostd discovery snapshot save /root/store.snapshot")
+def snapshot_group() -> None:
+    """Save or restore the whole store."""
+
+
+discovery_group.add_command(snapshot_group)
+
+
+@snapshot_group.command("save", example="hostd discovery snapshot save /root/store.snapshot")
+@click.argument("path", type=click.Path(path_type=Path), metavar="FILE")
+@click.option("--replace", is_flag=True, help="Overwrite FILE if it exists.")
+@json_option
+@click.pass_obj
+def save_snapshot(target: DaemonTarget, path: Path, replace: bool, as_json: bool) -> None:
+    """Save the store to a file and verify it.
+
+    The file is written atomically. It contains all keys, including secrets, so only its owner can read it.
+    """
+    if path.exists() and not replace:
+        raise Conflict(f"{path} exists", hint="choose another name, or pass --replace")
+    temp_path = path.with_name(f".{path.name}.{os.getpid()}.tmp")
+    client = local_client("discovery", target.local_config().discovery_socket, SLOW_TIMEOUT_S)
     try:
         try:
-            fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)  # everything is in it, secrets too
-            with os.fdopen(fd, "wb") as file:
-                for part in caller.stream("/snapshot"):
-                    file.write(part)
+            with os.fdopen(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+                file.writelines(client.stream("/snapshot"))
                 file.flush()
                 os.fsync(file.fileno())
-            contents = _offline("verify", str(draft))
-            draft.rename(path)
+            summary = _run_offline("verify", str(temp_path))
+            temp_path.rename(path)
         finally:
-            draft.unlink(missing_ok=True)
+            temp_path.unlink(missing_ok=True)
     except OSError as error:
-        raise Internal(f"{path}: {error.strerror}", hint="nothing was written there") from error
-    if arguments.json:
-        print_json({"file": str(path), "size_bytes": path.stat().st_size} | msgspec.structs.asdict(contents))
+        raise Internal(f"cannot write {path}: {error.strerror}", hint="no snapshot was saved") from error
+    size_bytes = path.stat().st_size
+    if as_json:
+        print_json({"file": str(path), "size_bytes": size_bytes} | msgspec.structs.asdict(summary))
     else:
-        size = mebibytes(path.stat().st_size)
-        print(f"{path}: {contents.keys} keys as of revision {contents.revision}, {size}")
+        print(f"{path}: {summary.keys} keys as of revision {summary.revision}, {format_mib(size_bytes)}")
 
 
-def restore_snapshot(arguments: argparse.Namespace) -> None:
-    config = local_config(arguments)
+@snapshot_group.command("restore", example="hostd discovery snapshot restore /root/store.snapshot --discard-current")
+@click.argument("file", type=click.Path())
+@click.option("--discard-current", is_flag=True, help="Proceed even if this node has a store.")
+@click.pass_obj
+def restore_snapshot(target: DaemonTarget, file: str, discard_current: bool) -> None:
+    """Replace the store with a snapshot.
+
+    The restored store starts a new cluster with this node as its only member. The current store is renamed, not
+    deleted. If the setting `store` names an external etcd, the keys are written there instead, and it must be empty.
+    """
+    config = target.local_config()
     if config.store:
-        contents = _run("proxy.migrate", arguments.file, config.store, config.store_ca, config.store_cert)
-        print(f"wrote {contents.keys} keys as of revision {contents.revision} to {config.store}")
+        summary = _run_tool("discovery.proxy.migrate", file, config.store, config.store_ca, config.store_cert)
+        print(f"wrote {summary.keys} keys as of revision {summary.revision} to {config.store}")
         return
     directory = config.discovery_state_dir
-    flags = [f"--address={config.raft_address}", *(["--discard-current"] if arguments.discard_current else [])]
-    contents = _offline("restore", arguments.file, "--state-dir", str(directory), *flags)
-    pid = _pid_of_daemon(config)
-    if pid:
-        _restart(config, pid)  # it takes the new store as it starts
+    flags = [f"--address={config.raft_address}", *(["--discard-current"] if discard_current else [])]
+    summary = _run_offline("restore", file, "--state-dir", str(directory), *flags)
+    if pid := _discovery_pid(config):
+        _restart_discovery(config, pid)  # the daemon adopts the restored store at startup
     else:
-        _offline("adopt", "--state-dir", str(directory))
-    print(f"restored {contents.keys} keys as of revision {contents.revision}")
-    aside = sorted(directory.parent.glob(directory.name + ".before-*"), key=lambda path: path.stat().st_mtime)
-    if aside:
-        print(f"what was there before is in {aside[-1]}")
+        _run_offline("adopt", "--state-dir", str(directory))
+    print(f"restored {summary.keys} keys as of revision {summary.revision}")
+    if old_stores := sorted(directory.parent.glob(directory.name + ".before-*"), key=lambda path: path.stat().st_mtime):
+        print(f"the previous store is in {old_stores[-1]}")
 
 
-def _offline(*words: str) -> _Contents:
-    return _run("raft.offline", *words)
+def _run_offline(*args: str) -> _SnapshotSummary:
+    return _run_tool("discovery.raft.offline", *args)
 
 
-def _run(module: str, *words: str) -> _Contents:
-    """Run a part that knows the files, in a process of its own. Raises `ServiceError`: what it refuses."""
-    done = subprocess.run([sys.executable, "-I", "-m", f"discovery.{module}", *words], capture_output=True)
-    if done.returncode:
+def _run_tool(module: str, *args: str) -> _SnapshotSummary:
+    """Run one of discovery's tools in a subprocess, because hostd must not import them.
+
+    Raises the `ServiceError` that the tool reports.
+    """
+    result = subprocess.run([sys.executable, "-I", "-m", module, *args], capture_output=True)
+    if result.returncode:
         try:
-            raise ServiceError.from_body(msgspec.json.decode(done.stderr, type=ErrorBody, strict=False))
+            raise ServiceError.from_body(msgspec.json.decode(result.stderr, type=ErrorBody, strict=False))
         except msgspec.MsgspecError:
-            raise Internal(f"discovery.{module}: {done.stderr[-2000:].decode(errors='replace')}") from None
-    return msgspec.json.decode(done.stdout, type=_Contents)
+            raise Internal(f"{module} failed: {result.stderr[-2000:].decode(errors='replace')}") from None
+    return msgspec.json.decode(result.stdout, type=_SnapshotSummary)
 
 
-def _pid_of_daemon(config: Config) -> int:
-    """Return who answers on discovery's socket, 0 if nobody does."""
-    with socket.socket(socket.AF_UNIX) as one:
+def _discovery_pid(config: Config) -> int:
+    """Return the pid of the process that listens on discovery's socket, or 0 if there is none."""
+    with socket.socket(socket.AF_UNIX) as sock:
         try:
-            one.connect(str(config.discovery_socket))
+            sock.connect(str(config.discovery_socket))
         except OSError:
             return 0
-        return int(struct.unpack("iII", one.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0])
+        return int(_UCRED.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))[0])
 
 
-def _restart(config: Config, pid: int) -> None:
-    """End the daemon, and wait until hostd has started another that answers."""
+def _restart_discovery(config: Config, pid: int) -> None:
+    """Stop the discovery daemon, and wait until hostd has started a new one that responds."""
     os.kill(pid, signal.SIGTERM)
-    deadline_s = clock.monotonic_s() + _RESTART_S
+    deadline_s = clock.monotonic_s() + _RESTART_TIMEOUT_S
     while True:
-        if _pid_of_daemon(config) not in (0, pid):
+        if _discovery_pid(config) not in (0, pid):
             with contextlib.suppress(ServiceError):
-                _status(config)
+                _store_status(config)
                 return
         if clock.monotonic_s() > deadline_s:
-            log = config.state_dir / "discovery.log"
             raise Unavailable(
-                "discovery does not come back", hint=f"is hostd running? see {log}; the new store is ready"
+                f"the new store is ready, but discovery has not restarted after {_RESTART_TIMEOUT_S:g} s",
+                hint=f"check that hostd is running, and see {config.state_dir / 'discovery.log'}",
             )
         time.sleep(0.1)
-
-
-def declare(commands: Any) -> None:
-    verbs = add_group(commands, "discovery", "look after the store", "The store of the cluster.")
-    add(verbs, "status", show_status, "show how the store is here", "hostd discovery status --json", has_json=True)
-    add(verbs, "members", list_members, "list the members of the store", "hostd discovery members", has_json=True)
-    promote = add(
-        verbs,
-        "promote",
-        change_member,
-        "let a member have a vote again, or a new one join",
-        "hostd discovery promote host-4",
-        details="The members see to it by themselves that 1, 3 or 5 of them have votes.",
-    )
-    promote.add_argument("member", metavar="MEMBER")
-    promote.add_argument("--address", default="", metavar="HOST:PORT", help="where it is, if it is no member yet")
-    promote.set_defaults(verb="promote")
-    demote = add(
-        verbs,
-        "demote",
-        change_member,
-        "take a member's vote until it is promoted; it goes on following",
-        "hostd discovery demote host-4",
-    )
-    demote.add_argument("member", metavar="MEMBER")
-    demote.add_argument("--remove", dest="verb", action="store_const", const="remove", help="and take it off the list")
-    demote.set_defaults(verb="demote", address="")
-    force = add(
-        verbs,
-        "force-new-cluster",
-        force_new_cluster,
-        "go on with this member alone, when most members are lost for good",
-        "hostd discovery force-new-cluster --lose-what-others-have",
-        details="Keeps all that this member has. The store of before is set aside, never removed.",
-    )
-    force.add_argument("--lose-what-others-have", action="store_true", help="say that this is meant")
-    force.add_argument("--despite-leader", action="store_true", help="even though the store works")
-    kinds = add_group(verbs, "snapshot", "save or restore the whole store", "Snapshots.")
-    save = add(
-        kinds,
-        "save",
-        save_snapshot,
-        "save the whole store as a file, and check it",
-        "hostd discovery snapshot save /root/store.snapshot",
-        has_json=True,
-        details="The file holds all keys, secrets too; only its owner may read it.",
-    )
-    save.add_argument("file", metavar="FILE")
-    save.add_argument("--replace", action="store_true", help="even if FILE exists")
-    restore = add(
-        kinds,
-        "restore",
-        restore_snapshot,
-        "make the store what a snapshot holds",
-        "hostd discovery snapshot restore /root/store.snapshot --discard-current",
-        details="The present store is set aside, never removed. The restored one begins a new cluster of this member. "
-        "Where the settings name an etcd (`store`), the keys are written there, and it has to be empty.",
-    )
-    restore.add_argument("file", metavar="FILE")
-    restore.add_argument(
-        "--discard-current",
-        action="store_true",
-        help="even if there is a store; it is kept, but not in use",
-    )

@@ -1,53 +1,40 @@
-"""What happens to the jobs of this host, as it happens."""
+"""`hostd events`: stream the lifecycle events of this host's jobs."""
 
 from __future__ import annotations
 
-import argparse
 from datetime import UTC, datetime
-from typing import Any
 
+import click
 import msgspec
 
-from hostd.cli.command import add, add_repeated
-from hostd.cli.connect import caller_of, labels_query
+from discovery.wire.cli import CliCommand
+from hostd.cli.options import KeyValuePairs, json_option, label_filter_option, labels_query
+from hostd.cli.target import DaemonTarget
 from hostd.types import JobEvent
 
-_OF_THE_PAST = ("snapshot", "current")
+_INITIAL_STATE_KINDS = ("snapshot", "current")
 
 
-def show_events(arguments: argparse.Namespace) -> None:
-    query = labels_query(arguments.label)
-    for event in caller_of(arguments).events("/events" + (f"?{query}" if query else ""), JobEvent):
-        if event.kind in _OF_THE_PAST and not arguments.snapshot:
-            continue
-        if arguments.json:
-            print(msgspec.json.encode(event).decode(), flush=True)
-            continue
-        at = datetime.fromtimestamp(event.at, UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")[:-3] + "Z"
-        print(" ".join([at, event.kind, *_about(event)]), flush=True)
+@click.command("events", cls=CliCommand, example="hostd events --label app=example")
+@label_filter_option
+@click.option("--snapshot", is_flag=True, help="First print a `snapshot` event for each existing job, then `current`.")
+@json_option
+@click.pass_obj
+def show_events(target: DaemonTarget, labels: KeyValuePairs, snapshot: bool, as_json: bool) -> None:
+    """Print job events until interrupted."""
+    query = labels_query(labels)
+    for event in target.client().events("/events" + (f"?{query}" if query else ""), JobEvent):
+        if snapshot or event.kind not in _INITIAL_STATE_KINDS:
+            print(msgspec.json.encode(event).decode() if as_json else _format_event(event), flush=True)
 
 
-def _about(event: JobEvent) -> list[str]:
-    job = event.job
-    if job is None:
-        return []
-    said = [job.spec.id, job.status]
-    if job.exit_status is not None:
-        said.append(f"exit={job.exit_status}")
-    if job.error is not None:
-        said.append(f"error={job.error.code}")
-    return said
-
-
-def declare(commands: Any) -> None:
-    """Add this command."""
-    events = add(
-        commands,
-        "events",
-        show_events,
-        "print what happens to jobs, until interrupted",
-        "hostd events --label app=example",
-        has_json=True,
-    )
-    add_repeated(events, "-l", "--label", metavar="KEY=VALUE", help="only with this label")
-    events.add_argument("--snapshot", action="store_true", help="first what there is, then `current`")
+def _format_event(event: JobEvent) -> str:
+    timestamp = datetime.fromtimestamp(event.at, UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")[:-3] + "Z"
+    fields = [timestamp, event.kind]
+    if job := event.job:
+        fields += [job.spec.id, job.status]
+        if job.exit_status is not None:
+            fields.append(f"exit={job.exit_status}")
+        if job.error is not None:
+            fields.append(f"error={job.error.code}")
+    return " ".join(fields)

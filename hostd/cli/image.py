@@ -1,140 +1,213 @@
-"""The images of the host's store."""
+"""`hostd image`: manage the images in this host's image store."""
 
 from __future__ import annotations
 
-import argparse
 import getpass
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
-from discovery.wire.config import add_flags
+import click
+
+from discovery.wire.cli import CliGroup
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound, Unauthorized, Unavailable
-from hostd.cli.command import add, add_group
-from hostd.cli.connect import caller_of, image_path, local_config
-from hostd.cli.output import mebibytes, print_json, print_list
-from hostd.config import SETTINGS
+from hostd.cli.options import SETTINGS_EPILOG, always_json_option, hidden_setting_options, json_option
+from hostd.cli.output import format_mib, print_json, print_list
+from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget, image_path
 from hostd.types import Image, Pruned
 
+_replace_option = click.option("--replace", is_flag=True, help="Replace an existing image with the same name.")
+_insecure_option = click.option(
+    "--insecure", is_flag=True, help="Use plain HTTP. Credentials are then sent only to a registry on this machine."
+)
 
-def list_images(arguments: argparse.Namespace) -> None:
-    images = caller_of(arguments).request("GET", "/images", into=list[Image])
+
+@click.group("image", cls=CliGroup, aliases={"ls": "list"}, example="hostd image list")
+def image_group() -> None:
+    """Manage images."""
+
+
+@image_group.command("list", example="hostd image list")
+@json_option
+@click.pass_obj
+def list_images(target: DaemonTarget, as_json: bool) -> None:
+    """List images (alias: ls)."""
+    images = target.client().request("GET", "/images", into=list[Image])
     rows = [
         (
             image.name,
             image.digest.removeprefix("sha256:")[:12],
             str(len(image.layers)),
-            mebibytes(sum(layer.size_bytes for layer in image.layers)),
+            format_mib(sum(layer.size_bytes for layer in image.layers)),
         )
         for image in images
     ]
-    print_list(arguments, images, ("NAME", "DIGEST", "LAYERS", "SIZE"), rows)
+    print_list(images, ("NAME", "DIGEST", "LAYERS", "SIZE"), rows, as_json=as_json)
 
 
-def build_images(arguments: argparse.Namespace) -> None:
-    from rootfs.build.images import build_images as build
+@image_group.command("inspect", example="hostd image inspect base")
+@click.argument("name")
+@always_json_option
+@click.pass_obj
+def inspect_image(target: DaemonTarget, name: str) -> None:
+    """Print an image's layers and configuration as JSON."""
+    print_json(target.client().request("GET", image_path(name), into=Image))
+
+
+@image_group.command("build", example="hostd image build", epilog=SETTINGS_EPILOG)
+@click.argument("names", nargs=-1, metavar="[NAME]...")
+@click.option("--fresh", is_flag=True, help="Use the newest packages in the Debian archive.")
+@hidden_setting_options
+@click.pass_obj
+def build_images(target: DaemonTarget, /, names: Sequence[str], fresh: bool, **settings: str | None) -> None:
+    """Build the platform's images.
+
+    Without arguments, builds all of them.
+    """
+    from rootfs.build.images import build_images
     from rootfs.errors import RootfsError
 
-    config = local_config(arguments)
+    config = target.local_config(settings)
     try:
-        images = build(
+        images = build_images(
             config.images_dir,
             config.cache_dir,
-            names=arguments.name or None,
+            names=list(names) or None,
             progress=lambda text: print(text, flush=True),
             suite=config.image_suite,
-            is_fresh=arguments.fresh,
+            is_fresh=fresh,
         )
     except RootfsError as error:
-        raise Invalid(str(error), hint=getattr(error, "hint", "")) from error
+        raise Invalid(str(error), hint=error.hint) from error
     for image in images:
         print(f"{image.name} {image.digest}")
 
 
-def import_images(arguments: argparse.Namespace) -> None:
-    from rootfs.oci.importer import import_images as import_them
+@image_group.command("import", example="hostd image import app.tar --name app", epilog=SETTINGS_EPILOG)
+@click.argument(
+    "path",
+    type=click.Path(path_type=Path, readable=False),
+    help="An OCI archive, an OCI layout directory, or the output of `docker save`.",
+)
+@click.option("--name", default="", metavar="NAME", help="Local name of the image.  [default: its name in the archive]")
+@_replace_option
+@hidden_setting_options
+@click.pass_obj
+def import_images(target: DaemonTarget, /, path: Path, name: str, replace: bool, **settings: str | None) -> None:
+    """Import images from an archive or a directory."""
+    from rootfs.oci.importer import import_images
     from rootfs.oci.store import Store
 
-    store = Store(local_config(arguments).images_dir)
-    with _told():
-        images = import_them(
-            store,
-            Path(arguments.path),
-            name=arguments.name,
-            is_replacing=arguments.replace,
-            progress=lambda text: print(text, file=sys.stderr, flush=True),
-        )
+    store = Store(target.local_config(settings).images_dir)
+    with _translate_errors():
+        images = import_images(store, path, name=name, is_replacing=replace, progress=_print_progress)
     for image in images:
         print(f"{image.name} {image.digest}")
 
 
-def pull_image(arguments: argparse.Namespace) -> None:
-    from rootfs.oci import reference as references
+@image_group.command("pull", example="hostd image pull registry.example.com/app:1.2", epilog=SETTINGS_EPILOG)
+@click.argument("image_ref", metavar="[REGISTRY/]NAME[:TAG|@DIGEST]")
+@click.option("--name", default="", metavar="NAME", help="Local name of the image.  [default: NAME-TAG]")
+@_replace_option
+@_insecure_option
+@hidden_setting_options
+@click.pass_obj
+def pull_image(
+    target: DaemonTarget, /, image_ref: str, name: str, replace: bool, insecure: bool, **settings: str | None
+) -> None:
+    """Pull an image from a registry."""
     from rootfs.oci.credentials import CredentialsFile
+    from rootfs.oci.reference import is_loopback, parse
     from rootfs.oci.registry import pull
     from rootfs.oci.store import Store
 
-    config = local_config(arguments)
-    with _told():
-        reference = references.parse(arguments.reference, config.default_registry)
-        if arguments.insecure and not (reference.is_explicit or references.is_loopback(reference.registry)):
+    config = target.local_config(settings)
+    with _translate_errors():
+        reference = parse(image_ref, config.default_registry)
+        if insecure and not (reference.is_explicit or is_loopback(reference.registry)):
             hint = "name the registry: REGISTRY/NAME:TAG"
-            raise Invalid(f"--insecure with {reference.registry}, which was not named", hint=hint)
+            raise Invalid(f"--insecure does not apply to the default registry {reference.registry}", hint=hint)
         image = pull(
             Store(config.images_dir),
             reference,
-            name=arguments.name,
+            name=name,
             credentials=CredentialsFile(config.registry_credentials).get(reference.registry),
-            is_insecure=arguments.insecure,
-            is_replacing=arguments.replace,
-            progress=lambda text: print(text, file=sys.stderr, flush=True),
+            is_insecure=insecure,
+            is_replacing=replace,
+            progress=_print_progress,
         )
     print(f"{image.name} {image.digest}")
 
 
-def log_in(arguments: argparse.Namespace) -> None:
+@image_group.command("login", example="hostd image login registry.example.com -u alice", epilog=SETTINGS_EPILOG)
+@click.argument("registry")
+@click.option("-u", "--user", required=True, metavar="USER", help="User name at the registry.")
+@click.option("--password-stdin", is_flag=True, help="Read the password from standard input instead of prompting.")
+@_insecure_option
+@hidden_setting_options
+@click.pass_obj
+def login(
+    target: DaemonTarget, /, registry: str, user: str, password_stdin: bool, insecure: bool, **settings: str | None
+) -> None:
+    """Verify and store the credentials for a registry."""
     from rootfs.oci.credentials import Credentials, CredentialsFile
     from rootfs.oci.registry import check_login
     from rootfs.oci.store import Store
 
-    config = local_config(arguments)
-    password = sys.stdin.readline().rstrip("\n") if arguments.password_stdin else getpass.getpass("Password: ")
-    credentials = Credentials(arguments.user, password)
-    with _told():
-        check_login(Store(config.images_dir), arguments.registry, credentials, is_insecure=arguments.insecure)
-        CredentialsFile(config.registry_credentials).set(arguments.registry, credentials)
-    print(f"{arguments.registry} knows {arguments.user}")
+    config = target.local_config(settings)
+    password = sys.stdin.readline().rstrip("\n") if password_stdin else getpass.getpass("Password: ")
+    credentials = Credentials(user, password)
+    with _translate_errors():
+        check_login(Store(config.images_dir), registry, credentials, is_insecure=insecure)
+        CredentialsFile(config.registry_credentials).set(registry, credentials)
+    print(f"logged in to {registry} as {user}")
 
 
-def log_out(arguments: argparse.Namespace) -> None:
+@image_group.command("logout", example="hostd image logout registry.example.com", epilog=SETTINGS_EPILOG)
+@click.argument("registry")
+@hidden_setting_options
+@click.pass_obj
+def logout(target: DaemonTarget, /, registry: str, **settings: str | None) -> None:
+    """Delete the stored credentials for a registry."""
     from rootfs.oci.credentials import CredentialsFile
 
-    with _told():
-        if not CredentialsFile(local_config(arguments).registry_credentials).remove(arguments.registry):
-            raise NotFound(f"nobody is logged in at {arguments.registry}")
-    print(f"{arguments.registry} is forgotten")
+    with _translate_errors():
+        if not CredentialsFile(target.local_config(settings).registry_credentials).remove(registry):
+            raise NotFound(f"not logged in to {registry}")
+    print(f"logged out of {registry}")
 
 
-def remove_images(arguments: argparse.Namespace) -> None:
-    caller = caller_of(arguments, timeout_s=600.0)
-    for name in arguments.name:
-        caller.request("DELETE", image_path(name))
+@image_group.command("rm", example="hostd image rm app")
+@click.argument("names", nargs=-1, required=True, metavar="NAME...")
+@click.pass_obj
+def remove_images(target: DaemonTarget, names: Sequence[str]) -> None:
+    """Remove images that no job uses."""
+    client = target.client(SLOW_TIMEOUT_S)
+    for name in names:
+        client.request("DELETE", image_path(name))
         print(f"{name} removed")
 
 
-def prune_images(arguments: argparse.Namespace) -> None:
-    pruned = caller_of(arguments, timeout_s=600.0).request("POST", "/images/prune", into=Pruned)
-    if arguments.json:
+@image_group.command("prune", example="hostd image prune")
+@json_option
+@click.pass_obj
+def prune_images(target: DaemonTarget, as_json: bool) -> None:
+    """Remove unused layers and the leftovers of pulls."""
+    pruned = target.client(SLOW_TIMEOUT_S).request("POST", "/images/prune", into=Pruned)
+    if as_json:
         print_json(pruned)
     else:
-        print(f"{mebibytes(pruned.freed_bytes)} freed, {pruned.layers} layers removed")
+        print(f"{format_mib(pruned.freed_bytes)} freed, {pruned.layers} layers removed")
+
+
+def _print_progress(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
 
 
 @contextmanager
-def _told() -> Iterator[None]:
-    """Say what rootfs refuses in the words that have exit codes."""
+def _translate_errors() -> Iterator[None]:
+    """Convert the errors of `rootfs` to `ServiceError`s, which have exit statuses."""
     from rootfs import errors
 
     try:
@@ -152,61 +225,4 @@ def _told() -> Iterator[None]:
     except errors.RootfsError as error:
         raise Invalid(str(error), hint=error.hint) from error
     except PermissionError as error:
-        raise Unauthorized(f"only root may change the images: {error}", hint="try again with sudo") from error
-
-
-def inspect_image(arguments: argparse.Namespace) -> None:
-    print_json(caller_of(arguments).request("GET", image_path(arguments.name), into=Image))
-
-
-def declare(commands: Any) -> None:
-    image_commands = add_group(commands, "image", "list, build, import, pull, remove", "The host's images.")
-    for name in ("list", "ls"):
-        add(image_commands, name, list_images, "list the images", f"hostd image {name}", has_json=True)
-    build = add(image_commands, "build", build_images, "build images (all if none is named)", "hostd image build")
-    build.add_argument("name", nargs="*", metavar="NAME")
-    build.add_argument("--fresh", action="store_true", help="with the archive's newest packages")
-    add_flags(build, SETTINGS)
-    take = add(
-        image_commands,
-        "import",
-        import_images,
-        "import an OCI archive or layout directory, or what `docker save` wrote",
-        "hostd image import app.tar --name app",
-    )
-    take.add_argument("path", metavar="FILE|DIR")
-    take.add_argument("--name", default="", metavar="NAME", help="what it is called here (default: as it says itself)")
-    take.add_argument("--replace", action="store_true", help="even if another image has the name")
-    add_flags(take, SETTINGS)
-    get = add(image_commands, "pull", pull_image, "bring an image from a registry", "hostd image pull REGISTRY/app:1.2")
-    get.add_argument("reference", metavar="[REGISTRY/]NAME[:TAG|@DIGEST]")
-    get.add_argument("--name", default="", metavar="NAME", help="what it is called here (default: NAME-TAG)")
-    get.add_argument("--replace", action="store_true", help="even if another image has the name")
-    get.add_argument("--insecure", action="store_true", help="plain http; credentials then only to this very machine")
-    add_flags(get, SETTINGS)
-    login = add(
-        image_commands, "login", log_in, "remember who we are at a registry", "hostd image login REGISTRY -u me"
-    )
-    login.add_argument("registry", metavar="REGISTRY")
-    login.add_argument("-u", "--user", required=True, metavar="USER")
-    login.add_argument(
-        "--password-stdin", action="store_true", help="read the password from stdin, not from the terminal"
-    )
-    login.add_argument("--insecure", action="store_true", help="plain http, only to this very machine")
-    add_flags(login, SETTINGS)
-    logout = add(image_commands, "logout", log_out, "forget who we are at a registry", "hostd image logout REGISTRY")
-    logout.add_argument("registry", metavar="REGISTRY")
-    add_flags(logout, SETTINGS)
-    remove = add(image_commands, "rm", remove_images, "remove images that no job uses", "hostd image rm app")
-    remove.add_argument("name", nargs="+", metavar="NAME")
-    add(
-        image_commands,
-        "prune",
-        prune_images,
-        "remove layers that no image and no job needs, and what pulls left",
-        "hostd image prune",
-        has_json=True,
-    )
-    inspect = add(image_commands, "inspect", inspect_image, "print an image, as JSON", "hostd image inspect base")
-    inspect.add_argument("name", metavar="NAME")
-    inspect.add_argument("--json", action="store_true", help="(always)")
+        raise Unauthorized(f"only root can change images: {error}", hint="try again with sudo") from error

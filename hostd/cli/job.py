@@ -1,42 +1,70 @@
-"""Jobs: ps, inspect, stop, signal, forget."""
+"""Commands that list, inspect, stop, signal and remove jobs."""
 
 from __future__ import annotations
 
-import argparse
 import signal
-from typing import Any
+from collections.abc import Sequence
 
+import click
 import msgspec
 
+from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Invalid
-from hostd.cli.command import add, add_repeated
-from hostd.cli.connect import caller_of, job_path, labels_query
-from hostd.cli.output import age, print_json, print_list
+from hostd.cli.options import (
+    KeyValuePairs,
+    always_json_option,
+    complete_job_id,
+    job_argument,
+    json_option,
+    label_filter_option,
+    labels_query,
+)
+from hostd.cli.output import format_age, print_json, print_list
+from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget, job_path
 from hostd.types import ENDED, Job, SignalRequest
 
+_jobs_argument = click.argument("job_ids", nargs=-1, required=True, metavar="JOB...", shell_complete=complete_job_id)
 
-def without_env(job: Job) -> Job:
-    """Leave the values of the environment out: they may be keys, and terminals are seen and recorded."""
+
+def parse_signal(text: str) -> int:
+    """Return the number of a signal, given as a number or as a name with or without `SIG`. Raises `Invalid`."""
+    if text.isdecimal():
+        return int(text)
+    try:
+        return signal.Signals["SIG" + text.upper().removeprefix("SIG")].value
+    except KeyError:
+        raise Invalid(f"unknown signal {text!r}", hint="use a number, or a name such as HUP") from None
+
+
+def _redact_env(job: Job) -> Job:
+    """Mask the values of a job's environment variables, because they may be secrets."""
     spec = msgspec.structs.replace(job.spec, env=dict.fromkeys(job.spec.env, "***"))
     return msgspec.structs.replace(job, spec=spec)
 
 
-def _why(job: Job) -> str:
-    """Say what the status alone does not."""
+def _format_status(job: Job) -> str:
     if job.status == "running":
-        return "" if job.is_up else " (not up)"
-    return f" ({job.end_reason})" if job.end_reason not in ("", "exited", "start-failed") else ""
+        return "running" if job.is_up else "running (not up)"
+    return job.status if job.end_reason in ("", "exited", "start-failed") else f"{job.status} ({job.end_reason})"
 
 
-def list_jobs(arguments: argparse.Namespace) -> None:
-    query = "&".join(filter(None, [labels_query(arguments.label), "" if arguments.all else "active"]))
-    jobs = caller_of(arguments).request("GET", "/jobs" + (f"?{query}" if query else ""), into=list[Job])
-    shown = jobs if arguments.env else [without_env(job) for job in jobs]
+@click.command("ps", cls=CliCommand, example="hostd ps --label app=example")
+@click.option("-a", "--all", "show_all", is_flag=True, help="Include jobs that have ended.")
+@click.option("--env", "show_env", is_flag=True, help="With --json: show the values of environment variables.")
+@label_filter_option
+@json_option
+@click.pass_obj
+def list_jobs(target: DaemonTarget, show_all: bool, show_env: bool, labels: KeyValuePairs, as_json: bool) -> None:
+    """List jobs."""
+    query = "&".join(filter(None, [labels_query(labels), "" if show_all else "active"]))
+    jobs = target.client().request("GET", "/jobs" + (f"?{query}" if query else ""), into=list[Job])
+    if not show_env:
+        jobs = [_redact_env(job) for job in jobs]
     rows = [
         (
             job.spec.id,
-            job.status + _why(job),
-            age(job.started_at or job.created_at),
+            _format_status(job),
+            format_age(job.started_at or job.created_at),
             job.ip or "-",
             ",".join(map(str, job.ports)) or "-",
             "-" if job.exit_status is None else str(job.exit_status),
@@ -44,65 +72,75 @@ def list_jobs(arguments: argparse.Namespace) -> None:
         )
         for job in jobs
     ]
-    print_list(arguments, shown, ("ID", "STATUS", "AGE", "IP", "PORTS", "EXIT", "COMMAND"), rows)
+    print_list(jobs, ("ID", "STATUS", "AGE", "IP", "PORTS", "EXIT", "COMMAND"), rows, as_json=as_json)
 
 
-def stop_jobs(arguments: argparse.Namespace) -> None:
-    caller = caller_of(arguments, timeout_s=600.0)
-    for job_id in arguments.id:
-        caller.request("POST", job_path(job_id) + "/stop", into=Job, query={"wait": ""})
+@click.command("inspect", cls=CliCommand, example="hostd inspect run-0123456789ab")
+@job_argument
+@click.option("--env", "show_env", is_flag=True, help="Show the values of environment variables.")
+@always_json_option
+@click.pass_obj
+def inspect_job(target: DaemonTarget, job_id: str, show_env: bool) -> None:
+    """Print a job's specification and state as JSON."""
+    job = target.client().request("GET", job_path(job_id), into=Job)
+    print_json(job if show_env else _redact_env(job))
+
+
+@click.command("stop", cls=CliCommand, example="hostd stop run-0123456789ab")
+@_jobs_argument
+@click.pass_obj
+def stop_jobs(target: DaemonTarget, job_ids: Sequence[str]) -> None:
+    """Stop jobs and wait for them to exit."""
+    client = target.client(SLOW_TIMEOUT_S)
+    for job_id in job_ids:
+        client.request("POST", job_path(job_id) + "/stop", into=Job, query={"wait": ""})
         print(f"{job_id} stopped")
 
 
-def signal_number(text: str) -> int:
-    if text.isdigit():
-        return int(text)
-    name = text.upper() if text.upper().startswith("SIG") else "SIG" + text.upper()
-    try:
-        return signal.Signals[name].value
-    except KeyError:
-        raise Invalid(f"signal {text!r}", hint="a number or a name such as HUP") from None
+@click.command("signal", cls=CliCommand, example="hostd signal run-0123456789ab HUP")
+@job_argument
+@click.argument("signum", type=parse_signal, metavar="SIGNAL", help="Signal name or number.")
+@click.pass_obj
+def signal_job(target: DaemonTarget, job_id: str, signum: int) -> None:
+    """Send a signal to a job."""
+    _send_signal(target, [job_id], signum)
 
 
-def signal_jobs(arguments: argparse.Namespace) -> None:
-    caller, number = caller_of(arguments), signal_number(arguments.signal)
-    for job_id in arguments.id:
-        caller.request("POST", job_path(job_id) + "/signal", body=SignalRequest(number=number))
+@click.command("kill", cls=CliCommand, example="hostd kill run-0123456789ab")
+@click.option(
+    "-s",
+    "--signal",
+    "signum",
+    type=parse_signal,
+    default="KILL",
+    show_default=True,
+    metavar="SIGNAL",
+    help="Signal name or number.",
+)
+@_jobs_argument
+@click.pass_obj
+def kill_jobs(target: DaemonTarget, signum: int, job_ids: Sequence[str]) -> None:
+    """Kill jobs, or send them another signal."""
+    _send_signal(target, job_ids, signum)
 
 
-def inspect_job(arguments: argparse.Namespace) -> None:
-    job = caller_of(arguments).request("GET", job_path(arguments.id), into=Job)
-    print_json(job if arguments.env else without_env(job))
+def _send_signal(target: DaemonTarget, job_ids: Sequence[str], signum: int) -> None:
+    client = target.client()
+    for job_id in job_ids:
+        client.request("POST", job_path(job_id) + "/signal", body=SignalRequest(number=signum))
 
 
-def forget_jobs(arguments: argparse.Namespace) -> None:
-    caller = caller_of(arguments)
-    ids = arguments.id
-    if not ids:
-        ids = [job.spec.id for job in caller.request("GET", "/jobs", into=list[Job]) if job.status in ENDED]
-    for job_id in ids:
-        caller.request("DELETE", job_path(job_id))
-        print(f"{job_id} forgotten")
+@click.command("forget", cls=CliCommand, example="hostd forget")
+@click.argument("job_ids", nargs=-1, metavar="[JOB]...", shell_complete=complete_job_id)
+@click.pass_obj
+def forget_jobs(target: DaemonTarget, job_ids: Sequence[str]) -> None:
+    """Remove ended jobs and their logs.
 
-
-def declare(commands: Any) -> None:
-    ps = add(commands, "ps", list_jobs, "list jobs", "hostd ps --label app=example", has_json=True)
-    ps.add_argument("-a", "--all", action="store_true", help="ended jobs, too")
-    ps.add_argument("--env", action="store_true", help="show the environment's values in JSON")
-    add_repeated(ps, "-l", "--label", metavar="KEY=VALUE", help="only with this label")
-    stop = add(commands, "stop", stop_jobs, "end jobs and wait for it", "hostd stop run-0123456789ab")
-    stop.add_argument("id", nargs="+", metavar="ID")
-    send = add(commands, "signal", signal_jobs, "send a signal to a job", "hostd signal run-0123456789ab HUP")
-    send.add_argument("id", nargs=1, metavar="ID")
-    send.add_argument("signal", metavar="SIGNAL")
-    kill = add(commands, "kill", signal_jobs, "kill jobs, or send them another signal", "hostd kill run-0123456789ab")
-    kill.add_argument("-s", "--signal", default="KILL", metavar="SIGNAL", help="name or number (default: KILL)")
-    kill.add_argument("id", nargs="+", metavar="ID")
-    inspect = add(commands, "inspect", inspect_job, "print everything about a job, as JSON", "hostd inspect ID")
-    inspect.add_argument("id", metavar="ID")
-    inspect.add_argument("--env", action="store_true", help="show the environment's values")
-    inspect.add_argument("--json", action="store_true", help="(always)")
-    forget = add(
-        commands, "forget", forget_jobs, "remove ended jobs and their logs (all if none is named)", "hostd forget"
-    )
-    forget.add_argument("id", nargs="*", metavar="ID")
+    Without arguments, removes all jobs that have ended.
+    """
+    client = target.client()
+    if not job_ids:
+        job_ids = [job.spec.id for job in client.request("GET", "/jobs", into=list[Job]) if job.status in ENDED]
+    for job_id in job_ids:
+        client.request("DELETE", job_path(job_id))
+        print(f"{job_id} removed")

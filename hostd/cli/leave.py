@@ -2,37 +2,43 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
 import sys
-from typing import Any
+
+import click
 
 from discovery.types import StoreStatus
+from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
-from hostd.cli.command import add
-from hostd.cli.connect import local_config
+from hostd.cli.target import DaemonTarget
 from hostd.config import Config
 
+_yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 
-def _confirm(arguments: argparse.Namespace, config: Config) -> None:
-    """Have the operator type the node's name, unless `--yes` was given. Raises `Invalid`."""
-    if arguments.yes:
-        return
+
+def _confirm(config: Config) -> None:
+    """Have the operator type the node's name. Raises `Invalid` for any other input, or without a terminal."""
     with contextlib.suppress(EOFError):
         if sys.stdin.isatty() and input(f"Type the node's name ({config.host_id}) to continue: ") == config.host_id:
             return
     raise Invalid("not confirmed: nothing was changed", hint="type the node's name at the prompt, or pass --yes")
 
 
-def leave(arguments: argparse.Namespace) -> None:
-    """Retire this node without its cluster, which may be gone or unreachable."""
+@click.command("leave", cls=CliCommand, example="hostd leave")
+@_yes_option
+@click.pass_obj
+def leave(target: DaemonTarget, yes: bool) -> None:
+    """Leave the cluster, keeping this node's volumes.
+
+    Use this if the cluster is gone or unreachable. Otherwise, run `hostd remove` on another node.
+    """
     from hostd.cli import background
     from hostd.node import identity
 
     background.require_root()
-    config = local_config(arguments)
+    config = target.local_config()
     status = StoreStatus(member_id=config.host_id, role="")
     with contextlib.suppress(ServiceError):
         status = SyncHttpClient(f"unix://{config.discovery_socket}").request("GET", "/status", into=StoreStatus)
@@ -44,19 +50,26 @@ def leave(arguments: argparse.Namespace) -> None:
     print(f"This stops every job and the store on {config.host_id}. Its volumes stay on disk.")
     if [member.id for member in status.members] == [config.host_id]:
         print(f"{config.host_id} is the only node, so this ends the cluster and its apps. Run `hostd backup` first.")
-    _confirm(arguments, config)
+    if not yes:
+        _confirm(config)
     identity.retire(config, "left")
-    print(f"{config.host_id} has left its cluster. The line from `hostd token` joins it to one again.")
+    print(f"{config.host_id} has left its cluster. To join one again, run the command that `hostd token` prints.")
 
 
-def purge(arguments: argparse.Namespace) -> None:
-    """List what would be lost, ask, and run the installer's `purge`."""
+@click.command("purge", cls=CliCommand, example="hostd purge")
+@_yes_option
+@click.pass_obj
+def purge(target: DaemonTarget, yes: bool) -> None:
+    """Uninstall hostd and delete all of this node's data.
+
+    Lists the volumes that would be deleted and asks for confirmation.
+    """
     from hostd.cli import background
     from hostd.node import identity, self_update
     from hostd.node.cluster import roster
 
     background.require_root()
-    config = local_config(arguments)
+    config = target.local_config()
     script = self_update.SOURCE / "vagrant" / "provision.sh"
     if not script.exists():
         raise Unavailable("this hostd runs from a checkout and is not installed", hint="run `make purge` there")
@@ -67,7 +80,8 @@ def purge(arguments: argparse.Namespace) -> None:
         print(f"  {name}")
     if identity.retirement(config) is None and len(roster.read_nodes(config)) > 1:
         print(f"{config.host_id} is still in its cluster: also run `hostd remove {config.host_id}` on another node.")
-    _confirm(arguments, config)
+    if not yes:
+        _confirm(config)
     paths = {
         "HOSTD_PREFIX": self_update.PREFIX,
         "HOSTD_STATE_DIR": config.state_dir,
@@ -77,20 +91,4 @@ def purge(arguments: argparse.Namespace) -> None:
     sys.stdout.flush()
     os.chdir("/")
     environment = os.environ | {name: str(path) for name, path in paths.items()}
-    os.execve("/bin/bash", ["bash", str(script), "purge"], environment)  # noqa: S606 — our own installer
-
-
-def declare(commands: Any) -> None:
-    """Add the commands."""
-    made = [
-        add(
-            commands, "leave", leave, "stop serving as a node, keeping the volumes", "hostd leave",
-            details="For a machine whose cluster is gone or unreachable. Otherwise use `hostd remove` on another node.",
-        ),
-        add(
-            commands, "purge", purge, "stop everything and delete this node's data and program", "hostd purge",
-            details="Lists the volumes that would be deleted and asks for confirmation.",
-        ),
-    ]  # fmt: skip
-    for command in made:
-        command.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    os.execve("/bin/bash", ["bash", str(script), "purge"], environment)  # noqa: S606 — runs hostd's own installer

@@ -1,158 +1,169 @@
-"""What a job has printed."""
+"""`hostd log`: print a job's log."""
 
 from __future__ import annotations
 
-import argparse
 import codecs
 import os
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+import click
 import msgspec
 
 from discovery.wire import clock
+from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Invalid, Unavailable
 from discovery.wire.sanitize import escape_controls
-from hostd.cli.command import add
-from hostd.cli.connect import caller_of, job_path
+from hostd.cli.options import job_argument, json_option
+from hostd.cli.target import DaemonTarget, job_path
 from hostd.types import LogLine
 
 if TYPE_CHECKING:
     from hostd.logs.lines import Block, Piece
 
-_KEPT_BYTES = 16 * 1024 * 1024
-AWAY_S = 30.0
-"""So long a follower waits for a hostd that is being replaced."""
-_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+_RECONNECT_TIMEOUT_S = 30.0
+"""How long after its last output `--follow` keeps reconnecting to a daemon that is restarting."""
+_UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
-def since(text: str) -> dict[str, str]:
-    """Read `--since`: a sequence number, how long ago (`90s`, `15m`, `2h`, `3d`), or a time (UTC unless it says else).
-
-    Raises `Invalid`.
-    """
+def _parse_since(text: str) -> dict[str, str]:
+    """Convert `--since` to query parameters. A timestamp without a time zone is UTC. Raises `Invalid`."""
     if text.isdecimal():
         return {"since": text}
-    if text[-1:] in _UNITS and text[:-1].isdecimal():
-        at = clock.now_s() - int(text[:-1]) * _UNITS[text[-1]]
+    if text[-1:] in _UNITS_S and text[:-1].isdecimal():
+        since_s = clock.now_s() - int(text[:-1]) * _UNITS_S[text[-1]]
     else:
         try:
-            found = datetime.fromisoformat(text)
+            parsed = datetime.fromisoformat(text)
         except ValueError as error:
-            raise Invalid(f"--since {text}", hint="a sequence number, 90s, 15m, 2h, 3d, or a time") from error
-        at = found.replace(tzinfo=found.tzinfo or UTC).timestamp()
-    return {"since_ms": str(max(int(at * 1000), 0))}
+            hint = "use a sequence number, a duration such as 90s, 15m, 2h or 3d, or an ISO 8601 timestamp"
+            raise Invalid(f"invalid value for --since: {text!r}", hint=hint) from error
+        since_s = parsed.replace(tzinfo=parsed.tzinfo or UTC).timestamp()
+    return {"since_ms": str(max(int(since_s * 1000), 0))}
 
 
-def show_log(arguments: argparse.Namespace) -> None:
-    query = {"follow": "true"} if arguments.follow else {}
-    query |= {"lines": str(arguments.lines)} if arguments.lines is not None else {}
-    query |= since(arguments.since) if arguments.since else {}
-    if arguments.json:
-        _print_json(arguments, query)
+@click.command("log", cls=CliCommand, example="hostd log -f -n 20 run-0123456789ab")
+@job_argument
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new output, even across a restart of hostd.")
+@click.option("-n", "--lines", type=int, metavar="COUNT", help="Print only the last COUNT lines.")
+@click.option("-t", "--time", "--timestamps", "timestamps", is_flag=True, help="Prefix each line with its time (UTC).")
+@click.option(
+    "--since",
+    metavar="WHEN",
+    help="Print only output after a sequence number or a timestamp (UTC), or from the last 90s, 15m, 2h or 3d.",
+)
+@click.option(
+    "--stream", type=click.Choice([0, 1, 2]), help="Print only stdout (1), stderr (2) or hostd's messages (0)."
+)
+@click.option("--raw", is_flag=True, help="Print only the job's own output. Files and pipes get it byte for byte.")
+@json_option
+@click.pass_obj
+def show_log(
+    target: DaemonTarget,
+    job_id: str,
+    follow: bool,
+    lines: int | None,
+    timestamps: bool,
+    since: str | None,
+    stream: int | None,
+    raw: bool,
+    as_json: bool,
+) -> None:
+    """Print a job's log."""
+    query = {"follow": "true"} if follow else {}
+    query |= {"lines": str(lines)} if lines is not None else {}
+    query |= _parse_since(since) if since else {}
+    if as_json:
+        for line in target.client().events(job_path(job_id) + "/log", LogLine, query):
+            if stream is None or line.stream == stream:
+                print(msgspec.json.encode(line).decode(), flush=follow)
     else:
-        _print_text(arguments, query | ({} if arguments.stream is None else {"stream": str(arguments.stream)}))
+        query |= {"stream": str(stream)} if stream is not None else {}
+        _print_text(target, job_id, query, _LogPrinter(stream, timestamps=timestamps, raw=raw))
 
 
-def _print_json(arguments: argparse.Namespace, query: dict[str, str]) -> None:
-    for line in caller_of(arguments).events(job_path(arguments.id) + "/log", LogLine, query):
-        if arguments.stream is None or line.stream == arguments.stream:
-            print(msgspec.json.encode(line).decode(), flush=arguments.follow)
-
-
-def _print_text(arguments: argparse.Namespace, query: dict[str, str]) -> None:
-    """Print a log as text; a follower survives a restart of hostd without losing or repeating a byte."""
+def _print_text(target: DaemonTarget, job_id: str, query: dict[str, str], printer: _LogPrinter) -> None:
+    """Print a log as text. When following, resume after a daemon restart without losing or repeating output."""
     from hostd.logs.raw import decode
 
-    bytes(_KEPT_BYTES)  # freed at once, it tells malloc not to give back, and fault in again, each block's memory
-    path, printer, heard = job_path(arguments.id) + "/pieces", _Printer(arguments), clock.monotonic_s()
+    last_received_s = clock.monotonic_s()
     while True:
         try:
-            printer.begin()
-            for piece in decode(caller_of(arguments).stream(path, query)):
-                heard = clock.monotonic_s()
-                printer.take(piece)
+            for fragment in decode(target.client().stream(job_path(job_id) + "/pieces", query)):
+                last_received_s = clock.monotonic_s()
+                printer.feed(fragment)
             return
         except Unavailable:
-            if not arguments.follow or not printer.position or clock.monotonic_s() - heard > AWAY_S:
+            has_timed_out = clock.monotonic_s() - last_received_s > _RECONNECT_TIMEOUT_S
+            if "follow" not in query or not printer.position or has_timed_out:
                 raise
             time.sleep(0.2)
+            printer.reset()
             query = {name: value for name, value in query.items() if name not in ("lines", "since_ms")}
             query["since"] = str(printer.position)
 
 
-class _Printer:
-    """Prints pieces as lines, or raw; `position` is after all that was printed."""
+class _LogPrinter:
+    """Prints log fragments as lines or as raw bytes. `position` is the log position after the last printed byte."""
 
-    def __init__(self, arguments: argparse.Namespace) -> None:
-        self._stream: int | None = arguments.stream
-        self._has_times: bool = arguments.time
-        self._is_raw: bool = arguments.raw
-        self._decoders = {fd: codecs.getincrementaldecoder("utf-8")("replace") for fd in (1, 2) if os.isatty(fd)}
+    def __init__(self, stream: int | None, *, timestamps: bool, raw: bool) -> None:
+        self._stream = stream
+        self._timestamps = timestamps
+        self._raw = raw
+        self._tty_decoders = {fd: codecs.getincrementaldecoder("utf-8")("replace") for fd in (1, 2) if os.isatty(fd)}
         self.position = 0
-        self.begin()
+        self.reset()
 
-    def begin(self) -> None:
-        """Begin anew: the server says again what unfinished lines had before."""
+    def reset(self) -> None:
+        """Discard incomplete lines. The daemon sends them again after a reconnect."""
         from hostd.logs.lines import Joiner
 
-        self._joiner = Joiner()
+        self._assembler = Joiner()
 
-    def take(self, piece: Piece) -> None:
-        """Print what a piece completes."""
+    def feed(self, fragment: Piece) -> None:
+        """Print the lines that a fragment completes, or in raw mode the fragment itself."""
         from hostd.logs.segments import OUTPUT
 
-        if self._is_raw:
-            if piece.kind == OUTPUT and self._is_wanted(piece.stream) and (piece.stream or self._stream == 0):
-                self._print(piece.stream, piece.end, [piece.data])
+        if self._raw:
+            # Stream 0 has hostd's own messages, which raw mode prints only on request.
+            if (
+                fragment.kind == OUTPUT
+                and self._is_selected(fragment.stream)
+                and (fragment.stream or self._stream == 0)
+            ):
+                self._write(fragment.stream, fragment.end, [fragment.data])
             return
-        for block in self._joiner.take(piece):
-            if self._is_wanted(block.stream):
-                self._print(block.stream, block.end, _text_of(block, has_times=self._has_times))
+        for block in self._assembler.take(fragment):
+            if self._is_selected(block.stream):
+                self._write(block.stream, block.end, _format_block(block, timestamps=self._timestamps))
 
-    def _is_wanted(self, stream: int) -> bool:
+    def _is_selected(self, stream: int) -> bool:
         return self._stream is None or stream == self._stream
 
-    def _print(self, stream: int, end: int, parts: Sequence[bytes | memoryview]) -> None:
+    def _write(self, stream: int, end: int, buffers: Sequence[bytes | memoryview]) -> None:
         self.position = end
         fd = 2 if stream == 2 else 1
-        if decoder := self._decoders.get(fd):
-            parts = [escape_controls(decoder.decode(b"".join(parts))).encode()]
-        written, size = os.writev(fd, parts), sum(map(len, parts))
+        if decoder := self._tty_decoders.get(fd):
+            buffers = [escape_controls(decoder.decode(b"".join(buffers))).encode()]
+        written, size = os.writev(fd, buffers), sum(map(len, buffers))
         if written < size:
-            rest = memoryview(b"".join(parts))
+            data = memoryview(b"".join(buffers))
             while written < size:
-                written += os.write(fd, rest[written:])
+                written += os.write(fd, data[written:])
 
 
-def _text_of(block: Block, *, has_times: bool) -> list[bytes | memoryview]:
-    """Return a block's lines, each with its newline and, if wanted, its time in front; in parts, to copy none twice."""
+def _format_block(block: Block, *, timestamps: bool) -> list[bytes | memoryview]:
+    """Return a block's lines as buffers for `writev`. Each line ends with a newline and may start with a timestamp."""
     data = block.data
-    if b"\r\n" in data:  # a terminal's
+    if b"\r\n" in data:  # a pseudo-terminal ends lines with CRLF
         data = data.replace(b"\r\n", b"\n")
-    found: list[bytes | memoryview] = [data]
-    if has_times:
-        time = datetime.fromtimestamp(block.at, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ ").encode()
-        text = memoryview(data.replace(b"\n", b"\n" + time))
-        found = [time, text[: -len(time)] if data.endswith(b"\n") else text]
+    buffers: list[bytes | memoryview] = [data]
+    if timestamps:
+        prefix = datetime.fromtimestamp(block.at, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ ").encode()
+        text = memoryview(data.replace(b"\n", b"\n" + prefix))
+        buffers = [prefix, text[: -len(prefix)] if data.endswith(b"\n") else text]
     if not data.endswith(b"\n"):
-        found.append(b"\n")
-    return found
-
-
-def declare(commands: Any) -> None:
-    log = add(commands, "log", show_log, "print a job's log", "hostd log -f -n 20 run-0123456789ab", has_json=True)
-    log.add_argument("id", metavar="ID")
-    log.add_argument("-f", "--follow", action="store_true", help="go on with what comes, also over a restart of hostd")
-    log.add_argument("-n", "--lines", type=int, metavar="COUNT", help="only the last so many lines")
-    log.add_argument("-t", "--time", "--timestamps", action="store_true", help="begin each line with its time (UTC)")
-    log.add_argument(
-        "--since",
-        default="",
-        metavar="WHEN",
-        help="only what came after a sequence number, since a time (UTC), or in the last 90s, 15m, 2h or 3d",
-    )
-    log.add_argument("--stream", type=int, choices=(0, 1, 2), help="only stdout (1), stderr (2) or hostd's word (0)")
-    log.add_argument("--raw", action="store_true", help="only what the job wrote; into a file or pipe byte for byte")
+        buffers.append(b"\n")
+    return buffers

@@ -1,125 +1,138 @@
-"""The operator's command: start and stop a node, look at its jobs, run one by hand.
+"""The `hostd` command: operate a node, its jobs and its cluster.
 
-Speaks to the daemon; only `hostd.cli.node` touches the machine itself. A word that is no command runs
-`hostd-WORD` from the same directory, as git does, which is how `hostd bootstrap` reaches a room that this
-one must not import. One file a noun, imported only when its command is called: starting fast is a feature.
+A subcommand's module is imported only when the subcommand is used, which keeps startup fast.
 """
 
 from __future__ import annotations
 
-import argparse
-import contextlib
-import os
-import sys
-from collections.abc import Iterable, Sequence
-from importlib import import_module
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
 
-from discovery.wire.errors import ServiceError
-from discovery.wire.sanitize import sanitize_stdio
-from hostd.cli.command import EXIT_CODES, Parser, find_program
+import click
 
-NOUNS: dict[str, str] = {
-    "daemon": "node",
-    "up": "node",
-    "down": "node",
-    "status": "node",
-    "version": "node",
-    "drain": "node",
-    "undrain": "node",
-    "tag": "node",
-    "ps": "job",
-    "run": "run",
-    "exec": "exec",
-    "attach": "attach",
-    "events": "events",
-    "log": "log",
-    "stats": "stats",
-    "top": "stats",
-    "stop": "job",
-    "signal": "job",
-    "kill": "job",
-    "inspect": "job",
-    "forget": "job",
-    "doctor": "doctor",
-    "nodes": "nodes",
-    "token": "cluster",
-    "join": "cluster",
-    "remove": "cluster",
-    "leave": "leave",
-    "purge": "leave",
-    "update": "update",
-    "tls": "tls",
-    "discovery": "discovery",
-    "image": "image",
-    "volume": "volume",
-    "df": "space",
-    "gc": "space",
+from discovery.wire.cli import CliGroup, completion_command, run_cli
+from discovery.wire.errors import Invalid, NotFound
+from hostd.cli.external import ADMIN_COMMANDS, ExternalCommand, find_program
+from hostd.cli.target import DaemonTarget
+
+COMMANDS = {
+    "up": "hostd.cli.node:up",
+    "down": "hostd.cli.node:down",
+    "daemon": "hostd.cli.node:run_daemon",
+    "status": "hostd.cli.node:show_status",
+    "version": "hostd.cli.node:show_version",
+    "doctor": "hostd.cli.doctor:doctor",
+    "ps": "hostd.cli.job:list_jobs",
+    "run": "hostd.cli.run:run_job",
+    "exec": "hostd.cli.exec:exec_in_job",
+    "attach": "hostd.cli.attach:attach_job",
+    "log": "hostd.cli.log:show_log",
+    "events": "hostd.cli.events:show_events",
+    "stats": "hostd.cli.stats:show_stats",
+    "top": "hostd.cli.stats:show_top",
+    "inspect": "hostd.cli.job:inspect_job",
+    "stop": "hostd.cli.job:stop_jobs",
+    "signal": "hostd.cli.job:signal_job",
+    "kill": "hostd.cli.job:kill_jobs",
+    "forget": "hostd.cli.job:forget_jobs",
+    "image": "hostd.cli.image:image_group",
+    "volume": "hostd.cli.volume:volume_group",
+    "df": "hostd.cli.disk:show_disk_usage",
+    "gc": "hostd.cli.disk:collect_garbage",
+    "nodes": "hostd.cli.nodes:list_nodes",
+    "token": "hostd.cli.join:print_token",
+    "join": "hostd.cli.join:join",
+    "drain": "hostd.cli.cluster:drain",
+    "undrain": "hostd.cli.cluster:undrain",
+    "tag": "hostd.cli.cluster:tag",
+    "remove": "hostd.cli.cluster:remove_node",
+    "leave": "hostd.cli.leave:leave",
+    "purge": "hostd.cli.leave:purge",
+    "update": "hostd.cli.update:update",
+    "tls": "hostd.cli.tls:tls_group",
+    "discovery": "hostd.cli.discovery:discovery_group",
 }
-"""Each command's file, which has a `declare(commands)` that adds all the commands of the file."""
-_WITH_VALUE = frozenset({"--config", "--run-dir", "--host", "--cert", "--key", "--ca"})
 
 
-_ENVIRONMENT = "HOSTD_HOST, HOSTD_CERT, HOSTD_KEY and HOSTD_CA stand for --host, --cert, --key and --ca."
-_OTHERS = "More commands, each with --help: backup, restore, rotate, blobstore, bootstrap."
+class _HostdGroup(CliGroup):
+    """The top-level group. Like git, it runs the program `hostd-NAME` for a command that it does not know."""
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if command := super().get_command(ctx, cmd_name):
+            return command
+        return ExternalCommand(cmd_name) if find_program(cmd_name) else None
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        try:
+            return super().resolve_command(ctx, args)
+        except Invalid as error:  # the name may be that of a program that is not installed
+            raise NotFound(error.message, hint=error.hint) from None
 
 
-def parser(nouns: Iterable[str] = NOUNS) -> argparse.ArgumentParser:
-    """Make the parser of these commands (and of their files' others), by default of all."""
-    top = Parser(
-        prog="hostd",
-        description="Run jobs on this machine.",
-        epilog=f"example:\n  hostd run --image base -- /bin/echo hello\n\n{EXIT_CODES}\n\n{_ENVIRONMENT}\n{_OTHERS}",
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    top.add_argument("--config", default="", metavar="FILE", help="settings file (default: /etc/hostd/hostd.toml)")
-    top.add_argument("--run-dir", dest="node", default=None, metavar="DIR", help="where the daemon's sockets are")
-    top.add_argument("--host", dest="remote_host", default="", metavar="URL", help="https://HOST:PORT of another host")
-    top.add_argument("--cert", dest="remote_cert", default="", metavar="FILE", help="our certificate, for --host")
-    top.add_argument("--key", dest="remote_key", default="", metavar="FILE", help="its key, if it is in another file")
-    top.add_argument("--ca", dest="remote_ca", default="", metavar="FILE", help="that host's authority, if elsewhere")
-    commands = top.add_subparsers(metavar="COMMAND", required=True)
-    for file in dict.fromkeys(NOUNS[noun] for noun in nouns):
-        import_module(f"hostd.cli.{file}").declare(commands)
-    return top
+@click.group(
+    "hostd",
+    cls=_HostdGroup,
+    lazy_commands=COMMANDS,
+    commands=[
+        *(ExternalCommand(name, summary) for name, summary in ADMIN_COMMANDS.items()),
+        completion_command("hostd"),
+    ],
+    example="hostd run --image base -- /bin/echo hello",
+)
+@click.option(
+    "--config",
+    "config_file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Settings file.  [default: /etc/hostd/hostd.toml]",
+)
+@click.option(
+    "--run-dir", type=click.Path(readable=False), metavar="DIR", help="Directory that contains the daemon's sockets."
+)
+@click.option(
+    "--host",
+    "url",
+    envvar="HOSTD_HOST",
+    show_envvar=True,
+    metavar="URL",
+    help="Connect to a remote daemon at https://HOST:PORT.",
+)
+@click.option(
+    "--cert",
+    "cert_file",
+    type=click.Path(),
+    envvar="HOSTD_CERT",
+    show_envvar=True,
+    metavar="FILE",
+    help="Client certificate for --host.",
+)
+@click.option(
+    "--key",
+    "key_file",
+    type=click.Path(),
+    envvar="HOSTD_KEY",
+    show_envvar=True,
+    metavar="FILE",
+    help="Private key, if it is not in the --cert file.",
+)
+@click.option(
+    "--ca",
+    "ca_file",
+    type=click.Path(),
+    envvar="HOSTD_CA",
+    show_envvar=True,
+    metavar="FILE",
+    help="CA certificate, if it is not in the --cert file.",
+)
+@click.pass_context
+def cli(ctx: click.Context, /, **params: Any) -> None:
+    """Run jobs on this machine, and operate its cluster."""
+    ctx.obj = DaemonTarget(**params)
 
 
-def _noun(words: Sequence[str]) -> str:
-    """Return the command's first word; nothing if there is none, or an option of ours that stands alone."""
-    rest = iter(words)
-    for word in rest:
-        if not word.startswith("-"):
-            return word
-        if word in _WITH_VALUE:
-            next(rest, None)
-        elif "=" not in word:
-            return ""
-    return ""
-
-
-def _run_other(word: str, arguments: Sequence[str]) -> None:
-    """Become `hostd-WORD`, if there is one."""
-    program = find_program(word)
-    os.execv(program, [program, *arguments])  # noqa: S606 — git-style, our own directory first
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command; return its exit status."""
-    words = list(sys.argv[1:] if arguments is None else arguments)
-    sanitize_stdio()
-    try:
-        noun = _noun(words)
-        if noun and noun not in NOUNS:
-            _run_other(noun, words[words.index(noun) + 1 :])
-        parsed = parser([noun] if noun else NOUNS).parse_args(words)
-        return parsed.act(parsed) or 0
-    except ServiceError as error:
-        print(f"hostd: {error.message}", file=sys.stderr)
-        if error.hint:
-            print(f"       {error.hint}", file=sys.stderr)
-        return error.exit_code
-    except KeyboardInterrupt:
-        return 130
-    except BrokenPipeError:
-        with contextlib.suppress(OSError):
-            os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
-        return 141
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run one command and return its exit status."""
+    return run_cli(cli, argv)

@@ -1,156 +1,110 @@
-"""The node itself: daemon, up, down, status, version; and what the cluster does with nodes: drain, undrain, tag.
-
-Only these touch the machine rather than ask the daemon.
-"""
+"""Commands that start and stop the local daemon and report its status."""
 
 from __future__ import annotations
 
-import argparse
 import os
 import sys
-from collections.abc import Callable
-from typing import Any
+import traceback
 
+import click
 import msgspec
 
-from discovery.wire.config import add_flags
+from discovery.wire.cli import CliCommand
+from discovery.wire.config import setting_options
 from discovery.wire.errors import ServiceError
-from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.version import VERSION
-from hostd.cli.command import add
-from hostd.cli.connect import caller_of, labels_of, local_config
-from hostd.cli.output import print_json, print_table
-from hostd.config import LEAN_MALLOC, SETTINGS
-from hostd.types import HostStatus, Job, JobSpec, Node
-
-_DRAIN = "Jobs with a volume or a fixed port stay where they are until the node goes, and so do one-off jobs."
+from hostd.cli.options import SETTINGS_EPILOG, hidden_setting_options, json_option
+from hostd.cli.output import print_json
+from hostd.cli.target import DaemonTarget
+from hostd.config import LEAN_MALLOC, SETTINGS, Config
+from hostd.types import HostStatus
 
 
-def run_daemon(arguments: argparse.Namespace) -> int:
-    config = local_config(arguments)
+@click.command("daemon", cls=CliCommand, example="hostd daemon")
+@setting_options(SETTINGS)
+@click.pass_obj
+def run_daemon(target: DaemonTarget, /, **settings: str | None) -> int:
+    """Run the daemon in the foreground.
+
+    Each setting is also an option: --state-dir overrides the environment variable HOSTD_STATE_DIR, which overrides
+    state_dir in the settings file.
+    """
+    return _run_in_foreground(target.local_config(settings))
+
+
+def _run_in_foreground(config: Config) -> int:
     if not LEAN_MALLOC.items() <= os.environ.items():
-        os.execve(sys.executable, sys.orig_argv, os.environ | LEAN_MALLOC)  # noqa: S606 — ourselves, leaner
-    from hostd import daemon
+        # glibc reads its malloc variables only when a process starts.
+        os.execve(sys.executable, sys.orig_argv, os.environ | LEAN_MALLOC)  # noqa: S606 — no shell is needed
+    try:
+        from hostd import daemon
 
-    return daemon.main(config)
+        return daemon.main(config)
+    except ServiceError:
+        raise
+    except Exception:  # noqa: BLE001 — the daemon's log needs the traceback, which `run_cli` would omit
+        traceback.print_exc()
+        return 1
 
 
-def bring_up(arguments: argparse.Namespace) -> int:
-    if arguments.foreground:
-        return run_daemon(arguments)
+@click.command("up", cls=CliCommand, example="hostd up", epilog=SETTINGS_EPILOG)
+@click.option("--foreground", is_flag=True, help="Stay in the foreground, for use under a supervisor.")
+@hidden_setting_options
+@click.pass_obj
+def up(target: DaemonTarget, /, foreground: bool, **settings: str | None) -> int:
+    """Start the daemon and wait until it is ready.
+
+    It is not an error if the daemon is already running.
+    """
+    config = target.local_config(settings)
+    if foreground:
+        return _run_in_foreground(config)
     from hostd.cli import background
 
-    status = background.up(local_config(arguments))
+    status = background.up(config)
     print(f"hostd is up: host {status.host_id} at {status.host_ip}, {status.jobs_running} jobs")
     for obstacle in status.obstacles:
         print(f"hostd: {obstacle}", file=sys.stderr)
     return 0
 
 
-def take_down(arguments: argparse.Namespace) -> None:
+@click.command("down", cls=CliCommand, example="hostd down", epilog=SETTINGS_EPILOG)
+@hidden_setting_options
+@click.pass_obj
+def down(target: DaemonTarget, /, **settings: str | None) -> None:
+    """Stop the daemon and all jobs.
+
+    Also removes their cgroups, network devices and firewall rules. Images and volumes stay on disk.
+    """
     from hostd.cli import background
 
-    background.down(local_config(arguments), print)
+    background.down(target.local_config(settings), print)
     print("hostd is down")
 
 
-def show_status(arguments: argparse.Namespace) -> None:
-    status = caller_of(arguments).request("GET", "/status", into=HostStatus)
-    if arguments.json:
+@click.command("status", cls=CliCommand, example="hostd status --json")
+@json_option
+@click.pass_obj
+def show_status(target: DaemonTarget, as_json: bool) -> None:
+    """Show the status of this host."""
+    status = target.client().request("GET", "/status", into=HostStatus)
+    if as_json:
         print_json(status)
         return
     fields = msgspec.structs.asdict(status)
-    extra = [*fields.pop("features").items(), *fields.pop("sysctls").items()]
-    extra += [("obstacle", text) for text in fields.pop("obstacles") or ("none",)]
-    extra += [("condition", f"{each.message} {each.hint}") for each in fields.pop("conditions")]
-    for name, value in [*((name.replace("_", " "), value) for name, value in fields.items()), *extra]:
+    details = [*fields.pop("features").items(), *fields.pop("sysctls").items()]
+    details += [("obstacle", text) for text in fields.pop("obstacles") or ("none",)]
+    details += [("condition", f"{condition.message} {condition.hint}") for condition in fields.pop("conditions")]
+    summary = [(name.replace("_", " "), value) for name, value in fields.items()]
+    for name, value in summary + details:
         print(f"{name + ':':<40} {value}")
 
 
-def show_version(arguments: argparse.Namespace) -> None:
-    if arguments.json:
+@click.command("version", cls=CliCommand, example="hostd version")
+@json_option
+def show_version(as_json: bool) -> None:
+    """Show the version."""
+    if as_json:
         print_json({"version": VERSION})
     else:
         print(f"hostd {VERSION}")
-
-
-def change_node(arguments: argparse.Namespace, changed: Callable[[Node], Node]) -> Node:
-    """Change a node's record, which every node of the cluster can do. Raises `NotFound`, `Unavailable`."""
-    import asyncio
-
-    from discovery.client import Store
-    from hostd.client import Nodes
-
-    async def change() -> Node:
-        async with Store(f"unix://{local_config(arguments).discovery_socket}") as store:
-            return await Nodes(store).change(arguments.node_id, changed)
-
-    return asyncio.run(change())
-
-
-def drain(arguments: argparse.Namespace) -> None:
-    is_draining = arguments.is_draining
-    change_node(arguments, lambda node: msgspec.structs.replace(node, is_draining=is_draining))
-    if is_draining:
-        print(f"{arguments.node_id} gets no new jobs, and those that can run elsewhere move now")
-        _list_staying(arguments)
-    else:
-        print(f"{arguments.node_id} gets new jobs again")
-
-
-def why_it_stays(spec: JobSpec) -> str:
-    """Return why draining does not move a job, or an empty string if it does."""
-    if spec.labels.get("scope") == "global" or spec.labels.get("origin") == "bootstrap":
-        return "runs on every node"
-    if not spec.labels.get("type"):
-        return "one-off job, runs until it ends"
-    if spec.volumes:
-        return f"its volume at {spec.volumes[0].path} is on this node"
-    fixed = [port.number for port in spec.ports if port.number and not port.is_shared]
-    return f"has the fixed port {fixed[0]}" if fixed else ""
-
-
-def _list_staying(arguments: argparse.Namespace) -> None:
-    node = SyncHttpClient(f"unix://{local_config(arguments).api_socket.parent}/nodes/{arguments.node_id}.sock")
-    try:
-        jobs = node.request("GET", "/jobs?active", into=list[Job])
-    except ServiceError:
-        print(f"cannot list the jobs that stay: {arguments.node_id} does not answer", file=sys.stderr)
-        return
-    if rows := [(job.spec.id, why) for job in jobs if (why := why_it_stays(job.spec))]:
-        print_table(("JOB THAT STAYS", "REASON"), rows)
-
-
-def tag(arguments: argparse.Namespace) -> None:
-    tags = labels_of(arguments.tags)
-
-    def tagged(node: Node) -> Node:
-        return msgspec.structs.replace(node, tags={key: value for key, value in (node.tags | tags).items() if value})
-
-    node = change_node(arguments, tagged)
-    print(" ".join(f"{key}={value}" for key, value in sorted(node.tags.items())) or f"{node.id} has no tags")
-
-
-def declare(commands: Any) -> None:
-    add_flags(add(commands, "daemon", run_daemon, "run the daemon in the foreground", "hostd daemon"), SETTINGS)
-    up = add(commands, "up", bring_up, "start the daemon unless it runs, and wait until it is ready", "hostd up")
-    up.add_argument("--foreground", action="store_true", help="stay in the foreground, for a supervisor")
-    add_flags(up, SETTINGS)
-    down = add(commands, "down", take_down, "end every job and the daemon, and remove all traces", "hostd down")
-    add_flags(down, SETTINGS)
-    add(commands, "status", show_status, "show the state of this host", "hostd status --json", has_json=True)
-    add(commands, "version", show_version, "show the version", "hostd version", has_json=True)
-    for name, is_draining, summary in (
-        ("drain", True, "move a node's jobs to others, and give it no new ones"),
-        ("undrain", False, "let a node have jobs again"),
-    ):
-        made = add(commands, name, drain, summary, f"hostd {name} node-2", details=_DRAIN)
-        made.add_argument("node_id", metavar="NODE")
-        made.set_defaults(is_draining=is_draining)
-    tags = add(
-        commands, "tag", tag, "say what a node is, for `flynn scale web=3,ssd=true`", "hostd tag node-2 ssd=true"
-    )
-    tags.add_argument("node_id", metavar="NODE")
-    tags.add_argument(
-        "tags", metavar="TAG=VALUE", nargs="*", help="TAG= takes it back; without any, the tags are shown"
-    )

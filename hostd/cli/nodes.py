@@ -1,16 +1,16 @@
-"""`hostd nodes`: list the nodes with their resources and conditions, and say how many more may fail."""
+"""`hostd nodes`: list the nodes with their resources and conditions, and report how many more may fail."""
 
 from __future__ import annotations
 
-import argparse
-from typing import Any
-
+import click
 import msgspec
 
-from hostd.cli.command import add
-from hostd.cli.connect import caller_of
+from discovery.wire.cli import CliCommand
+from hostd.cli.discovery import member_role
 from hostd.cli.doctor import diagnose
+from hostd.cli.options import json_option
 from hostd.cli.output import print_json, print_table
+from hostd.cli.target import DaemonTarget
 from hostd.types import ClusterReport, NodeReport, NodeStatus
 
 _HEADER = ("NODE", "ADDRESS", "STATE", "STORE", "VERSION", "DISK", "MEMORY", "JOBS", "CONDITIONS", "TAGS")
@@ -25,17 +25,14 @@ class NodeRow(NodeStatus, frozen=True, kw_only=True):
     report: NodeReport | None
 
 
-def rows_of(cluster: ClusterReport) -> list[NodeRow]:
+def node_rows(cluster: ClusterReport) -> list[NodeRow]:
     """Return one row per node. `state` is `up`, `draining`, `down`, `unreachable` or `superseded`."""
     store, findings = cluster.store, diagnose(cluster)
-    votes = {
-        each.id: "leader" if each.is_leader else "voter" if each.is_voter else "learner"
-        for each in (store.members if store else ())
-    }
+    roles = {member.id: member_role(member) for member in (store.members if store else ())}
     rows = []
     for node in cluster.nodes:
         report = cluster.reports.get(node.id)
-        kinds = dict.fromkeys(each.kind for each in findings if each.node == node.id and not each.app)
+        kinds = dict.fromkeys(finding.kind for finding in findings if finding.node == node.id and not finding.app)
         if node.is_superseded:
             state = "superseded"
         elif report:
@@ -46,7 +43,7 @@ def rows_of(cluster: ClusterReport) -> list[NodeRow]:
             NodeRow(
                 **msgspec.structs.asdict(node),
                 is_up=node.id in store.services["hostd"] if store else report is not None,
-                vote="elsewhere" if store and store.is_external else votes.get(node.id, ""),
+                vote="elsewhere" if store and store.is_external else roles.get(node.id, ""),
                 state=state,
                 is_controller_leader=store is not None and store.controller_leader == node.id,
                 conditions=tuple(kind for kind in kinds if not kind.startswith("node-")),
@@ -57,7 +54,7 @@ def rows_of(cluster: ClusterReport) -> list[NodeRow]:
 
 
 def fault_tolerance(cluster: ClusterReport) -> str:
-    """Say how many more voters may fail right now. A voter counts only if it has just shown that it has the store."""
+    """Describe how many more voters may fail. A voter counts only if its report shows that it can use the store."""
     store = cluster.store
     if store is None:
         return "The store is unavailable, so this list may be out of date. Run `hostd doctor`."
@@ -65,7 +62,7 @@ def fault_tolerance(cluster: ClusterReport) -> str:
         return "The store is external (setting `store`), so no node has a vote."
     if len(cluster.nodes) == 1:
         return "With one node there is no redundancy. `hostd token` prints a command that adds another."
-    voters = [each.id for each in store.members if each.is_voter]
+    voters = [member.id for member in store.members if member.is_voter]
     if len(voters) == 1:
         return f"Node {voters[0]} has the only vote and is a single point of failure. High availability needs 3 nodes."
     working = [name for name in voters if _can_vote(cluster.reports.get(name))]
@@ -75,29 +72,37 @@ def fault_tolerance(cluster: ClusterReport) -> str:
 
 
 def _can_vote(report: NodeReport | None) -> bool:
-    return report is not None and report.store is not None and all(each.kind != "store" for each in report.conditions)
+    return (
+        report is not None
+        and report.store is not None
+        and all(condition.kind != "store" for condition in report.conditions)
+    )
 
 
-def _usage(size_bytes: int, free_bytes: int) -> str:
+def _format_usage(size_bytes: int, free_bytes: int) -> str:
     return f"{100 * (size_bytes - free_bytes) / max(1, size_bytes):.0f}% of {size_bytes / 2**30:.1f}G"
 
 
 def _cells(row: NodeRow) -> list[str]:
-    measured = ["", "", "", ""]
+    metrics = ["", "", "", ""]
     if report := row.report:
-        disk = _usage(report.disk_bytes, report.disk_free_bytes)
-        memory = _usage(report.memory_bytes, report.memory_available_bytes)
-        measured = [report.version, disk, memory, str(report.jobs_running)]
+        disk = _format_usage(report.disk_bytes, report.disk_free_bytes)
+        memory = _format_usage(report.memory_bytes, report.memory_available_bytes)
+        metrics = [report.version, disk, memory, str(report.jobs_running)]
     tags = ",".join(f"{key}={value}" for key, value in sorted(row.tags.items()))
     return [
-        cell or "-" for cell in (row.id, row.address, row.state, row.vote, *measured, ",".join(row.conditions), tags)
+        cell or "-" for cell in (row.id, row.address, row.state, row.vote, *metrics, ",".join(row.conditions), tags)
     ]
 
 
-def list_nodes(arguments: argparse.Namespace) -> None:
-    cluster = caller_of(arguments).request("GET", "/cluster/report", into=ClusterReport)
-    rows = rows_of(cluster)
-    if arguments.json:
+@click.command("nodes", cls=CliCommand, example="hostd nodes")
+@json_option
+@click.pass_obj
+def list_nodes(target: DaemonTarget, as_json: bool) -> None:
+    """List the nodes of the cluster."""
+    cluster = target.client().request("GET", "/cluster/report", into=ClusterReport)
+    rows = node_rows(cluster)
+    if as_json:
         print_json(rows)
         return
     print_table(_HEADER, map(_cells, rows))
@@ -108,8 +113,3 @@ def list_nodes(arguments: argparse.Namespace) -> None:
     print(fault_tolerance(cluster))
     if any(row.conditions for row in rows):
         print("`hostd doctor` explains the conditions.")
-
-
-def declare(commands: Any) -> None:
-    """Add the command."""
-    add(commands, "nodes", list_nodes, "list the nodes of the cluster", "hostd nodes", has_json=True)

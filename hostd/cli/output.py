@@ -1,44 +1,47 @@
-"""How every command prints: JSON, tables, ages."""
+"""Format command output: JSON, tables, sizes and ages."""
 
 from __future__ import annotations
 
-import argparse
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 import msgspec
 
 from discovery.wire import clock
+from hostd.types import MIB
 
 
-def print_json(value: Any) -> None:
+def print_json(value: object) -> None:
+    """Print a value as indented JSON."""
     print(msgspec.json.format(msgspec.json.encode(value), indent=2).decode())
 
 
 def print_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    """Print a table with left-aligned columns."""
     table = [header, *rows]
     widths = [max(len(row[column]) for row in table) for column in range(len(header))]
     for row in table:
-        print("  ".join(text.ljust(width) for text, width in zip(row, widths, strict=True)).rstrip())
+        print("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
 
 
-def print_list(arguments: argparse.Namespace, found: Any, header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    """Print what was found as JSON if `--json` says so, else its rows as a table."""
-    if arguments.json:
-        print_json(found)
+def print_list(items: object, header: Sequence[str], rows: Iterable[Sequence[str]], *, as_json: bool) -> None:
+    """Print `items` as JSON, or `rows` as a table."""
+    if as_json:
+        print_json(items)
     else:
         print_table(header, rows)
 
 
-def mebibytes(size_bytes: int) -> str:
-    return f"{size_bytes / 2**20:.1f} MiB"
+def format_mib(size_bytes: int) -> str:
+    """Format a size in MiB, with one decimal place."""
+    return f"{size_bytes / MIB:.1f} MiB"
 
 
-def age(at: float) -> str:
-    seconds = int(clock.now_s() - at) if at else -1
-    if seconds < 0:
+def format_age(timestamp: float) -> str:
+    """Format the time since a Unix timestamp in its largest unit. Returns `-` if it is 0 or in the future."""
+    age_s = int(clock.now_s() - timestamp) if timestamp else -1
+    if age_s < 0:
         return "-"
-    for unit, length in (("d", 86400), ("h", 3600), ("m", 60)):
-        if seconds >= length:
-            return f"{seconds // length}{unit}"
-    return f"{seconds}s"
+    for unit, unit_s in (("d", 86400), ("h", 3600), ("m", 60)):
+        if age_s >= unit_s:
+            return f"{age_s // unit_s}{unit}"
+    return f"{age_s}s"

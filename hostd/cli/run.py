@@ -1,22 +1,34 @@
-"""Run a job by hand, and be its terminal."""
+"""`hostd run`: start a job directly on this host, without the controller."""
 
 from __future__ import annotations
 
-import argparse
 import base64
+import contextlib
 import os
 import secrets
 import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import click
 import msgspec
 
+from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Invalid
 from hostd import imagejob
-from hostd.cli.attach import add_detach_keys, be_terminal
-from hostd.cli.command import add, add_repeated
-from hostd.cli.connect import caller_of, image_path, job_path, labels_of
+from hostd.cli.attach import attach_terminal
+from hostd.cli.options import (
+    KeyValuePairs,
+    detach_keys_option,
+    detach_option,
+    env_option,
+    parse_key_value,
+    stdin_option,
+    tty_option,
+)
+from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget, image_path, job_path
 from hostd.types import (
     MIB,
     BindMount,
@@ -32,211 +44,285 @@ from hostd.types import (
 )
 
 
-class _Limit(NamedTuple):
-    """A limit that is asked for in another unit than `Resources` has it in."""
+class _LimitOption(NamedTuple):
+    """An option that sets a field of `Resources` to its value times `scale`."""
 
-    flag: str
-    unit: str
-    factor: int
+    flags: str
+    metavar: str
+    scale: int
     field: str
     help: str
 
 
-_LIMITS = (
-    _Limit("--swap", "MIB", MIB, "swap_bytes", "MiB that may be swapped out beyond the memory limit"),
-    _Limit("--disk", "MIB", MIB, "temp_disk_bytes", "how much it may write, /tmp included"),
-    _Limit("--shm", "MIB", MIB, "shm_bytes", "size of /dev/shm"),
-    _Limit("--cpus", "N", 1000, "cpu_quota_millis", "how many CPUs it may take, such as 0.5; 0: all"),
-    _Limit("--cpu-weight", "N", 1000, "cpu_millis", "its share where jobs compete for the CPUs"),
-    _Limit("--pids", "N", 1, "pids_max", "how many processes and threads it may have"),
-    _Limit("--open-files", "N", 1, "open_files_max", "how many files each process may have open"),
-    _Limit("--io-weight", "N", 1, "io_weight", "its share where jobs compete for the disk, 1 to 1000"),
-    _Limit("--io-read", "MIB", MIB, "io_read_bytes_per_s", "MiB that it may read from the disk in a second; 0: all"),
-    _Limit("--io-write", "MIB", MIB, "io_write_bytes_per_s", "the same for writing"),
-    _Limit("--io-reads", "N", 1, "io_read_ops_per_s", "how often it may read from the disk in a second; 0: always"),
-    _Limit("--io-writes", "N", 1, "io_write_ops_per_s", "the same for writing"),
+_LIMIT_OPTIONS = (
+    _LimitOption("-m --memory", "MIB", MIB, "memory_bytes", "Memory limit."),
+    _LimitOption("--swap", "MIB", MIB, "swap_bytes", "Swap space in addition to the memory limit."),
+    _LimitOption("--disk", "MIB", MIB, "temp_disk_bytes", "Writable space outside volumes, including /tmp."),
+    _LimitOption("--shm", "MIB", MIB, "shm_bytes", "Size of /dev/shm."),
+    _LimitOption("--cpus", "N", 1000, "cpu_quota_millis", "CPU limit in cores, such as 0.5. 0 is unlimited."),
+    _LimitOption("--cpu-weight", "N", 1000, "cpu_millis", "Relative CPU share under contention."),
+    _LimitOption("--pids", "N", 1, "pids_max", "Maximum number of processes and threads."),
+    _LimitOption("--open-files", "N", 1, "open_files_max", "Maximum number of open files per process."),
+    _LimitOption("--io-weight", "N", 1, "io_weight", "Relative disk share under contention, from 1 to 1000."),
+    _LimitOption("--io-read", "MIB", MIB, "io_read_bytes_per_s", "Disk read limit in MiB/s. 0 is unlimited."),
+    _LimitOption("--io-write", "MIB", MIB, "io_write_bytes_per_s", "Disk write limit in MiB/s. 0 is unlimited."),
+    _LimitOption("--io-read-ops", "N", 1, "io_read_ops_per_s", "Disk reads per second. 0 is unlimited."),
+    _LimitOption("--io-write-ops", "N", 1, "io_write_ops_per_s", "Disk writes per second. 0 is unlimited."),
 )
 
 
-def _amount(text: str) -> float:
-    value = float(text)
-    if not 0 <= value < 2**50:
-        raise ValueError(text)
-    return value
+@dataclass(frozen=True, kw_only=True)
+class _JobOptions:
+    """The parsed options that describe the job, except for its resource limits."""
+
+    command: Sequence[str]
+    name: str
+    tty: bool
+    stdin: bool
+    env: KeyValuePairs
+    labels: KeyValuePairs
+    workdir: str
+    entrypoint: str | None
+    hostname: str
+    volumes: Sequence[VolumeMount]
+    volume_size_mib: int
+    secret_files: Sequence[SecretFile]
+    mounts: Sequence[BindMount]
+    port_count: int
+    publish: Sequence[str]
+    publish_all: bool
+    public: bool
+    service: str
+    store_prefixes: Sequence[str]
+    metadata: bool
+    host_network: bool
+    host_users: bool
+    capabilities: Sequence[str]
+    no_log: bool
+    restart: bool
+    restart_on_failure: bool
+    stop_signal: str
+    stop_grace_s: float
 
 
-def _resources(arguments: argparse.Namespace) -> Resources:
-    found = {each.field: int(getattr(arguments, each.field) * each.factor) for each in _LIMITS}
-    return Resources(memory_bytes=int(arguments.memory * MIB), is_batch=arguments.batch, **found)
+def _parse_amount(text: str) -> float:
+    with contextlib.suppress(ValueError):
+        if 0 <= (value := float(text)) < 2**50:
+            return value
+    raise click.BadParameter(f"{text!r} is not a number from 0 to 2^50")
 
 
-def _user(arguments: argparse.Namespace, image: Image) -> ImageUser:
-    """Ask who the program runs as, and where that user is at home."""
-    caller = caller_of(arguments, timeout_s=600.0)  # the first time, the image is unpacked for it
-    return caller.request("GET", image_path(image.name) + "/user", into=ImageUser, query={"user": arguments.user})
-
-
-def _signal(arguments: argparse.Namespace, image: Image) -> int:
-    config = image.config if not arguments.stop_signal else ImageConfig(stop_signal=arguments.stop_signal)
-    return imagejob.stop_signal(config)
-
-
-def _spec(arguments: argparse.Namespace, image: Image, user: ImageUser) -> JobSpec:
-    from discovery.wire.terminal import size
-
-    volumes = tuple(_volume(word, arguments.volume_size * MIB) for word in arguments.volume)
-    rows, columns = size() if arguments.tty else (24, 80)
-    env = ({"HOME": user.home} if user.home else {}) | image.config.env | labels_of(arguments.env)
-    if arguments.tty and "TERM" in os.environ:
-        env.setdefault("TERM", os.environ["TERM"])
-    return JobSpec(
-        id=arguments.name or f"run-{secrets.token_hex(6)}",
-        layers=image.layers,
-        args=imagejob.command(image.config, arguments.args, arguments.entrypoint),
-        env=env,
-        working_dir=arguments.workdir or image.config.working_dir,
-        user=user.numbers,
-        has_tty=arguments.tty,
-        rows=rows,
-        columns=columns,
-        has_stdin=arguments.stdin or arguments.tty,
-        ports=_ports(arguments, image),
-        mounts=tuple(_mount(word) for word in arguments.mount),
-        stop_signal=_signal(arguments, image),
-        volumes=volumes,
-        secrets=tuple(_secret(word) for word in arguments.secret),
-        resources=_resources(arguments),
-        capabilities_add=tuple(arguments.cap_add),
-        hostname=arguments.hostname,
-        folders=imagejob.forgotten(image.config, [volume.path for volume in volumes]) or msgspec.UNSET,
-        store_prefixes=tuple(arguments.store_prefix),
-        reaches_metadata=arguments.metadata,
-        has_log=not arguments.no_log,
-        has_host_network=arguments.host_network,
-        user_namespace="host" if arguments.host_users else "job",
-        inherits_proxy=True,
-        restart="always" if arguments.restart else "on-failure" if arguments.restart_on_failure else "never",
-        stop_grace_s=arguments.stop_grace,
-        labels=imagejob.labels(image.config) | labels_of(arguments.label),
-    )
-
-
-def _ports(arguments: argparse.Namespace, image: Image) -> tuple[Port, ...]:
-    asked = imagejob.exposed(ImageConfig(exposed_ports=tuple(arguments.publish)))
-    ports = [*(Port() for _ in range(arguments.port)), *asked]
-    if arguments.publish_all:
-        ports += [port for port in imagejob.exposed(image.config) if port not in ports]
-    if arguments.service:
-        ports[:1] = [msgspec.structs.replace(ports[0] if ports else Port(), service=arguments.service)]
-    return tuple(msgspec.structs.replace(port, is_public=arguments.public) for port in ports)
-
-
-def _volume(word: str, size_bytes: int) -> VolumeMount:
-    name, _, rest = word.partition(":")
-    if not rest:
-        raise Invalid(f"volume {word!r}", hint="NAME:/PATH, or NAME:/PATH:ro")
+def _parse_volume(text: str) -> VolumeMount:
+    name, _, rest = text.partition(":")
     path, _, mode = rest.partition(":")
-    if mode not in ("", "ro", "exclusive"):
-        raise Invalid(f"volume {word!r}", hint="NAME:/PATH, NAME:/PATH:ro or NAME:/PATH:exclusive")
-    is_read_only, is_exclusive = mode == "ro", mode == "exclusive"
-    return VolumeMount(
-        name=name, path=path, is_read_only=is_read_only, is_exclusive=is_exclusive, size_bytes=size_bytes
-    )
+    if not rest or mode not in ("", "ro", "exclusive"):
+        raise Invalid(f"invalid volume {text!r}", hint="use NAME:/PATH, NAME:/PATH:ro or NAME:/PATH:exclusive")
+    return VolumeMount(name=name, path=path, is_read_only=mode == "ro", is_exclusive=mode == "exclusive")
 
 
-def _mount(word: str) -> BindMount:
-    source, _, rest = word.partition(":")
+def _parse_mount(text: str) -> BindMount:
+    source, _, rest = text.partition(":")
     path, _, mode = rest.partition(":")
     if not path or mode not in ("", "ro", "rw"):
-        raise Invalid(f"mount {word!r}", hint="/OF/THE/HOST:/IN/THE/JOB, with :rw to let it write")
+        raise Invalid(f"invalid mount {text!r}", hint="use /SOURCE:/PATH, or /SOURCE:/PATH:rw for a writable mount")
     return BindMount(source=source, path=path, is_read_only=mode != "rw")
 
 
-def _secret(word: str) -> SecretFile:
-    path, _, source = word.partition("=")
+def _read_secret(text: str) -> SecretFile:
+    path, _, source = text.partition("=")
     if not source:
-        raise Invalid(f"secret {word!r}", hint="NAME=FILE, or /PATH=FILE")
+        raise Invalid(f"invalid secret {text!r}", hint="use NAME=FILE or /PATH=FILE")
     try:
         content = Path(source).read_bytes()
     except OSError as error:
-        raise Invalid(f"secret {path}: {source}: {error.strerror}") from error
+        raise Invalid(f"cannot read the secret {path} from {source}: {error.strerror}") from error
     return SecretFile(path=path, content_base64=base64.b64encode(content).decode())
 
 
-def run_job(arguments: argparse.Namespace) -> int:
-    arguments.args = arguments.args[1:] if arguments.args[:1] == ["--"] else arguments.args
-    caller = caller_of(arguments)
-    image = caller.request("GET", image_path(arguments.image), into=Image)
-    spec = _spec(arguments, image, _user(arguments, image))
+def _limit_options(callback: Callable[..., int]) -> Callable[..., int]:
+    """Add the options in `_LIMIT_OPTIONS` to a command."""
+    for limit in reversed(_LIMIT_OPTIONS):
+        callback = click.option(
+            *limit.flags.split(),
+            limit.field,
+            type=_parse_amount,
+            default=f"{getattr(Resources(), limit.field) / limit.scale:g}",
+            show_default=True,
+            metavar=limit.metavar,
+            help=limit.help,
+        )(callback)
+    return callback
+
+
+@click.command(
+    "run",
+    cls=CliCommand,
+    context_settings={"allow_interspersed_args": False},
+    example="hostd run -t --image base -- /bin/bash",
+)
+@click.option("--image", "image_name", default="base", show_default=True, metavar="NAME", help="Image to run.")
+@click.option("--name", default="", metavar="ID", help="Job ID.  [default: run-RANDOM]")
+@tty_option
+@stdin_option
+@detach_option
+@detach_keys_option
+@env_option
+@click.option(
+    "-l", "--label", "labels", type=parse_key_value, multiple=True, metavar="KEY=VALUE", help="Set a label. Repeatable."
+)
+@click.option("-w", "--workdir", default="", metavar="DIR", help="Working directory.")
+@click.option("-u", "--user", default="", metavar="USER[:GROUP]", help="User, as an ID or as a name from the image.")
+@click.option("--entrypoint", metavar="PROGRAM", help="Override the image's entrypoint. An empty value removes it.")
+@click.option("--hostname", default="", metavar="NAME", help="Host name.  [default: the job ID]")
+@click.option(
+    "-v",
+    "--volume",
+    "volumes",
+    type=_parse_volume,
+    multiple=True,
+    metavar="NAME:/PATH[:ro|:exclusive]",
+    help="Mount a volume. Repeatable.",
+)
+@click.option(
+    "--volume-size",
+    "volume_size_mib",
+    type=int,
+    default=0,
+    metavar="MIB",
+    help="Size limit of the volumes that this command creates.  [default: none]",
+)
+@click.option(
+    "--secret",
+    "secret_files",
+    type=_read_secret,
+    multiple=True,
+    metavar="NAME=FILE",
+    help="Provide FILE as /run/secrets/NAME, in memory only. Repeatable.",
+)
+@click.option(
+    "--mount",
+    "mounts",
+    type=_parse_mount,
+    multiple=True,
+    metavar="/SOURCE:/PATH[:rw]",
+    help="Bind-mount a host path (privileged). Repeatable.",
+)
+@click.option(
+    "-p", "--port", "port_count", count=True, help="Allocate and publish a port, passed as $PORT. Repeatable."
+)
+@click.option(
+    "--publish", multiple=True, metavar="PORT[/udp]", help="Publish a port that the job listens on. Repeatable."
+)
+@click.option("-P", "--publish-all", is_flag=True, help="Publish the image's exposed ports under the same numbers.")
+@click.option("--public", is_flag=True, help="Make the published ports reachable from outside the cluster.")
+@click.option("--service", default="", metavar="NAME", help="Register the first port as an instance of this service.")
+@click.option(
+    "--store-prefix",
+    "store_prefixes",
+    multiple=True,
+    metavar="PREFIX",
+    help="Grant access to the store's keys with this prefix, through "
+    "$STORE_URL, $STORE_CERT, $STORE_KEY and $STORE_CA. Repeatable.",
+)
+@click.option("--metadata", is_flag=True, help="Allow access to the cloud provider's metadata service.")
+@click.option("--host-network", is_flag=True, help="Use the host's network namespace.")
+@click.option(
+    "--host-users",
+    is_flag=True,
+    help="Use the host's user namespace, so that root in the job is root on the host (privileged).",
+)
+@click.option(
+    "--cap-add", "capabilities", multiple=True, metavar="NAME", help="Add a capability, such as NET_ADMIN. Repeatable."
+)
+@_limit_options
+@click.option("--batch", is_flag=True, help="Use only CPU time that would otherwise be idle.")
+@click.option("--no-log", is_flag=True, help="Do not log the job's output.")
+@click.option("--restart", is_flag=True, help="Restart the job whenever it exits.")
+@click.option("--restart-on-failure", is_flag=True, help="Restart the job unless it exits with status 0.")
+@click.option("--stop-signal", default="", metavar="SIGNAL", help="Override the image's stop signal.")
+@click.option(
+    "--stop-grace",
+    "stop_grace_s",
+    type=_parse_amount,
+    default="10",
+    show_default=True,
+    metavar="SECONDS",
+    help="Time between the stop signal and SIGKILL.",
+)
+@click.argument("command", nargs=-1, metavar="[--] [COMMAND [ARG]...]")
+@click.pass_obj
+def run_job(
+    target: DaemonTarget, /, image_name: str, user: str, detach: bool, detach_keys: str, batch: bool, **params: Any
+) -> int:
+    """Run a job and attach to it.
+
+    Without COMMAND, runs the image's default command. Everything after COMMAND is passed to it unchanged. Exits with
+    the job's exit status.
+    """
+    limits: dict[str, Any] = {limit.field: int(params.pop(limit.field) * limit.scale) for limit in _LIMIT_OPTIONS}
+    client = target.client()
+    image = client.request("GET", image_path(image_name), into=Image)
+    # The daemon unpacks the image to resolve the user, which is slow the first time.
+    image_user = target.client(SLOW_TIMEOUT_S).request(
+        "GET", image_path(image.name) + "/user", into=ImageUser, query={"user": user}
+    )
+    spec = _job_spec(_JobOptions(**params), Resources(is_batch=batch, **limits), image, image_user)
     for path in spec.folders or ():
-        print(f"hostd: what is written to {path} goes with the job; -v NAME:{path} keeps it", file=sys.stderr)
-    caller.request("PUT", job_path(spec.id), into=Job, body=spec)
-    if arguments.detach:
+        print(f"hostd: data in {path} is deleted with the job; pass -v NAME:{path} to keep it", file=sys.stderr)
+    client.request("PUT", job_path(spec.id), into=Job, body=spec)
+    if detach:
         print(spec.id)
         return 0
-    return be_terminal(caller, spec, arguments.detach_keys, has_logs=True)
+    return attach_terminal(client, spec, detach_keys, replay_log=True)
 
 
-def declare(commands: Any) -> None:
-    run = add(commands, "run", run_job, "run a job and be its terminal", "hostd run -t --image base -- /bin/bash")
-    run.add_argument("--image", default="base", metavar="NAME", help="image of the host's store (default: base)")
-    run.add_argument("--name", default="", metavar="ID", help="the job's id (default: run-RANDOM)")
-    run.add_argument("-t", "--tty", action="store_true", help="give it a terminal")
-    run.add_argument("-i", "--stdin", action="store_true", help="send it our stdin")
-    run.add_argument("-d", "--detach", action="store_true", help="print its id and leave it running")
-    add_repeated(run, "-e", "--env", metavar="KEY=VALUE", help="environment variable")
-    add_repeated(run, "-v", "--volume", metavar="NAME:/PATH[:ro|:exclusive]", help="mount a volume")
-    run.add_argument(
-        "--volume-size",
-        type=int,
-        default=0,
-        metavar="MIB",
-        help="how much each volume that is made now can hold (default: as much as the disk)",
+def _job_spec(options: _JobOptions, resources: Resources, image: Image, user: ImageUser) -> JobSpec:
+    from discovery.wire import terminal
+
+    volume_bytes = options.volume_size_mib * MIB
+    volumes = tuple(msgspec.structs.replace(volume, size_bytes=volume_bytes) for volume in options.volumes)
+    rows, columns = terminal.size() if options.tty else (24, 80)
+    env = ({"HOME": user.home} if user.home else {}) | image.config.env | dict(options.env)
+    if options.tty and "TERM" in os.environ:
+        env.setdefault("TERM", os.environ["TERM"])
+    signal_config = ImageConfig(stop_signal=options.stop_signal) if options.stop_signal else image.config
+    return JobSpec(
+        id=options.name or f"run-{secrets.token_hex(6)}",
+        layers=image.layers,
+        args=imagejob.command(image.config, options.command, options.entrypoint),
+        env=env,
+        working_dir=options.workdir or image.config.working_dir,
+        user=user.numbers,
+        has_tty=options.tty,
+        rows=rows,
+        columns=columns,
+        has_stdin=options.stdin or options.tty,
+        ports=_job_ports(options, image),
+        mounts=tuple(options.mounts),
+        stop_signal=imagejob.stop_signal(signal_config),
+        volumes=volumes,
+        secrets=tuple(options.secret_files),
+        resources=resources,
+        capabilities_add=tuple(options.capabilities),
+        hostname=options.hostname,
+        folders=imagejob.forgotten(image.config, [volume.path for volume in volumes]) or msgspec.UNSET,
+        store_prefixes=tuple(options.store_prefixes),
+        reaches_metadata=options.metadata,
+        has_log=not options.no_log,
+        has_host_network=options.host_network,
+        user_namespace="host" if options.host_users else "job",
+        inherits_proxy=True,
+        restart="always" if options.restart else "on-failure" if options.restart_on_failure else "never",
+        stop_grace_s=options.stop_grace_s,
+        labels=imagejob.labels(image.config) | dict(options.labels),
     )
-    add_repeated(run, "--secret", metavar="NAME=FILE", help="a file below /run/secrets, never on disk")
-    add_repeated(
-        run,
-        "--store-prefix",
-        metavar="PREFIX",
-        help="let it use the store's keys that begin so, at $STORE_URL (with $STORE_CERT, $STORE_KEY, $STORE_CA)",
-    )
-    add_repeated(run, "-l", "--label", metavar="KEY=VALUE", help="label it")
-    run.add_argument("-p", "--port", action="count", default=0, help="publish a port, its number is $PORT; repeatable")
-    add_repeated(run, "--publish", metavar="PORT[/udp]", help="publish a port that it listens on")
-    run.add_argument("--public", action="store_true", help="open its ports to everybody, not only to the cluster")
-    run.add_argument(
-        "--service", default="", metavar="NAME", help="register its first port as an instance of a service"
-    )
-    add_repeated(run, "--mount", metavar="/FROM:/PATH[:rw]", help="privileged: show it a path of the host")
-    run.add_argument(
-        "-m", "--memory", type=_amount, default=1024, metavar="MIB", help="memory limit in MiB (default: 1024)"
-    )
-    for limit in _LIMITS:
-        default = getattr(Resources(), limit.field) / limit.factor
-        text = f"{limit.help} (default: {default:g})"
-        run.add_argument(limit.flag, dest=limit.field, type=_amount, default=default, metavar=limit.unit, help=text)
-    run.add_argument("--batch", action="store_true", help="give it only the CPU time that nobody else wants")
-    add_repeated(run, "--cap-add", metavar="NAME", help="a capability that jobs do not have, such as NET_ADMIN")
-    run.add_argument("--hostname", default="", metavar="NAME", help="its host name (default: its id)")
-    run.add_argument("--metadata", action="store_true", help="let it ask the cloud's metadata addresses")
-    run.add_argument("--no-log", action="store_true", help="keep no log of what it prints")
-    run.add_argument("-w", "--workdir", default="", metavar="DIR", help="working directory")
-    run.add_argument(
-        "-u", "--user", default="", metavar="USER[:GROUP]", help="user, by number or as the image knows it"
-    )
-    run.add_argument("--entrypoint", default=None, metavar="PROGRAM", help="instead of the image's ('' for none)")
-    run.add_argument("-P", "--publish-all", action="store_true", help="publish what the image exposes, same numbers")
-    run.add_argument("--stop-signal", default="", metavar="SIGNAL", help="instead of the image's")
-    run.add_argument("--host-network", action="store_true", help="use the host's network")
-    run.add_argument("--host-users", action="store_true", help="privileged: no user namespace, its root is the host's")
-    run.add_argument("--restart", action="store_true", help="start it again whenever it ends")
-    run.add_argument("--restart-on-failure", action="store_true", help="start it again unless it ends with 0")
-    run.add_argument(
-        "--stop-grace",
-        type=_amount,
-        default=10,
-        metavar="S",
-        help="seconds from the stop signal to the kill (default: 10)",
-    )
-    add_detach_keys(run)
-    run.add_argument("args", nargs=argparse.REMAINDER, metavar="-- COMMAND", help="what to run (default: the image's)")
+
+
+def _job_ports(options: _JobOptions, image: Image) -> tuple[Port, ...]:
+    ports = [Port() for _ in range(options.port_count)]
+    ports += imagejob.exposed(ImageConfig(exposed_ports=tuple(options.publish)))
+    if options.publish_all:
+        ports += [port for port in imagejob.exposed(image.config) if port not in ports]
+    if options.service:
+        ports[:1] = [msgspec.structs.replace(ports[0] if ports else Port(), service=options.service)]
+    return tuple(msgspec.structs.replace(port, is_public=options.public) for port in ports)

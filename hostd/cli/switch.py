@@ -1,47 +1,50 @@
 """Switch this node to another program, check it, and roll back if a check fails.
 
 `hostd.node.updates.start` runs this module from the boot program, so a rollback needs neither the new program nor
-another node. The boot symlink changes last, after every check has passed. Everything before that lives in processes
-and in the run directory, so a power cut at any point leaves a node that boots a working program.
+another node. The boot symlink changes last, after every check has passed. Earlier steps change only processes
+and the run directory, so a power cut at any point leaves a node that boots a working program.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import os
 import secrets
-import sys
 import tempfile
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from pathlib import Path
 
+import click
 import msgspec
 
 from discovery.client import Store
 from discovery.wire import clock
-from discovery.wire.config import add_flags
+from discovery.wire.config import setting_options
 from discovery.wire.errors import Conflict, Internal, NotFound, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.contexts import client_context
-from hostd import config as settings_of
 from hostd.cli import background
-from hostd.config import Config
+from hostd.config import SETTINGS, Config, load
 from hostd.node import discovery_process, self_update, updates
 from hostd.node.cluster.roster import read_nodes
 from hostd.types import HostStatus
 
-HOSTD_START_S, STORE_START_S, CHECK_S = 30.0, 20.0, 15.0
-STABLE_S = 3.0
+HOSTD_START_TIMEOUT_S = 30.0
+STORE_START_TIMEOUT_S = 20.0
+CHECK_TIMEOUT_S = 15.0
+MIN_UPTIME_S = 3.0
 """How long the new processes must stay alive after their checks."""
-INSTALL_S, LOCK_WAIT_S = 900.0, 180.0
-_STOP_S = 5.0
+INSTALL_TIMEOUT_S = 900.0
+LOCK_TIMEOUT_S = 180.0
+_STOP_GRACE_S = 5.0
 _LOCK_TTL_S = 45
-_POLL_S = 0.2
-_DROP_IN = Path("/run/systemd/system/hostd.service.d/update.conf")
-_IMPORTS = "import hostd.daemon, hostd.cli.main, hostd.cli.switch, hostd.cli.update, discovery.daemon"
+_POLL_INTERVAL_S = 0.2
+_SYSTEMD_DROP_IN = Path("/run/systemd/system/hostd.service.d/update.conf")
+_IMPORT_CHECK = (
+    "import hostd.daemon, hostd.cli.node, hostd.cli.main, hostd.cli.switch, hostd.cli.update, discovery.daemon"
+)
 Check = Callable[[], Awaitable[object]]
 
 
@@ -50,14 +53,14 @@ def _log(text: str) -> None:
         print(text.rstrip(), flush=True)
 
 
-def log_tail(text: str) -> str:
+def _log_tail(text: str) -> str:
     """Return the last lines of a log, indented for an error message."""
     lines = [line[:300] for line in text.strip().splitlines()[-8:]]
     return "".join(f"\n    {line}" for line in lines)
 
 
-async def run(what: str, *command: str | Path, timeout_s: float) -> str:
-    """Run a command and return its output. Raises `Internal`, with `what` and the end of the output."""
+async def _run_command(failure: str, *command: str | Path, timeout_s: float) -> str:
+    """Run a command and return its output. Raises `Internal`, with `failure` and the end of the output."""
     with tempfile.TemporaryFile() as output:  # a daemon that the command starts would keep a pipe open
         process = await asyncio.create_subprocess_exec(*command, stdout=output, stderr=output)
         try:
@@ -71,13 +74,13 @@ async def run(what: str, *command: str | Path, timeout_s: float) -> str:
         text = output.read().decode(errors="replace")
     _log(text)
     if reason:
-        raise Internal(f"{what} ({reason}){log_tail(text)}")
+        raise Internal(f"{failure} ({reason}){_log_tail(text)}")
     return text
 
 
-async def until_passes(what: str, check: Check, timeout_s: float) -> None:
-    """Repeat a check until it passes. Raises `Internal`, with `what` and the last failure."""
-    reason = "no answer"
+async def retry_check(failure: str, check: Check, timeout_s: float) -> None:
+    """Repeat a check until it passes. Raises `Internal`, with `failure` and the last failure."""
+    reason = "no response"
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             while True:
@@ -86,11 +89,11 @@ async def until_passes(what: str, check: Check, timeout_s: float) -> None:
                     return
                 except (ServiceError, OSError) as error:
                     reason = str(error)
-                await asyncio.sleep(_POLL_S)
-    raise Internal(f"{what} after {timeout_s:g} s: {reason}")
+                await asyncio.sleep(_POLL_INTERVAL_S)
+    raise Internal(f"{failure} after {timeout_s:g} s: {reason}")
 
 
-async def passes(check: Check) -> bool:
+async def _succeeds(check: Check) -> bool:
     try:
         await check()
     except (ServiceError, OSError):
@@ -99,29 +102,29 @@ async def passes(check: Check) -> bool:
 
 
 @contextlib.asynccontextmanager
-async def alongside(work: Coroutine[None, None, None]) -> AsyncIterator[asyncio.Task[None]]:
+async def background_task(work: Coroutine[None, None, None]) -> AsyncIterator[asyncio.Task[None]]:
     """Run `work` until the block ends. A `ServiceError` of the block is raised as it is, not in a group."""
-    failure = None
+    block_error = None
     async with asyncio.TaskGroup() as group:
         task = group.create_task(work)
         try:
             yield task
         except ServiceError as error:
-            failure = error
+            block_error = error
         task.cancel()
-    if failure:
-        raise failure
+    if block_error:
+        raise block_error
 
 
-def _size(path: Path) -> int:
+def _file_size(path: Path) -> int:
     return path.stat().st_size if path.exists() else 0
 
 
 def _log_since(path: Path, offset: int) -> str:
-    return log_tail(path.read_bytes()[offset:].decode(errors="replace")) if path.exists() else ""
+    return _log_tail(path.read_bytes()[offset:].decode(errors="replace")) if path.exists() else ""
 
 
-class Switch:
+class ProgramSwitch:
     """One update of this node."""
 
     def __init__(self, config: Config, store: Store) -> None:
@@ -144,24 +147,24 @@ class Switch:
             await self._install()
             async with self._cluster_lock():
                 outcome, error = await self._try_program()
-        except Exception as raised:  # noqa: BLE001 — every failure must reach the operator
+        except Exception as unexpected:  # noqa: BLE001 — every failure must reach the operator
             _log(traceback.format_exc())
-            outcome, error = "failed", str(raised)
+            outcome, error = "failed", str(unexpected)
         updates.save_attempt(self._config, msgspec.structs.replace(self._attempt, outcome=outcome, error=error))
 
     async def _install(self) -> None:
         if not self_update.is_installed(self._target):
             self._report(f"installing program {self._target}")
-            with tempfile.TemporaryDirectory(dir=self._config.run_dir) as folder:
-                await self._download(Path(folder, "source.tar.zst"))
-                unpack = ("tar", "--zstd", "-xf", f"{folder}/source.tar.zst", "-C", folder)
-                await run("cannot unpack the program", *unpack, timeout_s=60)
-                script = f"{folder}/source/vagrant/provision.sh"
-                await run("cannot install the program", "bash", script, "install", timeout_s=INSTALL_S)
+            with tempfile.TemporaryDirectory(dir=self._config.run_dir) as directory:
+                await self._download(Path(directory, "source.tar.zst"))
+                unpack = ("tar", "--zstd", "-xf", f"{directory}/source.tar.zst", "-C", directory)
+                await _run_command("cannot unpack the program", *unpack, timeout_s=60)
+                script = f"{directory}/source/vagrant/provision.sh"
+                await _run_command("cannot install the program", "bash", script, "install", timeout_s=INSTALL_TIMEOUT_S)
             if not self_update.is_installed(self._target):
                 raise Internal(f"the downloaded source does not have the hash {self._target}")
         python = self_update.directory(self._target) / "bin/python3"
-        await run("the program cannot be imported", python, "-I", "-c", _IMPORTS, timeout_s=60)
+        await _run_command("the program cannot be imported", python, "-I", "-c", _IMPORT_CHECK, timeout_s=60)
 
     async def _download(self, path: Path) -> None:
         reasons = []
@@ -178,7 +181,7 @@ class Switch:
     async def _cluster_lock(self) -> AsyncIterator[None]:
         """Keep other nodes from restarting, and this node registered. Without a working store there is no lock."""
         with contextlib.suppress(Internal):
-            await until_passes("no store", lambda: updates.check_store(self._config), 2 * updates.PROBE_S)
+            await retry_check("no store", lambda: updates.check_store(self._config), 2 * updates.PROBE_S)
             self._had_store = True
         if not self._had_store:
             self._report("the store was not working before the update")
@@ -186,32 +189,32 @@ class Switch:
             return
         lease = await self._store.lease_grant(_LOCK_TTL_S)
         try:
-            async with alongside(self._renew(lease)):
-                await until_passes("cannot take the update lock", lambda: self._lock(lease), LOCK_WAIT_S)
-                async with alongside(updates.keep_registered(self._store, self._config.host_id)):
+            async with background_task(self._renew(lease)):
+                await retry_check("cannot take the update lock", lambda: self._lock(lease), LOCK_TIMEOUT_S)
+                async with background_task(updates.keep_registered(self._store, self._config.host_id)):
                     yield
         finally:
-            await passes(lambda: self._store.lease_revoke(lease))
+            await _succeeds(lambda: self._store.lease_revoke(lease))
 
     async def _renew(self, lease: int) -> None:
         while True:
             await asyncio.sleep(_LOCK_TTL_S / 9)
-            await passes(lambda: self._store.lease_keep_alive(lease))
+            await _succeeds(lambda: self._store.lease_keep_alive(lease))
 
     async def _lock(self, lease: int) -> None:
-        own, held = self._config.host_id.encode(), await self._store.get(updates.LOCK)
-        if held and held.value != own:  # our own lock is left over from a power cut
+        owner, held = self._config.host_id.encode(), await self._store.get(updates.LOCK)
+        if held and held.value != owner:  # this node's lock is left over from a power cut
             raise Conflict(f"node {held.value.decode()} is being updated")
-        await self._store.replace(updates.LOCK, own, mod_revision=held.mod_revision if held else 0, lease=lease)
+        await self._store.replace(updates.LOCK, owner, mod_revision=held.mod_revision if held else 0, lease=lease)
 
     async def _try_program(self) -> tuple[updates.Outcome, str]:
-        # A check that already fails, on a full disk for example, says nothing about the new program.
-        for what, check in (
+        # A check that already fails, on a full disk for example, cannot be blamed on the new program.
+        for failure, check in (
             ("hostd is unreachable by TCP", self._check_api),
             ("jobs do not start", self._check_job),
         ):
-            if await passes(check):
-                self._checks[what] = check
+            if await _succeeds(check):
+                self._checks[failure] = check
         self_update.store_trial_file(self._config).unlink(missing_ok=True)
         try:
             if await self._running_program() != self._target:
@@ -224,29 +227,31 @@ class Switch:
                     return "postponed", ""
                 self._report("restarting the store")
                 self_update.store_trial_file(self._config).write_text(self._target)
-                await self._restart_store(self._target, STORE_START_S)
+                await self._restart_store(self._target, STORE_START_TIMEOUT_S)
             await self._verify()
             await self._activate(self._target)
-        except Exception as error:  # noqa: BLE001 — whatever went wrong, the node must return to the old program
+        except Exception as error:  # noqa: BLE001 — after any failure, the node must return to the old program
             _log(traceback.format_exc())
             try:
                 await self._roll_back()
-            except (ServiceError, OSError) as second:
-                return "failed", f"{error}\n  the rollback to program {self._boot} failed too: {second}"
+            except (ServiceError, OSError) as rollback_error:
+                return "failed", f"{error}\n  the rollback to program {self._boot} also failed: {rollback_error}"
             return "rolled-back", str(error)
         return "updated", ""
 
     async def _verify(self) -> None:
         self._report("checking the node")
-        before = self._pids()
-        stable_at_s = clock.monotonic_s() + STABLE_S
-        for what, check in self._checks.items():
-            await until_passes(what, check, CHECK_S)
+        initial_pids = self._pids()
+        stable_at_s = clock.monotonic_s() + MIN_UPTIME_S
+        for failure, check in self._checks.items():
+            await retry_check(failure, check, CHECK_TIMEOUT_S)
         await asyncio.sleep(max(0.0, stable_at_s - clock.monotonic_s()))
-        for (name, pid), now in zip(before.items(), self._pids().values(), strict=True):
-            if now != pid:
+        for (name, pid), current_pid in zip(initial_pids.items(), self._pids().values(), strict=True):
+            if current_pid != pid:
                 path = discovery_process.log_path(self._config) if name == "the store" else self._config.daemon_log
-                raise Internal(f"{name} exited shortly after it started{_log_since(path, max(0, _size(path) - 4000))}")
+                raise Internal(
+                    f"{name} exited shortly after it started{_log_since(path, max(0, _file_size(path) - 4000))}"
+                )
         await self._status()
 
     def _pids(self) -> dict[str, int]:
@@ -259,19 +264,19 @@ class Switch:
             await self._activate(self._boot)
         if self._config.has_discovery and self._store_program() != self._boot:
             # The store goes first, so that hostd can register again. If this fails, the old hostd starts the store.
-            await passes(lambda: self._restart_store(self._boot, STORE_START_S / 2))
+            await _succeeds(lambda: self._restart_store(self._boot, STORE_START_TIMEOUT_S / 2))
         await self._restart_hostd(self._boot)
         self._set_systemd_program(None)
         await self._reload_systemd()
 
-    async def _activate(self, id: str) -> None:
-        script = self_update.directory(id) / "source/vagrant/provision.sh"
-        await run("cannot make it the boot program", "bash", script, "activate", timeout_s=60)
+    async def _activate(self, program: str) -> None:
+        script = self_update.directory(program) / "source/vagrant/provision.sh"
+        await _run_command("cannot make it the boot program", "bash", script, "activate", timeout_s=60)
 
     # hostd
 
     async def _status(self) -> HostStatus:
-        async with HttpClient(f"unix://{self._config.api_socket}", timeout_s=CHECK_S) as hostd:
+        async with HttpClient(f"unix://{self._config.api_socket}", timeout_s=CHECK_TIMEOUT_S) as hostd:
             return await hostd.request("GET", "/status", into=HostStatus)
 
     async def _running_program(self) -> str:
@@ -280,96 +285,107 @@ class Switch:
         except ServiceError:
             return ""
 
-    async def _restart_hostd(self, id: str) -> None:
+    async def _restart_hostd(self, program: str) -> None:
         old_lease = 0
         with contextlib.suppress(ServiceError):
             old_lease = await updates.host_lease(self._store, self._config.host_id) if self._had_store else 0
-        offset = _size(self._config.daemon_log)
+        offset = _file_size(self._config.daemon_log)
 
         async def check() -> None:
-            if (running := (await self._status()).program) != id:
+            if (running := (await self._status()).program) != program:
                 raise Unavailable(f"it runs program {running}")
             if self._had_store and await updates.host_lease(self._store, self._config.host_id) in (0, old_lease):
                 raise Unavailable("it has not registered in the store")
 
         try:
-            await self._start_hostd(id)
-            await until_passes("hostd is not healthy", check, CHECK_S)
+            await self._start_hostd(program)
+            await retry_check("hostd is not healthy", check, CHECK_TIMEOUT_S)
         except Internal as error:
             if self._has_systemd:
                 journal = ("journalctl", "--unit=hostd", "--lines=30", "--output=cat", "_TRANSPORT=stdout")
-                tail = log_tail(await run("cannot read the journal", *journal, timeout_s=10))
+                tail = _log_tail(await _run_command("cannot read the journal", *journal, timeout_s=10))
             else:
                 tail = _log_since(self._config.daemon_log, offset)
             raise Internal(error.message.partition("\n")[0] + tail if tail else error.message) from error
 
-    async def _start_hostd(self, id: str) -> None:
+    async def _start_hostd(self, program: str) -> None:
         if self._has_systemd:
-            self._set_systemd_program(id)
+            self._set_systemd_program(program)
             await self._reload_systemd()
-            await run("hostd did not stop", "systemctl", "stop", "hostd", timeout_s=HOSTD_START_S)
+            await _run_command("hostd did not stop", "systemctl", "stop", "hostd", timeout_s=HOSTD_START_TIMEOUT_S)
         # Also under systemd, because `hostd up` starts a daemon outside the unit.
-        await asyncio.to_thread(background.stop_daemon, self._config, _STOP_S)
+        await asyncio.to_thread(background.stop_daemon, self._config, _STOP_GRACE_S)
         if self._has_systemd:
-            await run("hostd did not start", "systemctl", "start", "hostd", timeout_s=HOSTD_START_S + _STOP_S)
+            await _run_command(
+                "hostd did not start", "systemctl", "start", "hostd", timeout_s=HOSTD_START_TIMEOUT_S + _STOP_GRACE_S
+            )
         else:
-            await run("hostd did not start", self_update.directory(id) / "bin/hostd", "up", timeout_s=HOSTD_START_S)
+            await _run_command(
+                "hostd did not start",
+                self_update.directory(program) / "bin/hostd",
+                "up",
+                timeout_s=HOSTD_START_TIMEOUT_S,
+            )
 
-    def _set_systemd_program(self, id: str | None) -> None:
+    def _set_systemd_program(self, program: str | None) -> None:
         """Override the unit's program until the next boot; `None` removes the override."""
-        if self._has_systemd and id is None:
-            _DROP_IN.unlink(missing_ok=True)
-        elif self._has_systemd and id is not None:
-            _DROP_IN.parent.mkdir(exist_ok=True)
-            _DROP_IN.write_text(
-                f"[Service]\nExecStart=\nExecStart={self_update.directory(id)}/bin/hostd daemon\n"
-                f"TimeoutStartSec={HOSTD_START_S:g}\nTimeoutStopSec={_STOP_S:g}\n"
+        if self._has_systemd and program is None:
+            _SYSTEMD_DROP_IN.unlink(missing_ok=True)
+        elif self._has_systemd and program is not None:
+            _SYSTEMD_DROP_IN.parent.mkdir(exist_ok=True)
+            _SYSTEMD_DROP_IN.write_text(
+                f"[Service]\nExecStart=\nExecStart={self_update.directory(program)}/bin/hostd daemon\n"
+                f"TimeoutStartSec={HOSTD_START_TIMEOUT_S:g}\nTimeoutStopSec={_STOP_GRACE_S:g}\n"
             )
 
     async def _reload_systemd(self) -> None:
         if self._has_systemd:
-            await run("cannot reload systemd", "systemctl", "daemon-reload", timeout_s=60)
+            await _run_command("cannot reload systemd", "systemctl", "daemon-reload", timeout_s=60)
 
     async def _check_api(self) -> None:
         """Call this node's API as the other nodes do. Without it, no later update could reach the node."""
         config = self._config
-        own, port = str(config.member_pem), config.api_listen.rpartition(":")[2] or "0"
-        tls = client_context(own, own, (config.tls_dir / "ca.pem").read_text())
-        async with HttpClient(f"https://{(await self._status()).host_ip}:{port}", tls=tls, timeout_s=CHECK_S) as hostd:
+        pem_file, port = str(config.member_pem), config.api_listen.rpartition(":")[2] or "0"
+        tls = client_context(pem_file, pem_file, (config.tls_dir / "ca.pem").read_text())
+        async with HttpClient(
+            f"https://{(await self._status()).host_ip}:{port}", tls=tls, timeout_s=CHECK_TIMEOUT_S
+        ) as hostd:
             await hostd.request("GET", "/update")
 
     async def _check_job(self) -> None:
         hostd = self_update.directory(await self._running_program() or self._boot) / "bin/hostd"
         name = f"update-check-{secrets.token_hex(4)}"
         try:
-            await run("a test job failed", hostd, "run", "--name", name, "--", "/bin/true", timeout_s=CHECK_S)
+            await _run_command(
+                "a test job failed", hostd, "run", "--name", name, "--", "/bin/true", timeout_s=CHECK_TIMEOUT_S
+            )
         finally:
-            async with HttpClient(f"unix://{self._config.api_socket}", timeout_s=CHECK_S) as api:
-                await passes(lambda: api.request("DELETE", f"/jobs/{name}"))
+            async with HttpClient(f"unix://{self._config.api_socket}", timeout_s=CHECK_TIMEOUT_S) as api:
+                await _succeeds(lambda: api.request("DELETE", f"/jobs/{name}"))
 
     # the store
 
     def _store_program(self) -> str:
         return self_update.of_process(discovery_process.find_pid(self._config))
 
-    async def _restart_store(self, id: str, timeout_s: float) -> None:
-        """End the store's process, and wait until hostd has started a working one from program `id`."""
+    async def _restart_store(self, program: str, timeout_s: float) -> None:
+        """Stop the store's process, and wait until hostd has started a working one from `program`."""
         path = discovery_process.log_path(self._config)
         if pid := discovery_process.find_pid(self._config):
-            await asyncio.to_thread(background.terminate, pid, _STOP_S)
-        offset, deadline_s = _size(path), clock.monotonic_s() + timeout_s
+            await asyncio.to_thread(background.terminate, pid, _STOP_GRACE_S)
+        offset, deadline_s = _file_size(path), clock.monotonic_s() + timeout_s
         first_pid, reason = 0, "hostd has not started it"
         while clock.monotonic_s() < deadline_s:
             pid = discovery_process.find_pid(self._config)
             if first_pid and pid != first_pid:
                 raise Internal(f"the store exited after it started{_log_since(path, offset)}")
-            if self_update.of_process(pid) == id:
+            if self_update.of_process(pid) == program:
                 first_pid = pid
                 try:
                     return await self._check_store()
                 except ServiceError as error:
                     reason = error.message
-            await asyncio.sleep(_POLL_S / 4)
+            await asyncio.sleep(_POLL_INTERVAL_S / 4)
         raise Internal(f"the store is not healthy after {timeout_s:g} s: {reason}{_log_since(path, offset)}")
 
     async def _check_store(self) -> None:
@@ -382,21 +398,20 @@ class Switch:
 
 async def _main(config: Config) -> None:
     async with updates.open_store(config) as store:
-        await Switch(config, store).run()
+        await ProgramSwitch(config, store).run()
 
 
-def main() -> int:
-    """Carry out the attempt that `hostd.node.updates.start` has recorded. The arguments are hostd's settings."""
-    parser = argparse.ArgumentParser()
-    add_flags(parser, settings_of.SETTINGS)
+@click.command()
+@setting_options(SETTINGS)
+def main(**settings: str | None) -> None:
+    """Carry out the update that `hostd.node.updates.start` has recorded."""
     os.umask(0o022)
     os.environ.setdefault("HOME", "/root")
     for name in ("PROVISION_HAS_LOCK", "JOIN_URL"):  # inherited from the command that started hostd
         os.environ.pop(name, None)
     os.environ["HOSTD_PREFIX"] = str(self_update.PREFIX)
-    asyncio.run(_main(settings_of.load(vars(parser.parse_args()))))
-    return 0
+    asyncio.run(_main(load(settings)))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

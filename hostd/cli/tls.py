@@ -1,95 +1,91 @@
-"""Who may reach this host's API over TCP: its certificate authority, and certificates for clients."""
+"""`hostd tls`: manage the certificate authority and the client certificates for the API over TCP."""
 
 from __future__ import annotations
 
-import argparse
 import sys
-from typing import Any
+from collections.abc import Sequence
 
+import click
+
+from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid
-from discovery.wire.tls import identity as roles
-from hostd.cli.command import add, add_group, add_repeated
-from hostd.cli.connect import local_config
+from discovery.wire.tls.identity import ROLES
+from hostd.cli.options import json_option
 from hostd.cli.output import print_json
+from hostd.cli.target import DaemonTarget
 
 
-def make_authority(arguments: argparse.Namespace) -> None:
+@click.group("tls", cls=CliGroup, example="hostd tls show")
+def tls_group() -> None:
+    """Manage certificates for remote access to this host."""
+
+
+@tls_group.command("init", example="hostd tls init")
+@click.option("--fresh", is_flag=True, help="Replace the existing CA. This invalidates every certificate it issued.")
+@click.pass_obj
+def init_ca(target: DaemonTarget, fresh: bool) -> None:
+    """Create this host's certificate authority (CA)."""
     from hostd.node.ca import Authority, authority_file, expiry
 
-    folder = local_config(arguments).tls_dir
-    Authority.ensure(folder, is_fresh=arguments.fresh)
-    print(f"the authority of this host is in {folder}, good until {expiry(authority_file(folder)):%Y-%m-%d}")
-    if arguments.fresh:
-        print("every earlier certificate is void once hostd is started again (jobs live on)")
+    directory = target.local_config().tls_dir
+    Authority.ensure(directory, is_fresh=fresh)
+    print(f"this host's CA is in {directory} and is valid until {expiry(authority_file(directory)):%Y-%m-%d}")
+    if fresh:
+        print("all earlier certificates become invalid when hostd restarts; jobs keep running")
 
 
-def make_client(arguments: argparse.Namespace) -> None:
+@tls_group.command(
+    "client",
+    example="hostd tls client alice --days 30 > alice.pem\nhostd --host https://192.0.2.1:1113 --cert alice.pem ps",
+)
+@click.argument("name")
+@click.option("--read-only", is_flag=True, help="Allow reading, but not starting, stopping, attaching or executing.")
+@click.option(
+    "--role",
+    type=click.Choice(ROLES),
+    help="Role in discovery, which denies all access without one. The roles host and job have no access to hostd.",
+)
+@click.option(
+    "--prefix",
+    "prefixes",
+    multiple=True,
+    metavar="PREFIX",
+    help="With --role job: allow access to the keys with this prefix. Repeatable.",
+)
+@click.option("--days", type=float, default=365, show_default=True, metavar="DAYS", help="Validity period.")
+@click.pass_obj
+def issue_client_certificate(
+    target: DaemonTarget, name: str, read_only: bool, role: str | None, prefixes: Sequence[str], days: float
+) -> None:
+    """Issue a client certificate and print it with its key.
+
+    By default the certificate is equivalent to root access on this host until it expires, so protect the file like any
+    private key. A single certificate cannot be revoked. `hostd tls init --fresh` revokes all of them.
+    """
     from hostd.node.ca import Authority
 
-    authority = Authority.ensure(local_config(arguments).tls_dir)
+    authority = Authority.ensure(target.local_config().tls_dir)
     if sys.stdout.isatty():
-        raise Invalid("this would print a private key on the terminal", hint="hostd tls client NAME > FILE")
-    bundle = authority.client(
-        arguments.name,
-        is_read_only=arguments.read_only,
-        role=arguments.role,
-        prefixes=arguments.prefix,
-        days=arguments.days,
-    )
+        raise Invalid("refusing to print a private key to a terminal", hint="run `hostd tls client NAME > FILE`")
+    bundle = authority.client(name, is_read_only=read_only, role=role or "", prefixes=prefixes, days=days)
     print(bundle.decode(), end="")
 
 
-def show(arguments: argparse.Namespace) -> None:
+@tls_group.command("show", example="hostd tls show")
+@json_option
+@click.pass_obj
+def show_certificates(target: DaemonTarget, as_json: bool) -> None:
+    """Show the certificates' paths and expiry dates."""
     from hostd.node.ca import Authority, authority_file, expiry, server_file
 
-    config = local_config(arguments)
+    config = target.local_config()
     Authority.open(config.tls_dir)
-    found = {"api_listen": config.api_listen}
-    for what, path in (("authority", authority_file(config.tls_dir)), ("server", server_file(config.tls_dir))):
-        found[what] = str(path)
-        found[f"{what}_expires"] = expiry(path).isoformat() if path.exists() else ""
-    if arguments.json:
-        print_json(found)
+    fields = {"api_listen": config.api_listen}
+    for name, path in (("authority", authority_file(config.tls_dir)), ("server", server_file(config.tls_dir))):
+        fields[name] = str(path)
+        fields[f"{name}_expires"] = expiry(path).isoformat() if path.exists() else ""
+    if as_json:
+        print_json(fields)
         return
-    for name, value in found.items():
+    for name, value in fields.items():
         print(f"{name.replace('_', ' ') + ':':<20} {value or '-'}")
-
-
-_CLIENT = """Whoever has it is as good as root on this host until it expires: no single one can be taken back
-(`hostd tls init --fresh` takes back all). One made with --read-only may look at everything, but neither start,
-stop, attach to nor run anything. Keep the file as you would a private key, because it has one.
-
-On the client: hostd --host https://HOST:PORT --cert FILE ps"""
-
-
-def declare(commands: Any) -> None:
-    """Add these commands."""
-    tls_commands = add_group(commands, "tls", "let others reach this host over TCP", "Mutual TLS.")
-    init = add(tls_commands, "init", make_authority, "make this host's certificate authority", "hostd tls init")
-    init.add_argument("--fresh", action="store_true", help="a new one: every certificate made so far is void")
-    client = add(
-        tls_commands,
-        "client",
-        make_client,
-        "print a new client certificate with its key",
-        "hostd tls client alice --days 30",
-        details=_CLIENT,
-    )
-    client.add_argument("name", metavar="NAME")
-    client.add_argument("--read-only", action="store_true", help="it may look, but change nothing")
-    client.add_argument(
-        "--role",
-        default="",
-        choices=roles.ROLES,
-        help="what it may do in discovery, where without one it may do nothing; host and job may do nothing at hostd",
-    )
-    add_repeated(client, "--prefix", help="a prefix of keys that a job may use (with --role job; repeatable)")
-    client.add_argument("--days", type=float, default=365.0, metavar="COUNT", help="how long it is good (default: 365)")
-    add(
-        tls_commands,
-        "show",
-        show,
-        "show where the certificates are and when they expire",
-        "hostd tls show",
-        has_json=True,
-    )

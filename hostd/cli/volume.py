@@ -1,103 +1,126 @@
-"""The host's persistent directories and their snapshots."""
+"""`hostd volume`: manage this host's persistent volumes and their snapshots."""
 
 from __future__ import annotations
 
-import argparse
-from typing import Any
 from urllib.parse import quote
 
+import click
+
+from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid
-from hostd.cli.command import add, add_group
-from hostd.cli.connect import caller_of
-from hostd.cli.output import age, mebibytes, print_list
+from hostd.cli.options import json_option
+from hostd.cli.output import format_age, format_mib, print_list
+from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget
 from hostd.types import MIB, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, DiskUse, Snapshot, Volume
 
+_COPY_TIMEOUT_S = 3600.0
 
-def list_volumes(arguments: argparse.Namespace) -> None:
-    volumes = caller_of(arguments).request("GET", "/volumes", into=list[Volume])
+
+def _volume_path(volume: str) -> str:
+    return f"/volumes/{quote(volume, safe='')}"
+
+
+def _snapshot_path(volume: str, snapshot: str) -> str:
+    return f"{_volume_path(volume)}/snapshots/{quote(snapshot, safe='')}"
+
+
+@click.group("volume", cls=CliGroup, aliases={"ls": "list", "rm": "remove"}, example="hostd volume list")
+def volume_group() -> None:
+    """Manage volumes and their snapshots."""
+
+
+@volume_group.command("list", example="hostd volume list")
+@json_option
+@click.pass_obj
+def list_volumes(target: DaemonTarget, as_json: bool) -> None:
+    """List volumes (alias: ls)."""
+    volumes = target.client().request("GET", "/volumes", into=list[Volume])
     rows = [
         (
-            v.name,
-            v.app or "-",
-            mebibytes(v.size_bytes) if v.size_bytes else "no bound",
-            ",".join(v.used_by) or "-",
-            v.path,
+            volume.name,
+            volume.app or "-",
+            format_mib(volume.size_bytes) if volume.size_bytes else "unlimited",
+            ",".join(volume.used_by) or "-",
+            volume.path,
         )
-        for v in volumes
+        for volume in volumes
     ]
-    print_list(arguments, volumes, ("NAME", "APP", "SIZE", "USED BY", "PATH"), rows)
+    print_list(volumes, ("NAME", "APP", "SIZE", "USED BY", "PATH"), rows, as_json=as_json)
 
 
-def remove_volume(arguments: argparse.Namespace) -> None:
-    caller_of(arguments, timeout_s=600.0).request("DELETE", "/volumes/" + quote(arguments.name, safe=""))
-    print(f"volume {arguments.name} removed")
+@volume_group.command("df", example="hostd volume df")
+@json_option
+@click.pass_obj
+def show_volume_usage(target: DaemonTarget, as_json: bool) -> None:
+    """Show the disk usage of volumes and snapshots."""
+    usages = target.client(SLOW_TIMEOUT_S).request("GET", "/df", into=list[DiskUse], query={"volumes": ""})
+    rows = [(usage.kind, format_mib(usage.size_bytes)) for usage in usages]
+    print_list(usages, ("NAME", "SIZE"), rows, as_json=as_json)
 
 
-def resize_volume(arguments: argparse.Namespace) -> None:
-    if not VOLUME_BYTES_MIN <= arguments.size * MIB <= VOLUME_BYTES_MAX:
-        limits = f"{VOLUME_BYTES_MIN // MIB} to {VOLUME_BYTES_MAX // MIB} MiB"
-        raise Invalid(f"a volume cannot hold {arguments.size} MiB", hint=limits)
-    path, query = f"/volumes/{quote(arguments.name, safe='')}/resize", {"size_bytes": str(arguments.size * MIB)}
-    made = caller_of(arguments, timeout_s=3600.0).request("POST", path, into=Volume, query=query)
-    print(f"volume {made.name} can hold {mebibytes(made.size_bytes)}")
+@volume_group.command("remove", example="hostd volume remove data")
+@click.argument("volume")
+@click.pass_obj
+def remove_volume(target: DaemonTarget, volume: str) -> None:
+    """Delete an unused volume (alias: rm)."""
+    target.client(SLOW_TIMEOUT_S).request("DELETE", _volume_path(volume))
+    print(f"volume {volume} removed")
 
 
-def _snapshots_path(name: str, snapshot: str) -> str:
-    return f"/volumes/{quote(name, safe='')}/snapshots/{quote(snapshot, safe='')}"
+@volume_group.command("resize", example="hostd volume resize data 20480")
+@click.argument("volume")
+@click.argument("size_mib", type=int, metavar="MIB")
+@click.pass_obj
+def resize_volume(target: DaemonTarget, volume: str, size_mib: int) -> None:
+    """Grow an unused volume, or give it a size limit."""
+    if not VOLUME_BYTES_MIN <= size_mib * MIB <= VOLUME_BYTES_MAX:
+        hint = f"use {VOLUME_BYTES_MIN // MIB} to {VOLUME_BYTES_MAX // MIB} MiB"
+        raise Invalid(f"invalid volume size {size_mib} MiB", hint=hint)
+    path, query = _volume_path(volume) + "/resize", {"size_bytes": str(size_mib * MIB)}
+    resized = target.client(_COPY_TIMEOUT_S).request("POST", path, into=Volume, query=query)
+    print(f"volume {resized.name} resized to {format_mib(resized.size_bytes)}")
 
 
-def list_snapshots(arguments: argparse.Namespace) -> None:
-    path = f"/volumes/{quote(arguments.name, safe='')}/snapshots" if arguments.name else "/snapshots"
-    found = caller_of(arguments).request("GET", path, into=list[Snapshot])
-    rows = [(each.volume, each.name, age(each.created_at)) for each in found]
-    print_list(arguments, found, ("VOLUME", "SNAPSHOT", "AGE"), rows)
+@volume_group.command("snapshots", example="hostd volume snapshots data")
+@click.argument("volume", required=False)
+@json_option
+@click.pass_obj
+def list_snapshots(target: DaemonTarget, volume: str | None, as_json: bool) -> None:
+    """List the snapshots of one volume, or of all volumes."""
+    path = _volume_path(volume) + "/snapshots" if volume else "/snapshots"
+    snapshots = target.client().request("GET", path, into=list[Snapshot])
+    rows = [(snapshot.volume, snapshot.name, format_age(snapshot.created_at)) for snapshot in snapshots]
+    print_list(snapshots, ("VOLUME", "SNAPSHOT", "AGE"), rows, as_json=as_json)
 
 
-def make_snapshot(arguments: argparse.Namespace) -> None:
-    query = {"freeze": ""} if arguments.freeze else None
-    path = _snapshots_path(arguments.name, arguments.snapshot)
-    made = caller_of(arguments, timeout_s=3600.0).request("PUT", path, into=Snapshot, query=query)
-    held = f", {', '.join(made.frozen)} held still meanwhile" if made.frozen else ""
-    print(f"snapshot {made.name} of volume {made.volume} made{held}")
+@volume_group.command("snapshot", example="hostd volume snapshot data before-upgrade")
+@click.argument("volume")
+@click.argument("snapshot")
+@click.option("--freeze", is_flag=True, help="Freeze the jobs that use the volume during the copy, instead of failing.")
+@click.pass_obj
+def create_snapshot(target: DaemonTarget, volume: str, snapshot: str, freeze: bool) -> None:
+    """Take a snapshot of a volume."""
+    path, query = _snapshot_path(volume, snapshot), {"freeze": ""} if freeze else None
+    created = target.client(_COPY_TIMEOUT_S).request("PUT", path, into=Snapshot, query=query)
+    frozen = f" ({', '.join(created.frozen)} frozen during the copy)" if created.frozen else ""
+    print(f"snapshot {created.name} of volume {created.volume} created{frozen}")
 
 
-def restore_snapshot(arguments: argparse.Namespace) -> None:
-    path = _snapshots_path(arguments.name, arguments.snapshot)
-    caller_of(arguments, timeout_s=3600.0).request("POST", path + "/restore")
-    print(f"volume {arguments.name} is what it was at {arguments.snapshot}")
+@volume_group.command("restore", example="hostd volume restore data before-upgrade")
+@click.argument("volume")
+@click.argument("snapshot")
+@click.pass_obj
+def restore_snapshot(target: DaemonTarget, volume: str, snapshot: str) -> None:
+    """Restore an unused volume from a snapshot."""
+    target.client(_COPY_TIMEOUT_S).request("POST", _snapshot_path(volume, snapshot) + "/restore")
+    print(f"volume {volume} restored from snapshot {snapshot}")
 
 
-def remove_snapshot(arguments: argparse.Namespace) -> None:
-    caller_of(arguments, timeout_s=600.0).request("DELETE", _snapshots_path(arguments.name, arguments.snapshot))
-    print(f"snapshot {arguments.snapshot} of volume {arguments.name} removed")
-
-
-def measure_volumes(arguments: argparse.Namespace) -> None:
-    found = caller_of(arguments, timeout_s=600.0).request("GET", "/df", into=list[DiskUse], query={"volumes": ""})
-    print_list(arguments, found, ("NAME", "SIZE"), [(each.kind, mebibytes(each.size_bytes)) for each in found])
-
-
-def declare(commands: Any) -> None:
-    words = add_group(commands, "volume", "volumes and their snapshots", "The host's volumes.")
-    for name in ("list", "ls"):
-        add(words, name, list_volumes, "list the volumes", f"hostd volume {name}", has_json=True)
-    add(words, "df", measure_volumes, "measure volumes and snapshots", "hostd volume df", has_json=True)
-    for name in ("remove", "rm"):
-        remove = add(words, name, remove_volume, "delete an unused volume", f"hostd volume {name} data")
-        remove.add_argument("name", metavar="NAME")
-    example = "hostd volume resize data 20480"
-    resize = add(words, "resize", resize_volume, "let an unused volume hold more, or give it a bound", example)
-    resize.add_argument("name", metavar="NAME")
-    resize.add_argument("size", type=int, metavar="MIB")
-    listing = add(words, "snapshots", list_snapshots, "list snapshots", "hostd volume snapshots data", has_json=True)
-    listing.add_argument("name", nargs="?", default="", metavar="NAME")
-    example = "hostd volume snapshot data before-upgrade"
-    make = add(words, "snapshot", make_snapshot, "copy a volume as it is now", example)
-    make.add_argument("--freeze", action="store_true", help="hold jobs that use it still meanwhile, do not refuse")
-    example = "hostd volume restore data before-upgrade"
-    restore = add(words, "restore", restore_snapshot, "make an unused volume what it was", example)
-    example = "hostd volume remove-snapshot data before-upgrade"
-    gone = add(words, "remove-snapshot", remove_snapshot, "delete a snapshot", example)
-    for command in (make, restore, gone):
-        command.add_argument("name", metavar="NAME")
-        command.add_argument("snapshot", metavar="SNAPSHOT")
+@volume_group.command("remove-snapshot", example="hostd volume remove-snapshot data before-upgrade")
+@click.argument("volume")
+@click.argument("snapshot")
+@click.pass_obj
+def remove_snapshot(target: DaemonTarget, volume: str, snapshot: str) -> None:
+    """Delete a snapshot."""
+    target.client(SLOW_TIMEOUT_S).request("DELETE", _snapshot_path(volume, snapshot))
+    print(f"snapshot {snapshot} of volume {volume} removed")

@@ -55,7 +55,7 @@ def test_runs_as_its_config_says(machine: Node) -> None:
     assert done.stdout.splitlines() == [
         "uid=1001(app) gid=1002 groups=1002,60(cert)", "/srv", "1 /srv/home", "from the image"
     ]  # fmt: skip
-    assert "/data goes with the job" in done.stderr
+    assert "/data is deleted with the job" in done.stderr
 
 
 def test_the_operators_words_win(machine: Node) -> None:

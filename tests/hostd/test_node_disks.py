@@ -215,7 +215,7 @@ def test_a_snapshot_of_a_volume_in_use_is_of_one_moment(node: Node) -> None:
     assert (refused.returncode, "--freeze" in refused.stderr) == (75, True), refused.stderr
     done = node.hostd("volume", "snapshot", "--freeze", "pair", "one")
     assert done.returncode == 0, done.stderr
-    assert "writer held still" in done.stdout
+    assert "writer frozen" in done.stdout
     copy = node.state_dir / "snapshots/pair/one/data"
     first, second = ((copy / name).read_text() for name in ("a", "b"))
     if first and second:  # one may have been caught between its emptying and its writing
@@ -252,7 +252,7 @@ def test_a_full_volume_stops_nobody_else_and_is_shared_across_a_restart_of_hostd
     (listed,) = [line for line in node.hostd("volume", "list").stdout.splitlines() if line.startswith("greedy")]
     assert listed.split()[1:5] == ["-", "64.0", "MiB", "flooder"]
     done = node.hostd("volume", "snapshot", "--freeze", "greedy", "now")
-    assert "flooder held still" in done.stdout, done.stderr
+    assert "flooder frozen" in done.stdout, done.stderr
     node.stop("flooder")
     for name in ("greedy", "modest"):
         assert node.hostd("volume", "remove", name).returncode == 0

@@ -104,7 +104,7 @@ def test_the_walk_on_a_real_etcd(lab: Lab, etcd: EtcdCluster) -> None:
     two.power_on()
     one.power_on()
     wait_until("it is back", lambda: "Hello" in answer(one) and "Hello" in answer(two), 120)
-    wait_until("all is well", lambda: one.run("hostd", "doctor") == "All is well.\n", 120)
+    wait_until("all is well", lambda: one.run("hostd", "doctor") == "No problems found.\n", 120)
     one.run("hostd", "remove", two.name)
     assert [node.id for node in one.ask("api/hostd.sock", "/nodes", list[NodeStatus])] == [one.name]
     cut_power([one, two])

@@ -136,7 +136,7 @@ def test_old_majority_stands_down_after_force_new_cluster(lab: Lab) -> None:
     a, b, c = lab.machines()
     before = status(c)
     cut_power([a, b])
-    advice = c.run("hostd", "discovery", "force-new-cluster", "--lose-what-others-have", "--despite-leader")
+    advice = c.run("hostd", "discovery", "force-new-cluster", "--accept-data-loss", "--ignore-leader")
     assert "hostd remove" in advice
     assert status(c).cluster_id == before.cluster_id
     assert status(c).generation != before.generation

@@ -52,7 +52,7 @@ def test_no_minority_acts_and_all_heals_by_itself(lab: Lab, witness: Witness, pa
         assert witness.is_silent() == (not in_majority)
         lab.heal()
     healed_at = time.monotonic()
-    wait_until("all are well", lambda: all(m.run("hostd", "doctor") == "All is well.\n" for m in machines), 120)
+    wait_until("all are well", lambda: all(m.run("hostd", "doctor") == "No problems found.\n" for m in machines), 120)
     wait_until("all is whole", lambda: is_whole(lab["a"]), 60)
     print(f"{partition}: {lost or 'nobody'} lost, whole {time.monotonic() - healed_at:.1f} s after it healed")
 

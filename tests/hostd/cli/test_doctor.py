@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from discovery.types import StoreMember
 from hostd.cli.doctor import diagnose
-from hostd.cli.nodes import fault_tolerance, rows_of
+from hostd.cli.nodes import fault_tolerance, node_rows
 from hostd.types import PLATFORM_SERVICES, ClusterReport, Condition, Node, NodeReport, StoreView
 
 
@@ -37,14 +37,14 @@ def cluster(offsets_s: dict[str, float] | None = None, **views: StoreView | None
 
 
 def kinds(report: ClusterReport) -> list[tuple[str, str]]:
-    return [(each.kind, each.node) for each in diagnose(report)]
+    return [(finding.kind, finding.node) for finding in diagnose(report)]
 
 
-def test_a_healthy_cluster_has_no_findings() -> None:
+def test_healthy_cluster_has_no_findings() -> None:
     healthy = cluster(a=store(), b=store(), c=store())
     assert diagnose(healthy) == []
     assert fault_tolerance(healthy) == "3 of 3 voting nodes are working: 1 more may fail."
-    assert [row.id for row in rows_of(healthy) if row.is_controller_leader] == ["b"]
+    assert [row.id for row in node_rows(healthy) if row.is_controller_leader] == ["b"]
 
 
 @pytest.mark.parametrize(
@@ -56,20 +56,20 @@ def test_a_healthy_cluster_has_no_findings() -> None:
         (cluster(a=None, b=store("bc"), c=store("bc")), ("store", "a")),
     ],
 )
-def test_a_failed_node_is_named_and_no_more_may_fail(report: ClusterReport, finding: tuple[str, str]) -> None:
+def test_failed_node_is_named_and_no_more_may_fail(report: ClusterReport, finding: tuple[str, str]) -> None:
     assert kinds(report) == [finding]
     assert fault_tolerance(report) == "2 of 3 voting nodes are working: no more may fail."
 
 
-def test_a_clock_that_breaks_tls_is_named_and_the_node_is_not_called_down() -> None:
+def test_clock_that_breaks_tls_is_named_and_the_node_is_not_called_down() -> None:
     report = cluster({"a": 0, "b": 0, "c": -100 * 86400}, a=store("ab"), b=store("ab"))
     assert kinds(report) == [("clock", "c"), ("node-unreachable", "c")]
 
 
 @pytest.mark.parametrize("report", [cluster(a=None), cluster(a=None, b=None), cluster(a=None, b=None, c=None)])
-def test_a_node_without_the_store_suggests_nothing_destructive(report: ClusterReport) -> None:
+def test_node_without_the_store_suggests_nothing_destructive(report: ClusterReport) -> None:
     assert ("store", "a") in kinds(report)
-    text = " ".join(each.message + each.hint for each in diagnose(report))
+    text = " ".join(finding.message + finding.hint for finding in diagnose(report))
     assert "force-new-cluster" not in text
     assert "hostd remove" not in text
 
@@ -78,20 +78,20 @@ def test_published_problems_and_a_missing_leader_are_findings() -> None:
     problem = Condition("app-failing", "web keeps failing", app="shop")
     view = store(controller_leader="", problems=(problem,))
     found = diagnose(cluster(a=view, b=view, c=view))
-    assert [(each.kind, each.app) for each in found] == [("leader", "controller"), ("app-failing", "shop")]
+    assert [(finding.kind, finding.app) for finding in found] == [("leader", "controller"), ("app-failing", "shop")]
 
 
 def test_superseded_and_removed_nodes_are_not_called_down() -> None:
     report = cluster(a=store("ab"), b=store("ab"))
     report = replace(report, nodes=(*report.nodes[:2], replace(report.nodes[2], is_superseded=True)))
     assert kinds(report) == [("node-superseded", "c")]
-    assert rows_of(report)[2].state == "superseded"
+    assert node_rows(report)[2].state == "superseded"
     alone = cluster(a=None)
     removed = replace(alone.own, conditions=(Condition("removed", "a was removed", node="a"),))
     assert kinds(replace(alone, reports={"a": removed})) == [("removed", "a")]
 
 
-def test_a_node_that_lost_its_list_of_nodes_does_not_claim_that_all_answer() -> None:
+def test_node_that_lost_its_list_of_nodes_does_not_claim_that_all_respond() -> None:
     report = cluster(a=None)
     (finding,) = diagnose(replace(report, nodes=report.nodes[:1]))
     assert "nodes.json" in finding.hint

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from hostd.cli.stats import rates, screen, size
+from hostd.cli.stats import cpu_percentages, format_bytes, render_top
 from hostd.host import metrics
 from hostd.host.usage import busy_s, link_bytes, process
 from hostd.runtime.cgroup.tree import read_pressure
@@ -109,7 +109,7 @@ def test_the_machines_pressure_is_read_from_files_without_a_suffix(tmp_path: Pat
 
 
 def test_sizes_fit_a_column() -> None:
-    assert [size(n) for n in (0, 999, 1000, 1 << 20, 150 << 20, 1 << 30, 5 << 50)] == [
+    assert [format_bytes(n) for n in (0, 999, 1000, 1 << 20, 150 << 20, 1 << 30, 5 << 50)] == [
         "0B", "999B", "1.0K", "1.0M", "150M", "1.0G", "5120T",
     ]  # fmt: skip
 
@@ -118,10 +118,10 @@ def test_the_screen_has_the_busiest_first_and_the_terminals_size() -> None:
     before = Stats(at=10.0, node=NODE, jobs=(job("lazy", 1.0), job("busy", 1.0)))
     node = msgspec.structs.replace(NODE, cpu_s=12.0)
     now = Stats(at=12.0, node=node, jobs=(job("lazy", 1.0), job("new", 5.0), job("busy", 2.0)))
-    assert rates(before, now) == {"lazy": 0.0, "busy": 50.0, "new": 0.0, "": 100.0}
-    lines = screen(before, now, 200, 50)
+    assert cpu_percentages(before, now) == {"lazy": 0.0, "busy": 50.0, "new": 0.0, "": 100.0}
+    lines = render_top(before, now, 200, 50)
     assert [line.split()[0] for line in lines[3:]] == ["JOB", "busy", "lazy", "new"]
-    small = screen(before, now, 20, 5)
+    small = render_top(before, now, 20, 5)
     assert len(small) == 5
     assert all(len(line) <= 20 for line in small)
 

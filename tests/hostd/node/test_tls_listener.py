@@ -80,14 +80,14 @@ def test_every_command_works_from_afar(node: Node, bundle: Path) -> None:
     assert "from afar" in node.hostd(*far, "log", "hello").stdout
     assert json.loads(node.hostd(*far, "inspect", "hello").stdout)["exit_status"] == 0
     assert "hello" in node.hostd(*far, "ps", "-a").stdout
-    assert node.hostd(*far, "forget", "hello").stdout == "hello forgotten\n"
+    assert node.hostd(*far, "forget", "hello").stdout == "hello removed\n"
     assert json.loads(node.hostd(*far, "status", "--json").stdout)["host_id"] == "testhost"
 
 
 def test_what_is_done_on_the_machine_is_not_done_from_afar(node: Node, bundle: Path) -> None:
     for words in (["down"], ["up"], ["tls", "init"], ["image", "build"]):
         done = node.hostd("--host", URL, "--cert", str(bundle), *words)
-        assert (done.returncode, "on the machine itself" in done.stderr) == (64, True)
+        assert (done.returncode, "only on the local machine" in done.stderr) == (64, True)
 
 
 def test_without_a_certificate_nothing_works(node: Node) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from discovery.client import Store
 from discovery.wire.errors import Invalid, Unavailable
-from hostd.cli.update import Rollout
+from hostd.cli.update import ClusterUpdate
 from hostd.config import load
 from hostd.node import identity, self_update
 from hostd.node.updates import is_needed_for_quorum
@@ -49,4 +49,4 @@ async def test_update_on_a_removed_node_says_that_it_was_removed(tmp_path: Path)
     identity.retire(config, "removed")
     async with Store(f"unix://{config.discovery_socket}") as store:
         with pytest.raises(Unavailable, match="Node a was removed"):
-            await Rollout(config, store).update_cluster([])
+            await ClusterUpdate(config, store).update_cluster([])

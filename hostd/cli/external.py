@@ -1,0 +1,55 @@
+"""Subcommands that are separate programs, named `hostd-NAME`.
+
+The administrative commands belong to the controller, which hostd must not import.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from pathlib import Path
+from typing import NoReturn
+
+import click
+
+from discovery.wire.errors import NotFound
+
+ADMIN_COMMANDS = {
+    "bootstrap": "Start the platform's own services on this cluster.",
+    "backup": "Back up the cluster to one file.",
+    "restore": "Restore a cluster, or one app, from a backup.",
+    "rotate": "Replace the cluster's keys and certificates.",
+    "blobstore": "Show or change where slugs and git repositories are stored.",
+}
+"""The external commands that are installed with hostd, and their summaries for `hostd --help`."""
+
+
+class ExternalCommand(click.Command):
+    """A subcommand that replaces this process with `hostd-NAME`."""
+
+    def __init__(self, name: str, summary: str = "") -> None:
+        super().__init__(name, help=summary)
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Leave all arguments to the program, including `--` and `--help`."""
+        ctx.args = args
+        return args
+
+    def invoke(self, ctx: click.Context) -> NoReturn:
+        """Execute the program. Raises `NotFound` if it is not installed."""
+        program = require_program(str(self.name))
+        os.execv(program, [program, *ctx.args])  # noqa: S606 — no shell is needed
+
+
+def find_program(name: str) -> str | None:
+    """Return the path of `hostd-NAME`, searching this program's directory first and then `PATH`."""
+    sibling = Path(sys.argv[0]).resolve().parent / f"hostd-{name}"
+    return str(sibling) if os.access(sibling, os.X_OK) else shutil.which(f"hostd-{name}")
+
+
+def require_program(name: str) -> str:
+    """Return the path of `hostd-NAME`. Raises `NotFound` if it is not installed."""
+    if program := find_program(name):
+        return program
+    raise NotFound(f"the program hostd-{name} is not installed", hint="it must be in hostd's directory or on PATH")

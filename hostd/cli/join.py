@@ -1,0 +1,232 @@
+"""Add a machine to the cluster: `hostd token` on an existing node, and `hostd join` on the new one."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import hashlib
+import os
+import re
+import shutil
+import ssl
+import time
+from ipaddress import IPv4Address, IPv4Network
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import click
+import msgspec
+
+from discovery.types import StoreStatus
+from discovery.wire import clock
+from discovery.wire.cli import CliCommand
+from discovery.wire.errors import Conflict, Invalid, Unavailable
+from discovery.wire.http.sync_client import SyncHttpClient
+from hostd.cli.options import json_option
+from hostd.cli.output import print_json
+from hostd.cli.target import DaemonTarget
+from hostd.config import Config, settings_file, with_host_ip
+from hostd.types import Admitted, Newcomer, NewToken, NodeStatus, Token
+
+_MESH_TIMEOUT_S = 60.0
+_UNITS_S = {"m": 60, "h": 3600, "d": 86400}
+
+
+def _parse_duration(text: str) -> int:
+    """Return a duration such as `30m` in seconds."""
+    match = re.fullmatch(r"([1-9]\d{0,5})([mhd])", text)
+    if match is None:
+        raise click.BadParameter(f"{text[:20]!r} is not a duration such as 30m, 1h or 2d")
+    return int(match[1]) * _UNITS_S[match[2]]
+
+
+@click.command("token", cls=CliCommand, example="hostd token")
+@click.option(
+    "--valid-for",
+    "valid_s",
+    type=_parse_duration,
+    default="1h",
+    show_default=True,
+    metavar="DURATION",
+    help="Lifetime of the token, such as 30m or 2d.",
+)
+@click.option(
+    "--mesh",
+    is_flag=True,
+    help="Connect the nodes with WireGuard. Enable this while the cluster has only one node.",
+)
+@click.option("--cloud-init", is_flag=True, help="Print the command as cloud-init user data.")
+@json_option
+@click.pass_obj
+def print_token(target: DaemonTarget, valid_s: int, mesh: bool, cloud_init: bool, as_json: bool) -> None:
+    """Print a command that joins another machine to the cluster.
+
+    The command is valid for one machine, which needs only Debian and curl.
+    """
+    config, client = target.local_config(), target.client()
+    if mesh:
+        _enable_mesh(client, SyncHttpClient(f"unix://{config.discovery_socket}"))
+    token = client.request("POST", "/tokens", into=Token, body=NewToken(valid_s=valid_s))
+    # echo is a shell builtin, so the token appears in no process's arguments.
+    fetch = f"echo user=join:{token.secret} | curl -sSfk -K - --pinnedpubkey '{_public_key_pin(config)}' {token.url}"
+    line = f"({fetch} || echo exit 1) | sh"
+    if as_json:
+        print_json({"line": line, "url": token.url, "secret": token.secret, "ends_at": token.ends_at})
+    elif cloud_init:
+        print(f'#cloud-config\nruncmd:\n  - "{line}"')
+    else:
+        time_format = "%H:%M" if token.ends_at - clock.now_s() < _UNITS_S["d"] else "%F %H:%M"
+        expiry = time.strftime(time_format, time.localtime(token.ends_at))
+        print(
+            f"Paste this as root on a Debian 12 or 13 machine. It is valid for one machine, until {expiry}:\n\n{line}"
+        )
+
+
+def _enable_mesh(hostd: SyncHttpClient, store: SyncHttpClient) -> None:
+    """Enable the WireGuard mesh and wait until the store uses it. Raises `Conflict` or `Unavailable`."""
+    hostd.request("POST", "/mesh")
+    deadline_s = clock.monotonic_s() + _MESH_TIMEOUT_S
+    while clock.monotonic_s() < deadline_s:
+        with contextlib.suppress(Unavailable):  # both daemons reopen their listeners
+            nodes = hostd.request("GET", "/nodes", into=list[NodeStatus])
+            mesh_addresses = {node.address for node in nodes if node.mesh_key}
+            status = store.request("GET", "/status", into=StoreStatus)
+            if mesh_addresses and (status.role == "agent" or status.leader_address.partition(":")[0] in mesh_addresses):
+                return
+        time.sleep(0.2)
+    raise Unavailable(f"the store is not on the mesh after {_MESH_TIMEOUT_S:g} s", hint="run `hostd doctor`")
+
+
+def _public_key_pin(config: Config) -> str:
+    """Return the server key's pin for `curl --pinnedpubkey`: the base64 SHA-256 of the DER-encoded public key."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+    from hostd.node.ca import server_file
+
+    certificate = x509.load_pem_x509_certificate(server_file(config.tls_dir).read_bytes())
+    key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    return "sha256//" + base64.b64encode(hashlib.sha256(key).digest()).decode()
+
+
+@click.command("join", cls=CliCommand, example="hostd join --ca cluster.pem https://192.0.2.1:1114/join")
+@click.argument("url")
+@click.option(
+    "--ca",
+    "ca_file",
+    type=click.Path(path_type=Path),
+    required=True,
+    metavar="FILE",
+    help="The cluster's CA certificate.",
+)
+@click.pass_obj
+def join(target: DaemonTarget, url: str, ca_file: Path) -> None:
+    """Join this machine to a cluster.
+
+    The command that `hostd token` prints runs this for you. It reads the token from the environment variable JOIN_TOKEN
+    and stores the node's credentials. The daemon completes the join when it starts.
+    """
+    from hostd.node import identity
+    from rootfs.oci.store import write_durably
+
+    config = with_host_ip(target.local_config())
+    token = os.environ.get("JOIN_TOKEN", "")
+    if not token:
+        raise Invalid("JOIN_TOKEN is not set", hint="run `hostd token` on a node, and run its output on this machine")
+    token_hash = hashlib.sha256(token.encode()).hexdigest()
+    marker, is_retired = config.state_dir / "joined_by", identity.retirement(config) is not None
+    if not is_retired and marker.exists() and marker.read_text() == token_hash:  # a retry of an interrupted install
+        print(f"this machine is node {config.host_id}")
+        return
+    if not is_retired and config.discovery_state_dir.exists():
+        raise Conflict(
+            "this machine is already a node of a cluster",
+            hint="`hostd leave` stops its jobs and keeps its volumes; then run this line again",
+        )
+    config.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    # The new identity is staged in its own directory, so that a refused join leaves the machine unchanged.
+    staging = msgspec.structs.replace(config, state_dir=config.state_dir / "joining" / token_hash)
+    tls = ssl.create_default_context(cadata=ca_file.read_text())
+    client = SyncHttpClient(f"https://{urlsplit(url).netloc}", key=token, tls=tls)
+    response = client.request("POST", urlsplit(url).path, into=Admitted, body=_join_request(config, staging))
+    if is_retired:
+        _discard_previous_cluster(config)
+    _install_identity(config, staging, response)
+    config.retired_file.unlink(missing_ok=True)
+    write_durably(marker, token_hash.encode())
+    shutil.rmtree(staging.state_dir.parent)
+    print(f"this machine is node {response.host_id} of a cluster of {len(response.roster.members)}")
+
+
+def _join_request(config: Config, staging: Config) -> Newcomer:
+    """Build the join request. Its ID, keys and secret are saved in `staging`, so that a retry sends the same ones."""
+    from hostd.node import identity
+    from hostd.node.cluster import mesh
+    from rootfs.oci.store import write_durably
+
+    certificate = asyncio.run(identity.ensure_key(staging))
+    secret_file = staging.state_dir / "secret"
+    if not secret_file.exists():
+        write_durably(secret_file, identity.new_id().encode(), mode=0o600)
+    return Newcomer(
+        host_id=config.host_id,
+        uuid=identity.node_uuid(staging),
+        certificate=certificate,
+        secret=secret_file.read_text(),
+        address=config.outside_ip,
+        mesh_key=asyncio.run(mesh.public_key(staging)),
+        mesh_port=config.mesh_port,
+        previous_uuid=identity.node_uuid(config) if config.uuid_file.exists() else "",
+    )
+
+
+def _install_identity(config: Config, staging: Config, response: Admitted) -> None:
+    """Write the staged keys, the cluster's credentials and its roster to the state directory."""
+    from hostd.node.cluster import mesh, roster
+    from rootfs.oci.store import write_durably
+
+    config.tls_dir.mkdir(mode=0o700, exist_ok=True)
+    for path in (staging.uuid_file, staging.node_pem, staging.mesh_key):
+        write_durably(config.state_dir / path.relative_to(staging.state_dir), path.read_bytes(), mode=0o600)
+    files = {
+        "tls/ca.key": response.authority_key,
+        "tls/ca.pem": response.authority,
+        "host_id": response.host_id + "\n",
+    }
+    if response.store and not config.store:
+        files |= {"tls/store-ca.pem": response.store_ca, "tls/store.pem": response.store_cert}
+        _configure_external_store(response.store, config)
+    for name, text in files.items():
+        write_durably(config.state_dir / name, text.encode())  # only root can enter this directory
+    if response.mesh:
+        mesh.settle(config, IPv4Address(response.roster.nodes[response.host_id].address), IPv4Network(response.mesh))
+    roster.write(config, response.roster)
+
+
+def _discard_previous_cluster(config: Config) -> None:
+    """Stop a retired node and delete its jobs and certificates. Volumes stay, and the old store is renamed."""
+    from hostd.cli import background
+    from hostd.node import identity
+
+    background.down(config, print)
+    if config.discovery_state_dir.exists():
+        old_store = config.discovery_state_dir.rename(config.state_dir / f"discovery.of-{identity.node_uuid(config)}")
+        print(f"this machine keeps its volumes; its previous store is in {old_store}")
+    credentials = [path for path in config.tls_dir.glob("*") if not path.name.startswith("store")]
+    for path in (*credentials, *config.state_dir.glob(f"{config.database.name}*"), config.mesh_file):
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink(missing_ok=True)
+
+
+def _configure_external_store(store_urls: str, config: Config) -> None:
+    """Append the cluster's external etcd to the settings file."""
+    from rootfs.oci.store import write_durably
+
+    path, tls_dir = settings_file(), config.tls_dir
+    path.parent.mkdir(parents=True, exist_ok=True)
+    existing = path.read_text() if path.exists() else ""
+    added = f'\nstore = "{store_urls}"\nstore_ca = "{tls_dir}/store-ca.pem"\nstore_cert = "{tls_dir}/store.pem"\n'
+    write_durably(path, (existing + added).encode())

@@ -1,0 +1,151 @@
+"""The `hostd` command line: help, argument parsing, exit statuses, completion and external commands."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import click
+import pytest
+
+from discovery.wire.cli import HELP_OPTIONS, walk_commands
+from hostd.cli.job import parse_signal
+from hostd.cli.main import COMMANDS, cli, main
+from hostd.config import load
+from tests.hostd.cli import reference
+
+TREE = reference.command_tree()
+CONTEXTS = {ctx.command_path: ctx for ctx in walk_commands(TREE)}
+
+
+def run(*args: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    env = {"PATH": os.environ["PATH"], "HOSTD_CONFIG": "/nonexistent", **environment}
+    return subprocess.run([sys.executable, "-m", "hostd.cli", *args], capture_output=True, text=True, env=env)
+
+
+def parse(command: click.Command, args: list[str]) -> dict[str, Any]:
+    """Parse a command line without running it, and return the parameters of its innermost command."""
+    ctx = command.make_context(command.name, list(args), help_option_names=list(HELP_OPTIONS))
+    if not isinstance(command, click.Group):
+        return ctx.params
+    if not (rest := args[len(args) - len(ctx.args) - 1 :]):
+        return ctx.params
+    _, subcommand, subargs = command.resolve_command(ctx, rest)
+    assert subcommand is not None
+    return parse(subcommand, subargs)
+
+
+def write_program(path: Path, script: str) -> str:
+    """Write a shell script, and return a `PATH` that finds it."""
+    path.write_text(f"#!/bin/sh\n{script}\n")
+    path.chmod(0o755)
+    return f"{path.parent}:{os.environ['PATH']}"
+
+
+def test_expected_commands_exist() -> None:
+    names = "daemon up down ps run log stop signal inspect status attach forget version".split()
+    names += [f"image {name}" for name in "list build inspect import pull login logout rm prune".split()]
+    assert set(CONTEXTS) >= {f"hostd {name}" for name in [*names, "volume list", "volume remove"]}
+    assert parse(cli, ["image", "ls"]) == {"as_json": False}
+
+
+def test_lazy_commands_are_registered_under_their_own_names() -> None:
+    ctx = click.Context(cli)
+    assert [getattr(cli.get_command(ctx, name), "name", None) for name in COMMANDS] == list(COMMANDS)
+
+
+@pytest.mark.parametrize("path", CONTEXTS)
+def test_help_has_a_valid_example_and_the_exit_statuses(path: str) -> None:
+    text = CONTEXTS[path].get_help()
+    assert "Exit status:" in text
+    for line in text.partition("Example:\n")[2].partition("\n\n")[0].split("\n"):
+        program, *args = shlex.split(line.strip().removeprefix("source <(").removesuffix(")").partition(" > ")[0])
+        assert program == "hostd"
+        parse(TREE, args)
+
+
+def test_reference_page_is_current() -> None:
+    page = Path(__file__).parents[3] / "docs/reference/hostd.md"
+    assert page.read_text() == reference.page(), "run: python -m tests.hostd.cli.reference > docs/reference/hostd.md"
+
+
+@pytest.mark.parametrize("args", [["ps"], ["status"], ["version"], ["image", "list"], ["volume", "list"]])
+def test_read_only_commands_accept_json(args: list[str]) -> None:
+    assert parse(cli, [*args, "--json"])["as_json"]
+
+
+@pytest.mark.parametrize("args", [["run", "-t"], ["run", "-t", "--"], ["exec", "-t", "job"]])
+def test_options_after_the_command_go_to_the_job(args: list[str]) -> None:
+    params = parse(cli, [*args, "ls", "-d", "--", "--help"])
+    assert (params["command"], params["tty"], params["detach"]) == (("ls", "-d", "--", "--help"), True, False)
+
+
+def test_daemon_options_reproduce_the_configuration(tmp_path: Path) -> None:
+    config = load({"state_dir": str(tmp_path), "api_listen": "", "has_discovery": "no"}, file=tmp_path / "none")
+    assert load(parse(cli, ["daemon", *config.flags()]), file=tmp_path / "none") == config
+
+
+def test_stopped_daemon_exits_69_with_a_hint(tmp_path: Path) -> None:
+    result = run("--run-dir", str(tmp_path), "ps")
+    assert result.returncode == 69
+    assert result.stderr.startswith("hostd: ")
+    assert "hostd up" in result.stderr
+    assert "Traceback" not in result.stderr
+
+
+def test_invalid_setting_exits_64_and_is_named() -> None:
+    result = run("ps", HOSTD_BRIDGE="much too long for a bridge")
+    assert result.returncode == 64
+    assert "bridge" in result.stderr
+
+
+def test_missing_argument_exits_64() -> None:
+    result = run("signal", "only-one")
+    assert (result.returncode, result.stdout) == (64, "")
+    assert "usage: hostd signal" in result.stderr
+
+
+def test_invalid_volume_size_reports_the_limits() -> None:
+    result = run("volume", "resize", "data", "3")
+    assert (result.returncode, result.stdout) == (64, "")
+    assert "invalid volume size 3 MiB" in result.stderr
+    assert "16 to 16777216 MiB" in result.stderr
+
+
+def test_unknown_command_runs_the_external_program(tmp_path: Path) -> None:
+    result = run(
+        "greet", "--", "you", "--help", PATH=write_program(tmp_path / "hostd-greet", 'echo hello "$@"; exit 9')
+    )
+    assert (result.returncode, result.stdout) == (9, "hello -- you --help\n")
+
+
+def test_unknown_command_without_a_program_exits_66() -> None:
+    result = run("nosuchword")
+    assert result.returncode == 66
+    assert "nosuchword" in result.stderr
+
+
+@pytest.mark.parametrize("name", ["HUP", "SIGHUP", "1", "hup"])
+def test_signals_are_accepted_by_name_or_number(name: str) -> None:
+    assert parse_signal(name) == 1
+
+
+@pytest.mark.parametrize(("line", "expected"), [("hostd ba", "backup"), ("hostd image pul", "pull")])
+def test_shell_completion(
+    line: str, expected: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("_HOSTD_COMPLETE", "bash_complete")
+    monkeypatch.setenv("COMP_WORDS", line)
+    monkeypatch.setenv("COMP_CWORD", str(line.count(" ")))
+    assert main([]) == 0
+    assert capsys.readouterr().out.split() == [f"plain,{expected}"]
+
+
+def test_startup_imports_only_what_the_command_needs() -> None:
+    code = "import sys, hostd.cli.main as m; m.main(['version']); print(*sys.modules)"
+    modules = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
+    assert not {"starlette", "asyncio", "pyroute2", "wsproto", "hostd.cli.job"} & set(modules)
