@@ -148,7 +148,7 @@ async def test_requested_force_is_applied_at_the_next_start(tmp_path: Path) -> N
         offline.request_force(cluster.folder / "a")
         for id in list(cluster.live):
             await cluster.stop(id)
-        assert "continues alone" in offline.apply_pending(cluster.folder / "a")
+        assert "forced a new cluster" in offline.apply_pending(cluster.folder / "a")
         assert offline.apply_pending(cluster.folder / "a") == ""
         cluster.start("a")
         await wait_for_voters(cluster, "a", ["a"])
