@@ -211,7 +211,7 @@ class Launcher:
             record = msgspec.json.decode(content, type=LaunchRecord)
         except msgspec.MsgspecError:
             return None
-        return msgspec.structs.replace(record, has_begun=content.endswith(b"\n"))
+        return msgspec.structs.replace(record, has_started=content.endswith(b"\n"))
 
     def exec_request(self, process_id: str, job: JobSpec, port_numbers: Sequence[int], spec: ExecSpec) -> ExecRequest:
         """Build the request for an extra process in a job. Fields that `spec` leaves empty come from the job."""

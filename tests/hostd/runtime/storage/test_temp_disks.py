@@ -147,12 +147,12 @@ def test_kill_9_of_the_holder_frees_loop_device_and_file(tmp_path: Path) -> None
         f"""
         import asyncio, sys
         from pathlib import Path
-        from hostd.runtime.storage.temp_disks import Disks
-        made = Disks(Path({str(tmp_path)!r}), size_bytes={SIZE_BYTES})
+        from hostd.runtime.storage.temp_disks import TempDiskPool
+        made = TempDiskPool(Path({str(tmp_path)!r}), size_bytes={SIZE_BYTES})
         made.open()
         disk = asyncio.run(made.take({SIZE_BYTES}))
         (disk.path / "upper/file").write_bytes(b"x" * 1000000)
-        print(made.refusal, flush=True)
+        print(made.unavailable_reason, flush=True)
         while True:
             asyncio.run(made.take({SIZE_BYTES})).close()
         """
