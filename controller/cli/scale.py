@@ -170,15 +170,14 @@ class _ScaleWatcher:
                 now_s = clock.monotonic_s()
                 try:
                     jobs = [job for job in _jobs(self.session) if job.type in self.counts]
-                except Unavailable:
-                    if now_s - last_response_s > RECONNECT_TIMEOUT_S:
-                        raise
-                else:
                     last_response_s = now_s
                     self._report_jobs(spinner, jobs)
                     if self._is_reached(jobs):
                         break
-                self._report_waiting(spinner)
+                    self._report_waiting(spinner)
+                except Unavailable:
+                    if now_s - last_response_s > RECONNECT_TIMEOUT_S:
+                        raise
                 self._check_limits(now_s - started_s, timeout_s)
                 time.sleep(interval_s)
                 interval_s = min(MAX_POLL_INTERVAL_S, interval_s * 1.3)

@@ -199,7 +199,7 @@ class FakeController:
         counts = self.scales[release.app_id] | call.body.processes
         self.scales[release.app_id] = counts
         if "restart_after_scale" in self.faults:
-            self.faults.add("unavailable")
+            self.faults |= {"unavailable", "waiting_unavailable"}
         return t.Formation(app_id=release.app_id, release_id=release.id, processes=counts)
 
     async def list_jobs(self, call: serve.RequestContext) -> list[t.AppJob]:
@@ -214,6 +214,9 @@ class FakeController:
         )
 
     async def list_waiting(self, _: serve.RequestContext) -> dict[str, str]:
+        if "waiting_unavailable" in self.faults:
+            self.faults.discard("waiting_unavailable")
+            raise Unavailable("the controller is starting")
         return self.waiting
 
     async def list_nothing(self, _: object) -> list[object]:

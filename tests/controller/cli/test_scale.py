@@ -99,7 +99,10 @@ def test_unreached_scale_times_out(flynn: FlynnRunner, controller: FakeControlle
     assert "flynn ps" in result.err
 
 
-def test_scale_survives_a_controller_restart(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
+def test_scale_survives_a_controller_restart(
+    flynn: FlynnRunner, controller: FakeController, app: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controller.cli.session.RETRY_TIMEOUT_S", 0.0)  # The outage outlasts a request's own retries.
     controller.faults.add("restart_after_scale")
     assert flynn("scale", "web=1").code == 0
 
