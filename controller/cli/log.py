@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from collections.abc import Iterator
@@ -69,11 +70,11 @@ def log(
 def _read_lines(session: Session, query: dict[str, str]) -> Iterator[LogLine]:
     """Yield log lines. When following, resume after a controller restart without losing or repeating a line."""
     last_sequence: dict[str, int] = {}
-    last_line_s = clock.monotonic_s()
+    deadline_s = math.inf  # Set at the first failure, because a log can be quiet for any length of time.
     while True:
         try:
             for line in session.client.events(session.app_path("log"), LogLine, query):
-                last_line_s = clock.monotonic_s()
+                deadline_s = math.inf
                 if not line.job_id:  # A notice from the controller.
                     output.note(line.text)
                 elif line.sequence > last_sequence.get(line.job_id, -1):
@@ -81,7 +82,8 @@ def _read_lines(session: Session, query: dict[str, str]) -> Iterator[LogLine]:
                     yield line
             return
         except Unavailable:
-            if "follow" not in query or not last_sequence or clock.monotonic_s() - last_line_s > RECONNECT_TIMEOUT_S:
+            deadline_s = min(deadline_s, clock.monotonic_s() + RECONNECT_TIMEOUT_S)
+            if "follow" not in query or not last_sequence or clock.monotonic_s() > deadline_s:
                 raise
             time.sleep(0.5)
             query.pop("lines", None)  # Request the whole log. Lines that were already printed are skipped above.

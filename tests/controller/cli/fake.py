@@ -345,6 +345,7 @@ class FakeController:
             for index, line in enumerate(matching[-call.query_int("lines", 0) :]):
                 if index == 1 and "disconnect" in self.faults:
                     self.faults.discard("disconnect")
+                    await asyncio.sleep(self.delay_s)
                     raise Unavailable("the controller is shutting down")
                 yield line
 

@@ -73,6 +73,15 @@ def test_following_survives_a_restart_without_loss_or_repetition(
     assert "GET /apps/example/log?lines=20&follow=1" in controller.requests
 
 
+def test_following_a_quiet_log_survives_a_restart(
+    flynn: FlynnRunner, controller: FakeController, app: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controller.cli.log.RECONNECT_TIMEOUT_S", 0.2)
+    controller.delay_s = 0.4
+    controller.faults.add("disconnect")
+    assert flynn.ok("log", "-f", "-r").endswith("stopped\n")
+
+
 def test_disconnect_is_an_error_without_follow(flynn: FlynnRunner, controller: FakeController, app: str) -> None:
     controller.faults.add("disconnect")
     assert flynn("log").code == 69
