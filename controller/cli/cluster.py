@@ -100,7 +100,11 @@ def add(
 def parse_cluster(name: str, domain: str, key: str, git: str, pin: str, address: str) -> config.ClusterProfile:
     """Validate the arguments of `cluster add` and fill in the defaults. Raises `Invalid`."""
     is_url = "://" in domain
-    parts = urlsplit(domain if is_url else f"https://{domain}")
+    try:
+        parts = urlsplit(domain if is_url else f"https://{domain}")
+        _ = parts.port  # Raises `ValueError` if the port is out of range.
+    except ValueError as error:
+        raise Invalid(f"{domain!r} is not a domain or URL: {error}", hint="for example: example.test") from error
     if not _NAME.fullmatch(name):
         raise Invalid(f"invalid cluster name {name!r}", hint="use letters, digits, dots, dashes and underscores")
     if parts.scheme != "unix" and not (parts.scheme in ("https", "http") and _DOMAIN.fullmatch(parts.netloc)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -75,7 +76,7 @@ def read_public_key(file: str | None) -> str:
         return _default_key()
     if file == "-":
         return parse_public_key(sys.stdin.read(MAX_KEY_FILE_BYTES), "stdin")
-    path = Path(file).expanduser()
+    path = Path(os.path.expanduser(file))  # noqa: PTH111 - `Path.expanduser` raises for an unknown user.
     try:
         with path.open("rb") as stream:
             text = stream.read(MAX_KEY_FILE_BYTES).decode("utf-8", "replace")

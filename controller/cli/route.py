@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import click
@@ -98,7 +99,8 @@ def _read_pem(file: str | None) -> str:
     if not file:
         return ""
     try:
-        return Path(file).expanduser().read_text()
+        path = os.path.expanduser(file)  # noqa: PTH111 - `Path.expanduser` raises for an unknown user.
+        return Path(path).read_text()
     except OSError as error:
         raise NotFound(f"cannot read {file}: {error.strerror}", hint="pass the path of a PEM file") from error
     except UnicodeDecodeError as error:

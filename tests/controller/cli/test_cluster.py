@@ -109,6 +109,8 @@ def test_several_clusters_without_a_default_require_a_selection(flynn: FlynnRunn
     [
         ["../x", "example.test", KEY],
         ["x", "exa mple", KEY],
+        ["x", "http://[", KEY],
+        ["x", "example.test:99999", KEY],
         ["x", "ftp://example.test", KEY],
         ["-p", "short", "x", "example.test", KEY],
         ["-g", "nohost", "x", "example.test", KEY],

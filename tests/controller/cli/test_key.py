@@ -69,6 +69,7 @@ def test_file_without_a_public_key_is_rejected(flynn: FlynnRunner, home: Path) -
     (home / "x").write_text("hello\n")
     assert flynn("key", "add", "x").code == 64
     assert flynn("key", "add", "missing").code == 66
+    assert flynn("key", "add", "~nosuchuser/key.pub").code == 66
     assert flynn("key", "add", str(home)).code == 66
 
 
