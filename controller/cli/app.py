@@ -21,7 +21,14 @@ _REMOTE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}")
 
 @click.command("create", cls=CliCommand, example="flynn create example")
 @click.argument("name", default="", help="Name of the app. Default: a random name.")
-@click.option("-r", "--remote", default=DEFAULT_REMOTE, show_default=True, help="Git remote to add, or '' for none.")
+@click.option(
+    "-r",
+    "--remote",
+    metavar="NAME",
+    default=DEFAULT_REMOTE,
+    show_default=True,
+    help="Git remote to add, or '' for none.",
+)
 @click.option("-y", "--yes", "is_confirmed", is_flag=True, help="Replace an existing git remote without asking.")
 @with_cluster
 def create(session: Session, name: str, remote: str, is_confirmed: bool) -> None:
@@ -98,7 +105,7 @@ def info(session: Session, is_json: bool) -> None:
 @click.command("delete", cls=CliCommand, example="flynn -a example delete -y")
 @yes_option
 @click.option("--with-volumes", is_flag=True, help="Also delete volumes that contain data.")
-@click.option("-r", "--remote", default=DEFAULT_REMOTE, show_default=True, help="Git remote to remove.")
+@click.option("-r", "--remote", metavar="NAME", default=DEFAULT_REMOTE, show_default=True, help="Git remote to remove.")
 @with_app
 def delete(session: Session, is_confirmed: bool, with_volumes: bool, remote: str) -> None:
     """Stop and delete an app.

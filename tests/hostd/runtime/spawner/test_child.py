@@ -34,4 +34,6 @@ def test_a_directory_that_is_not_below_the_root_is_refused(tmp_path: Path, place
     os.close(fd)
     assert (failed is None) == is_inside
     if failed is not None:
-        assert describe_failure(*failed)["message"] == 'working directory "/proc/self/fd/7" is outside the root of the job'
+        assert (
+            describe_failure(*failed)["message"] == 'working directory "/proc/self/fd/7" is outside the root of the job'
+        )

@@ -1,0 +1,54 @@
+"""Exit statuses, error messages and reference pages of the shared command-line layer."""
+
+from __future__ import annotations
+
+import click
+import pytest
+
+from discovery.wire.cli import CliGroup, CommandFailed, markdown_reference, run_cli
+from discovery.wire.errors import NotFound
+
+
+def failing_program(error: BaseException) -> CliGroup:
+    program = CliGroup("tool", aliases={"ls": "list"}, default_command="list")
+
+    @program.command("list", example="tool list")
+    def list_items() -> None:
+        """List the items."""
+        raise error
+
+    return program
+
+
+@pytest.mark.parametrize("args", [[], ["list"], ["ls"]])
+@pytest.mark.parametrize(
+    ("error", "status", "stderr"),
+    [
+        (NotFound("no item", hint="add one"), 66, "tool: no item\n  hint: add one\n"),
+        (CommandFailed("the copy failed"), 1, "tool: the copy failed\n"),
+        (click.UsageError("Bad value."), 64, "tool: bad value\n  hint: usage: tool list [OPTIONS] (see --help)\n"),
+        (OSError(5, "Input/output error", "/data"), 74, "tool: /data: Input/output error\n"),
+        (KeyboardInterrupt(), 130, ""),
+        (BrokenPipeError(), 141, ""),
+    ],
+)
+def test_errors_map_to_a_message_and_an_exit_status(
+    capsys: pytest.CaptureFixture[str], args: list[str], error: BaseException, status: int, stderr: str
+) -> None:
+    assert run_cli(failing_program(error), args) == status
+    assert capsys.readouterr().err == stderr
+
+
+def test_debug_variable_lets_unexpected_exceptions_propagate(monkeypatch: pytest.MonkeyPatch) -> None:
+    program = failing_program(RuntimeError("boom"))
+    assert run_cli(program, []) == 70
+    monkeypatch.setenv("TOOL_DEBUG", "1")
+    with pytest.raises(RuntimeError, match="boom"):
+        run_cli(program, [])
+
+
+def test_reference_has_a_section_per_command_and_the_exit_statuses_once() -> None:
+    page = markdown_reference(failing_program(RuntimeError()), "# Tool")
+    assert "## tool list\n" in page
+    assert "Example:\n  tool list\n" in page
+    assert page.count("Exit status:") == 1
