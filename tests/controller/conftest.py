@@ -31,7 +31,7 @@ DOMAIN = "cluster.test"
 
 
 @pytest.fixture(autouse=True)
-def quick_deployments(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_min_uptime(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the minimum uptime of new jobs, while leaving a test enough time to crash one."""
     monkeypatch.setattr(rollout, "MIN_UPTIME_S", 0.5)
 

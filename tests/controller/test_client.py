@@ -1,4 +1,4 @@
-"""The cluster's key goes to nobody but a controller, also when it has moved and another job has its old number."""
+"""Clients send their key only to current instances of a service, and quote IDs in URL paths."""
 
 from __future__ import annotations
 
@@ -10,35 +10,37 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
-from controller import client
-from controller.blobstore import client as shelf
+from controller import client as client_module
+from controller.blobstore import client as blob_client
 from controller.blobstore.client import Shelf
-from discovery.wire.errors import Unavailable
+from controller.errors import AppNotFound
+from controller.types import NewApp
+from discovery.wire.errors import Invalid, Unavailable
 from tests.controller.client import ControllerClient
 from tests.support.web import serving
 
 KEY = "0123456789abcdef"
 
 
-class Places:
-    """Servers on this machine that answer everything, what they were asked, and which of them DNS names."""
+class FakeInstances:
+    """Local HTTP servers that count their requests, and a fake resolver that returns the registered ones."""
 
     def __init__(self) -> None:
-        self.named: list[tuple[str, int]] = []
-        self.asked: dict[int, int] = {}
+        self.registered: list[tuple[str, int]] = []
+        self.request_counts: dict[int, int] = {}
         self._stack = AsyncExitStack()
 
     async def resolve(self, _: str) -> list[tuple[str, int]]:
-        return self.named
+        return self.registered
 
     async def serve(self) -> tuple[str, int]:
-        async def answer(request: Request) -> Response:
+        async def respond(request: Request) -> Response:
             assert request.headers["Authorization"]
-            self.asked[port] += 1
+            self.request_counts[port] += 1
             return JSONResponse({"id": "disk", "free_bytes": 1} if request.url.path == "/disk" else [])
 
-        port = await self._stack.enter_async_context(serving(answer))
-        self.asked[port] = 0
+        port = await self._stack.enter_async_context(serving(respond))
+        self.request_counts[port] = 0
         return "127.0.0.1", port
 
     async def close(self) -> None:
@@ -46,49 +48,61 @@ class Places:
 
 
 @pytest.fixture
-async def places(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Places]:
-    found = Places()
-    for module in (client, shelf):
-        monkeypatch.setattr(module, "resolve", found.resolve)
-    monkeypatch.setattr(client, "PING_TIMEOUT_S", 1.0)
-    monkeypatch.setattr(shelf, "LOOK_TIMEOUT_S", 1.0)
-    yield found
-    await found.close()
+async def instances(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeInstances]:
+    fake = FakeInstances()
+    for module in (client_module, blob_client):
+        monkeypatch.setattr(module, "resolve", fake.resolve)
+    monkeypatch.setattr(client_module, "PING_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(blob_client, "LOOK_TIMEOUT_S", 1.0)
+    yield fake
+    await fake.close()
 
 
-async def test_the_controllers_key_goes_where_it_is_now(places: Places) -> None:
-    old, new = await places.serve(), await places.serve()
-    async with ControllerClient("http://controller.discoverd", KEY) as caller:
-        places.named = [old]
-        await caller.apps()
-        places.named = [old, new]
-        await caller.apps()
-        assert places.asked == {old[1]: 4, new[1]: 0}  # a ping before each
-        places.named = [new]
-        await caller.apps()
-        assert places.asked == {old[1]: 4, new[1]: 2}
-        places.named = []
+async def test_controller_key_is_sent_only_to_registered_instances(instances: FakeInstances) -> None:
+    old, new = await instances.serve(), await instances.serve()
+    async with ControllerClient("http://controller.discoverd", KEY) as controller_client:
+        instances.registered = [old]
+        await controller_client.apps()
+        instances.registered = [old, new]
+        await controller_client.apps()
+        assert instances.request_counts == {old[1]: 4, new[1]: 0}  # Each request is preceded by a ping.
+        instances.registered = [new]
+        await controller_client.apps()
+        assert instances.request_counts == {old[1]: 4, new[1]: 2}
+        instances.registered = []
         with pytest.raises(Unavailable):
-            await caller.apps()
+            await controller_client.apps()
 
 
-async def test_the_blob_stores_key_goes_to_no_place_that_it_has_left(places: Places) -> None:
-    places.named = [old := await places.serve()]
+async def test_blob_store_key_is_not_sent_to_a_deregistered_instance(instances: FakeInstances) -> None:
+    instances.registered = [old := await instances.serve()]
     store = Shelf("http://blobstore.discoverd", KEY)
     place = await store.place()
     assert await store.kept(place) == []
-    places.named = [await places.serve()]
+    instances.registered = [await instances.serve()]
     with pytest.raises(Unavailable, match="no longer"):
         await store.kept(place)
-    assert places.asked[old[1]] == 2
+    assert instances.request_counts[old[1]] == 2
 
 
-async def test_an_instance_whose_node_is_lost_is_passed_over(places: Places) -> None:
-    """It is registered until its lease ends, and does not even refuse a connection."""
-    with socket.create_server(("127.0.0.1", 0), backlog=0) as silent:
-        places.named = [("127.0.0.1", silent.getsockname()[1]), await places.serve()]
-        for _ in range(5):  # it may be asked first, or not
-            async with ControllerClient("http://controller.discoverd", KEY) as caller:
-                assert await caller.apps() == []
+async def test_instance_on_a_failed_node_is_skipped(instances: FakeInstances) -> None:
+    """Such an instance stays registered until its lease expires, and connections to it hang."""
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as unresponsive:
+        instances.registered = [("127.0.0.1", unresponsive.getsockname()[1]), await instances.serve()]
+        for _ in range(5):  # The client picks an instance at random.
+            async with ControllerClient("http://controller.discoverd", KEY) as controller_client:
+                assert await controller_client.apps() == []
         store = Shelf("http://blobstore.discoverd", KEY)
-        assert await store.place() == f"http://127.0.0.1:{places.named[1][1]}"
+        assert await store.place() == f"http://127.0.0.1:{instances.registered[1][1]}"
+
+
+async def test_app_id_cannot_select_another_endpoint(client: ControllerClient) -> None:
+    await client.create_app(NewApp(name="example"))
+    with pytest.raises(AppNotFound):
+        await client.stop_job("example?", "job")  # Without quoting, this would be DELETE /apps/example
+    assert (await client.app("example")).name == "example"
+
+
+async def test_digest_cannot_add_a_query() -> None:
+    with pytest.raises(Invalid, match="invalid blob digest"):
+        await Shelf("http://127.0.0.1:1", "key").drop_kept("http://127.0.0.1:1", "sha256:0?a=b", min_age_s=0)

@@ -1,4 +1,4 @@
-"""What the operator sees of failing apps and of nodes that are down, and what a deleted app leaves on nodes."""
+"""How the controller reports failing apps and down nodes, and cleans up after deleted apps."""
 
 from __future__ import annotations
 
@@ -25,30 +25,32 @@ from tests.support.waiting import async_wait_until
 
 
 @pytest.fixture(autouse=True)
-def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(removal, "TURN_S", 0.1)
     monkeypatch.setattr(problems, "INTERVAL_S", 0.05)
     monkeypatch.setattr(problems, "WAITING_GRACE_S", 0.5)
 
 
-async def test_apps_that_fail_or_wait_are_published(client: ControllerClient, host: FakeHost, raw: Store) -> None:
-    async def until_published(expected: set[tuple[str, str]]) -> None:
+async def test_failing_and_waiting_apps_are_published_as_conditions(
+    client: ControllerClient, host: FakeHost, raw: Store
+) -> None:
+    async def wait_for_conditions(expected: set[tuple[str, str]]) -> None:
         async with asyncio.timeout(20):
             async for event in raw.watch(problems.KEY):
-                found = msgspec.json.decode(event.value or b"[]", type=list[Condition])
-                if event.value and {(each.kind, each.app) for each in found} == expected:
+                conditions = msgspec.json.decode(event.value or b"[]", type=list[Condition])
+                if event.value and {(condition.kind, condition.app) for condition in conditions} == expected:
                     return
 
     await running_app(client, host)
     await running(client, "picky", 1, tags={"ssd": "true"})
     await running(client, "broken", 1, args=("crash", "7"))
-    await until_published({("app-waiting", "picky"), ("app-failing", "broken")})
+    await wait_for_conditions({("app-waiting", "picky"), ("app-failing", "broken")})
     await client.delete_app("picky")
     await client.delete_app("broken")
-    await until_published(set())
+    await wait_for_conditions(set())
 
 
-async def test_a_node_that_is_down_is_named_and_loses_a_deleted_apps_logs_when_it_returns(
+async def test_down_node_is_reported_and_drops_logs_of_a_deleted_app_when_it_returns(
     client: ControllerClient, controller: Controller, host: FakeHost, discovery: DiscoveryDaemon, raw: Store
 ) -> None:
     for id in ("one", "two"):
@@ -57,25 +59,27 @@ async def test_a_node_that_is_down_is_named_and_loses_a_deleted_apps_logs_when_i
     async with other.served():
         async with other.registered():
             await async_wait_until(
-                "both are known", lambda: len(controller.hosts.fleet.with_tags({}, is_reachable=True)) == 2
+                "both hosts are reachable", lambda: len(controller.hosts.fleet.with_tags({}, is_reachable=True)) == 2
             )
             app = await running(client, "example", 2)
-            await async_wait_until("each has a job", lambda: host.up() and other.up())
+            await async_wait_until("each host runs a job", lambda: host.up() and other.up())
             job_id = other.up()[0].spec.id
-        await async_wait_until("two is gone", lambda: "two" not in controller.hosts.all)
+        await async_wait_until("the controller has dropped host two", lambda: "two" not in controller.hosts.all)
         assert [line.text async for line in client.log("example")] == [logs.missing_node_warning("two").text]
         states = {job.id: job.state for job in await controller.jobs.of_app(app, include_ended=True)}
         assert states[job_id] == "lost"
         with pytest.raises(AppJobNotFound, match="node two"):
             await anext(client.log("example", job=job_id))
         await client.delete_app("example")
-        await async_wait_until("one has no logs of it", lambda: not host.jobs)
-        await async_wait_until("the app is forgotten", lambda: app.id not in controller.desired.deleted_apps)
+        await async_wait_until("host one has removed the app's jobs", lambda: not host.jobs)
+        await async_wait_until(
+            "the record of the deleted app is removed", lambda: app.id not in controller.desired.deleted_apps
+        )
         async with other.registered():
-            await async_wait_until("two has no logs of it", lambda: not other.jobs)
+            await async_wait_until("host two has removed the app's jobs", lambda: not other.jobs)
 
 
-def test_lines_are_ordered_by_corrected_time() -> None:
+def test_log_lines_are_ordered_by_skew_corrected_time() -> None:
     def lines(job_id: str, *times: float) -> list[LogLine]:
         return [LogLine(job_id=job_id, sequence=n, at=at, stream=1, text=f"{job_id}{n}") for n, at in enumerate(times)]
 
@@ -84,7 +88,7 @@ def test_lines_are_ordered_by_corrected_time() -> None:
 
 
 @pytest.mark.parametrize("port", [1113, 1114, 1115, 4001, 55000])
-async def test_a_tcp_route_cannot_take_a_platform_port(client: ControllerClient, host: FakeHost, port: int) -> None:
+async def test_tcp_route_cannot_use_a_platform_port(client: ControllerClient, host: FakeHost, port: int) -> None:
     await running_app(client, host, 1)
     with pytest.raises(InvalidRoute):
         await client.add_route("example", NewRoute(kind="tcp", port=port))

@@ -1,4 +1,4 @@
-"""The controller as a job of a real hostd: bootstrapped, killed, updated, stopped and back again."""
+"""The controller as a job of a real hostd: bootstrap, crashes, updates and restarts."""
 
 from __future__ import annotations
 
@@ -22,84 +22,89 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")
-def real() -> Iterator[Node]:
-    with node(6) as made:
-        made.up()
-        yield made
+def real_node() -> Iterator[Node]:
+    with node(6) as instance:
+        instance.up()
+        yield instance
 
 
-def bootstrap(real: Node, folder: Path, version: str = "1") -> str:
-    """Run the command with the controller's own steps and one app."""
+def bootstrap(real_node: Node, directory: Path, version: str = "1") -> str:
+    """Bootstrap the controller and one test app, and return the command's output."""
     steps = json.loads(MANIFEST.read_text())["steps"]
     steps = steps[: [step["id"] for step in steps].index("controller-inception") + 1]
     command = 'cd /tmp && echo $VERSION >index.html && exec python3 -m http.server "$PORT"'
     web = {"args": ["/bin/sh", "-c", command], "stop_grace_s": 1}
     app = {"name": "probe", "image": "system", "env": {"VERSION": version}, "processes": {"web": web}}
     probe = {"action": "deploy-app", "id": "probe", "app": {**app, "scale": {"web": 2}}}
-    file = folder / "manifest.json"
+    file = directory / "manifest.json"
     file.write_text(json.dumps({"steps": [*steps, probe]}))
     run = subprocess.run(
-        real.inside(
+        real_node.inside(
             sys.executable, "-m", "controller.admin.bootstrap.command", "--domain", "lab.test", "--manifest", str(file)
         ),
         capture_output=True,
         text=True,
-        env=real.environment(),
+        env=real_node.environment(),
         timeout=300,
     )
     assert run.returncode == 0, run.stdout + run.stderr
     return run.stdout
 
 
-def jobs_of(real: Node, app: str) -> list[Job]:
-    return [job for job in real.jobs(active="1") if job.spec.labels.get("app_name") == app and job.is_up]
+def jobs_of(real_node: Node, app: str) -> list[Job]:
+    return [job for job in real_node.jobs(active="1") if job.spec.labels.get("app_name") == app and job.is_up]
 
 
-def ids(real: Node, app: str) -> set[str]:
-    return {job.spec.id for job in jobs_of(real, app)}
+def job_ids(real_node: Node, app: str) -> set[str]:
+    return {job.spec.id for job in jobs_of(real_node, app)}
 
 
-def test_a_bare_host_is_bootstrapped_and_again_changes_nothing(real: Node, tmp_path: Path) -> None:
-    printed = bootstrap(real, tmp_path)
-    assert re.search(r"^\d\d:\d\d:\d\d\.\d{6} run-app controller$", printed, re.MULTILINE)
-    before = ids(real, "controller") | ids(real, "probe")
+def test_bootstrap_is_idempotent(real_node: Node, tmp_path: Path) -> None:
+    output = bootstrap(real_node, tmp_path)
+    assert re.search(r"^\d\d:\d\d:\d\d\.\d{6} run-app controller$", output, re.MULTILINE)
+    before = job_ids(real_node, "controller") | job_ids(real_node, "probe")
     assert len(before) == 3
-    bootstrap(real, tmp_path)
-    assert ids(real, "controller") | ids(real, "probe") == before
+    bootstrap(real_node, tmp_path)
+    assert job_ids(real_node, "controller") | job_ids(real_node, "probe") == before
 
 
 @pytest.mark.parametrize("app", ["probe", "controller"])
-def test_what_is_killed_is_back_within_5_s(real: Node, app: str) -> None:
-    before = jobs_of(real, app)
+def test_killed_job_is_replaced_within_5_s(real_node: Node, app: str) -> None:
+    before = jobs_of(real_node, app)
     os.kill(before[0].pid, signal.SIGKILL)
     count = len(before)
     wait_until(
-        f"{app} is back",
-        lambda: len(now := ids(real, app)) == count and before[0].spec.id not in now,
+        f"the {app} job is replaced",
+        lambda: len(current := job_ids(real_node, app)) == count and before[0].spec.id not in current,
         5.0,
     )
 
 
-def test_a_new_release_replaces_every_job_and_serves(real: Node, tmp_path: Path) -> None:
-    before = ids(real, "probe")
-    bootstrap(real, tmp_path, "2")
-    wait_until("the old ones are gone", lambda: len(ids(real, "probe")) == 2)
-    assert not ids(real, "probe") & before
-    for job in jobs_of(real, "probe"):
-        assert real.curl(f"http://{job.host_ip}:{job.ports[0]}/") == "2\n"
+def test_new_release_replaces_every_job_and_serves(real_node: Node, tmp_path: Path) -> None:
+    before = job_ids(real_node, "probe")
+    bootstrap(real_node, tmp_path, "2")
+    wait_until("the old jobs have stopped", lambda: len(job_ids(real_node, "probe")) == 2)
+    assert not job_ids(real_node, "probe") & before
+    for job in jobs_of(real_node, "probe"):
+        assert real_node.curl(f"http://{job.host_ip}:{job.ports[0]}/") == "2\n"
 
 
-def test_hostd_killed_and_back_keeps_every_job(real: Node) -> None:
-    before = ids(real, "controller") | ids(real, "probe")
-    real.kill_daemon()
-    real.up()
-    wait_until("hostd knows", lambda: ids(real, "controller") | ids(real, "probe") == before)
+def test_jobs_survive_a_hostd_crash(real_node: Node) -> None:
+    before = job_ids(real_node, "controller") | job_ids(real_node, "probe")
+    real_node.kill_daemon()
+    real_node.up()
+    wait_until(
+        "hostd has adopted all jobs", lambda: job_ids(real_node, "controller") | job_ids(real_node, "probe") == before
+    )
 
 
-def test_after_down_and_up_everything_is_back(real: Node, tmp_path: Path) -> None:
-    real.down()
-    real.up()
-    bootstrap(real, tmp_path, "2")
-    wait_until("all is back", lambda: len(ids(real, "probe")) == 2 and len(ids(real, "controller")) == 1)
-    for job in jobs_of(real, "probe"):
-        assert real.curl(f"http://{job.host_ip}:{job.ports[0]}/") == "2\n"
+def test_all_jobs_return_after_down_and_up(real_node: Node, tmp_path: Path) -> None:
+    real_node.down()
+    real_node.up()
+    bootstrap(real_node, tmp_path, "2")
+    wait_until(
+        "all jobs are up again",
+        lambda: len(job_ids(real_node, "probe")) == 2 and len(job_ids(real_node, "controller")) == 1,
+    )
+    for job in jobs_of(real_node, "probe"):
+        assert real_node.curl(f"http://{job.host_ip}:{job.ports[0]}/") == "2\n"

@@ -1,4 +1,4 @@
-"""git-receive's key against a real controller: it builds and deploys, and everything else is forbidden."""
+"""The conditions under which git-receive's key may build, deploy and delete, tested against a real controller."""
 
 from __future__ import annotations
 
@@ -49,30 +49,32 @@ async def test_key_deploys_code_and_keeps_the_settings(
     result = BuildResult(buildpack="", processes={"web": "a", "worker": "b"}, digest="", size_bytes=1, media_type="")
     settings = build.BuildSettings(build_artifact=first.artifact_ids[0], stack_artifact=first.artifact_ids[0])
 
-    async def nothing() -> AsyncIterator[bytes]:
+    async def empty_archive() -> AsyncIterator[bytes]:
         yield b""
 
-    async def say(_: str) -> None:
+    async def discard_output(_: str) -> None:
         pass
 
-    source = build.Source(app=app, commit="a" * 40, branch="main", pusher="", content=nothing())
-    release = await build.Builder(pusher, Shelf("", ""), settings).deploy(source, build.Built(result, slug, {}), say)
+    source = build.Source(app=app, commit="a" * 40, branch="main", pusher="", content=empty_archive())
+    release = await build.Builder(pusher, Shelf("", ""), settings).deploy(
+        source, build.Built(result, slug, {}), discard_output
+    )
     assert (await client.current_release(app.id)).id == release.id
 
-    good = NewRelease(artifact_ids=release.artifact_ids, env=release.env, processes=release.processes)
+    allowed = NewRelease(artifact_ids=release.artifact_ids, env=release.env, processes=release.processes)
     changes: list[dict[str, Any]] = [
         {"volumes": ()},
         {"ports": (Port(number=5000, is_public=True),)},
         {"env": {"B": "c"}},
     ]
     changes += [{"volumes": (VolumeMount(name="other", path="/other"),)}]
-    for bad in (
-        replace(good, env={"A": "changed"}),
-        *(replace(good, processes={"web": replace(release.processes["web"], **change)}) for change in changes),
+    for forbidden in (
+        replace(allowed, env={"A": "changed"}),
+        *(replace(allowed, processes={"web": replace(release.processes["web"], **change)}) for change in changes),
     ):
         with pytest.raises(Forbidden):
-            await pusher.create_release(app.id, bad)
-    unset = await client.create_release(app.id, replace(good, env={}))
+            await pusher.create_release(app.id, forbidden)
+    unset = await client.create_release(app.id, replace(allowed, env={}))
     for new in (
         NewDeployment(release_id=unset.id, base_id=release.id),
         NewDeployment(release_id=release.id),

@@ -1,4 +1,4 @@
-"""Schedules, with a real store and controller. Time passes by moving the wall clock."""
+"""Schedules, tested with a real store and controller and a simulated wall clock."""
 
 from __future__ import annotations
 
@@ -25,51 +25,54 @@ from tests.controller.fake_host import FakeHost
 from tests.support.waiting import async_wait_until
 
 APP = App(id="1", name="example")
-HOURLY = NewSchedule(name="tidy", times="@hourly", args=("exit",))
-Pass = Callable[[float], None]
+HOURLY = NewSchedule(name="cleanup", times="@hourly", args=("exit",))
+AdvanceClock = Callable[[float], None]
 
 
-def at(text: str) -> float:
+def timestamp(text: str) -> float:
     return datetime.fromisoformat(text).timestamp()
 
 
 @pytest.fixture
-def pass_hours(monkeypatch: pytest.MonkeyPatch) -> Pass:
-    """Make it ten past an hour; the function lets more hours pass."""
-    real = clock.now_s
-    offsets_s = [4200 - real() % 3600]
-    monkeypatch.setattr(clock, "now_s", lambda: real() + sum(offsets_s))
+def advance_hours(monkeypatch: pytest.MonkeyPatch) -> AdvanceClock:
+    """Set the clock to ten past the hour, and return a function that advances it by a number of hours."""
+    real_now_s = clock.now_s
+    offsets_s = [4200 - real_now_s() % 3600]
+    monkeypatch.setattr(clock, "now_s", lambda: real_now_s() + sum(offsets_s))
     monkeypatch.setattr(cron, "POLL_INTERVAL_S", 0.02)
     monkeypatch.setattr(cron, "CLOCK_JUMP_PAUSE_S", 0.0)
     monkeypatch.setattr(cron, "RECHECK_INTERVAL_S", 0.1)
     return lambda hours: offsets_s.append(hours * 3600)
 
 
-async def until(controller: Controller, *states: str, waiting: str = "") -> Schedule:
-    """Wait until the runs of the one schedule, newest first, have these states."""
-    found = controller.desired.schedules.values()
+async def wait_for_runs(controller: Controller, *states: str, waiting: str = "") -> Schedule:
+    """Wait until the runs of the only schedule, newest first, have these states."""
+    schedules = controller.desired.schedules.values()
     await async_wait_until(
-        f"runs are {states}",
-        lambda: any(tuple(run.state for run in each.runs) == states and waiting in each.waiting for each in found),
+        f"the runs have the states {states}",
+        lambda: any(
+            tuple(run.state for run in schedule.runs) == states and waiting in schedule.waiting
+            for schedule in schedules
+        ),
     )
-    return next(iter(found))
+    return next(iter(schedules))
 
 
 @pytest.mark.parametrize(
     ("after", "due"),
     [
         ("2027-01-10T02:30+01:00", "2027-01-11T02:30+01:00"),
-        ("2027-03-27T02:30+01:00", "2027-03-28T03:00+02:00"),  # there is no 2:30 that night
-        ("2027-10-31T02:30+02:00", "2027-11-01T02:30+01:00"),  # there are two
+        ("2027-03-27T02:30+01:00", "2027-03-28T03:00+02:00"),  # 2:30 does not occur that night
+        ("2027-10-31T02:30+02:00", "2027-11-01T02:30+01:00"),  # 2:30 occurs twice that night
         ("2027-10-31T02:15+01:00", "2027-11-01T02:30+01:00"),
     ],
 )
-def test_a_nightly_run_comes_once_when_the_clocks_change(after: str, due: str) -> None:
-    assert next_due(replace(HOURLY, times="30 2 * * *", time_zone="Europe/Berlin"), at(after)) == at(due)
+def test_nightly_run_happens_once_across_daylight_saving_changes(after: str, due: str) -> None:
+    assert next_due(replace(HOURLY, times="30 2 * * *", time_zone="Europe/Berlin"), timestamp(after)) == timestamp(due)
 
 
 @pytest.mark.parametrize(
-    ("fields", "words"),
+    ("fields", "message"),
     [
         ({"name": "a/b"}, "invalid schedule name"),
         ({"times": "* * * * * *"}, "five fields"),
@@ -84,87 +87,95 @@ def test_a_nightly_run_comes_once_when_the_clocks_change(after: str, due: str) -
         ({"timeout_s": 0}, "too short"),
     ],
 )
-def test_what_is_wrong_is_named(fields: dict[str, Any], words: str) -> None:
-    with pytest.raises(Invalid, match=words):
-        build_schedule(replace(HOURLY, **fields), APP, at("2027-01-01T00:00Z"))
+def test_invalid_schedule_is_rejected_with_the_reason(fields: dict[str, Any], message: str) -> None:
+    with pytest.raises(Invalid, match=message):
+        build_schedule(replace(HOURLY, **fields), APP, timestamp("2027-01-01T00:00Z"))
 
 
-def test_the_history_is_bounded_and_keeps_what_went_wrong_or_still_runs() -> None:
+def test_history_is_bounded_but_keeps_unsuccessful_and_active_runs() -> None:
     schedule = with_run(build_schedule(HOURLY, APP, 0), ScheduleRun(due_at=0, state="running"))
     for number in range(1, 100):
         schedule = with_run(schedule, ScheduleRun(due_at=number, state="missed" if number < 50 else "done"))
     assert [run.due_at for run in schedule.runs] == [*range(99, 89, -1), *range(49, 39, -1), 0]
 
 
-async def test_each_time_runs_once_also_with_two_leaders(
-    pass_hours: Pass, controller: Controller, client: ControllerClient, host: FakeHost
+async def test_each_run_starts_once_even_with_two_leaders(
+    advance_hours: AdvanceClock, controller: Controller, client: ControllerClient, host: FakeHost
 ) -> None:
     await Schedules(controller.store).add(await running_app(client, host, 0), HOURLY)
     async with asyncio.TaskGroup() as group:
-        rival = group.create_task(Cron(controller.store, controller.desired, controller.hosts, controller.jobs).run())
+        second_leader = group.create_task(
+            Cron(controller.store, controller.desired, controller.hosts, controller.jobs).run()
+        )
         for count in range(1, 9):
-            pass_hours(1)
-            schedule = await until(controller, *["done"] * count)
-        rival.cancel()
+            advance_hours(1)
+            schedule = await wait_for_runs(controller, *["done"] * count)
+        second_leader.cancel()
     assert {run.job_id for run in schedule.runs} == host.jobs.keys()
 
 
-async def test_after_an_outage_the_last_time_runs_late_and_the_others_are_missed(
-    pass_hours: Pass, discovery: DiscoveryDaemon, host: FakeHost
+async def test_after_an_outage_only_the_latest_run_starts(
+    advance_hours: AdvanceClock, discovery: DiscoveryDaemon, host: FakeHost
 ) -> None:
     async with (
         running_controller(discovery) as first,
         ControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client,
     ):
         added = await Schedules(first.store).add(await running_app(client, host, 0), HOURLY)
-    pass_hours(50)
+    advance_hours(50)
     async with running_controller(discovery) as second:
-        late, missed = (await until(second, "done", "missed")).runs
+        late, missed = (await wait_for_runs(second, "done", "missed")).runs
     assert (missed.due_at, late.due_at) == (added.due_at, added.due_at + 49 * 3600)
     assert "the cluster was down" in missed.reason
     assert len(host.jobs) == 1
 
 
-async def test_runs_do_not_overlap_and_one_that_hangs_is_stopped(
-    pass_hours: Pass, controller: Controller, client: ControllerClient, host: FakeHost
+async def test_runs_do_not_overlap_and_a_hung_run_is_stopped(
+    advance_hours: AdvanceClock, controller: Controller, client: ControllerClient, host: FakeHost
 ) -> None:
     hanging = replace(HOURLY, args=("serve",), timeout_s=4)
     await Schedules(controller.store).add(await running_app(client, host, 0), hanging)
-    pass_hours(1)
-    await until(controller, "running")
-    pass_hours(1)
-    await until(controller, "running", waiting="has not ended")
-    pass_hours(1)
-    assert (await until(controller, "missed", "running")).runs[0].reason == "the previous run has not ended"
+    advance_hours(1)
+    await wait_for_runs(controller, "running")
+    advance_hours(1)
+    await wait_for_runs(controller, "running", waiting="has not ended")
+    advance_hours(1)
+    assert (await wait_for_runs(controller, "missed", "running")).runs[0].reason == "the previous run has not ended"
     assert len(host.jobs) == 1
-    assert "timeout" in (await until(controller, "running", "missed", "failed")).runs[2].reason
+    assert "timeout" in (await wait_for_runs(controller, "running", "missed", "failed")).runs[2].reason
 
 
-async def test_it_waits_for_the_first_push_and_tells_how_it_failed(
-    pass_hours: Pass, controller: Controller, client: ControllerClient
+async def test_run_waits_for_the_first_release_and_records_its_failure(
+    advance_hours: AdvanceClock, controller: Controller, client: ControllerClient
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     await Schedules(controller.store).add(app, replace(HOURLY, args=("crash", "7")))
-    pass_hours(1)
-    await until(controller, waiting="no release")
+    advance_hours(1)
+    await wait_for_runs(controller, waiting="no release")
     await client.create_deployment(app.id, NewDeployment(release_id=(await new_release(client, app)).id))
-    schedule = await until(controller, "failed")
+    schedule = await wait_for_runs(controller, "failed")
     assert (schedule.runs[0].reason, schedule.waiting) == ("exit status 7", "")
 
 
-async def test_a_run_whose_job_is_nowhere_fails_and_is_not_repeated(
-    pass_hours: Pass, controller: Controller, client: ControllerClient, host: FakeHost, monkeypatch: pytest.MonkeyPatch
+async def test_run_whose_job_is_lost_fails_and_is_not_repeated(
+    advance_hours: AdvanceClock,
+    controller: Controller,
+    client: ControllerClient,
+    host: FakeHost,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     await Schedules(controller.store).add(await running_app(client, host, 0), replace(HOURLY, args=("serve",)))
-    pass_hours(1)
-    await async_wait_until("it runs", host.up)
+    advance_hours(1)
+    await async_wait_until("the job is up", host.up)
     monkeypatch.setattr(cron, "LOST_TIMEOUT_S", 0.2)
     host.emit("removed", host.up()[0])
-    assert "no node reports" in (await until(controller, "failed")).runs[0].reason
+    assert "no node reports" in (await wait_for_runs(controller, "failed")).runs[0].reason
     assert len(host.jobs) == 1
 
 
-async def test_schedules_have_one_name_and_go_with_their_app(client: ControllerClient, store: ControllerStore) -> None:
+async def test_schedule_names_are_unique_and_schedules_are_deleted_with_their_app(
+    client: ControllerClient, store: ControllerStore
+) -> None:
     app, schedules = await client.create_app(NewApp(name="example")), Schedules(store)
     await schedules.add(app, HOURLY)
     with pytest.raises(ScheduleExists):
@@ -175,26 +186,28 @@ async def test_schedules_have_one_name_and_go_with_their_app(client: ControllerC
     assert not (await store.raw.range(keyspace.SCHEDULES)).items
 
 
-@pytest.mark.parametrize(("error_hours", "before"), [(48, ("done", "missed", "done")), (-48, ("done",))])
+@pytest.mark.parametrize(("error_hours", "expected_states"), [(48, ("done", "missed", "done")), (-48, ("done",))])
 async def test_runs_resume_after_a_wrong_clock_is_corrected(
-    pass_hours: Pass,
+    advance_hours: AdvanceClock,
     controller: Controller,
     client: ControllerClient,
     host: FakeHost,
     error_hours: int,
-    before: tuple[str, ...],
+    expected_states: tuple[str, ...],
 ) -> None:
     await Schedules(controller.store).add(await running_app(client, host, 0), HOURLY)
-    pass_hours(1)
-    await until(controller, "done")
+    advance_hours(1)
+    await wait_for_runs(controller, "done")
     for hours in (error_hours, -error_hours):
-        pass_hours(hours)
+        advance_hours(hours)
         await async_wait_until(
             "the next run is due within the hour",
-            lambda: all(0 < each.due_at - clock.now_s() < 3600 for each in controller.desired.schedules.values()),
+            lambda: all(
+                0 < schedule.due_at - clock.now_s() < 3600 for schedule in controller.desired.schedules.values()
+            ),
         )
         if hours == error_hours:
-            await until(controller, *before)
-    assert len(host.jobs) == before.count("done")
-    pass_hours(1)
-    await async_wait_until("it runs on time", lambda: len(host.jobs) == before.count("done") + 1)
+            await wait_for_runs(controller, *expected_states)
+    assert len(host.jobs) == expected_states.count("done")
+    advance_hours(1)
+    await async_wait_until("the next run starts on time", lambda: len(host.jobs) == expected_states.count("done") + 1)

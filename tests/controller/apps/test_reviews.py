@@ -1,3 +1,5 @@
+"""Naming, limits and templates of review apps."""
+
 from __future__ import annotations
 
 import pytest
@@ -14,22 +16,22 @@ from tests.controller.conftest import new_release
 
 @pytest.mark.parametrize("parent", ["a", "a" * 32, "a" * 40])
 @pytest.mark.parametrize("branch", ["Fix/It--now_", "日本", "x" * 200])
-def test_every_branch_has_names_that_an_app_may_have(parent: str, branch: str) -> None:
+def test_every_branch_maps_to_valid_app_names(parent: str, branch: str) -> None:
     for name in candidate_names(App(id="1", name=parent), branch):
         assert parse_app_name(name) != parent
 
 
-async def test_no_branch_gets_the_app_of_somebody_else(client: ControllerClient) -> None:
+async def test_review_app_never_reuses_another_app(client: ControllerClient) -> None:
     parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE: ""}))
     other = await client.create_app(NewApp(name="shop-review-a-b"))
-    made = [await client.ensure_review(parent.id, branch) for branch in ("a-b", "a/b", "a-b")]
-    assert made[0] == made[2]
-    assert len({other.id, made[0].id, made[1].id}) == 3
+    reviews = [await client.ensure_review(parent.id, branch) for branch in ("a-b", "a/b", "a-b")]
+    assert reviews[0] == reviews[2]
+    assert len({other.id, reviews[0].id, reviews[1].id}) == 3
     await client.delete_app(parent.id)
     assert await client.apps() == [other]
 
 
-async def test_there_are_only_a_few_and_only_if_asked_for(client: ControllerClient) -> None:
+async def test_review_apps_must_be_enabled_and_are_limited_in_number(client: ControllerClient) -> None:
     with pytest.raises(Conflict, match="not enabled"):
         await client.ensure_review((await client.create_app(NewApp(name="plain"))).id, "fix")
     parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE: ""}))
@@ -39,7 +41,7 @@ async def test_there_are_only_a_few_and_only_if_asked_for(client: ControllerClie
         await client.ensure_review(parent.id, "more")
 
 
-async def test_a_template_gives_its_variables_unless_it_is_the_platforms(
+async def test_template_variables_are_copied_unless_it_is_a_system_app(
     client: ControllerClient, store: ControllerStore
 ) -> None:
     template = await client.create_app(NewApp(name="staging"))

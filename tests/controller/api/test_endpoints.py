@@ -1,4 +1,4 @@
-"""The API over a real discovery daemon: what people ask, and what they are refused."""
+"""The endpoints of the controller's API, tested against a real discovery daemon and a fake host."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import base64
 import os
 import subprocess
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -28,6 +29,7 @@ from controller.errors import (
 )
 from controller.types import (
     AppChange,
+    AppJob,
     Event,
     NewApp,
     NewDeployment,
@@ -55,23 +57,25 @@ PUBLIC_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKfJmJdkQrWKZ4q0ZsHwyoPPPVx6m7
 
 async def test_only_ping_and_the_api_document_are_public(controller: Controller) -> None:
     address = f"http://127.0.0.1:{controller.port}"
-    async with HttpClient(address) as nobody, HttpClient(address, key="x" * 32) as stranger:
-        assert await nobody.request("GET", "/ping") == b"ok\n"
-        document = msgspec.json.decode(await nobody.request("GET", "/openapi.json"))
+    async with HttpClient(address) as anonymous, HttpClient(address, key="x" * 32) as wrong_key:
+        assert await anonymous.request("GET", "/ping") == b"ok\n"
+        document = msgspec.json.decode(await anonymous.request("GET", "/openapi.json"))
         for path, operations in document["paths"].items():
             for method in operations:
-                for caller in (nobody, stranger):
+                for http in (anonymous, wrong_key):
                     with pytest.raises(Unauthorized):
-                        await caller.request(method.upper(), path.replace("{", "").replace("}", ""))
+                        await http.request(method.upper(), path.replace("{", "").replace("}", ""))
 
 
-async def test_the_cluster_says_what_it_is(client: ControllerClient, controller: Controller) -> None:
+async def test_cluster_info_reports_domain_git_address_and_host_count(
+    client: ControllerClient, controller: Controller
+) -> None:
     await async_wait_until("the host is known", lambda: controller.hosts.all)
     info = await client.cluster()
     assert (info.domain, info.git_address, info.host_count) == (DOMAIN, "127.0.0.1:2222", 1)
 
 
-async def test_an_app_is_found_by_name_and_id_and_gets_its_default_route(client: ControllerClient) -> None:
+async def test_app_is_found_by_name_or_id_and_gets_a_default_route(client: ControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     assert await client.app("example") == await client.app(app.id) == app
     assert [a.name for a in await client.apps()] == ["example"]
@@ -80,18 +84,18 @@ async def test_an_app_is_found_by_name_and_id_and_gets_its_default_route(client:
 
 
 @pytest.mark.parametrize("name", ["..", "A b", "x" * 200, "-a", "a-", "1a", "a/b", "ünder"])
-async def test_a_bad_app_name_is_refused_and_leaves_nothing(client: ControllerClient, name: str) -> None:
+async def test_invalid_app_name_is_rejected_without_side_effects(client: ControllerClient, name: str) -> None:
     with pytest.raises(InvalidName):
         await client.create_app(NewApp(name=name))
     assert await client.apps() == []
     assert await client.all_routes() == []
 
 
-async def test_an_app_without_a_name_gets_one(client: ControllerClient) -> None:
+async def test_app_without_a_name_gets_a_random_one(client: ControllerClient) -> None:
     assert (await client.create_app(NewApp())).name
 
 
-async def test_no_app_is_found_by_what_belongs_to_another(client: ControllerClient) -> None:
+async def test_app_names_and_ids_cannot_collide(client: ControllerClient) -> None:
     first = await client.create_app(NewApp(name="example", id="e5b1a2"))
     for new in (NewApp(name=first.id), NewApp(name="other", id=first.name)):
         with pytest.raises(AppExists):
@@ -99,14 +103,14 @@ async def test_no_app_is_found_by_what_belongs_to_another(client: ControllerClie
     assert await client.app(first.id) == await client.app(first.name) == first
 
 
-async def test_a_second_app_of_the_same_name_is_refused_and_the_first_keeps_its_route(client: ControllerClient) -> None:
+async def test_duplicate_app_name_is_rejected_and_the_original_keeps_its_route(client: ControllerClient) -> None:
     first = await client.create_app(NewApp(name="example"))
     with pytest.raises(AppExists):
         await client.create_app(NewApp(name="example"))
     assert [route.owner for route in await client.all_routes()] == [first.id]
 
 
-async def test_creating_an_app_again_with_its_id_is_harmless(client: ControllerClient) -> None:
+async def test_creating_an_app_with_an_id_is_idempotent(client: ControllerClient) -> None:
     first = await client.create_app(NewApp(name="example", id="abc"))
     assert await client.create_app(NewApp(name="example", id="abc")) == first
     assert len(await client.all_routes()) == 1
@@ -125,10 +129,10 @@ async def test_releases_are_numbered_and_found_by_number(client: ControllerClien
         await client.release("example", "v3")
 
 
-async def test_releases_made_at_once_get_different_numbers(client: ControllerClient) -> None:
+async def test_concurrent_releases_get_distinct_numbers(client: ControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
-    made = await asyncio.gather(*(new_release(client, app) for _ in range(5)))
-    assert sorted(release.number for release in made) == [1, 2, 3, 4, 5]
+    releases = await asyncio.gather(*(new_release(client, app) for _ in range(5)))
+    assert sorted(release.number for release in releases) == [1, 2, 3, 4, 5]
 
 
 @pytest.mark.parametrize(
@@ -143,20 +147,20 @@ async def test_releases_made_at_once_get_different_numbers(client: ControllerCli
         NewRelease(artifact_ids=(), processes={"web": ProcessType(has_host_network=True)}),
     ],
 )
-async def test_a_release_that_could_not_or_must_not_run_is_refused(client: ControllerClient, new: NewRelease) -> None:
+async def test_malformed_or_privileged_release_is_rejected(client: ControllerClient, new: NewRelease) -> None:
     await client.create_app(NewApp(name="example"))
     with pytest.raises(Invalid):
         await client.create_release("example", new)
     assert await client.releases("example") == []
 
 
-async def test_a_release_of_unknown_artifacts_is_refused(client: ControllerClient) -> None:
+async def test_release_with_an_unknown_artifact_is_rejected(client: ControllerClient) -> None:
     await client.create_app(NewApp(name="example"))
     with pytest.raises(ArtifactNotFound):
         await client.create_release("example", NewRelease(artifact_ids=("nope",)))
 
 
-async def test_scaling_to_nonsense_is_refused(client: ControllerClient) -> None:
+async def test_invalid_scale_request_is_rejected(client: ControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     with pytest.raises(NoRelease):
         await client.scale("example", Scale(processes={"web": 1}))
@@ -170,7 +174,7 @@ async def test_scaling_to_nonsense_is_refused(client: ControllerClient) -> None:
     assert await client.formations("example") == []
 
 
-async def test_scaling_keeps_types_that_it_does_not_name(client: ControllerClient) -> None:
+async def test_scaling_keeps_the_counts_of_omitted_types(client: ControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     processes = {"web": ProcessType(args=("serve",)), "clock": ProcessType(args=("serve",))}
     release = await new_release(client, app, processes=processes)
@@ -184,19 +188,19 @@ async def test_deleting_an_app_stops_its_jobs_and_removes_everything(
 ) -> None:
     app = await running_app(client, host)
     one_off = await client.run_job("example", NewJob(args=("serve",), is_detached=True))
-    await async_wait_until("the one-off runs", lambda: one_off.id in {job.spec.id for job in host.up()})
+    await async_wait_until("the one-off job is up", lambda: one_off.id in {job.spec.id for job in host.up()})
     deleted = await client.delete_app("example")
     assert (deleted.app_id, deleted.routes, deleted.releases) == (app.id, 1, 1)
     with pytest.raises(AppNotFound):
         await client.app("example")
-    await async_wait_until("all its jobs ended", lambda: not host.running() and not host.running(""))
+    await async_wait_until("all jobs of the app have ended", lambda: not host.running() and not host.running(""))
     assert await client.all_routes() == []
     again = await client.create_app(NewApp(name="example"))
     assert again.id != app.id
     assert await client.releases("example") == []
 
 
-async def test_a_one_off_runs_the_current_release_with_its_environment(
+async def test_one_off_job_uses_the_current_release_and_its_environment(
     client: ControllerClient, host: FakeHost
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
@@ -209,11 +213,11 @@ async def test_a_one_off_runs_the_current_release_with_its_environment(
     spec = host.starts[-1]
     assert (spec.env["A"], spec.env["B"], spec.env["FLYNN_APP_NAME"]) == ("1", "3", "example")
     assert not spec.has_stdin
-    states = [seen.state async for seen in _until_up(client, job.id)]
+    states = [update.state async for update in states_until_up(client, job.id)]
     assert states[-1] == "up"
 
 
-async def test_a_one_off_waits_for_a_hostd_that_restarts_and_not_for_ever(
+async def test_one_off_job_retries_a_restarting_host_until_the_timeout(
     client: ControllerClient, host: FakeHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
@@ -228,14 +232,14 @@ async def test_a_one_off_waits_for_a_hostd_that_restarts_and_not_for_ever(
     assert len(host.starts) == 1
 
 
-async def _until_up(client: ControllerClient, job_id: str):  # type: ignore[no-untyped-def]
-    async for seen in client.wait_job("example", job_id):
-        yield seen
-        if seen.state == "up":
+async def states_until_up(client: ControllerClient, job_id: str) -> AsyncIterator[AppJob]:
+    async for update in client.wait_job("example", job_id):
+        yield update
+        if update.state == "up":
             return
 
 
-async def test_attach_carries_frames_both_ways_and_the_exit_status(client: ControllerClient, host: FakeHost) -> None:
+async def test_attach_relays_input_output_and_exit_status(client: ControllerClient, host: FakeHost) -> None:
     app = await client.create_app(NewApp(name="example"))
     await client.set_release("example", (await new_release(client, app)).id)
     job = await client.run_job("example", NewJob(args=("serve",)))
@@ -243,48 +247,48 @@ async def test_attach_carries_frames_both_ways_and_the_exit_status(client: Contr
     async with client.attach("example", job.id) as websocket:
         await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"hello")))
         await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"")))
-        got = [frame async for frame in iter_frames(websocket)]
-    assert got == [attach.Data(attach.STDOUT, b"HELLO"), attach.Exit(42)]
-    last = [seen async for seen in client.wait_job("example", job.id)][-1]
+        received = [frame async for frame in iter_frames(websocket)]
+    assert received == [attach.Data(attach.STDOUT, b"HELLO"), attach.Exit(42)]
+    last = [update async for update in client.wait_job("example", job.id)][-1]
     assert (last.state, last.exit_status) == ("crashed", 42)
 
 
-async def test_the_largest_frame_passes_both_ways(client: ControllerClient, host: FakeHost) -> None:
+async def test_attach_relays_frames_of_the_maximum_size(client: ControllerClient, host: FakeHost) -> None:
     app = await client.create_app(NewApp(name="example"))
     await client.set_release("example", (await new_release(client, app)).id)
     job = await client.run_job("example", NewJob(args=("serve",)))
     async with client.attach("example", job.id) as websocket:
         await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"x" * 65536)))
         await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"")))
-        got = [frame async for frame in iter_frames(websocket)]
-    assert got == [attach.Data(attach.STDOUT, b"X" * 65536), attach.Exit(42)]
+        received = [frame async for frame in iter_frames(websocket)]
+    assert received == [attach.Data(attach.STDOUT, b"X" * 65536), attach.Exit(42)]
 
 
-async def test_a_one_off_job_ends_when_its_client_is_gone(client: ControllerClient, host: FakeHost) -> None:
+async def test_one_off_job_is_stopped_when_its_client_disconnects(client: ControllerClient, host: FakeHost) -> None:
     app = await client.create_app(NewApp(name="example"))
     await client.set_release("example", (await new_release(client, app)).id)
     job = await client.run_job("example", NewJob(args=("serve",)))
-    with suppress(Unavailable):  # we broke it
+    with suppress(Unavailable):  # The test aborts the connection.
         async with client.attach("example", job.id) as websocket:
             await websocket.send_bytes(attach.encode(attach.Data(attach.STDIN, b"hello")))
             await websocket.receive()
             websocket._writer.transport.abort()
-    last = [seen async for seen in client.wait_job("example", job.id)][-1]
+    last = [update async for update in client.wait_job("example", job.id)][-1]
     assert (last.state, host.stops) == ("down", [job.id])
 
 
-async def test_a_killed_job_is_replaced_and_listed_as_ended(client: ControllerClient, host: FakeHost) -> None:
+async def test_stopped_job_is_replaced_and_listed_as_ended(client: ControllerClient, host: FakeHost) -> None:
     await running_app(client, host)
     victim = (await client.jobs("example"))[0]
     await client.stop_job("example", victim.id)
-    await async_wait_until("a new one is up", lambda: len(host.up()) == 2)
+    await async_wait_until("the replacement job is up", lambda: len(host.up()) == 2)
     assert victim.id not in {job.id for job in await client.jobs("example")}
     assert victim.id in {job.id for job in await client.jobs("example", include_ended=True)}
     with pytest.raises(AppJobNotFound):
         await client.job("example", "nosuch")
 
 
-async def test_a_job_of_another_app_is_not_shown(client: ControllerClient, host: FakeHost) -> None:
+async def test_job_of_another_app_is_not_found(client: ControllerClient, host: FakeHost) -> None:
     await running_app(client, host)
     await client.create_app(NewApp(name="other"))
     job = (await client.jobs("example"))[0]
@@ -292,7 +296,7 @@ async def test_a_job_of_another_app_is_not_shown(client: ControllerClient, host:
         await client.job("other", job.id)
 
 
-async def test_the_log_merges_jobs_by_time_and_filters_by_type(client: ControllerClient, host: FakeHost) -> None:
+async def test_log_merges_jobs_by_time_and_filters_by_type(client: ControllerClient, host: FakeHost) -> None:
     await running_app(client, host)
     first, second = host.up()
     for text, job in (("a", first), ("b", second), ("c", first)):
@@ -303,7 +307,7 @@ async def test_the_log_merges_jobs_by_time_and_filters_by_type(client: Controlle
     assert [line.text async for line in client.log("example", job=second.spec.id)] == ["b"]
 
 
-async def test_following_the_log_shows_what_comes(client: ControllerClient, host: FakeHost) -> None:
+async def test_following_the_log_streams_new_lines(client: ControllerClient, host: FakeHost) -> None:
     await running_app(client, host, count=1)
     job_id = host.up()[0].spec.id
     host.write(job_id, "before")
@@ -318,7 +322,7 @@ async def test_following_the_log_shows_what_comes(client: ControllerClient, host
     assert texts == ["before", "after"]
 
 
-async def test_the_log_follows_hosts_that_join(
+async def test_log_includes_hosts_that_join(
     client: ControllerClient, host: FakeHost, controller: Controller, discovery: DiscoveryDaemon, tmp_path: Path
 ) -> None:
     await running_app(client, host, count=1)
@@ -332,12 +336,15 @@ async def test_the_log_follows_hosts_that_join(
             if line.text == "from one":
                 async with other.registered():
                     await client.scale("example", Scale(processes={"web": 2}))
-                    await async_wait_until("it runs on the second host", lambda: other.up())
+                    await async_wait_until("a job is up on the second host", lambda: other.up())
                     other.write(other.up()[0].spec.id, "from two")
                     break
+        # Otherwise the wait below can be satisfied by the old registration, just before the controller drops it.
+        await async_wait_until("the controller has dropped the second host", lambda: "two" not in controller.hosts.all)
         async with other.registered():
             await async_wait_until(
-                "both are known", lambda: len(controller.hosts.all) == 2 and controller.hosts.is_known(0)
+                "the controller knows both hosts",
+                lambda: len(controller.hosts.all) == 2 and controller.hosts.is_known(0),
             )
             assert [line.text async for line in client.log("example")] == ["from one", "from two"]
             async for line in client.log("example", is_following=True):
@@ -360,17 +367,17 @@ async def test_routes_belong_to_their_app(client: ControllerClient) -> None:
     assert [r.domain for r in await client.routes("example")] == [f"example.{DOMAIN}"]
 
 
-def renew(key: Path) -> str:
+def renew_certificate(key: Path) -> str:
     command = ("openssl", "req", "-x509", "-subj", "/CN=a.test", "-key", str(key))
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
-async def test_a_certificate_is_renewed_in_its_place(client: ControllerClient, tmp_path: Path) -> None:
+async def test_route_certificate_is_replaced_in_place(client: ControllerClient, tmp_path: Path) -> None:
     await client.create_app(NewApp(name="example"))
     await client.create_app(NewApp(name="other"))
     old, key = make_pair(tmp_path, *EC)
     route = await client.add_route("example", NewRoute(domain="a.test", certificate=old, private_key=key))
-    renewed = renew(tmp_path / "key")
+    renewed = renew_certificate(tmp_path / "key")
     changed = await client.change_route("example", route.id, RouteChange(certificate=renewed))
     assert (changed, renewed == old) == (msgspec.structs.replace(route, certificate=renewed), False)
     other, other_key = make_pair(tmp_path, *EC)
@@ -383,14 +390,14 @@ async def test_a_certificate_is_renewed_in_its_place(client: ControllerClient, t
     await client.change_route(
         "example", route.id, RouteChange(certificate=other, private_key=other_key, is_sticky=True)
     )
-    (shown,) = [shown for shown in await client.routes("example") if shown.id == route.id]
-    assert (shown.certificate, shown.is_sticky, shown.domain, shown.private_key) == (other, True, "a.test", "")
+    (listed,) = [listed for listed in await client.routes("example") if listed.id == route.id]
+    assert (listed.certificate, listed.is_sticky, listed.domain, listed.private_key) == (other, True, "a.test", "")
     tcp = await client.add_route("example", NewRoute(kind="tcp"))
     with pytest.raises(InvalidRoute, match="no certificate"):
         await client.change_route("example", tcp.id, RouteChange(certificate=other))
 
 
-async def test_private_keys_of_routes_are_never_shown(client: ControllerClient, tmp_path: Path) -> None:
+async def test_route_private_keys_are_never_returned(client: ControllerClient, tmp_path: Path) -> None:
     await client.create_app(NewApp(name="example"))
     certificate, key = make_pair(tmp_path, *EC)
     await client.add_route("example", NewRoute(domain="a.test", certificate=certificate, private_key=key))
@@ -410,7 +417,7 @@ async def test_ssh_keys_are_found_by_either_fingerprint(client: ControllerClient
     assert await client.keys() == []
 
 
-async def test_a_key_is_held_to_the_apps_that_it_was_added_for(client: ControllerClient) -> None:
+async def test_ssh_key_is_restricted_to_the_given_apps(client: ControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     with pytest.raises(AppNotFound):
         await client.add_key(NewSshKey(public_key=PUBLIC_KEY, apps=("nosuch",)))
@@ -418,7 +425,7 @@ async def test_a_key_is_held_to_the_apps_that_it_was_added_for(client: Controlle
     assert [key.apps for key in await client.keys()] == [(app.id,)]
 
 
-async def test_a_fingerprint_with_a_slash_is_found(client: ControllerClient) -> None:
+async def test_fingerprint_containing_a_slash_is_found(client: ControllerClient) -> None:
     sha256 = ""
     while "/" not in sha256:
         blob = b"\0\0\0\x0bssh-ed25519\0\0\0 " + os.urandom(32)
@@ -439,29 +446,29 @@ async def test_a_fingerprint_with_a_slash_is_found(client: ControllerClient) -> 
         PUBLIC_KEY + "\x1b[2J",
     ],
 )
-async def test_what_is_no_public_key_is_refused(client: ControllerClient, text: str) -> None:
+async def test_invalid_public_key_is_rejected(client: ControllerClient, text: str) -> None:
     with pytest.raises(Invalid):
         await client.add_key(NewSshKey(public_key=text))
 
 
-async def test_events_have_history_a_marker_and_news(client: ControllerClient) -> None:
+async def test_event_stream_has_stored_events_a_marker_and_new_events(client: ControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     await client.create_app(NewApp(name="noise"))
-    seen: list[Event] = []
+    events: list[Event] = []
     async with asyncio.timeout(10):
         async for event in client.events(app="example", since=0):
-            seen.append(event)
+            events.append(event)
             if event.kind == "current":
                 await client.change_app("example", AppChange(meta={"a": "b"}))
-            if len(seen) == 3:
+            if len(events) == 3:
                 break
-    assert [event.kind for event in seen] == ["app", "current", "app"]
-    assert seen[0].id < seen[1].id < seen[2].id
-    assert seen[2].data["meta"] == {"a": "b"}
-    assert {event.app_id for event in seen} <= {"", app.id}
+    assert [event.kind for event in events] == ["app", "current", "app"]
+    assert events[0].id < events[1].id < events[2].id
+    assert events[2].data["meta"] == {"a": "b"}
+    assert {event.app_id for event in events} <= {"", app.id}
 
 
-async def test_job_events_tell_a_scale_as_it_happens(client: ControllerClient, host: FakeHost) -> None:
+async def test_job_events_report_the_progress_of_scaling(client: ControllerClient, host: FakeHost) -> None:
     app = await client.create_app(NewApp(name="example"))
     await client.set_release("example", (await new_release(client, app)).id)
     states = []
@@ -476,7 +483,7 @@ async def test_job_events_tell_a_scale_as_it_happens(client: ControllerClient, h
     assert states[-1] == "up"
 
 
-async def test_everything_is_there_after_a_restart(
+async def test_new_client_sees_the_deployed_release(
     client: ControllerClient, controller: Controller, host: FakeHost
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
