@@ -38,8 +38,8 @@ from discovery.wire.http.server import (
     Endpoint,
     RequestContext,
     application,
-    frames,
     iter_body,
+    iter_frames,
     listen_unix,
     open_websocket,
     send_events,
@@ -332,7 +332,7 @@ class FakeHost:
         job = self._job(request)
         async with open_websocket(request) as websocket:
             await asyncio.sleep(self.attach_delay_s)  # like hostd, which reads no input until the job is launched
-            async for frame in frames(websocket):
+            async for frame in iter_frames(websocket):
                 if isinstance(frame, attach.Data) and frame.payload:
                     await websocket.send_bytes(attach.encode(attach.Data(attach.STDOUT, frame.payload.upper())))
                 elif isinstance(frame, attach.Data):
