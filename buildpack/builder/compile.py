@@ -185,7 +185,9 @@ def process_types(
     if declared:
         output.detail(f"Procfile declares types -> {', '.join(declared)}")
     for name in [name for name, command in declared.items() if _CRONTAB.match(command)]:
-        output.warn(f"{name} begins with times, which a Procfile cannot set: flynn cron add {name} 'TIMES' -- COMMAND")
+        output.warn(
+            f"{name} begins with times, which a Procfile cannot set: flynn cron add {name} 'SCHEDULE' -- COMMAND"
+        )
     defaults = release_defaults(detected.pack, task.build, environment)
     added = {name: command for name, command in defaults.items() if name not in declared}
     if added:
