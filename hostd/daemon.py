@@ -44,7 +44,7 @@ from hostd.jobs.records import Records
 from hostd.jobs.recovery import Takeover
 from hostd.jobs.store import Store
 from hostd.logs.logs import Logs
-from hostd.node import dirs, identity, self_update, systemd, tls_listener, updates
+from hostd.node import dirs, identity, self_update, state_format, systemd, tls_listener, updates
 from hostd.node.checks import Checks
 from hostd.node.cluster import mesh
 from hostd.node.cluster.join import Joining
@@ -395,7 +395,9 @@ def main(config: Config) -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # a job costs half a dozen
     if os.geteuid() != 0:
         raise Unauthorized("hostd has to run as root", hint="sudo hostd up")
+    state_format.initialize(config.state_dir)
     dirs.make_dirs(config)
     with dirs.locked(config):
+        state_format.migrate(config.state_dir)
         asyncio.run(run(config))
     return 0

@@ -192,6 +192,8 @@ install_all() {
     make_venv "$libraries"
     install_legacy_backend
     install_program
+    # Refuse unsupported state before anything is stopped, activated or removed.
+    "$own/bin/python" -I -m hostd.node.state_format
     remove_unused_programs
 }
 
@@ -200,7 +202,6 @@ activate() {
     local name
     identify
     [ -e "$own/.program" ] || die "program $id is not installed"
-    [ -L "$venv" ] || rm -rf "$venv"
     if [ ! "$own" -ef "$venv" ]; then
         [ ! -L "$venv" ] || ln -sfn "$(readlink "$venv")" "$prefix/previous"
         ln -sfn "programs/$id" "$venv.new"
@@ -273,7 +274,6 @@ up() {
     take_lock up
     local is_upgrade=
     [ ! -x "$venv/bin/hostd" ] || is_upgrade=yes
-    if [ ! -L "$venv" ] && is_daemon_running; then die "this node was installed without support for updates: run make down first"; fi
     has_no_images=$is_upgrade install_all
     "$own/bin/hostd-bootstrap" --check --domain "$domain"
     if [ -n "$is_upgrade" ]; then

@@ -23,6 +23,7 @@ from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, Internal, ServiceError, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.config import Config
+from hostd.node import state_format
 from hostd.types import HostStatus
 from rootfs.oci.store import try_lock
 
@@ -67,10 +68,12 @@ def up(config: Config) -> HostStatus:
     """Start the daemon unless it is running, and return its status once it is ready.
 
     Raises:
+        Conflict: the state directory has an unsupported format.
         Internal: the daemon exited during startup. The message includes the end of its log.
         DeadlineExceeded: the daemon is not ready after `START_TIMEOUT_S`.
     """
     require_root()
+    state_format.check(config.state_dir)
     process: subprocess.Popen[bytes] | None = None
     client, hint = _api_client(config), f"see {config.daemon_log}"
     deadline_s = clock.monotonic_s() + START_TIMEOUT_S

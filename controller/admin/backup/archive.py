@@ -28,7 +28,9 @@ from discovery.wire.errors import Invalid
 from discovery.wire.version import VERSION
 from hostd.types import Strict
 
-FORMAT = 1
+FORMAT = 2
+_OLDEST_FORMAT = 2
+"""Format 1 was written by development versions before the first release."""
 PIECE_BYTES = 16 * 1024 * 1024
 _INDEX = "index.json"
 _HINT = "take another backup"
@@ -119,6 +121,25 @@ def _opened(path: Path, identity: Path | None) -> Iterator[Iterator[tuple[str, b
         raise Invalid(f"{path}: {error.strerror}") from error
 
 
+class _FormatHeader(msgspec.Struct):
+    """The one field that the index has in every format."""
+
+    format: int = 0
+
+
+def _check_format(path: Path, number: int) -> None:
+    if number < _OLDEST_FORMAT:
+        raise Invalid(
+            f"{path} was written by a pre-release version of hostd and cannot be restored",
+            hint="restore it with the version that wrote it, or extract its volumes with `tar --zstd -xf`",
+        )
+    if number > FORMAT:
+        raise Invalid(
+            f"{path} has backup format {number}, but this version of hostd supports only formats up to {FORMAT}",
+            hint="install the version that wrote it, or a newer one",
+        )
+
+
 def check(path: Path, identity: Path | None = None) -> Index:
     """Read a backup from beginning to end, and return its index. Raises `Invalid`: it is not what was written."""
     found: list[Piece] = []
@@ -129,10 +150,11 @@ def check(path: Path, identity: Path | None = None) -> Index:
     if not found or found.pop().name != _INDEX:
         raise Invalid(f"{path} is not whole: its end is missing", hint=_HINT)
     try:
+        _check_format(path, msgspec.json.decode(last, type=_FormatHeader).format)
         index = msgspec.json.decode(last, type=Index)
     except msgspec.MsgspecError as error:
         raise Invalid(f"{path} is of another version: {error}", hint="use the hostd that wrote it") from error
-    if index.format != FORMAT or index.pieces != found:
+    if index.pieces != found:
         raise Invalid(f"{path} is not what its index says", hint=_HINT)
     return index
 

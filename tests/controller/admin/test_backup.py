@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import os
 import subprocess
+import tarfile
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import msgspec
 import pytest
+import zstandard
 
 from controller.admin.backup import archive
 from controller.admin.backup.encryption import encrypting
@@ -88,6 +91,21 @@ def test_contents_come_back_in_their_order(backup: Path) -> None:
     ]  # fmt: skip
     with archive.contents(backup) as contents:
         assert [(name, b"".join(pieces)) for name, pieces in contents] == [("store", b"abcdefghi"), ("blobs/1", b"")]
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [({}, "pre-release"), ({"format": 1}, "pre-release"), ({"format": 99, "new_field": 1}, "has backup format 99")],
+)
+def test_unsupported_backup_format_is_refused(tmp_path: Path, fields: dict[str, int], message: str) -> None:
+    index, content = msgspec.json.encode({"made_at": 0, "pieces": [], **fields}), io.BytesIO()
+    with tarfile.open(fileobj=content, mode="w") as tar:
+        member = tarfile.TarInfo("index.json")
+        member.size = len(index)
+        tar.addfile(member, io.BytesIO(index))
+    (tmp_path / "backup").write_bytes(zstandard.compress(content.getvalue()))
+    with pytest.raises(Invalid, match=message):
+        archive.check(tmp_path / "backup")
 
 
 def test_a_damaged_file_is_refused_unless_every_piece_is_there(backup: Path, tmp_path: Path) -> None:

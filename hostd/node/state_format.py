@@ -1,0 +1,95 @@
+"""The format number of a node's state directory, and the migrations between formats.
+
+The number is stored in `STATE_DIR/format` before any other state is written. State without it was written by a
+development version from before the first release, and cannot be upgraded.
+
+To change the format, increment `CURRENT` and add an entry to `MIGRATIONS`. A program refuses a format that is newer
+than its own, so a node that has migrated cannot roll back. Prefer changes that the previous program can still read.
+
+`python -m hostd.node.state_format` checks the configured state directory without changing it.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+from discovery.wire.errors import Conflict, ServiceError
+from hostd.config import load
+from rootfs.oci.store import write_durably
+
+log = logging.getLogger(__name__)
+
+CURRENT = 1
+MIGRATIONS: dict[int, Callable[[Path], None]] = {}
+"""For each format, the function that converts a state directory to the next one. It runs again after a crash."""
+_FORMAT_FILE = "format"
+_STATE_ENTRIES = ("host_id", "hostd.db", "discovery", "volumes")
+"""A directory holds state if it has any of these. Images, logs and a CA may exist before the daemon's first start."""
+
+
+def check(state_dir: Path) -> int | None:
+    """Return the format of a state directory, or `None` if it holds no state yet.
+
+    Raises:
+        Conflict: the format number is missing, damaged or newer than `CURRENT`.
+    """
+    # Test for state first. In the other order, a concurrent first start would look like state without a number.
+    has_state = any((state_dir / name).exists() for name in _STATE_ENTRIES)
+    path = state_dir / _FORMAT_FILE
+    try:
+        text = path.read_bytes().strip()
+    except FileNotFoundError:
+        if not has_state:
+            return None
+        raise Conflict(
+            f"{state_dir} was written by a pre-release version of hostd and cannot be upgraded",
+            hint=f"copy any data that you need from {state_dir / 'volumes'}, run `make purge` to delete this node "
+            "with all its apps and volumes, and install again",
+        ) from None
+    if not text.isdigit() or int(text) < 1:
+        raise Conflict(
+            f"{path} is damaged: it does not contain a format number",
+            hint=f"if this version of hostd was the last to run on this node, run `echo {CURRENT} > {path}`",
+        )
+    if (number := int(text)) > CURRENT:
+        raise Conflict(
+            f"{state_dir} has state format {number}, but this version of hostd supports only formats up to {CURRENT}",
+            hint="install the version that last ran on this node, or a newer one",
+        )
+    return number
+
+
+def initialize(state_dir: Path) -> None:
+    """Check a state directory, and create it with the current format number if it is new. Raises `Conflict`."""
+    if check(state_dir) is None:
+        state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        _write(state_dir, CURRENT)
+
+
+def migrate(state_dir: Path) -> None:
+    """Convert a state directory to the current format. The caller must hold the node's lock. Raises `Conflict`."""
+    for number in range(check(state_dir) or CURRENT, CURRENT):
+        log.info("migrating %s from format %d to %d", state_dir, number, number + 1)
+        MIGRATIONS[number](state_dir)
+        _write(state_dir, number + 1)
+
+
+def _write(state_dir: Path, number: int) -> None:
+    write_durably(state_dir / _FORMAT_FILE, f"{number}\n".encode())
+
+
+def main() -> int:
+    """Check the configured state directory, and return an exit status."""
+    try:
+        check(load({}).state_dir)
+    except ServiceError as error:
+        sys.stderr.write(f"hostd: {error.message}\n" + (f"  hint: {error.hint}\n" if error.hint else ""))
+        return error.exit_code
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

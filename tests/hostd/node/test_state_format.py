@@ -1,0 +1,110 @@
+"""A state directory without a format number, or with a newer one, is refused and left unchanged."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from discovery.wire.errors import Conflict
+from hostd.node import state_format
+
+
+def contents(directory: Path) -> dict[Path, bytes | bool]:
+    return {path: path.is_file() and path.read_bytes() for path in directory.rglob("*")}
+
+
+def run_python(tmp_path: Path, *args: str) -> subprocess.CompletedProcess[str]:
+    """Run Python in new network and mount namespaces, with settings that point below `tmp_path`."""
+    name = "fmt" + secrets.token_hex(3)
+    settings = {
+        "HOSTD_STATE_DIR": str(tmp_path / "state"),
+        "HOSTD_RUN_DIR": f"/run/{name}",
+        "HOSTD_CGROUP_PARENT": name,
+        "HOSTD_HOST_IP": "192.0.2.1",
+        "JOIN_TOKEN": "token",
+    }
+    command = ["unshare", "--net", "--mount", sys.executable, *args]
+    return subprocess.run(command, env=os.environ | settings, capture_output=True, text=True, timeout=120, check=False)
+
+
+@pytest.fixture
+def unversioned_state(tmp_path: Path) -> Path:
+    state_dir = tmp_path / "state"
+    (state_dir / "volumes/data").mkdir(parents=True)
+    (state_dir / "volumes/data/file").write_text("data")
+    (state_dir / "host_id").write_text("a\n")
+    return state_dir
+
+
+@pytest.mark.parametrize("existing", [(), ("images", "layers", "tls")])
+def test_new_state_gets_the_current_format(tmp_path: Path, existing: tuple[str, ...]) -> None:
+    state_dir = tmp_path / "state"
+    for name in existing:
+        (state_dir / name).mkdir(parents=True)
+    assert state_format.check(state_dir) is None
+    state_format.initialize(state_dir)
+    (state_dir / "hostd.db").touch()
+    state_format.initialize(state_dir)
+    assert state_format.check(state_dir) == state_format.CURRENT
+
+
+@pytest.mark.parametrize(
+    ("number", "message"),
+    [
+        (None, "pre-release"),
+        (b"99\n", "has state format 99"),
+        (b"", "damaged"),
+        (b"\xff", "damaged"),
+        (b"0", "damaged"),
+    ],
+)
+def test_unsupported_state_is_refused(unversioned_state: Path, number: bytes | None, message: str) -> None:
+    if number is not None:
+        (unversioned_state / "format").write_bytes(number)
+    before = contents(unversioned_state)
+    with pytest.raises(Conflict, match=message):
+        state_format.initialize(unversioned_state)
+    assert contents(unversioned_state) == before
+
+
+def test_failed_migration_resumes_at_the_same_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    state_format.initialize(tmp_path)
+    first = state_format.CURRENT
+    migrations = {first: lambda path: (path / "a").mkdir(), first + 1: lambda path: (path / "b").unlink()}
+    monkeypatch.setattr(state_format, "CURRENT", first + 2)
+    monkeypatch.setattr(state_format, "MIGRATIONS", migrations)
+    with pytest.raises(FileNotFoundError):
+        state_format.migrate(tmp_path)
+    assert state_format.check(tmp_path) == first + 1
+    (tmp_path / "b").touch()
+    state_format.migrate(tmp_path)
+    assert state_format.check(tmp_path) == first + 2
+
+
+@pytest.mark.needs_root
+@pytest.mark.parametrize(
+    "command",
+    [
+        "hostd.node.state_format",
+        "hostd.cli daemon",
+        "hostd.cli up",
+    ],
+)
+def test_command_refuses_unversioned_state(tmp_path: Path, unversioned_state: Path, command: str) -> None:
+    before = contents(unversioned_state)
+    result = run_python(tmp_path, "-m", *command.split())
+    assert result.returncode == Conflict.exit_code, result.stderr
+    assert "make purge" in result.stderr
+    assert contents(unversioned_state) == before
+
+
+@pytest.mark.needs_root
+def test_down_works_on_unversioned_state(tmp_path: Path, unversioned_state: Path) -> None:
+    result = run_python(tmp_path, "-m", "hostd.cli", "down")
+    assert result.returncode == 0, result.stderr
+    assert (unversioned_state / "volumes/data/file").exists()
