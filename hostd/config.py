@@ -256,7 +256,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     uuid_file = _Below("state_dir", "uuid")
     """This node's random ID."""
     node_pem = _Below("tls_dir", "node.pem")
-    """This node's own key and self-signed certificate (`hostd.node.nodekey`)."""
+    """This node's own key and self-signed certificate (`hostd.node.identity`)."""
     retired_file = _Below("state_dir", "retired")
     """A symlink that exists once this node must no longer serve; its target is the reason."""
     nodes_file = _Below("state_dir", "nodes.json")

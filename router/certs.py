@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import os
 import subprocess
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -38,20 +39,9 @@ def write_all(directory: Path, crt_list: Path, certificates: Iterable[Certificat
 
 
 def make_self_signed(path: Path) -> None:
-    """Make the default certificate with openssl(1), which every image that trusts CAs has.
-
-    In a process of its own: a Python library for it would stay in memory for one use.
-    """
-    key = path.with_suffix(".key")
-    command = [
-        "openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes",
-        "-days", "3650", "-subj", "/CN=no-such-app.invalid", "-keyout", str(key), "-out", "-",
-    ]  # fmt: skip
-    certificate = subprocess.run(command, check=True, capture_output=True, text=True, timeout=30).stdout
-    try:
-        write_private(path, certificate + key.read_text())
-    finally:
-        key.unlink(missing_ok=True)
+    """Create the default certificate in a subprocess, which keeps `cryptography` out of the router's memory."""
+    command = [sys.executable, "-P", "-m", "discovery.wire.tls.certificates", "no-such-app.invalid"]
+    write_private(path, subprocess.run(command, check=True, capture_output=True, text=True, timeout=30).stdout)
 
 
 def write_private(path: Path, text: str) -> None:

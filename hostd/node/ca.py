@@ -1,6 +1,6 @@
-"""The cluster's certificate authority: who may reach the nodes' APIs over TCP, and what a node shows them.
+"""The cluster's certificate authority, and the certificates that it issues to nodes, jobs and clients.
 
-In `state_dir/tls` of every node:
+Every node has these files in `state_dir/tls`:
 
     ca.pem      the trusted CA certificates: one, or several while `hostd rotate` replaces the CA
     ca.key      the key of one of them, the signing CA; the first node creates it, and a joining node receives it
@@ -13,18 +13,16 @@ reject a good one. Expiry would protect nothing, because each of them is stored 
 Client certificates do expire. They are printed and not stored. One gives root on all nodes, unless its organizational
 unit is `read-only`. There is no revocation list: replacing the CA revokes all certificates.
 
-A job whose spec grants prefixes of the store gets one for these (`hostd.node.grants`), which is printed and kept
-nowhere, too; it counts as long as the store has its grant.
+A job whose spec grants key prefixes of the store gets a certificate for them. It is accepted only while the store
+holds the job's grant (`hostd.node.grants`).
 
-Called by `cli.tls`, and by the daemon as a program of its own (`python -m hostd.node.ca node DIR HOST NAME…`,
-and `… job DIR HOST JOB SERIAL PREFIX…`), for `cryptography` would cost it 10 MiB for ever.
+The daemon runs this module as a subprocess (see `main`), because importing `cryptography` would cost it 10 MiB.
 """
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
-import ipaddress
 import json
 import os
 import re
@@ -35,38 +33,35 @@ from pathlib import Path
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
+from cryptography.x509.oid import NameOID
 
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid, NotFound
+from discovery.wire.tls import certificates
 from discovery.wire.tls import identity as roles
 from discovery.wire.tls import services as service_tls
+from discovery.wire.tls.certificates import CLIENT_AUTH, SERVER_AUTH, CertifiedKey, host_alt_name, subject_name
 from rootfs.oci.store import write_durably
 
 CLIENT_DAYS, CLIENT_DAYS_MAX = 365, 3650
-_EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
-"""What a machine without a hardware clock boots with."""
-_NO_EXPIRY = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
-"""RFC 5280, section 4.1.2.5."""
 _MEMBER_ID = re.compile(r"[A-Za-z0-9\[][A-Za-z0-9:._@\[\]-]{0,62}")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9 ._@-]{0,62}")
 
 
 def authority_file(folder: Path) -> Path:
-    """Return where the authority's certificate is."""
+    """Return the path of the trusted CA certificates."""
     return folder / "ca.pem"
 
 
 def server_file(folder: Path) -> Path:
-    """Return where the host's own certificate and key are."""
+    """Return the path of the certificate and key that the node presents to clients."""
     return folder / "server.pem"
 
 
 def member_file(folder: Path) -> Path:
-    """Return where the certificate and key are that the host shows to the other nodes."""
+    """Return the path of the certificate and key that the node presents to other nodes."""
     return folder / "member.pem"
 
 
@@ -76,7 +71,7 @@ def _now() -> datetime:
 
 @contextlib.contextmanager
 def _alone(folder: Path) -> Iterator[None]:
-    """Keep others out who would make an authority at the same time: the daemon and a command."""
+    """Lock the TLS directory, because the daemon and a command may write to it at the same time."""
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX)
@@ -85,40 +80,17 @@ def _alone(folder: Path) -> Iterator[None]:
         os.close(fd)
 
 
-def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:
-    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-
-
-def _name(common: str, unit: str = "") -> x509.Name:
-    units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit)] if unit else []
-    return x509.Name([*units, x509.NameAttribute(NameOID.COMMON_NAME, common)])
-
-
-def _usage(*, is_authority: bool) -> x509.KeyUsage:
-    return x509.KeyUsage(
-        digital_signature=not is_authority,
-        key_cert_sign=is_authority,
-        crl_sign=is_authority,
-        content_commitment=False,
-        key_encipherment=False,
-        data_encipherment=False,
-        key_agreement=False,
-        encipher_only=False,
-        decipher_only=False,
-    )
-
-
 class Authority:
     """A CA with its key. `trusted` is the PEM of all CA certificates that the node trusts, this one included."""
 
-    def __init__(self, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey, trusted: bytes = b"") -> None:
-        self.certificate = certificate
-        self.trusted = trusted or certificate.public_bytes(Encoding.PEM)
-        self._key = key
+    def __init__(self, signer: CertifiedKey, trusted: bytes = b"") -> None:
+        self.signer = signer
+        self.certificate = signer.certificate
+        self.trusted = trusted or signer.certificate_pem
 
     @classmethod
     def ensure(cls, folder: Path, *, is_fresh: bool = False) -> Authority:
-        """Return the authority of `folder`, making it if there is none, or a new one if `is_fresh`."""
+        """Return the CA in `directory`, creating it if there is none. `replace` discards an existing CA."""
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         with _alone(folder):
             if not is_fresh:
@@ -127,45 +99,38 @@ class Authority:
             made = cls.make()
             for path in (server_file(folder), member_file(folder)):
                 path.unlink(missing_ok=True)
-            write_durably(folder / "ca.key", _pem(made._key), mode=0o600)
-            write_durably(authority_file(folder), made.certificate.public_bytes(Encoding.PEM), mode=0o600)
+            write_durably(folder / "ca.key", made.signer.key_pem, mode=0o600)
+            write_durably(authority_file(folder), made.signer.certificate_pem, mode=0o600)
             return made
 
     @classmethod
     def open(cls, folder: Path) -> Authority:
-        """Read the authority of `folder`. Raises `NotFound` or `Invalid`."""
+        """Load the CA in `directory`. Raises `NotFound` or `Invalid`."""
         try:
             return cls.parse(authority_file(folder).read_bytes(), (folder / "ca.key").read_bytes())
         except FileNotFoundError as error:
-            raise NotFound(f"no certificate authority in {folder}", hint="hostd tls init") from error
+            raise NotFound(f"no certificate authority in {folder}", hint="create one with `hostd tls init`") from error
         except ValueError as error:
-            raise Invalid(f"{folder}: {error}", hint="`hostd tls init --fresh` makes a new authority") from error
+            hint = "`hostd tls init --fresh` creates a new CA"
+            raise Invalid(f"cannot load the certificate authority in {folder}: {error}", hint=hint) from error
 
     @classmethod
     def parse(cls, trusted: bytes, key_pem: bytes) -> Authority:
-        """Return the CA among `trusted` (PEM) that has this key. Raises `ValueError`: bad PEM, or none has."""
+        """Return the CA in `trusted` (PEM) that matches the key. Raises `ValueError` for bad PEM or no match."""
         key = load_pem_private_key(key_pem, None)
         for certificate in x509.load_pem_x509_certificates(trusted):
             if isinstance(key, ec.EllipticCurvePrivateKey) and key.public_key() == certificate.public_key():
-                return cls(certificate, key, trusted)
+                return cls(CertifiedKey(certificate, key), trusted)
         raise ValueError("the CA key belongs to no certificate in ca.pem")
 
     @classmethod
     def make(cls) -> Authority:
-        """Make an authority that is nowhere yet."""
-        key = ec.generate_private_key(ec.SECP256R1())
-        name = _name("hostd authority " + os.urandom(4).hex())
-        builder = (
-            _builder(name, name, key.public_key(), _EARLIEST, _NO_EXPIRY)
-            .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-            .add_extension(_usage(is_authority=True), critical=True)
-        )
-        return cls(builder.sign(key, hashes.SHA256()), key)
+        """Create a CA in memory."""
+        return cls(certificates.create_ca("hostd authority " + os.urandom(4).hex()))
 
     def server(self, names: Iterable[str], *, days: float | None = None, begin: datetime | None = None) -> bytes:
-        """Return a certificate for these host names and addresses, and its key, as PEM."""
-        wanted = [_general_name(name) for name in names]
-        return self._issue(_name("hostd"), [ExtendedKeyUsageOID.SERVER_AUTH], wanted, days, begin)
+        """Issue a server certificate for host names and addresses, and return it with its key as PEM."""
+        return self._issue(subject_name("hostd"), [SERVER_AUTH], [host_alt_name(name) for name in names], days, begin)
 
     def client(
         self,
@@ -177,56 +142,51 @@ class Authority:
         days: float = CLIENT_DAYS,
         begin: datetime | None = None,
     ) -> bytes:
-        """Return a client's bundle as PEM: its certificate, its key, the authority's certificate.
+        """Issue a client certificate, and return a PEM bundle of the certificate, its key and the trusted CAs.
 
-        `role` and a job's `prefixes` are what discovery goes by (`discovery.etcd.access`). Raises `Invalid`: the name,
-        the role or the number of days is not possible.
+        `role` and a job's `prefixes` determine access to the store (`discovery.etcd.access`).
+
+        Raises:
+            Invalid: the name, the role, the prefixes or the number of days is not allowed.
         """
         if role not in ("", *roles.ROLES) or (is_read_only and role not in ("", roles.READ_ONLY)):
-            raise Invalid(f"role {role[:40]!r}", hint="one of " + ", ".join(roles.ROLES))
+            raise Invalid(f"cannot issue a certificate with role {role[:40]!r}", hint="use " + ", ".join(roles.ROLES))
         if bool(prefixes) != (role == roles.JOB) or not all(prefixes):
-            raise Invalid("a job's certificate has to name the prefixes that it grants, and no other can")
+            raise Invalid("the role `job` requires non-empty key prefixes, and no other role accepts any")
         if not _NAME.fullmatch(name):
-            raise Invalid(f"name {name[:80]!r}", hint="1 to 63 letters, digits, spaces and ._@-")
+            raise Invalid(f"invalid client name {name[:80]!r}", hint="use 1 to 63 letters, digits, spaces and ._@-")
         if not 0 < days <= CLIENT_DAYS_MAX:
-            raise Invalid(f"{days:g} days", hint=f"up to {CLIENT_DAYS_MAX}")
-        subject = _name(name, roles.READ_ONLY if is_read_only else role)
-        granted = [x509.UniformResourceIdentifier(roles.prefix_uri(prefix)) for prefix in prefixes]
-        made = self._issue(subject, [ExtendedKeyUsageOID.CLIENT_AUTH], granted, days, begin)
-        return made + self.trusted
+            raise Invalid(f"invalid validity period of {days:g} days", hint=f"use up to {CLIENT_DAYS_MAX} days")
+        subject = subject_name(name, roles.READ_ONLY if is_read_only else role)
+        alt_names = [x509.UniformResourceIdentifier(roles.prefix_uri(prefix)) for prefix in prefixes]
+        return self._issue(subject, [CLIENT_AUTH], alt_names, days, begin) + self.trusted
 
     def job(self, host_id: str, job_id: str, serial: int, prefixes: Sequence[str]) -> bytes:
-        """Return a job's bundle, like a client's; it counts while the store has this host's grant for the job.
+        """Issue a job's certificate, and return a PEM bundle like that of `client`.
 
-        It is good for as long as the authority: a running job cannot be given another, and its grant goes with it.
+        The certificate does not expire, because a running job cannot be given another. It is accepted only while the
+        store holds this host's grant for the job, which is deleted when the job ends.
         """
         uris = [*map(roles.prefix_uri, prefixes), roles.grant_uri(host_id, job_id)]
-        granted = [x509.UniformResourceIdentifier(uri) for uri in uris]
-        subject, purposes = _name(job_id, roles.JOB), [ExtendedKeyUsageOID.CLIENT_AUTH]
-        made = self._issue(subject, purposes, granted, serial=serial)
-        return made + self.trusted
+        alt_names = [x509.UniformResourceIdentifier(uri) for uri in uris]
+        return self._issue(subject_name(job_id, roles.JOB), [CLIENT_AUTH], alt_names, serial=serial) + self.trusted
 
     def member(
         self, id: str, *, names: Sequence[str] = (), days: float | None = None, begin: datetime | None = None
     ) -> bytes:
-        """Return a certificate for a member of discovery, which is a server and a client, and its key, as PEM.
+        """Issue a store member's certificate, for use as server and client, and return it with its key as PEM.
 
-        `names` has the node's name under `roles.NODE_DOMAIN`. Raises `Invalid`: the id is not possible.
+        `names` holds the node's name under `NODE_DOMAIN`. Raises `Invalid` for a malformed ID.
         """
         if not _MEMBER_ID.fullmatch(id):
-            raise Invalid(f"member id {id[:80]!r}", hint="1 to 63 letters, digits and :._@[]-")
-        purposes = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
-        return self._issue(_name(id, roles.MEMBER), purposes, [x509.DNSName(name) for name in names], days, begin)
+            raise Invalid(f"invalid member ID {id[:80]!r}", hint="use 1 to 63 letters, digits and :._@[]-")
+        alt_names = [x509.DNSName(name) for name in names]
+        return self._issue(subject_name(id, roles.MEMBER), [SERVER_AUTH, CLIENT_AUTH], alt_names, days, begin)
 
     def service(self, service: str) -> bytes:
-        """Return the server certificate of a platform service, and its key, as PEM.
-
-        Its dates do not depend on this node's clock: it is valid for as long as the CA is. A shorter life would protect
-        nothing, because the CA's key is on the same disk.
-        """
+        """Issue the server certificate of a platform service, and return it with its key as PEM."""
         name = service_tls.server_name(service)
-        purposes = [ExtendedKeyUsageOID.SERVER_AUTH]
-        return self._issue(_name(name, roles.SERVICE), purposes, [x509.DNSName(name)])
+        return self._issue(subject_name(name, roles.SERVICE), [SERVER_AUTH], [x509.DNSName(name)])
 
     def _issue(
         self,
@@ -237,57 +197,20 @@ class Authority:
         begin: datetime | None = None,
         serial: int = 0,
     ) -> bytes:
-        """Return a new certificate and its key, as PEM.
-
-        It is valid whenever the CA is, but not before `begin`, and for at most `days` from `begin` or from now.
-        """
-        key = ec.generate_private_key(ec.SECP256R1())
-        own = self.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
-        first, last = begin or self.certificate.not_valid_before_utc, self.certificate.not_valid_after_utc
-        if days is not None:
-            last = min(last, (begin or _now()) + timedelta(days=days))
-        builder = (
-            _builder(subject, self.certificate.subject, key.public_key(), first, last, serial=serial)
-            .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-            .add_extension(_usage(is_authority=False), critical=True)
-            .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
-            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own), critical=False)
-        )
-        if names:
-            builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
-        return builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM) + _pem(key)
-
-
-def _builder(
-    subject: x509.Name,
-    issuer: x509.Name,
-    key: ec.EllipticCurvePublicKey,
-    first: datetime,
-    last: datetime,
-    *,
-    serial: int = 0,
-) -> x509.CertificateBuilder:
-    return (
-        x509.CertificateBuilder()
-        .subject_name(subject)
-        .issuer_name(issuer)
-        .public_key(key)
-        .serial_number(serial or x509.random_serial_number())
-        .not_valid_before(first)
-        .not_valid_after(last)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
-    )
-
-
-def _general_name(name: str) -> x509.GeneralName:
-    try:
-        return x509.IPAddress(ipaddress.ip_address(name))
-    except ValueError:
-        return x509.DNSName(name)
+        """Return a new certificate and its key as PEM. `days` counts from `not_before`, or else from now."""
+        return certificates.issue(
+            self.signer,
+            subject,
+            purposes,
+            names,
+            not_before=begin or certificates.EARLIEST,
+            not_after=certificates.NO_EXPIRY if days is None else (begin or _now()) + timedelta(days=days),
+            serial=serial,
+        ).pem
 
 
 def ensure_node(folder: Path, host_id: str, names: Sequence[str]) -> bool:
-    """Make sure that the host has certificates from the signing CA; return whether any was issued."""
+    """Ensure that the node has certificates from the signing CA, and return whether any was issued."""
     Authority.ensure(folder)
     with _alone(folder):
         authority = Authority.open(folder)  # under the lock, because a rotation may be replacing it
@@ -325,10 +248,10 @@ def _is_good(path: Path, authority: Authority, *, names: Sequence[str] = (), com
         is_as_wanted = True
         if names:
             found = set(certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
-            is_as_wanted = found == {_general_name(name) for name in names}
+            is_as_wanted = found == {host_alt_name(name) for name in names}
         if common:
             is_as_wanted &= certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value == common
-    except Exception:  # noqa: BLE001 — missing, torn, or another authority's: whatever it is, make a new one
+    except Exception:  # noqa: BLE001 — missing, truncated or from another CA: it is reissued in every case
         return False
     issuer = authority.certificate
     return (
@@ -340,8 +263,8 @@ def _is_good(path: Path, authority: Authority, *, names: Sequence[str] = (), com
 
 def generate(folder: Path) -> dict[str, str]:
     """Return the fields of a `hostd.types.NewAuthority`. Nothing is written."""
-    new, probe = Authority.make(), Authority.open(folder).member("rotation-probe")
-    return {"certificate": new.trusted.decode(), "key": _pem(new._key).decode(), "probe": probe.decode()}
+    new_ca, probe = Authority.make().signer, Authority.open(folder).member("rotation-probe")
+    return {"certificate": new_ca.certificate_pem.decode(), "key": new_ca.key_pem.decode(), "probe": probe.decode()}
 
 
 def rotate(folder: Path, step: str, certificate: bytes, key: bytes = b"") -> None:
@@ -371,12 +294,18 @@ def rotate(folder: Path, step: str, certificate: bytes, key: bytes = b"") -> Non
 
 
 def expiry(path: Path) -> datetime:
-    """Return when the (first) certificate of a file ends. Raises `OSError`, `ValueError`."""
+    """Return when the first certificate in a file expires. Raises `OSError` or `ValueError`."""
     return x509.load_pem_x509_certificate(path.read_bytes()).not_valid_after_utc
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Make sure of the host's certificates and say so if one was made, or print a job's."""
+    """Run one of these commands, and return an exit status.
+
+    node DIR HOST NAME...              ensure the node's certificates; print a line if any was issued
+    job DIR HOST JOB SERIAL PREFIX...  print a job's bundle
+    generate DIR                       print a new CA as JSON
+    rotate DIR STEP HOST NAME...       run a rotation step for the CA that is read from standard input
+    """
     what, folder, *rest = arguments
     if what == "job":
         host_id, job_id, serial, *prefixes = rest

@@ -1,4 +1,4 @@
-"""The identity of this node on disk: its random ID, and whether it has been retired from its cluster.
+"""The identity of this node on disk: its random ID, its own key, and whether it has been retired from its cluster.
 
 The name and the address of a node can be reused by another machine. The ID cannot: it is created once, and a machine
 that is rebuilt, or that joins again after it was removed, gets a new one.
@@ -17,7 +17,7 @@ import tempfile
 from discovery.wire.errors import Unavailable
 from hostd.config import Config
 from hostd.types import Condition
-from rootfs.oci.store import sync_dir
+from rootfs.oci.store import sync_dir, write_durably
 
 _REASONS = {
     "removed": "was removed from its cluster",
@@ -72,12 +72,22 @@ def retirement(config: Config) -> Condition | None:
 
 
 async def ensure_key(config: Config) -> str:
-    """Return the PEM certificate of this node's own key, creating both on first use. Raises `Unavailable`."""
+    """Return the PEM certificate of this node's own key, creating both on first use. Raises `Unavailable`.
+
+    Every node holds the key of the cluster's CA, and a removed node keeps it, so a certificate from the CA cannot prove
+    which node a peer at an unknown address is. This key never leaves its machine. Other nodes pin its self-signed
+    certificate, so neither a wrong clock nor a CA rotation keeps a node from finding its cluster.
+    """
     if not config.node_pem.exists():
         # A separate process, because importing `cryptography` would cost the daemon 10 MiB for its lifetime.
-        command = (sys.executable, "-P", "-m", "hostd.node.nodekey", str(config.node_pem), node_uuid(config))
-        done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
-        if done.returncode:
-            raise Unavailable(f"cannot create {config.node_pem}: {done.stderr.strip()[-500:]}")
+        command = (sys.executable, "-P", "-m", "discovery.wire.tls.certificates", node_uuid(config))
+        result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+        if result.returncode:
+            raise Unavailable(f"cannot create {config.node_pem}: {result.stderr.strip()[-500:]}")
+        try:
+            config.node_pem.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            await asyncio.to_thread(write_durably, config.node_pem, result.stdout.encode(), mode=0o600)
+        except OSError as error:
+            raise Unavailable(f"cannot write {config.node_pem}: {error.strerror}") from error
     certificate, end, _ = config.node_pem.read_text().partition("-----END CERTIFICATE-----\n")
     return certificate + end

@@ -5,17 +5,13 @@ import hashlib
 import os
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
-from datetime import UTC, datetime, timedelta
-from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
+from discovery.wire.tls.certificates import create_self_signed
 from hostd.client import HostClient
 from rootfs.artifacts import Artifacts
 from rootfs.errors import BlobMismatch, BlobMissing, FetchFailed, NameInvalid
@@ -179,18 +175,10 @@ async def test_odd_urls_are_refused(store: Store, url: str) -> None:
 
 def certificate(folder: Path) -> tuple[ssl.SSLContext, Path]:
     """Make a certificate for 127.0.0.1; returns the server's side, and the file of who trusts it."""
-    key, start = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
-    name = x509.Name([])
-    address = x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))])
-    made = (
-        x509.CertificateBuilder(name, name, key.public_key(), 1, start, start + timedelta(days=1))
-        .add_extension(address, critical=True)
-        .sign(key, hashes.SHA256())
-    )
+    pair = create_self_signed("test", ["127.0.0.1"])
     file = folder / "trusted.pem"
-    file.write_bytes(made.public_bytes(serialization.Encoding.PEM))
-    private = serialization.PrivateFormat.PKCS8
-    (folder / "k.pem").write_bytes(key.private_bytes(serialization.Encoding.PEM, private, serialization.NoEncryption()))
+    file.write_bytes(pair.certificate_pem)
+    (folder / "k.pem").write_bytes(pair.key_pem)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(file, folder / "k.pem")
     return context, file

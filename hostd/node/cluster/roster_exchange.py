@@ -4,7 +4,7 @@ The firewall admits only recorded addresses to the store and the API. A node wit
 changes while it was off, and a removed node therefore cannot reach the store to find out. They greet their peers on
 `peer_port` instead, which is open to every address.
 
-Both ends authenticate by their own keys (`hostd.node.nodekey`), pinned in the roster. Any other client fails in the TLS
+Both ends authenticate by their own keys (`hostd.node.identity`), pinned in the roster. Any other client fails in the TLS
 handshake. The only request is `POST /greet`: it can change the caller's own address and nothing else.
 """
 

@@ -288,7 +288,7 @@ def test_the_pin_is_of_the_certificate_that_is_served(tmp_path: Path) -> None:
 
     from discovery.wire.http.sync_client import certificate_pin
 
-    made = secrets.tls_certificate(["controller.lab.test", "*.lab.test"], 1_800_000_000)
+    made = secrets.tls_certificate(["controller.lab.test", "*.lab.test"])
     (tmp_path / "pem").write_text(made["certificate"] + made["private_key"])
     ssl.create_default_context(ssl.Purpose.CLIENT_AUTH).load_cert_chain(tmp_path / "pem")
     assert certificate_pin(ssl.PEM_cert_to_DER_cert(made["certificate"])) == made["pin"]

@@ -18,7 +18,6 @@ import pytest
 
 from controller.admin.bootstrap import secrets
 from controller.cli import config
-from discovery.wire import clock
 from tests.controller.cli.conftest import FlynnRunner
 
 FIRST, SECOND = "127.0.0.2", "127.0.0.3"
@@ -28,7 +27,7 @@ class Nodes:
     """Two HTTPS servers with one certificate. Each drops the connection after it has read a POST."""
 
     def __init__(self, directory: Path) -> None:
-        self.certificate = secrets.tls_certificate(["controller.example.test"], clock.now_s())
+        self.certificate = secrets.tls_certificate(["controller.example.test"])
         (directory / "server.pem").write_text(self.certificate["certificate"] + self.certificate["private_key"])
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(directory / "server.pem")

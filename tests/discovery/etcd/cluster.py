@@ -15,6 +15,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.contexts import client_context
+from discovery.wire.tls import certificates
 from hostd.node import ca as authorities
 from tests.discovery.etcd.test_etcd_differential import free_ports
 from tests.support.waiting import wait_until
@@ -34,8 +35,8 @@ class EtcdCluster:
         authority = authorities.Authority.ensure(directory)
         # etcd's JSON gateway also connects as a client.
         purposes = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
-        names = [authorities._general_name(address)]
-        self._server.write_bytes(authority._issue(authorities._name("etcd"), purposes, names, 1, None))
+        names = [certificates.host_alt_name(address)]
+        self._server.write_bytes(authority._issue(certificates.subject_name("etcd"), purposes, names, 1, None))
         self.client.write_bytes(authority.client("hostd"))
 
     @property

@@ -23,7 +23,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 import pytest
-from cryptography import x509
+from discovery.wire.tls.certificates import create_self_signed
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
@@ -192,19 +192,12 @@ def server(tmp_path: Path) -> Iterator[tuple[Server, str]]:
 
 def self_signed(directory: Path) -> tuple[ssl.SSLContext, str]:
     """Create a self-signed certificate, and return a server context and the certificate's pin."""
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "controller.example.test")])
-    start = datetime(2020, 1, 1, tzinfo=UTC)
-    certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, start, start + timedelta(days=40000)).sign(
-        key, hashes.SHA256()
-    )
-    (directory / "c.pem").write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
-    (directory / "k.pem").write_bytes(
-        key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    )
+    pair = create_self_signed("controller.example.test")
+    (directory / "c.pem").write_bytes(pair.certificate_pem)
+    (directory / "k.pem").write_bytes(pair.key_pem)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(directory / "c.pem", directory / "k.pem")
-    return context, certificate_pin(certificate.public_bytes(serialization.Encoding.DER))
+    return context, certificate_pin(ssl.PEM_cert_to_DER_cert(pair.certificate_pem.decode()))
 
 
 @pytest.fixture

@@ -39,7 +39,7 @@ def test_many_who_make_it_at_once_make_one(tmp_path: Path) -> None:
 def test_a_folder_without_one_says_what_to_do(tmp_path: Path) -> None:
     with pytest.raises(NotFound) as refusal:
         Authority.open(tmp_path)
-    assert refusal.value.hint == "hostd tls init"
+    assert refusal.value.hint == "create one with `hostd tls init`"
 
 
 def test_files_that_do_not_belong_together_are_refused(tmp_path: Path) -> None:

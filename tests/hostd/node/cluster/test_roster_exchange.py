@@ -8,7 +8,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from hostd.config import Config, load
-from hostd.node import identity, nodekey
+from hostd.node import identity
 from hostd.node.cluster import roster, roster_exchange
 from hostd.types import GreetingReply, Node, Roster
 from tests.discovery.members import DEADLINE_S, free_ports
@@ -17,7 +17,8 @@ from tests.discovery.members import DEADLINE_S, free_ports
 async def make_node(folder: Path, name: str, port: int, uuid: str = "") -> tuple[Config, Node]:
     config = load({"state_dir": str(folder), "run_dir": "/run/x", "peer_port": str(port)}, file=folder / "none")
     uuid = uuid or identity.new_id()
-    nodekey.create(config.node_pem, uuid)
+    folder.mkdir()
+    config.uuid_file.write_text(uuid)
     return config, Node(id=name, uuid=uuid, address="127.0.0.1", certificate=await identity.ensure_key(config))
 
 
