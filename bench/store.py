@@ -121,11 +121,11 @@ class Side:
 
 class Ours(Side):
     def prepare(self) -> None:
-        authority = Authority.make()
+        authority = Authority.create()
         (self.folder / "ca.pem").write_bytes(authority.certificate.public_bytes(Encoding.PEM))
         for number in range(MEMBERS):
             (self.folder / str(number)).mkdir()
-            (self.folder / str(number) / "tls.pem").write_bytes(authority.member(str(number)))
+            (self.folder / str(number) / "tls.pem").write_bytes(authority.issue_member(str(number)))
 
     def command(self, number: int) -> list[str]:
         members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in enumerate(self.peer_ports))

@@ -45,14 +45,14 @@ from hostd.jobs.recovery import Takeover
 from hostd.jobs.store import Store
 from hostd.logs.logs import Logs
 from hostd.node import dirs, identity, self_update, state_format, systemd, tls_listener, updates
-from hostd.node.checks import Checks
+from hostd.node.checks import NodeChecks
 from hostd.node.cluster import mesh
-from hostd.node.cluster.join import Joining
-from hostd.node.cluster.nodes import Cluster
-from hostd.node.cluster.probes import Peers
+from hostd.node.cluster.join import JoinServer
+from hostd.node.cluster.nodes import ClusterView
+from hostd.node.cluster.probes import PeerProber
 from hostd.node.cluster.roster import read_nodes
 from hostd.node.discovery_process import DiscoveryProcess
-from hostd.node.grants import Grants
+from hostd.node.grants import StoreGrants
 from hostd.node.registry import DiscoveryRegistry, Registry
 from hostd.runtime.cgroup.detect import find_disk, open_cgroups
 from hostd.runtime.launch import Launcher, NoStore, proxy_variables
@@ -91,7 +91,7 @@ class Node:
             id=config.host_id,
             service=HOST_SERVICE,
             host=config.host_ip,
-            port=tls_listener.address_of(config.api_listen)[1] or HOST_PORT,
+            port=tls_listener.split_address(config.api_listen)[1] or HOST_PORT,
             meta={
                 "url": f"unix://{config.api_socket}",
                 "version": VERSION,
@@ -99,7 +99,7 @@ class Node:
                 "cpus": str(os.cpu_count() or 1),
             },
         )
-        self._parts.registry.want(self._instance)
+        self._parts.registry.register_nowait(self._instance)
         if self._parts.retirement is not None:
             self._jobs.refuse_all(self._parts.retirement.message)
         await self._takeover.open()
@@ -114,10 +114,10 @@ class Node:
         if parts.retirement is not None:
             group.create_task(self.end_all())
             return
-        group.create_task(parts.conditions.publish(self._instance, parts.registry.want))
+        group.create_task(parts.conditions.publish(self._instance, parts.registry.register_nowait))
         group.create_task(self.host.counts.follow(parts.records))
         group.create_task(parts.network.run())
-        group.create_task(dirs.bound_logs(parts.config))
+        group.create_task(dirs.rotate_logs(parts.config))
         group.create_task(self.host.space.run())
         group.create_task(parts.files.unpack_images())
         group.create_task(self._jobs.watch_limits())
@@ -129,7 +129,7 @@ class Node:
         if parts.discovery is not None:
             group.create_task(parts.discovery.run())
             group.create_task(parts.checks.watch_store(lambda: parts.registry.last_error))
-        if isinstance(parts.launcher.grants, Grants):
+        if isinstance(parts.launcher.grants, StoreGrants):
             group.create_task(parts.launcher.grants.run(self._granted))
         if isinstance(parts.registry, DiscoveryRegistry):
             group.create_task(parts.registry.run())
@@ -173,19 +173,19 @@ async def open_parts(config: Config) -> AsyncIterator[Parts]:
         stack.push_async_callback(network.close)
         services: Services | None = None
         registry = Registry()
-        cluster: Cluster | None = None
-        joining: Joining | None = None
+        cluster: ClusterView | None = None
+        joining: JoinServer | None = None
         if config.has_discovery and retirement is None:
             services = Services(f"unix://{config.discovery_socket}")
             stack.push_async_callback(services.close)
             registry = await _open_registry(config, store, records, spawner)
             stack.push_async_callback(registry.close)
-            cluster = Cluster(config, network.set_members)
+            cluster = ClusterView(config, network.set_members)
             stack.push_async_callback(cluster.close)
-            joining = Joining(config, cluster)
+            joining = JoinServer(config, cluster)
             stack.push_async_callback(joining.close)
-        grants = Grants(config) if config.store_url and retirement is None else NoStore()
-        if isinstance(grants, Grants):
+        grants = StoreGrants(config) if config.store_url and retirement is None else NoStore()
+        if isinstance(grants, StoreGrants):
             stack.push_async_callback(grants.close)
         files = FilesStep(
             config.state_dir,
@@ -210,7 +210,7 @@ async def open_parts(config: Config) -> AsyncIterator[Parts]:
         yield Parts(
             config=config,
             conditions=conditions,
-            checks=Checks(config, cgroups, conditions),
+            checks=NodeChecks(config, cgroups, conditions),
             retirement=retirement,
             store=store,
             records=records,
@@ -242,12 +242,12 @@ async def _open_registry(config: Config, store: Store, records: Records, spawner
     return DiscoveryRegistry(address, old_lease=old_lease, save_lease=save_lease, kill_after=kill_after)
 
 
-def _peers(config: Config, cluster: Cluster | None) -> Peers | None:
-    port = tls_listener.address_of(config.api_listen)[1]
+def _peers(config: Config, cluster: ClusterView | None) -> PeerProber | None:
+    port = tls_listener.split_address(config.api_listen)[1]
     if cluster is None or not port:
         return None
     device = config.mesh_device if kept_mesh(config.state_dir) else ""
-    return Peers(config.host_id, (config.host_ip, port), self_update.version(), lambda: cluster.nodes, device)
+    return PeerProber(config.host_id, (config.host_ip, port), self_update.version(), lambda: cluster.nodes, device)
 
 
 def _resolver(services: Services | None) -> Callable[[str], Awaitable[list[tuple[str, int]]]]:
@@ -345,7 +345,7 @@ async def run(settings: Config) -> None:
     Raises `ServiceError`, `OSError`: the node could not be opened the first time.
     """
     config = settings
-    stop, ready, service = asyncio.Event(), asyncio.Event(), systemd.Teller()
+    stop, ready, service = asyncio.Event(), asyncio.Event(), systemd.SystemdNotifier()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
@@ -355,7 +355,7 @@ async def run(settings: Config) -> None:
         gc.freeze()
         ready.set()
         log.info("ready: host %s at %s, API on %s", config.host_id, config.host_ip, config.api_socket)
-        service.tell(systemd.READY)
+        service.notify(systemd.READY)
 
     pause_s = _REOPEN_FIRST_S
     while True:
@@ -367,7 +367,7 @@ async def run(settings: Config) -> None:
                 dirs.remove_run_dirs(config)
             elif not stop.is_set() and (must_reopen() or settings_of.with_host_ip(settings).host_ip != config.host_ip):
                 continue  # the latter: it has been put on a mesh
-            service.tell(systemd.STOPPING)
+            service.notify(systemd.STOPPING)
             return
         except Exception as error:
             if not ready.is_set():
@@ -396,7 +396,7 @@ def main(config: Config) -> int:
     if os.geteuid() != 0:
         raise Unauthorized("hostd has to run as root", hint="sudo hostd up")
     state_format.initialize(config.state_dir)
-    dirs.make_dirs(config)
+    dirs.create_dirs(config)
     with dirs.locked(config):
         state_format.migrate(config.state_dir)
         asyncio.run(run(config))

@@ -181,7 +181,7 @@ class ProgramSwitch:
     async def _cluster_lock(self) -> AsyncIterator[None]:
         """Keep other nodes from restarting, and this node registered. Without a working store there is no lock."""
         with contextlib.suppress(Internal):
-            await retry_check("no store", lambda: updates.check_store(self._config), 2 * updates.PROBE_S)
+            await retry_check("no store", lambda: updates.check_store(self._config), 2 * updates.PROBE_TIMEOUT_S)
             self._had_store = True
         if not self._had_store:
             self._report("the store was not working before the update")
@@ -389,7 +389,7 @@ class ProgramSwitch:
         raise Internal(f"the store is not healthy after {timeout_s:g} s: {reason}{_log_since(path, offset)}")
 
     async def _check_store(self) -> None:
-        async with HttpClient(f"unix://{self._config.discovery_socket}", timeout_s=updates.PROBE_S) as store:
+        async with HttpClient(f"unix://{self._config.discovery_socket}", timeout_s=updates.PROBE_TIMEOUT_S) as store:
             await store.request("GET", "/status")
         if self._had_store:  # otherwise the quorum may need other nodes to be repaired first
             await self._store.lease_revoke(await self._store.lease_grant(_LOCK_TTL_S))

@@ -28,7 +28,7 @@ def init_ca(target: DaemonTarget, fresh: bool) -> None:
     from hostd.node.ca import Authority, authority_file, expiry
 
     directory = target.local_config().tls_dir
-    Authority.ensure(directory, is_fresh=fresh)
+    Authority.ensure(directory, replace=fresh)
     print(f"this host's CA is in {directory} and is valid until {expiry(authority_file(directory)):%Y-%m-%d}")
     if fresh:
         print("all earlier certificates become invalid when hostd restarts; jobs keep running")
@@ -67,7 +67,7 @@ def issue_client_certificate(
     authority = Authority.ensure(target.local_config().tls_dir)
     if sys.stdout.isatty():
         raise Invalid("refusing to print a private key to a terminal", hint="run `hostd tls client NAME > FILE`")
-    bundle = authority.client(name, is_read_only=read_only, role=role or "", prefixes=prefixes, days=days)
+    bundle = authority.issue_client(name, is_read_only=read_only, role=role or "", prefixes=prefixes, days=days)
     print(bundle.decode(), end="")
 
 

@@ -23,7 +23,7 @@ from hostd.config import Config
 from hostd.node import discovery_process, self_update, updates
 from hostd.node.cluster.roster import read_nodes
 from hostd.node.identity import node_uuid, retirement
-from hostd.node.updates import Attempt, UpdateRequest, UpdateStatus
+from hostd.node.updates import UpdateAttempt, UpdateRequest, UpdateStatus
 
 STORE_TIMEOUT_S = 30.0
 _UNREACHABLE_TIMEOUT_S = 75.0
@@ -131,7 +131,7 @@ class ClusterUpdate:
             async with HttpClient(self._address(node_id), timeout_s=10) as node:
                 await node.request("POST", "/update", body=request)
 
-        async def poll() -> Attempt:
+        async def poll() -> UpdateAttempt:
             return (await self._get_status(node_id)).last
 
         # The node may be busy with a pending update. The request's ID makes it safe to repeat.
@@ -145,9 +145,9 @@ class ClusterUpdate:
         self,
         node_id: str,
         request: UpdateRequest,
-        poll: Callable[[], Awaitable[Attempt]],
+        poll: Callable[[], Awaitable[UpdateAttempt]],
         on_unreachable: Callable[[], object] = lambda: None,
-    ) -> Attempt:
+    ) -> UpdateAttempt:
         """Print the steps of an update until it ends. Raises `Internal` if it fails."""
         printed_steps, last_response_s, failure = (
             0,
@@ -253,7 +253,7 @@ def update(target: DaemonTarget, node_ids: Sequence[str], program: str | None) -
     """
     config = target.local_config()
     background.require_root()
-    self_update.check()
+    self_update.require_installed()
     if program and node_ids:
         raise Invalid("--local updates only this node", hint="leave out the node names")
 

@@ -14,8 +14,8 @@ from hostd.jobs.context import Parts
 from hostd.jobs.jobs import Jobs
 from hostd.node import identity, self_update
 from hostd.node.cluster import mesh
-from hostd.node.cluster.join import Joining
-from hostd.node.cluster.nodes import Cluster
+from hostd.node.cluster.join import JoinServer
+from hostd.node.cluster.nodes import ClusterView
 from hostd.types import ClusterReport, HostStatus, NodeReport, Stats
 
 
@@ -35,7 +35,7 @@ class Host:
         self._jobs = jobs
 
     @property
-    def cluster(self) -> Cluster:
+    def cluster(self) -> ClusterView:
         """Return the cluster. Raises `Unavailable`: this host is in none."""
         if (retirement := self._parts.retirement) is not None:
             raise Unavailable(retirement.message, hint=retirement.hint)
@@ -44,7 +44,7 @@ class Host:
         return self._parts.cluster
 
     @property
-    def joining(self) -> Joining:
+    def joining(self) -> JoinServer:
         """Return what lets others into the cluster. Raises `Unavailable`, as `cluster`."""
         assert self.cluster
         assert self._parts.joining
@@ -55,7 +55,7 @@ class Host:
 
         Raises `Conflict` (there are other nodes) or `Unavailable`.
         """
-        if await mesh.found(self.config, self.cluster.nodes):
+        if await mesh.create(self.config, self.cluster.nodes):
             self.shut_down(has_jobs=False)
 
     def shut_down(self, *, has_jobs: bool) -> None:

@@ -10,10 +10,10 @@ from hostd.config import Config
 from hostd.jobs.records import Records
 from hostd.jobs.store import Store
 from hostd.logs.logs import Logs
-from hostd.node.checks import Checks
-from hostd.node.cluster.join import Joining
-from hostd.node.cluster.nodes import Cluster
-from hostd.node.cluster.probes import Peers
+from hostd.node.checks import NodeChecks
+from hostd.node.cluster.join import JoinServer
+from hostd.node.cluster.nodes import ClusterView
+from hostd.node.cluster.probes import PeerProber
 from hostd.node.discovery_process import DiscoveryProcess
 from hostd.node.registry import Registry
 from hostd.runtime.cgroup.tree import CgroupStep
@@ -30,7 +30,7 @@ class Parts:
 
     config: Config
     conditions: Conditions
-    checks: Checks
+    checks: NodeChecks
     retirement: Condition | None
     """Set on a node that is no longer a member: it runs no jobs and has no cluster."""
     store: Store
@@ -44,6 +44,6 @@ class Parts:
     starts: asyncio.Semaphore
     registry: Registry
     discovery: DiscoveryProcess | None
-    cluster: Cluster | None
-    joining: Joining | None
-    peers: Peers | None
+    cluster: ClusterView | None
+    joining: JoinServer | None
+    peers: PeerProber | None

@@ -89,7 +89,7 @@ class JobRun:
         self._launched, self._is_waiting, self._is_adopted = fds, is_waiting, True
         if self._job.is_up:
             for index, port in self._service_ports():
-                self._parts.registry.want(self.instance(index, port))
+                self._parts.registry.register_nowait(self.instance(index, port))
 
     def on_exit(self, exited: Exited) -> None:
         """Take note that the process has ended."""
@@ -477,7 +477,7 @@ class JobRun:
             why = "because the host has no memory left" if met.is_host_oom else limit
             self._say(f"{kills} {'process was' if kills == 1 else 'processes were'} killed {why}")
             if met.is_host_oom:
-                self._parts.checks.note_host_oom_kill()
+                self._parts.checks.record_host_oom_kill()
         if met.forks_refused > self.met.forks_refused:
             limit = f"pids limit of {self.spec.resources.pids_max} reached"
             self._say(f"{limit}: {met.forks_refused - self.met.forks_refused} new processes or threads refused")

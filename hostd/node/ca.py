@@ -40,7 +40,7 @@ from cryptography.x509.oid import NameOID
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from discovery.wire.tls import certificates
-from discovery.wire.tls import identity as roles
+from discovery.wire.tls import identity as tls_identity
 from discovery.wire.tls import services as service_tls
 from discovery.wire.tls.certificates import CLIENT_AUTH, SERVER_AUTH, CertifiedKey, host_alt_name, subject_name
 from rootfs.oci.store import write_durably
@@ -50,19 +50,19 @@ _MEMBER_ID = re.compile(r"[A-Za-z0-9\[][A-Za-z0-9:._@\[\]-]{0,62}")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9 ._@-]{0,62}")
 
 
-def authority_file(folder: Path) -> Path:
+def authority_file(directory: Path) -> Path:
     """Return the path of the trusted CA certificates."""
-    return folder / "ca.pem"
+    return directory / "ca.pem"
 
 
-def server_file(folder: Path) -> Path:
+def server_file(directory: Path) -> Path:
     """Return the path of the certificate and key that the node presents to clients."""
-    return folder / "server.pem"
+    return directory / "server.pem"
 
 
-def member_file(folder: Path) -> Path:
+def member_file(directory: Path) -> Path:
     """Return the path of the certificate and key that the node presents to other nodes."""
-    return folder / "member.pem"
+    return directory / "member.pem"
 
 
 def _now() -> datetime:
@@ -70,9 +70,9 @@ def _now() -> datetime:
 
 
 @contextlib.contextmanager
-def _alone(folder: Path) -> Iterator[None]:
+def _locked(directory: Path) -> Iterator[None]:
     """Lock the TLS directory, because the daemon and a command may write to it at the same time."""
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX)
         yield
@@ -89,30 +89,30 @@ class Authority:
         self.trusted = trusted or signer.certificate_pem
 
     @classmethod
-    def ensure(cls, folder: Path, *, is_fresh: bool = False) -> Authority:
+    def ensure(cls, directory: Path, *, replace: bool = False) -> Authority:
         """Return the CA in `directory`, creating it if there is none. `replace` discards an existing CA."""
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with _alone(folder):
-            if not is_fresh:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with _locked(directory):
+            if not replace:
                 with contextlib.suppress(NotFound):
-                    return cls.open(folder)
-            made = cls.make()
-            for path in (server_file(folder), member_file(folder)):
+                    return cls.open(directory)
+            authority = cls.create()
+            for path in (server_file(directory), member_file(directory)):
                 path.unlink(missing_ok=True)
-            write_durably(folder / "ca.key", made.signer.key_pem, mode=0o600)
-            write_durably(authority_file(folder), made.signer.certificate_pem, mode=0o600)
-            return made
+            write_durably(directory / "ca.key", authority.signer.key_pem, mode=0o600)
+            write_durably(authority_file(directory), authority.signer.certificate_pem, mode=0o600)
+            return authority
 
     @classmethod
-    def open(cls, folder: Path) -> Authority:
+    def open(cls, directory: Path) -> Authority:
         """Load the CA in `directory`. Raises `NotFound` or `Invalid`."""
         try:
-            return cls.parse(authority_file(folder).read_bytes(), (folder / "ca.key").read_bytes())
+            return cls.parse(authority_file(directory).read_bytes(), (directory / "ca.key").read_bytes())
         except FileNotFoundError as error:
-            raise NotFound(f"no certificate authority in {folder}", hint="create one with `hostd tls init`") from error
+            raise NotFound(f"no certificate authority in {directory}", hint="create one with `hostd tls init`") from error
         except ValueError as error:
             hint = "`hostd tls init --fresh` creates a new CA"
-            raise Invalid(f"cannot load the certificate authority in {folder}: {error}", hint=hint) from error
+            raise Invalid(f"cannot load the certificate authority in {directory}: {error}", hint=hint) from error
 
     @classmethod
     def parse(cls, trusted: bytes, key_pem: bytes) -> Authority:
@@ -124,15 +124,15 @@ class Authority:
         raise ValueError("the CA key belongs to no certificate in ca.pem")
 
     @classmethod
-    def make(cls) -> Authority:
+    def create(cls) -> Authority:
         """Create a CA in memory."""
         return cls(certificates.create_ca("hostd authority " + os.urandom(4).hex()))
 
-    def server(self, names: Iterable[str], *, days: float | None = None, begin: datetime | None = None) -> bytes:
+    def issue_server(self, names: Iterable[str], *, days: float | None = None, not_before: datetime | None = None) -> bytes:
         """Issue a server certificate for host names and addresses, and return it with its key as PEM."""
-        return self._issue(subject_name("hostd"), [SERVER_AUTH], [host_alt_name(name) for name in names], days, begin)
+        return self._issue(subject_name("hostd"), [SERVER_AUTH], [host_alt_name(name) for name in names], days, not_before)
 
-    def client(
+    def issue_client(
         self,
         name: str,
         *,
@@ -140,7 +140,7 @@ class Authority:
         role: str = "",
         prefixes: Sequence[str] = (),
         days: float = CLIENT_DAYS,
-        begin: datetime | None = None,
+        not_before: datetime | None = None,
     ) -> bytes:
         """Issue a client certificate, and return a PEM bundle of the certificate, its key and the trusted CAs.
 
@@ -149,30 +149,30 @@ class Authority:
         Raises:
             Invalid: the name, the role, the prefixes or the number of days is not allowed.
         """
-        if role not in ("", *roles.ROLES) or (is_read_only and role not in ("", roles.READ_ONLY)):
-            raise Invalid(f"cannot issue a certificate with role {role[:40]!r}", hint="use " + ", ".join(roles.ROLES))
-        if bool(prefixes) != (role == roles.JOB) or not all(prefixes):
+        if role not in ("", *tls_identity.ROLES) or (is_read_only and role not in ("", tls_identity.READ_ONLY)):
+            raise Invalid(f"cannot issue a certificate with role {role[:40]!r}", hint="use " + ", ".join(tls_identity.ROLES))
+        if bool(prefixes) != (role == tls_identity.JOB) or not all(prefixes):
             raise Invalid("the role `job` requires non-empty key prefixes, and no other role accepts any")
         if not _NAME.fullmatch(name):
             raise Invalid(f"invalid client name {name[:80]!r}", hint="use 1 to 63 letters, digits, spaces and ._@-")
         if not 0 < days <= CLIENT_DAYS_MAX:
             raise Invalid(f"invalid validity period of {days:g} days", hint=f"use up to {CLIENT_DAYS_MAX} days")
-        subject = subject_name(name, roles.READ_ONLY if is_read_only else role)
-        alt_names = [x509.UniformResourceIdentifier(roles.prefix_uri(prefix)) for prefix in prefixes]
-        return self._issue(subject, [CLIENT_AUTH], alt_names, days, begin) + self.trusted
+        subject = subject_name(name, tls_identity.READ_ONLY if is_read_only else role)
+        alt_names = [x509.UniformResourceIdentifier(tls_identity.prefix_uri(prefix)) for prefix in prefixes]
+        return self._issue(subject, [CLIENT_AUTH], alt_names, days, not_before) + self.trusted
 
-    def job(self, host_id: str, job_id: str, serial: int, prefixes: Sequence[str]) -> bytes:
-        """Issue a job's certificate, and return a PEM bundle like that of `client`.
+    def issue_job(self, host_id: str, job_id: str, serial: int, prefixes: Sequence[str]) -> bytes:
+        """Issue a job's certificate, and return a PEM bundle like that of `issue_client`.
 
         The certificate does not expire, because a running job cannot be given another. It is accepted only while the
         store holds this host's grant for the job, which is deleted when the job ends.
         """
-        uris = [*map(roles.prefix_uri, prefixes), roles.grant_uri(host_id, job_id)]
+        uris = [*map(tls_identity.prefix_uri, prefixes), tls_identity.grant_uri(host_id, job_id)]
         alt_names = [x509.UniformResourceIdentifier(uri) for uri in uris]
-        return self._issue(subject_name(job_id, roles.JOB), [CLIENT_AUTH], alt_names, serial=serial) + self.trusted
+        return self._issue(subject_name(job_id, tls_identity.JOB), [CLIENT_AUTH], alt_names, serial=serial) + self.trusted
 
-    def member(
-        self, id: str, *, names: Sequence[str] = (), days: float | None = None, begin: datetime | None = None
+    def issue_member(
+        self, id: str, *, names: Sequence[str] = (), days: float | None = None, not_before: datetime | None = None
     ) -> bytes:
         """Issue a store member's certificate, for use as server and client, and return it with its key as PEM.
 
@@ -181,12 +181,12 @@ class Authority:
         if not _MEMBER_ID.fullmatch(id):
             raise Invalid(f"invalid member ID {id[:80]!r}", hint="use 1 to 63 letters, digits and :._@[]-")
         alt_names = [x509.DNSName(name) for name in names]
-        return self._issue(subject_name(id, roles.MEMBER), [SERVER_AUTH, CLIENT_AUTH], alt_names, days, begin)
+        return self._issue(subject_name(id, tls_identity.MEMBER), [SERVER_AUTH, CLIENT_AUTH], alt_names, days, not_before)
 
-    def service(self, service: str) -> bytes:
+    def issue_service(self, service: str) -> bytes:
         """Issue the server certificate of a platform service, and return it with its key as PEM."""
         name = service_tls.server_name(service)
-        return self._issue(subject_name(name, roles.SERVICE), [SERVER_AUTH], [x509.DNSName(name)])
+        return self._issue(subject_name(name, tls_identity.SERVICE), [SERVER_AUTH], [x509.DNSName(name)])
 
     def _issue(
         self,
@@ -194,7 +194,7 @@ class Authority:
         purposes: Iterable[x509.ObjectIdentifier],
         names: Sequence[x509.GeneralName],
         days: float | None = None,
-        begin: datetime | None = None,
+        not_before: datetime | None = None,
         serial: int = 0,
     ) -> bytes:
         """Return a new certificate and its key as PEM. `days` counts from `not_before`, or else from now."""
@@ -203,71 +203,71 @@ class Authority:
             subject,
             purposes,
             names,
-            not_before=begin or certificates.EARLIEST,
-            not_after=certificates.NO_EXPIRY if days is None else (begin or _now()) + timedelta(days=days),
+            not_before=not_before or certificates.EARLIEST,
+            not_after=certificates.NO_EXPIRY if days is None else (not_before or _now()) + timedelta(days=days),
             serial=serial,
         ).pem
 
 
-def ensure_node(folder: Path, host_id: str, names: Sequence[str]) -> bool:
+def ensure_node(directory: Path, host_id: str, names: Sequence[str]) -> bool:
     """Ensure that the node has certificates from the signing CA, and return whether any was issued."""
-    Authority.ensure(folder)
-    with _alone(folder):
-        authority = Authority.open(folder)  # under the lock, because a rotation may be replacing it
-        server, member = server_file(folder), member_file(folder)
-        is_server_old = not _is_good(server, authority, names=names)
+    Authority.ensure(directory)
+    with _locked(directory):
+        authority = Authority.open(directory)  # under the lock, because a rotation may be replacing it
+        server, member = server_file(directory), member_file(directory)
+        is_server_old = not _is_current(server, authority, names=names)
         if is_server_old:
-            write_durably(server, authority.server(names), mode=0o600)
-        node_names = [name for name in names if name.endswith(roles.NODE_DOMAIN)]
-        if is_member_old := not _is_good(member, authority, names=node_names, common=host_id):
-            write_durably(member, authority.member(host_id, names=node_names), mode=0o600)
-        _ensure_services(folder, authority)
+            write_durably(server, authority.issue_server(names), mode=0o600)
+        node_names = [name for name in names if name.endswith(tls_identity.NODE_DOMAIN)]
+        if is_member_old := not _is_current(member, authority, names=node_names, common_name=host_id):
+            write_durably(member, authority.issue_member(host_id, names=node_names), mode=0o600)
+        _ensure_services(directory, authority)
     return is_server_old or is_member_old
 
 
-def _ensure_services(folder: Path, authority: Authority) -> None:
+def _ensure_services(directory: Path, authority: Authority) -> None:
     """Bring each platform service's directory up to date. Jobs mount these, so only the files are ever replaced."""
-    bundle = authority_file(folder).read_bytes()
+    bundle = authority_file(directory).read_bytes()
     for service in service_tls.PLATFORM_SERVICES:
-        directory = folder / service_tls.SERVICES_DIR / service
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        ca_file, certificate_file = directory / service_tls.CA_FILE, directory / service_tls.CERTIFICATE_FILE
+        service_dir = directory / service_tls.SERVICES_DIR / service
+        service_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        ca_file, certificate_file = service_dir / service_tls.CA_FILE, service_dir / service_tls.CERTIFICATE_FILE
         if not ca_file.exists() or ca_file.read_bytes() != bundle:
             write_durably(ca_file, bundle, mode=0o600)
         try:
             certificate = x509.load_pem_x509_certificate(certificate_file.read_bytes())
             certificate.verify_directly_issued_by(authority.certificate)
         except (OSError, ValueError, InvalidSignature):
-            write_durably(certificate_file, authority.service(service), mode=0o600)
+            write_durably(certificate_file, authority.issue_service(service), mode=0o600)
 
 
-def _is_good(path: Path, authority: Authority, *, names: Sequence[str] = (), common: str = "") -> bool:
+def _is_current(path: Path, authority: Authority, *, names: Sequence[str] = (), common_name: str = "") -> bool:
     try:
         certificate = x509.load_pem_x509_certificate(path.read_bytes())
         certificate.verify_directly_issued_by(authority.certificate)
-        is_as_wanted = True
+        has_names = True
         if names:
-            found = set(certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
-            is_as_wanted = found == {host_alt_name(name) for name in names}
-        if common:
-            is_as_wanted &= certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value == common
+            actual_names = set(certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
+            has_names = actual_names == {host_alt_name(name) for name in names}
+        if common_name:
+            has_names &= certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value == common_name
     except Exception:  # noqa: BLE001 — missing, truncated or from another CA: it is reissued in every case
         return False
     issuer = authority.certificate
     return (
-        is_as_wanted
+        has_names
         and certificate.not_valid_before_utc == issuer.not_valid_before_utc
         and certificate.not_valid_after_utc == issuer.not_valid_after_utc
     )
 
 
-def generate(folder: Path) -> dict[str, str]:
+def generate(directory: Path) -> dict[str, str]:
     """Return the fields of a `hostd.types.NewAuthority`. Nothing is written."""
-    new_ca, probe = Authority.make().signer, Authority.open(folder).member("rotation-probe")
+    new_ca, probe = Authority.create().signer, Authority.open(directory).issue_member("rotation-probe")
     return {"certificate": new_ca.certificate_pem.decode(), "key": new_ca.key_pem.decode(), "probe": probe.decode()}
 
 
-def rotate(folder: Path, step: str, certificate: bytes, key: bytes = b"") -> None:
+def rotate(directory: Path, step: str, certificate: bytes, key: bytes = b"") -> None:
     """Run the step `trust`, `switch` or `drop` for a new CA (PEM). Call `ensure_node` afterwards.
 
     Each step replaces one file atomically and can be repeated. Only `switch` needs the key.
@@ -278,17 +278,17 @@ def rotate(folder: Path, step: str, certificate: bytes, key: bytes = b"") -> Non
     """
     new = x509.load_pem_x509_certificate(certificate)
     certificate = new.public_bytes(Encoding.PEM)
-    with _alone(folder):
-        current = Authority.open(folder)
+    with _locked(directory):
+        current = Authority.open(directory)
         is_trusted = new in x509.load_pem_x509_certificates(current.trusted)
         if step == "trust":
             if not is_trusted:
-                write_durably(authority_file(folder), current.trusted + certificate, mode=0o600)
+                write_durably(authority_file(directory), current.trusted + certificate, mode=0o600)
         elif step == "switch" and is_trusted:
             Authority.parse(certificate, key)
-            write_durably(folder / "ca.key", key, mode=0o600)
+            write_durably(directory / "ca.key", key, mode=0o600)
         elif step == "drop" and current.certificate == new:
-            write_durably(authority_file(folder), certificate, mode=0o600)
+            write_durably(authority_file(directory), certificate, mode=0o600)
         else:
             raise Conflict(f"cannot run the step {step}: this node has not run the previous step for the new CA")
 
@@ -306,22 +306,22 @@ def main(arguments: Sequence[str]) -> int:
     generate DIR                       print a new CA as JSON
     rotate DIR STEP HOST NAME...       run a rotation step for the CA that is read from standard input
     """
-    what, folder, *rest = arguments
-    if what == "job":
+    command, directory, *rest = arguments
+    if command == "job":
         host_id, job_id, serial, *prefixes = rest
-        bundle = Authority.ensure(Path(folder)).job(host_id, job_id, int(serial), prefixes)
+        bundle = Authority.ensure(Path(directory)).issue_job(host_id, job_id, int(serial), prefixes)
         sys.stdout.write(bundle.decode())
-    elif what == "generate":
-        json.dump(generate(Path(folder)), sys.stdout)
-    elif what == "rotate":
+    elif command == "generate":
+        json.dump(generate(Path(directory)), sys.stdout)
+    elif command == "rotate":
         new = json.load(sys.stdin)  # not on the command line, where `ps` would show the key
         try:
-            rotate(Path(folder), rest[0], new["certificate"].encode(), new["key"].encode())
+            rotate(Path(directory), rest[0], new["certificate"].encode(), new["key"].encode())
         except Conflict as error:
             sys.stderr.write(error.message)
             return error.exit_code
-        ensure_node(Path(folder), rest[1], rest[2:])
-    elif ensure_node(Path(folder), rest[0], rest[1:]):
+        ensure_node(Path(directory), rest[1], rest[2:])
+    elif ensure_node(Path(directory), rest[0], rest[1:]):
         sys.stdout.write("certificates for " + ", ".join(rest) + "\n")
     return 0
 

@@ -31,22 +31,22 @@ _INODES_RESERVE = 10_000
 _HYSTERESIS_PERCENT = 2
 
 
-def disk_condition(config: Config, disk: os.statvfs_result, before: Condition | None) -> Condition | None:
-    """Judge the file system of the state directory, given the previous verdict.
+def disk_condition(config: Config, disk: os.statvfs_result, previous: Condition | None) -> Condition | None:
+    """Return the condition of the state directory's file system, given the previous condition.
 
     Usage above `gc_disk_high_percent` is a warning. Placement is blocked when less than 5 % and less than 2 GiB (or
     10,000 inodes) are free, or when the file system is read-only.
     """
-    node, where = config.host_id, f"The disk of node {config.host_id} ({config.state_dir})"
+    node, subject = config.host_id, f"The disk of node {config.host_id} ({config.state_dir})"
     drain = f"`hostd drain {node}` moves its jobs to other nodes."
     if disk.f_flag & os.ST_RDONLY:
-        return Condition("disk", f"{where} is read-only.", f"Check `dmesg` there for I/O errors. {drain}", True)
+        return Condition("disk", f"{subject} is read-only.", f"Check `dmesg` there for I/O errors. {drain}", True)
     hint = f"Run `hostd df` and `hostd gc` on {node}, or enlarge the disk. {drain}"
-    slack_percent = _HYSTERESIS_PERCENT if before else 0
-    reserve_factor = 1.25 if before and before.blocks_placement else 1.0
+    slack_percent = _HYSTERESIS_PERCENT if previous else 0
+    reserve_factor = 1.25 if previous and previous.blocks_placement else 1.0
     free_bytes = disk.f_bavail * disk.f_frsize
     size_bytes = (disk.f_blocks - disk.f_bfree) * disk.f_frsize + free_bytes  # as df(1) counts
-    found = []
+    conditions = []
     for size, free, high_percent, reserve, text in (
         (size_bytes, free_bytes, config.gc_disk_high_percent, _DISK_RESERVE_BYTES, f"{free_bytes // MIB} MiB"),
         (disk.f_files, disk.f_favail, _INODES_HIGH_PERCENT, _INODES_RESERVE, f"{disk.f_favail} inodes"),
@@ -56,25 +56,25 @@ def disk_condition(config: Config, disk: os.statvfs_result, before: Condition | 
         used_percent = 100 * (size - free) / size
         is_critical = free < min(reserve, size / 20) * reserve_factor
         if is_critical or used_percent > high_percent - slack_percent:
-            found.append(Condition("disk", f"{where} is {used_percent:.0f} % full: {text} free.", hint, is_critical))
-    return max(found, key=lambda each: each.blocks_placement, default=None)
+            conditions.append(Condition("disk", f"{subject} is {used_percent:.0f} % full: {text} free.", hint, is_critical))
+    return max(conditions, key=lambda each: each.blocks_placement, default=None)
 
 
 def memory_condition(
-    node: str, memory: Memory, stalled_percent: float, *, had_oom_kill: bool, before: Condition | None
+    node: str, memory: Memory, stalled_percent: float, *, had_oom_kill: bool, previous: Condition | None
 ) -> Condition | None:
-    """Judge the memory that jobs can use. `stalled_percent` is the machine's PSI `full avg10` for memory.
+    """Return the condition of the memory available to jobs. `stalled_percent` is the memory PSI `full avg10`.
 
     PSI also counts a job that thrashes within its own limit. It is therefore trusted only while memory is scarce, or
     one app could take a node out of service.
     """
     available_percent = 100 * memory.available_bytes / max(1, memory.size_bytes)
-    low_percent = 5 + (_HYSTERESIS_PERCENT if before else 0)
+    low_percent = 5 + (_HYSTERESIS_PERCENT if previous else 0)
     if had_oom_kill:
         reason = "the kernel killed jobs that were within their own limits"
     elif available_percent < low_percent and memory.available_bytes < 1024 * MIB:
         reason = f"{memory.available_bytes // MIB} of {memory.size_bytes // MIB} MiB are available"
-    elif available_percent < 3 * low_percent and stalled_percent > (5 if before else 10):
+    elif available_percent < 3 * low_percent and stalled_percent > (5 if previous else 10):
         reason = f"all processes waited for memory {stalled_percent:.0f} % of the time"
     else:
         return None
@@ -84,7 +84,7 @@ def memory_condition(
     return Condition("memory", f"Node {node} is short of memory: {reason}.", hint, blocks_placement=True)
 
 
-class Checks:
+class NodeChecks:
     """Runs the checks of one node."""
 
     def __init__(self, config: Config, cgroups: CgroupStep, conditions: Conditions) -> None:
@@ -94,7 +94,7 @@ class Checks:
         self._oom_kill_at_s = -math.inf
         self._was_memory_short = False
 
-    def note_host_oom_kill(self) -> None:
+    def record_host_oom_kill(self) -> None:
         """Record that a job lost a process although it was within its own memory limit."""
         self._oom_kill_at_s = clock.monotonic_s()
 
@@ -115,28 +115,28 @@ class Checks:
 
     def _check_memory(self) -> None:
         stalled = re.search(r"^full avg10=([\d.]+)", read_file("/proc/pressure/memory"), re.MULTILINE)
-        found = memory_condition(
+        condition = memory_condition(
             self._config.host_id,
             self.memory(),
             float(stalled[1]) if stalled else 0.0,
             had_oom_kill=clock.monotonic_s() - self._oom_kill_at_s < OOM_HOLD_S,
-            before=self._conditions.get("memory"),
+            previous=self._conditions.get("memory"),
         )
-        if (found is not None) == self._was_memory_short:  # two samples in a row must agree
-            self._conditions.set("memory", found)
-        self._was_memory_short = found is not None
+        if (condition is not None) == self._was_memory_short:  # two samples in a row must agree
+            self._conditions.set("memory", condition)
+        self._was_memory_short = condition is not None
 
     async def watch_store(self, registry_error: Callable[[], str]) -> None:
         """Check access to the store until cancelled. `registry_error` returns why the lease is not renewed, if so."""
         node, failing_since_s = self._config.host_id, math.inf
         async with Store(f"unix://{self._config.discovery_socket}", timeout_s=_STORE_TIMEOUT_S) as store:
             while True:
-                began_s = clock.monotonic_s()
+                started_at_s = clock.monotonic_s()
                 error = await self._probe_store(store) or registry_error()
                 if not error:
                     failing_since_s = math.inf
                     self._conditions.set("store", None)
-                elif began_s - failing_since_s >= STORE_GRACE_S - _STORE_TIMEOUT_S:
+                elif started_at_s - failing_since_s >= STORE_GRACE_S - _STORE_TIMEOUT_S:
                     message = f"Node {node} cannot use the store: {error}."
                     hint = f"See {self._config.state_dir}/discovery.log on {node}."
                     self._conditions.set("store", Condition("store", message, hint, blocks_placement=True))

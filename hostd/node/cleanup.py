@@ -1,4 +1,4 @@
-"""Remove what a node has left in the kernel, by name: for `hostd down`, whatever became of its daemon and spawner."""
+"""Remove a node's processes and kernel objects by name, even if its daemon and spawner have crashed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import msgspec
 from discovery.wire.errors import ServiceError
 from hostd.config import Config
 from hostd.node.dirs import remove_run_dirs
-from hostd.node.discovery_process import beginning
+from hostd.node.discovery_process import command_prefix
 from hostd.runtime.cgroup.detect import open_cgroups
 from hostd.runtime.network import manager as network
 from hostd.runtime.spawner import adoption
@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 
 async def remove_leftovers(config: Config) -> None:
-    """Remove everything of this node but its data, from what is found by name; hostd itself must not be running."""
+    """Remove everything that belongs to this node except its data. The daemon must not be running."""
     try:
         spawner = await Spawner.open(config.run_dir, may_start=False)
     except ServiceError:
@@ -30,7 +30,7 @@ async def remove_leftovers(config: Config) -> None:
         await spawner.quit(kill_all=True)
     await asyncio.to_thread(_kill_orphans, config)
     await open_cgroups(config.cgroup_parent).teardown()
-    config = msgspec.structs.replace(config, subnet=config.subnet or "192.0.2.0/24")  # any: all is found by name
+    config = msgspec.structs.replace(config, subnet=config.subnet or "192.0.2.0/24")  # any subnet will do
     await network.remove_leftovers(config)
     for path in (config.state_dir / "jobs").glob("*"):
         remove_tree(path, lambda name, error: log.warning("cannot remove %s: %s", name, error))
@@ -38,7 +38,7 @@ async def remove_leftovers(config: Config) -> None:
 
 
 def _kill_orphans(config: Config) -> None:
-    """Kill what a spawner that died left running outside of the jobs' cgroups."""
+    """Kill the processes that a dead spawner left running outside the jobs' cgroups."""
     adoption.kill_stragglers(config.run_dir)
-    while living := adoption.find_command(beginning(config), any_executable=True):
-        adoption.kill(living)
+    while process := adoption.find_command(command_prefix(config), any_executable=True):
+        adoption.kill(process)

@@ -36,11 +36,11 @@ def node_uuid(config: Config) -> str:
     """Return this node's ID, creating it on first use. Raises `OSError`."""
     if not config.uuid_file.exists():
         config.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with tempfile.NamedTemporaryFile(dir=config.state_dir, prefix=".", buffering=0) as draft:
-            draft.write(f"{new_id()}\n".encode())
-            os.fsync(draft.fileno())
+        with tempfile.NamedTemporaryFile(dir=config.state_dir, prefix=".", buffering=0) as temp_file:
+            temp_file.write(f"{new_id()}\n".encode())
+            os.fsync(temp_file.fileno())
             with contextlib.suppress(FileExistsError):  # unlike a rename, a link keeps the ID of a concurrent caller
-                os.link(draft.name, config.uuid_file)
+                os.link(temp_file.name, config.uuid_file)
         sync_dir(config.state_dir)
     return config.uuid_file.read_text().strip()
 
@@ -66,8 +66,8 @@ def retirement(config: Config) -> Condition | None:
         "there still lists it, then run the line from `hostd token` here. `hostd volume list` shows the volumes; "
         "if none is needed, `hostd purge` deletes everything."
     )
-    what = _REASONS.get(reason, _REASONS["left"])
-    message = f"Node {config.host_id} {what}. It runs no jobs and keeps its volumes."
+    description = _REASONS.get(reason, _REASONS["left"])
+    message = f"Node {config.host_id} {description}. It runs no jobs and keeps its volumes."
     return Condition(kind="removed", message=message, hint=hint, blocks_placement=True)
 
 

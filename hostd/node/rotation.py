@@ -27,7 +27,7 @@ from discovery.client import Store
 from discovery.wire.errors import Conflict, NotFound, Unavailable
 from hostd.config import ANY_ADDRESS, Config
 from hostd.node.cluster.join import TOKENS
-from hostd.node.tls_listener import address_of, ask_authority, names_of
+from hostd.node.tls_listener import split_address, run_ca, certificate_names
 from hostd.types import NewAuthority
 
 log = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ _PING = b"GET /ping HTTP/1.1\r\nHost: probe\r\n\r\n"
 
 async def generate(config: Config) -> NewAuthority:
     """Return a new CA without storing it. Raises `Unavailable`."""
-    return msgspec.json.decode(await ask_authority("generate", str(config.tls_dir)), type=NewAuthority)
+    return msgspec.json.decode(await run_ca("generate", str(config.tls_dir)), type=NewAuthority)
 
 
 async def run_step(config: Config, step: str, new: NewAuthority) -> None:
@@ -54,8 +54,8 @@ async def run_step(config: Config, step: str, new: NewAuthority) -> None:
         return await _verify(config, new)
     if step not in ("trust", "switch", "drop"):
         raise NotFound(f"no rotation step {step[:40]!r}", hint="trust, switch, drop or verify")
-    words = ("rotate", str(config.tls_dir), step, config.host_id, *names_of(config))
-    await ask_authority(*words, stdin=msgspec.json.encode(new))
+    args = ("rotate", str(config.tls_dir), step, config.host_id, *certificate_names(config))
+    await run_ca(*args, stdin=msgspec.json.encode(new))
     log.info("CA rotation: finished the step %s", step)
     if config.has_discovery:
         await _revoke_tokens(config)  # a token is exchanged for the CA key
@@ -84,7 +84,7 @@ async def _verify(config: Config, new: NewAuthority) -> None:
         ("the Raft port", config.at_host(config.raft_address) if has_raft else "", b""),  # a member speaks first
     ):
         if listen:
-            host, port = address_of(listen)
+            host, port = split_address(listen)
             await check_refused(name, config.host_ip if host == ANY_ADDRESS else host, port, context, request)
 
 
@@ -92,7 +92,7 @@ async def check_refused(name: str, host: str, port: int, context: ssl.SSLContext
     """Check that `context` accepts a listener's certificate, and that the listener refuses the context's.
 
     Raises:
-        Conflict: either is not so.
+        Conflict: either check failed.
         Unavailable: the listener does not answer.
     """
     writer = None
@@ -100,7 +100,7 @@ async def check_refused(name: str, host: str, port: int, context: ssl.SSLContext
         async with asyncio.timeout(_PROBE_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(host, port, ssl=context)
             writer.write(request)
-            answer = await reader.read(1)  # in TLS 1.3 the client learns of a refusal only after its handshake
+            response = await reader.read(1)  # in TLS 1.3 the client learns of a refusal only after its handshake
     except ssl.SSLCertVerificationError as error:
         raise Conflict(f"{name} does not present a certificate from the new CA: {error.verify_message}") from error
     except (ssl.SSLError, ConnectionResetError, BrokenPipeError):
@@ -110,7 +110,7 @@ async def check_refused(name: str, host: str, port: int, context: ssl.SSLContext
     finally:
         if writer is not None:
             writer.transport.abort()
-    if answer:
+    if response:
         raise Conflict(f"{name} still accepts a certificate from the old CA")
 
 
@@ -120,10 +120,10 @@ async def configure_cli(config: Config) -> None:
     command = (program, f"--run-dir={config.run_dir}", "--no-steps", "--configure-cli")
     environment = {"HOME": "/root", **os.environ, "HOSTD_CGROUP_PARENT": config.cgroup_parent}
     try:
-        done = await asyncio.to_thread(
+        result = await asyncio.to_thread(
             subprocess.run, command, env=environment, capture_output=True, text=True, timeout=_CLI_TIMEOUT_S
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise Unavailable(f"cannot update root's flynn configuration: {error}") from error
-    if done.returncode:
-        raise Unavailable(f"cannot update root's flynn configuration: {done.stderr.strip()[-500:]}")
+    if result.returncode:
+        raise Unavailable(f"cannot update root's flynn configuration: {result.stderr.strip()[-500:]}")

@@ -25,9 +25,9 @@ from discovery.wire.version import VERSION
 from hostd.config import Config
 from hostd.node import tarstream
 
-_OWN = Path(sys.prefix).resolve()
-PREFIX = _OWN.parent.parent
-SOURCE = _OWN / "source"
+_PROGRAM_DIR = Path(sys.prefix).resolve()
+PREFIX = _PROGRAM_DIR.parent.parent
+SOURCE = _PROGRAM_DIR / "source"
 _SPAWNER_MODULES = (
     "child",
     "children",
@@ -49,7 +49,7 @@ SPAWNER_FILES = (
 
 def fingerprint() -> str:
     """Return the ID of the running program; empty if hostd runs from a checkout."""
-    return _OWN.name if (_OWN / ".program").exists() else ""
+    return _PROGRAM_DIR.name if (_PROGRAM_DIR / ".program").exists() else ""
 
 
 def directory(id: str) -> Path:
@@ -105,9 +105,9 @@ def is_spawner_outdated(pid: int) -> bool:
     other = of_process(pid)
     if not fingerprint() or other in ("", fingerprint()):
         return False
-    theirs = directory(other) / "source"
+    other_source = directory(other) / "source"
     try:
-        return any((theirs / name).read_bytes() != (SOURCE / name).read_bytes() for name in SPAWNER_FILES)
+        return any((other_source / name).read_bytes() != (SOURCE / name).read_bytes() for name in SPAWNER_FILES)
     except FileNotFoundError:
         return True
 
@@ -118,31 +118,31 @@ def version() -> str:
     return "+".join(filter(None, (VERSION, fingerprint())))
 
 
-def fitting() -> str:
+def platform_tag() -> str:
     """Return what must be equal on two machines for the libraries to be copied: Python, architecture, prefix."""
     return f"{sys.version_info.major}.{sys.version_info.minor}-{platform.machine()}-{PREFIX}"
 
 
-def check() -> None:
-    """Make sure that there is a program to give away. Raises `Unavailable`."""
+def require_installed() -> None:
+    """Raise `Unavailable` unless the running program was installed with its source."""
     if not SOURCE.is_dir():
-        raise Unavailable(f"there is no {SOURCE} to give to others", hint="`make up` installs the program there")
+        raise Unavailable(f"the program's source is not installed in {SOURCE}", hint="install it with `make up`")
 
 
-async def send(call: RequestContext) -> Response:
+async def send(request: RequestContext) -> Response:
     """Send the source of the program in the path parameter `id` (default: the running one) as a tar.zst.
 
     Raises `Unavailable` (hostd runs from a checkout), `Invalid` or `NotFound`.
     """
-    check()
-    id = call.path.get("id", fingerprint())
+    require_installed()
+    id = request.path.get("id", fingerprint())
     if not is_installed(id):
         raise NotFound(f"program {id} is not installed on this node")
-    return await tarstream.send(call, directory(id), "source", "--exclude=__pycache__", "--zstd")
+    return await tarstream.send(request, directory(id), "source", "--exclude=__pycache__", "--zstd")
 
 
-async def send_libraries(call: RequestContext) -> Response:
+async def send_libraries(request: RequestContext) -> Response:
     """Send the running program's libraries as a tar.zst. Raises `Unavailable`."""
-    check()
-    libraries = (_OWN / "libraries").resolve()
-    return await tarstream.send(call, libraries.parent, libraries.name, "--exclude=__pycache__", "--zstd")
+    require_installed()
+    libraries = (_PROGRAM_DIR / "libraries").resolve()
+    return await tarstream.send(request, libraries.parent, libraries.name, "--exclude=__pycache__", "--zstd")

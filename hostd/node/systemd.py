@@ -1,7 +1,6 @@
-"""Tells a service manager that started us how we are: `Type=notify` of systemd, and nobody else.
+"""Report the daemon's state to systemd, for a unit with `Type=notify`.
 
-Without one nothing happens. Its socket is taken out of the environment at once, so that no process of ours, and no
-job, inherits it. Called by `daemon`.
+`NOTIFY_SOCKET` is removed from the environment, so that child processes and jobs do not inherit it.
 
 Source: sd_notify(3).
 """
@@ -16,19 +15,19 @@ READY, STOPPING = "READY=1", "STOPPING=1"
 _log = logging.getLogger(__name__)
 
 
-class Teller:
-    """Where the service manager listens, if there is one."""
+class SystemdNotifier:
+    """A client of systemd's notification socket. It does nothing if there is no such socket."""
 
     def __init__(self) -> None:
         address = os.environ.pop("NOTIFY_SOCKET", "")
         self._address = "\0" + address[1:] if address.startswith("@") else address
 
-    def tell(self, state: str) -> None:
-        """Say one of the states; one that cannot be heard is logged."""
+    def notify(self, state: str) -> None:
+        """Send a state such as `READY`. Failures are logged."""
         if not self._address:
             return
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as out:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
             try:
-                out.sendto(state.encode(), self._address)
+                sock.sendto(state.encode(), self._address)
             except OSError as error:
-                _log.warning("systemd cannot be told %s: %s", state, error.strerror)
+                _log.warning("cannot send %s to systemd: %s", state, error.strerror)

@@ -1,4 +1,4 @@
-"""Sends a folder as a tar, while tar(1) reads it. Called by `hostd.node.self_update` and `hostd.host.volumes`."""
+"""Stream a directory as an HTTP response, using tar(1)."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from starlette.responses import Response
 
 from discovery.wire.http.server import RequestContext, send_stream
 
-_PART_BYTES = 1024 * 1024
+_CHUNK_BYTES = 1024 * 1024
 
 
-async def send(call: RequestContext, folder: Path, name: str, *options: str) -> Response:
-    """Answer with what is called `name` in a folder; the answer breaks off if tar fails."""
+async def send(request: RequestContext, directory: Path, name: str, *options: str) -> Response:
+    """Respond with a tar of the entry `name` in `directory`. The response is aborted if tar fails."""
     tar = await asyncio.create_subprocess_exec(
-        "tar", "-C", str(folder), *options, "-cf", "-", name, stdout=asyncio.subprocess.PIPE
+        "tar", "-C", str(directory), *options, "-cf", "-", name, stdout=asyncio.subprocess.PIPE
     )
 
-    async def parts() -> AsyncIterator[bytes]:
+    async def chunks() -> AsyncIterator[bytes]:
         assert tar.stdout is not None
-        while part := await tar.stdout.read(_PART_BYTES):
-            yield part
+        while chunk := await tar.stdout.read(_CHUNK_BYTES):
+            yield chunk
         if status := await tar.wait():
-            raise ConnectionAbortedError(f"tar ended with status {status}")
+            raise ConnectionAbortedError(f"tar exited with status {status}")
 
     try:
-        return await send_stream(call, parts(), "application/octet-stream", b"")
+        return await send_stream(request, chunks(), "application/octet-stream", b"")
     finally:
         if tar.returncode is None:
             tar.kill()

@@ -1,8 +1,7 @@
-"""The API over TCP, for holders of a certificate: listens if the settings say where, renews its own certificate.
+"""Serve hostd's API over TCP with mutual TLS, and keep the node's certificates current.
 
-The same endpoints as on the unix socket. A certificate of the cluster's authority is as good as root, and so is that of
-a node as long as the cluster has it; a `read-only` one may look, but neither change, attach nor run anything. Called by
-`daemon`; `hostd.node.ca` makes the certificates.
+The endpoints are the same as on the unix socket. A client certificate from the cluster's CA is equivalent to root. So
+is a node's certificate, while that node is a member. A `read-only` certificate permits only GET and HEAD requests.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from starlette.requests import HTTPConnection
 
 from discovery.wire.errors import Conflict, Forbidden, ServiceError, Unavailable
 from discovery.wire.http.server import Application, Authorize, listen_tcp, transport_of
-from discovery.wire.tls import identity as roles
+from discovery.wire.tls import identity as tls_identity
 from discovery.wire.tls.contexts import ReloadingContext, reloading_server_context
 from discovery.wire.tls.services import CERTIFICATE_FILE, PLATFORM_SERVICES, SERVICES_DIR
 from hostd.config import ANY_ADDRESS, Config
@@ -27,111 +26,107 @@ from hostd.node import identity
 
 log = logging.getLogger(__name__)
 
-RENEWAL_CHECK_S = 6 * 3600.0
-_AUTHORITY_S = 60.0
+RENEWAL_INTERVAL_S = 6 * 3600.0
+_CA_TIMEOUT_S = 60.0
 
 
-def address_of(listen: str) -> tuple[str, int]:
-    """Return host and port of ADDRESS:PORT; of nothing port 0."""
+def split_address(listen: str) -> tuple[str, int]:
+    """Split ADDRESS:PORT into host and port. An empty string gives port 0."""
     host, _, port = listen.rpartition(":")
     return host.strip("[]"), int(port or 0)
 
 
-def names_of(config: Config) -> list[str]:
-    """Return what the host's certificate has to say: its addresses, its name and its ID."""
+def certificate_names(config: Config) -> list[str]:
+    """Return the alternative names for the node's certificate: its addresses, its host name and its ID."""
     listens = (config.at_host(config.api_listen), config.discovery_api)
-    hosts = [address_of(listen)[0] for listen in listens if listen]
-    own = [host for host in hosts if host not in (ANY_ADDRESS, "::")]
-    jobs = [config.gateway] if config.discovery_api else []
-    names = [socket.gethostname(), identity.node_uuid(config) + roles.NODE_DOMAIN]
-    return list(dict.fromkeys([config.host_ip, config.outside_ip or config.host_ip, *own, *jobs, *names]))
+    hosts = [split_address(listen)[0] for listen in listens if listen]
+    listen_hosts = [host for host in hosts if host not in (ANY_ADDRESS, "::")]
+    gateways = [config.gateway] if config.discovery_api else []
+    names = [socket.gethostname(), identity.node_uuid(config) + tls_identity.NODE_DOMAIN]
+    return list(dict.fromkeys([config.host_ip, config.outside_ip or config.host_ip, *listen_hosts, *gateways, *names]))
 
 
 def authorize_with(is_node: Callable[[asyncio.Transport], bool]) -> Authorize:
-    """Return what looks at a caller's certificate; `is_node` tells whether a connection is from a current node."""
+    """Return the API's authorization hook. `is_node` returns whether a connection is from a current member."""
 
     async def authorize(request: HTTPConnection) -> str:
         """Return the name in the caller's certificate.
 
         Raises:
-            Forbidden: it is a read-only one, and this is more than looking; one for discovery only; or that of a
-                node that was removed.
+            Forbidden: the certificate is read-only and the request is not a read, or it is valid for the store only,
+                or it belongs to a removed node.
         """
-        certificate = roles.peer_certificate(transport_of(request)) or {}
-        name, units = roles.common_name(certificate), roles.units_of(certificate)
-        is_looking = request.scope.get("method") in ("GET", "HEAD")  # a WebSocket has none
-        if units == (roles.MEMBER,) and not is_node(transport_of(request)):
-            raise Forbidden(f"{name or '?'} is no node of this cluster", hint="hostd nodes lists them")
-        if units not in ((), (roles.CONTROLLER,), (roles.READ_ONLY,), (roles.MEMBER,)):
+        certificate = tls_identity.peer_certificate(transport_of(request)) or {}
+        name, units = tls_identity.common_name(certificate), tls_identity.units_of(certificate)
+        is_read = request.scope.get("method") in ("GET", "HEAD")  # a WebSocket has no method
+        if units == (tls_identity.MEMBER,) and not is_node(transport_of(request)):
+            raise Forbidden(f"{name or '?'} is not a node of this cluster", hint="`hostd nodes` lists the nodes")
+        if units not in ((), (tls_identity.CONTROLLER,), (tls_identity.READ_ONLY,), (tls_identity.MEMBER,)):
             raise Forbidden(
                 f"the certificate of {name or '?'} is for discovery only (role {', '.join(units)[:40]!r})",
-                hint="`hostd tls client NAME` on the host makes one for hostd",
+                hint="run `hostd tls client NAME` on the host to create one for hostd",
             )
-        if units == (roles.READ_ONLY,) and not is_looking:
+        if units == (tls_identity.READ_ONLY,) and not is_read:
             raise Forbidden(
                 f"the certificate of {name or '?'} is read-only",
-                hint="`hostd tls client NAME` on the host makes one that may do everything",
+                hint="run `hostd tls client NAME` on the host to create one with full access",
             )
         return name
 
     return authorize
 
 
-async def ask_authority(*words: str, stdin: bytes = b"") -> bytes:
-    """Run `hostd.node.ca` and return what it prints.
+async def run_ca(*args: str, stdin: bytes = b"") -> bytes:
+    """Run `hostd.node.ca` in a subprocess and return its output.
 
     Raises:
         Conflict: the CA files are not in the state that a rotation step requires.
-        Unavailable: it failed; the message says why.
+        Unavailable: the subprocess failed or timed out.
     """
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-m", "hostd.node.ca", *words),
+        *(sys.executable, "-P", "-m", "hostd.node.ca", *args),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )
     try:
-        async with asyncio.timeout(_AUTHORITY_S):
-            said, complaint = await process.communicate(stdin)
+        async with asyncio.timeout(_CA_TIMEOUT_S):
+            stdout, stderr = await process.communicate(stdin)
     except TimeoutError:
-        raise Unavailable(f"the certificate was not made within {_AUTHORITY_S:g} s") from None
+        raise Unavailable(f"cannot issue a certificate: timed out after {_CA_TIMEOUT_S:g} s") from None
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
     if process.returncode == Conflict.exit_code:
-        raise Conflict(complaint.decode(errors="replace").strip())
+        raise Conflict(stderr.decode(errors="replace").strip())
     if process.returncode != 0:
-        raise Unavailable(f"the certificate: {complaint.decode(errors='replace').strip()[-500:]}")
-    return said
+        raise Unavailable(f"cannot issue a certificate: {stderr.decode(errors='replace').strip()[-500:]}")
+    return stdout
 
 
 async def ensure_certificate(config: Config) -> bool:
-    """Make sure that the host has an authority and its certificates; return whether any was made.
-
-    Raises:
-        Unavailable: it could not be made; the message says why.
-    """
-    said = await ask_authority("node", str(config.tls_dir), config.host_id, *names_of(config))
-    if said:
-        log.info("made %s", said.decode().strip())
-    return bool(said)
+    """Ensure that the node has a CA and its certificates, and return whether any was issued. Raises `Unavailable`."""
+    stdout = await run_ca("node", str(config.tls_dir), config.host_id, *certificate_names(config))
+    if stdout:
+        log.info("issued %s", stdout.decode().strip())
+    return bool(stdout)
 
 
-async def keep_certificate(config: Config) -> None:
+async def maintain_certificates(config: Config) -> None:
     """Reissue certificates that are missing or have the wrong names, at once and then periodically."""
     while True:
         try:
             await ensure_certificate(config)
-            pause_s = RENEWAL_CHECK_S
+            delay_s = RENEWAL_INTERVAL_S
         except (ServiceError, OSError) as error:
-            log.error("%s; trying again in a minute", error)
-            pause_s = 60.0
-        await asyncio.sleep(pause_s)
+            log.error("%s; retrying in a minute", error)
+            delay_s = 60.0
+        await asyncio.sleep(delay_s)
 
 
 def server_pem(config: Config) -> Path:
-    """Return where the host's certificate and key are; `hostd.node.ca` puts them there."""
+    """Return the path of the certificate and key that the node presents to clients."""
     return config.tls_dir / "server.pem"
 
 
@@ -140,16 +135,12 @@ def is_rotating(config: Config) -> bool:
     return (config.tls_dir / "ca.pem").read_text().count("BEGIN CERTIFICATE") > 1
 
 
-async def open_certificates(config: Config) -> ReloadingContext:
-    """Return the context of the API, with the host's certificate; only the first time does that take long.
-
-    Raises:
-        Unavailable: the certificates cannot be made.
-    """
+async def load_server_context(config: Config) -> ReloadingContext:
+    """Return the API's TLS context, issuing the certificates first if necessary. Raises `Unavailable`."""
     authority = config.tls_dir / "ca.pem"
     services = (config.tls_dir / SERVICES_DIR / name / CERTIFICATE_FILE for name in PLATFORM_SERVICES)
     if all(path.exists() for path in (config.member_pem, *services)):
-        with contextlib.suppress(OSError):  # torn by a power cut
+        with contextlib.suppress(OSError):  # a file may have been truncated by a power cut
             return reloading_server_context(authority, server_pem(config))
     await ensure_certificate(config)
     return reloading_server_context(authority, server_pem(config))
@@ -159,28 +150,28 @@ async def open_certificates(config: Config) -> ReloadingContext:
 async def listen(
     config: Config, make_app: Callable[[Authorize], Application], is_node: Callable[[asyncio.Transport], bool]
 ) -> AsyncIterator[int]:
-    """Serve if the settings say where, and yield the port (0: nowhere).
+    """Serve the API on `api_listen` and yield the port, or yield 0 if that setting is empty.
 
     Raises:
-        Unavailable: the certificate cannot be made, or the address is taken.
+        Unavailable: the certificate cannot be issued, or the address is in use.
     """
     if not config.api_listen and not config.has_discovery:
         yield 0
         return
-    context = await open_certificates(config)
+    context = await load_server_context(config)
     async with contextlib.AsyncExitStack() as stack:
-        chosen = 0
+        bound_port = 0
         if config.api_listen:
-            host, port = address_of(config.at_host(config.api_listen))
+            host, port = split_address(config.at_host(config.api_listen))
             app = make_app(authorize_with(is_node))
             try:
-                chosen = await stack.enter_async_context(listen_tcp(app, host, port, context=context))
+                bound_port = await stack.enter_async_context(listen_tcp(app, host, port, context=context))
             except OSError as error:
-                raise Unavailable(f"api_listen {config.api_listen}: {error.strerror or error}") from error
-            log.info("API for holders of a certificate on %s port %d", host, chosen)
+                raise Unavailable(f"cannot listen on api_listen {config.api_listen}: {error.strerror or error}") from error
+            log.info("serving the API with mutual TLS on %s port %d", host, bound_port)
         async with asyncio.TaskGroup() as group:
-            keeping = group.create_task(keep_certificate(config))
+            renewal = group.create_task(maintain_certificates(config))
             try:
-                yield chosen
+                yield bound_port
             finally:
-                keeping.cancel()
+                renewal.cancel()

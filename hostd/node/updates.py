@@ -21,7 +21,7 @@ from discovery.types import StoreStatus
 from discovery.wire.errors import Conflict, ServiceError
 from discovery.wire.http.client import HttpClient
 from hostd.config import Config
-from hostd.node import self_update as program
+from hostd.node import self_update
 from hostd.node.identity import node_uuid
 from hostd.types import UPDATES, Strict
 from rootfs.oci.store import try_lock, write_durably
@@ -31,12 +31,12 @@ log = logging.getLogger(__name__)
 CLUSTER_PROGRAM = UPDATES + "program"
 """The ID of the last program whose rollout completed. A failed rollout returns to it."""
 PENDING = UPDATES + "pending/"
-"""Below it, by node UUID, the ID of the program that a node must switch to as soon as it can."""
+"""Key prefix. For each node UUID, it holds the ID of the program that the node must switch to as soon as it can."""
 LOCK = UPDATES + "lock"
 """The name of the node that is restarting, under a lease."""
 _INSTANCES = "/discoverd/instances/hostd/"
-PROBE_S = 3.0
-_POLL_S, _RETRY_S = 3.0, 60.0
+PROBE_TIMEOUT_S = 3.0
+_POLL_INTERVAL_S, _RETRY_DELAY_S = 3.0, 60.0
 
 Outcome = Literal["running", "updated", "postponed", "rolled-back", "failed"]
 
@@ -48,7 +48,7 @@ class UpdateRequest(Strict, frozen=True, kw_only=True):
     program: str
 
 
-class Attempt(msgspec.Struct, frozen=True, kw_only=True):
+class UpdateAttempt(msgspec.Struct, frozen=True, kw_only=True):
     """One update of one node.
 
     `postponed`: hostd is updated, but the store cannot restart without losing the quorum.
@@ -68,7 +68,7 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     running: str
     boot: str
-    last: Attempt
+    last: UpdateAttempt
 
 
 def _lock_file(config: Config) -> Path:
@@ -80,20 +80,20 @@ def log_path(config: Config) -> Path:
     return config.state_dir / "update.log"
 
 
-def save_attempt(config: Config, attempt: Attempt) -> None:
+def save_attempt(config: Config, attempt: UpdateAttempt) -> None:
     """Publish the progress of an update."""
     write_durably(config.run_dir / "update.json", msgspec.json.encode(attempt))
 
 
-def last_attempt(config: Config) -> Attempt:
-    """Return the last update since boot; an empty `Attempt` if there was none."""
+def last_attempt(config: Config) -> UpdateAttempt:
+    """Return the last update since boot; an empty `UpdateAttempt` if there was none."""
     try:
         # Test the lock first. In the other order, an update that ends in between would look killed.
         with _lock_file(config).open("a") as lock:
             is_alive = not try_lock(lock)
-        attempt = msgspec.json.decode((config.run_dir / "update.json").read_bytes(), type=Attempt)
+        attempt = msgspec.json.decode((config.run_dir / "update.json").read_bytes(), type=UpdateAttempt)
     except FileNotFoundError:
-        return Attempt()
+        return UpdateAttempt()
     if attempt.outcome == "running" and not is_alive:
         return msgspec.structs.replace(attempt, outcome="failed", error="the update process was killed")
     return attempt
@@ -101,7 +101,7 @@ def last_attempt(config: Config) -> Attempt:
 
 async def status(config: Config) -> UpdateStatus:
     """Return this node's programs and its last update."""
-    return UpdateStatus(running=program.fingerprint(), boot=program.boot_program(), last=last_attempt(config))
+    return UpdateStatus(running=self_update.fingerprint(), boot=self_update.boot_program(), last=last_attempt(config))
 
 
 async def start(config: Config, request: UpdateRequest) -> None:
@@ -109,15 +109,15 @@ async def start(config: Config, request: UpdateRequest) -> None:
 
     Raises `Conflict` (another update is running), `Invalid` or `Unavailable` (hostd runs from a checkout).
     """
-    program.check()
-    program.directory(request.program)
+    self_update.require_installed()
+    self_update.directory(request.program)
     if last_attempt(config).id == request.id:
         return
     with _lock_file(config).open("a") as lock:
         if not try_lock(lock):
             raise Conflict(f"node {config.host_id} is already being updated", hint=f"see {log_path(config)} there")
-        save_attempt(config, Attempt(id=request.id, program=request.program, outcome="running"))
-        python = program.directory(program.boot_program()) / "bin/python3"
+        save_attempt(config, UpdateAttempt(id=request.id, program=request.program, outcome="running"))
+        python = self_update.directory(self_update.boot_program()) / "bin/python3"
         with log_path(config).open("wb") as output:
             await asyncio.to_thread(
                 subprocess.run, ["setsid", "--fork", str(python), "-I", "-m", "hostd.cli.switch", *config.flags()],
@@ -127,7 +127,7 @@ async def start(config: Config, request: UpdateRequest) -> None:
 
 def open_store(config: Config) -> Store:
     """Return a client of this node's store with a short timeout."""
-    return Store(f"unix://{config.discovery_socket}", timeout_s=PROBE_S)
+    return Store(f"unix://{config.discovery_socket}", timeout_s=PROBE_TIMEOUT_S)
 
 
 def node_address(config: Config, node_id: str) -> str:
@@ -171,16 +171,16 @@ async def quorum_blockers(config: Config) -> list[str]:
     """Return the voters that must come back before this node's store may restart; empty if it may restart now."""
     try:
         await check_store(config)
-        async with HttpClient(f"unix://{config.discovery_socket}", timeout_s=PROBE_S) as caller:
-            seen = await caller.request("GET", "/status", into=StoreStatus)
+        async with HttpClient(f"unix://{config.discovery_socket}", timeout_s=PROBE_TIMEOUT_S) as client:
+            store_status = await client.request("GET", "/status", into=StoreStatus)
     except ServiceError:
         return []  # this member is not part of a quorum, and the update may be the repair
-    voters = {member.id for member in seen.members if member.is_voter}
+    voters = {member.id for member in store_status.members if member.is_voter}
     healthy = {config.host_id}
 
     async def probe(node_id: str) -> None:
         with contextlib.suppress(ServiceError):
-            async with HttpClient(node_address(config, node_id), timeout_s=2 * PROBE_S) as node:
+            async with HttpClient(node_address(config, node_id), timeout_s=2 * PROBE_TIMEOUT_S) as node:
                 await node.request("GET", "/update/store")
             healthy.add(node_id)
 
@@ -190,7 +190,7 @@ async def quorum_blockers(config: Config) -> list[str]:
 
 async def catch_up(config: Config) -> None:
     """Carry out each update that is recorded for this node below `PENDING`, until cancelled."""
-    if not program.fingerprint():
+    if not self_update.fingerprint():
         return
     key = PENDING + node_uuid(config)
     async with open_store(config) as store:
@@ -199,12 +199,12 @@ async def catch_up(config: Config) -> None:
                 try:
                     if event.is_current and await store.get(CLUSTER_PROGRAM) is None:  # the cluster's first start
                         with contextlib.suppress(TransactionFailed):
-                            await store.create(CLUSTER_PROGRAM, program.boot_program().encode())
+                            await store.create(CLUSTER_PROGRAM, self_update.boot_program().encode())
                     if not await _advance(config, store, key):
                         break
                 except (ServiceError, OSError) as error:
                     log.warning("pending update: %s", error)
-                await asyncio.sleep(_POLL_S)
+                await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 async def _advance(config: Config, store: Store, key: str) -> bool:
@@ -212,20 +212,20 @@ async def _advance(config: Config, store: Store, key: str) -> bool:
     pending = await store.get(key)
     if pending is None:
         return False
-    target, now = pending.value.decode(), await status(config)
+    target, current = pending.value.decode(), await status(config)
     prefix = f"pending-{pending.mod_revision}-"
-    is_ours = now.last.id.startswith(prefix)
-    if now.last.outcome == "running":
+    is_same_request = current.last.id.startswith(prefix)
+    if current.last.outcome == "running":
         return True
-    if now.running == now.boot == target or (is_ours and now.last.outcome == "rolled-back"):
+    if current.running == current.boot == target or (is_same_request and current.last.outcome == "rolled-back"):
         # A program that failed its checks is not tried again. The `version` condition reports the difference.
         await store.remove(key, mod_revision=pending.mod_revision)
         return False
-    if is_ours and now.last.outcome == "failed":
-        log.warning("the update to program %s failed and will be retried: %s", target, now.last.error)
-        await asyncio.sleep(_RETRY_S)
+    if is_same_request and current.last.outcome == "failed":
+        log.warning("the update to program %s failed and will be retried: %s", target, current.last.error)
+        await asyncio.sleep(_RETRY_DELAY_S)
         if await store.get(key) != pending:
             return True
-    if now.running != target or not await quorum_blockers(config):
+    if current.running != target or not await quorum_blockers(config):
         await start(config, UpdateRequest(id=prefix + secrets.token_hex(4), program=target))
     return True

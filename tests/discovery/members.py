@@ -37,7 +37,7 @@ def certify(authority: Authority, folder: Path, id: str, uuid: str = "") -> tupl
     folder.mkdir(parents=True, exist_ok=True)
     ca, bundle = folder / "ca.pem", folder / f"{id}.pem"
     ca.write_bytes(authority.certificate.public_bytes(Encoding.PEM))
-    bundle.write_bytes(authority.member(id, names=[uuid + NODE_DOMAIN] if uuid else []))
+    bundle.write_bytes(authority.issue_member(id, names=[uuid + NODE_DOMAIN] if uuid else []))
     return ca, bundle
 
 
@@ -49,7 +49,7 @@ class Members:
     tasks: asyncio.TaskGroup
     addresses: dict[str, str]
     timing: Timing = TIMING
-    authority: Authority = field(default_factory=Authority.make)
+    authority: Authority = field(default_factory=Authority.create)
     live: dict[str, Member] = field(default_factory=dict)
     running: dict[str, asyncio.Task[None]] = field(default_factory=dict)
     ends: dict[str, Exception] = field(default_factory=dict)

@@ -21,7 +21,7 @@ from hostd.cli.main import main
 from hostd.jobs.lifecycle import JobRun
 from hostd.jobs.records import Records
 from hostd.jobs.store import Store
-from hostd.node.grants import Grants
+from hostd.node.grants import StoreGrants
 from hostd.runtime.cgroup.tree import CgroupStep
 from hostd.runtime.network.manager import NetworkStep
 from hostd.runtime.spawner.client import ProcessStep, Spawner
@@ -40,7 +40,7 @@ OTHERS: dict[str, tuple[type, str]] = {
     "stop.kill": (JobRun, "_kill"),
     "end.ack": (Spawner, "ack"),
 }
-GRANTS: dict[str, tuple[type, str]] = {"grants.apply": (Grants, "apply"), "grants.undo": (Grants, "undo")}
+GRANTS: dict[str, tuple[type, str]] = {"grants.apply": (StoreGrants, "apply"), "grants.undo": (StoreGrants, "undo")}
 GRANT_POINTS = [f"{name} {when}" for name in GRANTS for when in ("before", "after")]
 """Of jobs that are granted some of the store: `test_grants` has one."""
 LAUNCH_POINTS = [f"{step}.apply {when}" for step in STEPS for when in ("before", "after")]

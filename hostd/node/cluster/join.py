@@ -1,10 +1,9 @@
-"""Lets new nodes into the cluster: a token for one node, and a door that is open while there is one.
+"""Admit new nodes to the cluster, each with a single-use token.
 
-A token is a key in the store under a lease, so it ends by itself, and a restart of hostd does not lose it. The door is
-HTTPS without client certificates; whoever comes checks its key by the pin in the line that `hostd token` prints, and
-has to know the token. It gives the installer, the program and its libraries, and at last what makes a node of the
-machine: the cluster's authority and the other nodes' addresses. Run by `hostd.daemon`, called by `join.sh` and
-`vagrant/provision.sh join`.
+A token is a key in the store with a lease, so it expires by itself and survives a restart of hostd. The join server
+listens only while this node has issued a token that is still valid. It uses HTTPS without client certificates. The new
+machine verifies the server's key with the pin that `hostd token` prints, and authenticates with the token. It then
+downloads the installer, the program and its libraries, and finally receives the cluster's CA and the roster.
 """
 
 from __future__ import annotations
@@ -33,22 +32,22 @@ from hostd.config import Config, kept_mesh
 from hostd.node import self_update
 from hostd.node.cluster import mesh
 from hostd.node.cluster import roster as rosters
-from hostd.node.cluster.nodes import Cluster
+from hostd.node.cluster.nodes import ClusterView
 from hostd.node.tls_listener import ensure_certificate, is_rotating, server_pem
 from hostd.types import Admitted, Newcomer, Node, Roster, Token
 
 log = logging.getLogger(__name__)
 
 TOKENS = "/discoverd/tokens/"
-"""Below it the store has a `_Kept` for each token, under the token's hash, bound to a lease."""
-_AGAIN_S = 120
-"""For so long a machine that was let in may ask again, in case that the answer got lost."""
-_RETRY_S = 1.0
-_LISTEN_S = 10.0
+"""Key prefix. Each token has a `_TokenRecord` under its hash, bound to a lease."""
+_REPEAT_WINDOW_S = 120
+"""How long an admitted machine may repeat its request, in case the response was lost."""
+_POLL_INTERVAL_S = 1.0
+_LISTEN_TIMEOUT_S = 10.0
 _INSTALLER = Path(__file__).with_name("join.sh")
 
 
-class _Kept(msgspec.Struct, frozen=True):
+class _TokenRecord(msgspec.Struct, frozen=True):
     """A token in the store: the node that issued it and, once used, the new node and the hash of its secret."""
 
     issuer_uuid: str
@@ -69,10 +68,10 @@ def _token_of(request: HTTPConnection) -> str:
     return password_of(request.headers.get("authorization", "")) or ""
 
 
-class Joining:
-    """The door of one host."""
+class JoinServer:
+    """Issues join tokens and serves the machines that present them."""
 
-    def __init__(self, config: Config, cluster: Cluster) -> None:
+    def __init__(self, config: Config, cluster: ClusterView) -> None:
         self._config = config
         self._cluster = cluster
         self._is_listening = asyncio.Event()
@@ -84,18 +83,23 @@ class Joining:
         await self._store.close()
 
     async def issue(self, valid_s: int) -> Token:
-        """Return a token for one new node. Raises `Unavailable`: this host cannot let anybody in."""
+        """Create a token for one new node.
+
+        Raises:
+            Conflict: the CA is being replaced.
+            Unavailable: this node is not set up to admit others, or cannot listen on `join_port`.
+        """
         if not self._config.member_ports:
-            raise Unavailable("this host's API is not for other nodes", hint="set api_listen to host:1113")
+            raise Unavailable("other nodes cannot reach this host's API", hint="set api_listen to host:1113")
         if is_rotating(self._config):
             raise Conflict("the cluster's CA is being replaced", hint="let `hostd rotate` finish, or run it again")
-        self_update.check()
-        await ensure_certificate(self._config)  # the line says its key, and this host may have a new address
+        self_update.require_installed()
+        await ensure_certificate(self._config)  # the join command pins its key, and the address may have changed
         token = secrets.token_urlsafe(18)
         lease = await self._store.lease_grant(valid_s)
-        await self._store.create(_key(token), msgspec.json.encode(_Kept(self._uuid)), lease=lease)
+        await self._store.create(_key(token), msgspec.json.encode(_TokenRecord(self._uuid)), lease=lease)
         try:
-            async with asyncio.timeout(_LISTEN_S):  # a script uses the token at once
+            async with asyncio.timeout(_LISTEN_TIMEOUT_S):  # a script uses the token at once
                 await self._is_listening.wait()
         except TimeoutError:
             port = self._config.join_port
@@ -104,32 +108,32 @@ class Joining:
         return Token(url=url, secret=token, ends_at=clock.now_s() + valid_s)
 
     async def run(self) -> None:
-        """Open the door whenever there is a token for it, for ever."""
-        ours: set[str] = set()
-        is_open = asyncio.Event()
+        """Listen on `join_port` whenever this node has a valid token, until cancelled."""
+        token_keys: set[str] = set()
+        has_tokens = asyncio.Event()
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._keep_door(is_open))
+            group.create_task(self._serve(has_tokens))
             async for event in self._store.watch(TOKENS):
                 if event.value is None:
-                    ours.discard(event.key)
-                elif msgspec.json.decode(event.value, type=_Kept).issuer_uuid == self._uuid:
-                    ours.add(event.key)
-                (is_open.set if ours else is_open.clear)()
+                    token_keys.discard(event.key)
+                elif msgspec.json.decode(event.value, type=_TokenRecord).issuer_uuid == self._uuid:
+                    token_keys.add(event.key)
+                (has_tokens.set if token_keys else has_tokens.clear)()
 
-    async def _keep_door(self, is_open: asyncio.Event) -> None:
+    async def _serve(self, has_tokens: asyncio.Event) -> None:
         while True:
-            await is_open.wait()
+            await has_tokens.wait()
             try:
                 async with listen_tcp(self._application(), "0.0.0.0", self._config.join_port, context=self._context):  # noqa: S104
-                    log.info("new nodes are let in on port %d", self._config.join_port)
+                    log.info("accepting join requests on port %d", self._config.join_port)
                     self._is_listening.set()
-                    while is_open.is_set():
-                        await asyncio.sleep(_RETRY_S)
+                    while has_tokens.is_set():
+                        await asyncio.sleep(_POLL_INTERVAL_S)
                     self._is_listening.clear()
-                log.info("no token is valid any more: nobody is let in")
+                log.info("no valid join token remains; stopped accepting join requests")
             except OSError as error:
-                log.error("new nodes cannot be let in: join_port %d: %s", self._config.join_port, error.strerror)
-                await asyncio.sleep(_RETRY_S)
+                log.error("cannot listen on join_port %d: %s", self._config.join_port, error.strerror)
+                await asyncio.sleep(_POLL_INTERVAL_S)
 
     def _context(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -145,66 +149,66 @@ class Joining:
             Endpoint(
                 "GET",
                 base + "/venv",
-                self._installed,
-                "Get it installed, with its libraries",
+                self._libraries,
+                "Get the program's libraries",
                 kind="bytes",
-                query={"for": "Python, machine and place"},
+                query={"for": "the Python version, architecture and installation prefix"},
             ),
-            Endpoint("POST", base, self._admit, "Become a node", Admitted, request=Newcomer),
+            Endpoint("POST", base, self._admit, "Join the cluster", Admitted, request=Newcomer),
         ]
         return application("hostd join", VERSION, endpoints, self._authorize)
 
     async def _authorize(self, request: HTTPConnection) -> str:
-        """Let in who knows a token. Raises `Unauthorized`."""
+        """Require a valid token. Raises `Unauthorized`."""
         await self._read_token(request)
-        return "newcomer"
+        return "joining-node"
 
-    async def _read_token(self, request: HTTPConnection) -> tuple[_Kept, KeyValue]:
+    async def _read_token(self, request: HTTPConnection) -> tuple[_TokenRecord, KeyValue]:
         """Return a request's token and its key in the store. Raises `Unauthorized`."""
         hint = "`hostd token` on a node creates another"
         item = await self._store.get(_key(_token_of(request)))
-        kept = msgspec.json.decode(item.value, type=_Kept) if item else None
-        if item is None or kept is None or kept.issuer_uuid != self._uuid:
+        record = msgspec.json.decode(item.value, type=_TokenRecord) if item else None
+        if item is None or record is None or record.issuer_uuid != self._uuid:
             raise Unauthorized("the token is unknown or has expired", hint=hint)
-        if kept.node and rosters.standing(await self._cluster.records.roster(), kept.node.id, kept.node.uuid) not in (
+        if record.node and rosters.standing(await self._cluster.records.roster(), record.node.id, record.node.uuid) not in (
             "member",
             "unknown",
         ):
-            raise Unauthorized(f"the token was used by {kept.node.id}, which has been removed", hint=hint)
-        return kept, item
+            raise Unauthorized(f"the token was used by {record.node.id}, which has been removed", hint=hint)
+        return record, item
 
-    async def _installer(self, call: RequestContext) -> Response:
+    async def _installer(self, request: RequestContext) -> Response:
         url = f"https://{self._config.outside_ip}:{self._config.join_port}/join"
         text = _INSTALLER.read_text().replace("@URL@", url).replace("@HOST@", self._config.host_id)
-        text = text.replace("@TOKEN@", _token_of(call.raw))
+        text = text.replace("@TOKEN@", _token_of(request.raw))
         authority = (self._config.tls_dir / "ca.pem").read_text().strip()
         return PlainTextResponse(text.replace("@AUTHORITY@", authority))
 
-    async def _installed(self, call: RequestContext) -> Response:
-        """Send the virtual environment. Raises `Conflict`: it is for another Python, machine or place."""
-        if call.query.get("for", "") != self_update.fitting():
+    async def _libraries(self, request: RequestContext) -> Response:
+        """Send the libraries. Raises `Conflict` if the caller has another Python version, architecture or prefix."""
+        if request.query.get("for", "") != self_update.platform_tag():
             raise Conflict(
-                f"the libraries here are for {self_update.fitting()}", hint="take them from the package index"
+                f"this node's libraries are for {self_update.platform_tag()}", hint="install them from the package index"
             )
-        return await self_update.send_libraries(call)
+        return await self_update.send_libraries(request)
 
-    async def _admit(self, call: RequestContext) -> Admitted:
-        """Make a node of a machine: one for a token, but that one may ask again.
+    async def _admit(self, request: RequestContext) -> Admitted:
+        """Add the caller to the cluster. A token admits one machine, which may repeat its request.
 
         Raises:
-            Unauthorized: the time of the token is over.
-            Conflict: another machine has used the token, or has the address.
+            Unauthorized: the token has expired.
+            Conflict: another machine has used the token, or has the same address.
         """
-        node = await self._use_token(call)
+        node = await self._use_token(request)
 
-        def added(roster: Roster) -> Roster:
+        def add_node(roster: Roster) -> Roster:
             standing = rosters.standing(roster, node.id, node.uuid)
             if standing not in ("member", "unknown"):
                 raise Conflict(f"{node.id} was {standing} while it joined", hint="`hostd token` creates another token")
             return roster if standing == "member" else rosters.with_node(roster, node)
 
-        roster = await self._cluster.records.update(added)
-        log.info("%s at %s joins the cluster", node.id, node.address)
+        roster = await self._cluster.records.update(add_node)
+        log.info("%s at %s is joining the cluster", node.id, node.address)
         if not self._config.store:
             await self._add_member(node)
         tls, store = self._config.tls_dir, self._config.store
@@ -216,75 +220,75 @@ class Joining:
             store=store,
             store_ca=Path(self._config.store_ca).read_text() if store else "",
             store_cert=Path(self._config.store_cert).read_text() if store else "",
-            mesh=str(own.network) if (own := kept_mesh(self._config.state_dir)) else "",
+            mesh=str(interface.network) if (interface := kept_mesh(self._config.state_dir)) else "",
         )
 
-    async def _use_token(self, call: RequestContext) -> Node:
+    async def _use_token(self, request: RequestContext) -> Node:
         """Bind the token to its first caller, and return that machine's record. Raises `Unauthorized`, `Conflict`."""
-        newcomer: Newcomer = call.body
-        kept, item = await self._read_token(call.raw)
-        if kept.node is not None:
-            if not secrets.compare_digest(kept.secret_hash, _hash(newcomer.secret)):
-                raise Conflict(f"the token was used by {kept.node.id}", hint="`hostd token` creates another")
-            return kept.node
+        applicant: Newcomer = request.body
+        record, item = await self._read_token(request.raw)
+        if record.node is not None:
+            if not secrets.compare_digest(record.secret_hash, _hash(applicant.secret)):
+                raise Conflict(f"the token was used by {record.node.id}", hint="`hostd token` creates another")
+            return record.node
         roster = await self._cluster.records.roster()
-        node = self._make_node(newcomer, call.transport.get_extra_info("peername")[0], roster)
-        value = msgspec.json.encode(_Kept(self._uuid, node, _hash(newcomer.secret)))
-        lease = await self._store.lease_grant(_AGAIN_S)
+        node = self._make_node(applicant, request.transport.get_extra_info("peername")[0], roster)
+        value = msgspec.json.encode(_TokenRecord(self._uuid, node, _hash(applicant.secret)))
+        lease = await self._store.lease_grant(_REPEAT_WINDOW_S)
         try:
             await self._store.replace(item.key, value, mod_revision=item.mod_revision, lease=lease)
         except TransactionFailed:
-            raise Conflict("another machine uses this token just now", hint="hostd token") from None
+            raise Conflict("another machine is using this token", hint="`hostd token` creates another") from None
         return node
 
-    def _make_node(self, newcomer: Newcomer, seen: str, roster: Roster) -> Node:
-        """Return the record of a machine that others see at this address. Raises `Invalid`, `Conflict`."""
+    def _make_node(self, applicant: Newcomer, peer_address: str, roster: Roster) -> Node:
+        """Return the record of a new node whose request came from `peer_address`. Raises `Invalid` or `Conflict`."""
         try:
-            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=newcomer.certificate)
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=applicant.certificate)
         except ssl.SSLError:
-            raise Invalid("the new node's certificate does not parse") from None
+            raise Invalid("cannot parse the new node's certificate") from None
         for known in (*roster.nodes.values(), *roster.cluster.removed):
-            if known.uuid == newcomer.uuid or known.certificate == newcomer.certificate:
+            if known.uuid == applicant.uuid or known.certificate == applicant.certificate:
                 raise Conflict(f"the ID or key of {known.id} cannot be used again", hint="join with a new token")
         node = Node(
-            id=self._free_name(newcomer, roster),
-            uuid=newcomer.uuid,
-            certificate=newcomer.certificate,
-            address=newcomer.address,
+            id=self._free_name(applicant, roster),
+            uuid=applicant.uuid,
+            certificate=applicant.certificate,
+            address=applicant.address,
             joined_at=clock.now_s(),
         )
-        if not (own := kept_mesh(self._config.state_dir)):
+        if not (interface := kept_mesh(self._config.state_dir)):
             return node
         return msgspec.structs.replace(
             node,
-            address=mesh.free_address(own.network, roster.nodes),
-            mesh_key=newcomer.mesh_key,
-            endpoint=mesh.endpoint(f"{newcomer.address}:{newcomer.mesh_port}", f"{seen}:{newcomer.mesh_port}"),
+            address=mesh.free_address(interface.network, roster.nodes),
+            mesh_key=applicant.mesh_key,
+            endpoint=mesh.endpoint(f"{applicant.address}:{applicant.mesh_port}", f"{peer_address}:{applicant.mesh_port}"),
         )
 
-    def _free_name(self, newcomer: Newcomer, roster: Roster) -> str:
-        """Return its host name, with a number if another node has that."""
+    def _free_name(self, applicant: Newcomer, roster: Roster) -> str:
+        """Return the new node's host name, with a number appended if it is taken. Raises `Conflict`."""
         for node in roster.nodes.values():
-            if node.uuid == newcomer.previous_uuid:
+            if node.uuid == applicant.previous_uuid:
                 raise Conflict(
                     f"the cluster still lists this machine as {node.id}",
                     hint=f"run `hostd remove {node.id}` on one of its nodes, then this line again",
                 )
-            if node.address == newcomer.address:
+            if node.address == applicant.address:
                 raise Conflict(
-                    f"{node.id} has the address {node.address} already",
-                    hint=f"`hostd remove {node.id}` if that machine is gone; else set host_ip on the new one",
+                    f"{node.id} already has the address {node.address}",
+                    hint=f"run `hostd remove {node.id}` if that machine is gone, or set host_ip on the new one",
                 )
-        number, name = 1, newcomer.host_id
+        number, name = 1, applicant.host_id
         while name in roster.nodes:
             number += 1
-            name = f"{newcomer.host_id[:28]}{number}"
+            name = f"{applicant.host_id[:28]}{number}"
         return name
 
     async def _add_member(self, node: Node) -> None:
-        """Have the store expect it. Raises `ServiceError`."""
+        """Add the node to the store's members. Raises `ServiceError`."""
         port = self._config.raft_address.rpartition(":")[2]
         query = {"address": f"{node.address}:{port}", "uuid": node.uuid}
-        async with HttpClient(f"unix://{self._config.discovery_socket}") as caller:
-            with contextlib.suppress(AlreadyExists):  # it asks again
-                await caller.request("POST", f"/members/{node.id}/promote", query=query)
+        async with HttpClient(f"unix://{self._config.discovery_socket}") as client:
+            with contextlib.suppress(AlreadyExists):  # a repeated request
+                await client.request("POST", f"/members/{node.id}/promote", query=query)

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Makes this machine a node of the cluster that @HOST@ belongs to.
-# Safe to run again until it is one, as long as the token is valid.
+# Join this machine to the cluster that @HOST@ belongs to.
+# If it fails, it can be run again while the token is valid.
 set -eu
 [ "$(id -u)" = 0 ] || { echo "joining needs root: end the line with | sudo sh" >&2; exit 77; }
 prefix=${HOSTD_PREFIX:-/opt/hostd}

@@ -20,7 +20,7 @@ from discovery.types import Delete, StoreStatus
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.client import HttpClient
-from discovery.wire.tls import identity as roles
+from discovery.wire.tls import identity as tls_identity
 from hostd.client import Nodes, next_generation
 from hostd.config import Config
 from hostd.node import identity
@@ -30,15 +30,15 @@ from hostd.types import ROSTER, Node, Roster, Standing
 
 log = logging.getLogger(__name__)
 
-CHECK_S = 2.0
+CHECK_INTERVAL_S = 2.0
 _STORE_TIMEOUT_S = 2.0
-_RETRY_S = 0.25
+_RETRY_DELAY_S = 0.25
 _GREETINGS_MAX = 8
 """How many peers are greeted at a time; more would only matter in a large cluster whose etcd is down."""
 _HOST_INSTANCES = "/discoverd/instances/hostd/"
 
 
-class Membership:
+class NodeMembership:
     """The roster as this node knows it. `on_change` is called with the members by name whenever they change."""
 
     def __init__(self, config: Config, on_change: Callable[[dict[str, Node]], Awaitable[None]]) -> None:
@@ -95,7 +95,7 @@ class Membership:
                 try:
                     await asyncio.to_thread(rosters.write, self._config, roster)
                     self._saved = roster
-                except OSError as error:  # after a reboot, the peers make up for an old copy
+                except OSError as error:  # after a reboot, the peers correct an outdated copy
                     log.warning("cannot save %s: %s", self._config.nodes_file, error.strerror)
 
     def _retire_if(self, standing: Standing, source: str) -> bool:
@@ -111,7 +111,7 @@ class Membership:
         self._is_stale.set()
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_S):
+                async with asyncio.timeout(CHECK_INTERVAL_S):
                     await self._is_stale.wait()
             try:
                 if self._is_stale.is_set() or self._is_new_store(await self._status(), self.roster):
@@ -120,7 +120,7 @@ class Membership:
             except ServiceError as error:
                 log.debug("cannot read the roster from the store: %s", error.message)
                 self._is_stale.set()
-                await asyncio.sleep(_RETRY_S)
+                await asyncio.sleep(_RETRY_DELAY_S)
 
     async def _status(self) -> StoreStatus:
         return await self._discovery.request("GET", "/status", into=StoreStatus)
@@ -135,11 +135,11 @@ class Membership:
         stored = await self._records.roster()
         status = await self._status()  # after the read, so that it never describes an earlier store
 
-        def wanted(roster: Roster) -> Roster:
-            return self._wanted(roster, self._own_record(roster, certificate, mesh_key), status)
+        def desired(roster: Roster) -> Roster:
+            return self._desired_roster(roster, self._own_record(roster, certificate, mesh_key), status)
 
-        if wanted(stored) != stored:
-            stored = await self._records.update(wanted)
+        if desired(stored) != stored:
+            stored = await self._records.update(desired)
         if self._retire_if(rosters.standing(stored, self._config.host_id, self.uuid), "the store"):
             return
         if stored.cluster.generation != self.roster.cluster.generation:
@@ -159,7 +159,7 @@ class Membership:
             rosters.moved(own, config.host_ip), certificate=certificate, mesh_key=mesh_key, endpoint=endpoint
         )
 
-    def _wanted(self, stored: Roster, own: Node, status: StoreStatus) -> Roster:
+    def _desired_roster(self, stored: Roster, own: Node, status: StoreStatus) -> Roster:
         """Return what the store's roster should be, as far as this node decides it."""
         if not stored.cluster.id:  # a new cluster, or every member lost its store
             known = self.roster.cluster
@@ -176,18 +176,18 @@ class Membership:
         return rosters.with_node(stored, own) if standing in ("member", "unknown") else stored
 
     async def remove(self, node: Node) -> None:
-        """Record that a node was removed, and end its services. Raises `Unavailable`."""
+        """Record that a node was removed, and deregister its services. Raises `Unavailable`."""
         await self._revoke(node)  # first, so that repeating an interrupted removal still finds the node
         stored = await self._records.update(lambda roster: rosters.without(roster, node))
         await self._adopt(lambda _: stored)
 
     async def _revoke(self, node: Node) -> None:
-        """End the lease that holds a node's services, and its jobs' access to the store. Raises `Unavailable`."""
+        """Revoke the lease of a node's services, and its jobs' access to the store. Raises `Unavailable`."""
         instance = await self._store.get(_HOST_INSTANCES + node.id)
         if instance is not None and instance.lease:
             with contextlib.suppress(LeaseNotFound):
                 await self._store.lease_revoke(instance.lease)
-        await self._store.txn([], [Delete(f"{roles.GRANTS_PREFIX}{node.id}/", is_prefix=True)])
+        await self._store.txn([], [Delete(f"{tls_identity.GRANTS_PREFIX}{node.id}/", is_prefix=True)])
 
     # The peers
 
@@ -205,7 +205,7 @@ class Membership:
         await self._has_peers.wait()
         await self._greet(self._peers(), has_store=False)  # at once: a superseded node must not start a second cluster
         while True:
-            await asyncio.sleep(CHECK_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
             try:
                 await self._store.get(_HOST_INSTANCES + self._config.host_id)  # fails without a quorum
                 up = {instance.id for instance in await self._services.instances("hostd")}
@@ -234,12 +234,12 @@ class Membership:
             if rosters.standing(self.roster, peer.id, peer.uuid) == "member":
                 self._retire_if(reply.standing, f"node {peer.id}")
 
-    async def _merge(self, theirs: Roster, *, has_store: bool) -> None:
-        def merged(ours: Roster) -> Roster:
-            is_same_store = (theirs.cluster.id, theirs.cluster.store_id) == (ours.cluster.id, ours.cluster.store_id)
-            if not has_store and is_same_store and theirs.revision > ours.revision:
-                self._is_stale.set()  # the store has the last word
-                return theirs
-            return rosters.with_addresses(ours, theirs.nodes.values())
+    async def _merge(self, peer_roster: Roster, *, has_store: bool) -> None:
+        def merged(local_roster: Roster) -> Roster:
+            is_same_store = (peer_roster.cluster.id, peer_roster.cluster.store_id) == (local_roster.cluster.id, local_roster.cluster.store_id)
+            if not has_store and is_same_store and peer_roster.revision > local_roster.revision:
+                self._is_stale.set()  # the store is authoritative
+                return peer_roster
+            return rosters.with_addresses(local_roster, peer_roster.nodes.values())
 
         await self._adopt(merged)

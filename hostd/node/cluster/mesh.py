@@ -1,9 +1,8 @@
-"""Puts the hosts on WireGuard, for clusters whose nodes share no private network.
+"""Connect the nodes through a WireGuard mesh, for clusters without a shared private network.
 
-A node's address (`host_ip`) is then the one there, so all that nodes say to each other goes that way. Private keys stay
-on their machines; the nodes' records say each public key, and where its node is reached from outside. wg-quick(8) makes
-the device, by the kernel's module or else by wireguard-go, and wg(8) tells it the peers. Run by `hostd.daemon` before
-anything listens at the address, then by `hostd.node.cluster.nodes`.
+A node's `host_ip` is then its mesh address, so all traffic between nodes uses the mesh. Private keys never leave their
+machines. Each node's record holds its public key and its outside endpoint. wg-quick(8) creates the device, with the
+kernel module or else with wireguard-go, and wg(8) configures the peers.
 """
 
 from __future__ import annotations
@@ -22,35 +21,35 @@ from netns.links import device_mtu, link_index, open_links
 from rootfs.oci.store import write_durably
 
 _KEEPALIVE_S = 25
-"""As often a node speaks to each other one, so that NAT between them does not forget the way; see wg(8)."""
+"""The interval of keepalive packets, which keep NAT mappings between nodes open; see wg(8)."""
 _OVERHEAD_BYTES = 80
 """What wg-quick(8) subtracts from the MTU of the default route."""
 
 
 def is_up(config: Config) -> bool:
-    """Tell whether the device is there, or none is needed."""
+    """Return whether the mesh device exists or is not needed."""
     return kept_mesh(config.state_dir) is None or bool(link_index(config.mesh_device))
 
 
 async def ensure(config: Config, nodes: Mapping[str, Node]) -> None:
-    """Have the device, with these nodes as its only peers; without a mesh do nothing. Raises `Unavailable`."""
-    own = kept_mesh(config.state_dir)
-    if own is None:
+    """Ensure that the device exists with exactly these peers, if there is a mesh. Raises `Unavailable`."""
+    interface = kept_mesh(config.state_dir)
+    if interface is None:
         return
-    await _have_device(config, own)
+    await _ensure_device(config, interface)
     async with open_links() as links:
         mtu = config.mesh_mtu or (await links.egress_mtu() or 1500) - _OVERHEAD_BYTES
     if device_mtu(config.mesh_device) != mtu:
         await _run("ip", "link", "set", config.mesh_device, "mtu", str(mtu))
-    known = dict(line.split("\t") for line in (await _run("wg", "show", config.mesh_device, "endpoints")).splitlines())
-    said = ["[Interface]", f"PrivateKey = {config.mesh_key.read_text()}", f"ListenPort = {config.mesh_port}"]
+    endpoints = dict(line.split("\t") for line in (await _run("wg", "show", config.mesh_device, "endpoints")).splitlines())
+    lines = ["[Interface]", f"PrivateKey = {config.mesh_key.read_text()}", f"ListenPort = {config.mesh_port}"]
     for node in nodes.values():
         if node.id != config.host_id and node.mesh_key:
-            said += ["[Peer]", f"PublicKey = {node.mesh_key}", f"AllowedIPs = {node.address}"]
-            said += [f"PersistentKeepalive = {_KEEPALIVE_S}"]
-            if known.get(node.mesh_key, "(none)") == "(none)":  # else it has seen itself where the node is now
-                said += [f"Endpoint = {node.endpoint}"]
-    await _run("wg", "syncconf", config.mesh_device, "/dev/stdin", stdin="\n".join(said))
+            lines += ["[Peer]", f"PublicKey = {node.mesh_key}", f"AllowedIPs = {node.address}"]
+            lines += [f"PersistentKeepalive = {_KEEPALIVE_S}"]
+            if endpoints.get(node.mesh_key, "(none)") == "(none)":  # keep an endpoint that WireGuard has learned
+                lines += [f"Endpoint = {node.endpoint}"]
+    await _run("wg", "syncconf", config.mesh_device, "/dev/stdin", stdin="\n".join(lines))
 
 
 async def set_route_mtu(device: str, address: str, mtu: int) -> None:
@@ -63,54 +62,56 @@ async def set_route_mtu(device: str, address: str, mtu: int) -> None:
     await _run("ip", "route", "replace", str(IPv4Address(address)), "dev", device, *limit)
 
 
-async def _have_device(config: Config, address: IPv4Interface) -> None:
+async def _ensure_device(config: Config, address: IPv4Interface) -> None:
     if not link_index(config.mesh_device):
         file = config.run_dir / f"{config.mesh_device}.conf"
         file.write_text(f"[Interface]\nAddress = {address}\n")
         await _run("wg-quick", "up", str(file))
 
 
-async def found(config: Config, nodes: Mapping[str, Node]) -> bool:
-    """Choose the mesh's range of addresses, for ever, and one for this node; return whether there was none before.
+async def create(config: Config, nodes: Mapping[str, Node]) -> bool:
+    """Choose the mesh's permanent address range and this node's address. Return `False` if a mesh already exists.
 
     Raises:
-        Conflict: the cluster has other nodes, which could not follow.
-        Unavailable: there is no WireGuard, or no free range.
+        Conflict: the cluster already has other nodes, which would lose contact.
+        Unavailable: WireGuard is not available, or no address range is free.
     """
     if kept_mesh(config.state_dir) is not None:
         return False
     if nodes.keys() - {config.host_id}:
         raise Conflict(
-            f"{len(nodes)} nodes speak to each other without a mesh", hint="a mesh begins while a cluster has one node"
+            f"cannot create a mesh: the cluster already has {len(nodes)} nodes",
+            hint="a mesh can only be created while the cluster has one node",
         )
     await public_key(config)
     async with open_links() as links:
-        chosen = free_subnet(await subnet.networks_in_use(links, ""), start=secrets.randbelow(2**14))
-    await _have_device(config, IPv4Interface(f"{chosen[1]}/{chosen.prefixlen}"))  # where it cannot be, nothing changes
-    settle(config, chosen[1], chosen)
+        network = free_subnet(await subnet.networks_in_use(links, ""), start=secrets.randbelow(2**14))
+    await _ensure_device(config, IPv4Interface(f"{network[1]}/{network.prefixlen}"))  # first, so a failure changes nothing
+    save_address(config, network[1], network)
     return True
 
 
-def settle(config: Config, address: IPv4Address, addresses: IPv4Network) -> None:
-    """Keep this node's address on the mesh, and the range of all; it counts from the next start."""
+def save_address(config: Config, address: IPv4Address, addresses: IPv4Network) -> None:
+    """Save this node's mesh address and the mesh's range. They take effect at the next start."""
     write_durably(config.mesh_file, f"{address}/{addresses.prefixlen}\n".encode())
 
 
 def free_address(addresses: IPv4Network, nodes: Mapping[str, Node]) -> str:
-    """Return an address for another node, drawn by lot: other nodes may let somebody in at the same moment.
+    """Return an unused address. It is random, because other nodes may be admitting a node at the same time.
 
-    Raises `Unavailable`: every address has a node.
+    Raises:
+        Unavailable: all addresses are in use.
     """
     free = sorted(set(addresses.hosts()) - {IPv4Address(node.address) for node in nodes.values()})
     if not free:
-        raise Unavailable(f"every address of {addresses} has a node")
+        raise Unavailable(f"the mesh {addresses} has no free address", hint="remove unused nodes with `hostd remove`")
     return str(secrets.choice(free))
 
 
-def endpoint(own: str, seen: str) -> str:
-    """Return which ADDRESS:PORT reaches a node: its own, unless that is private and others have `seen` a public one."""
-    is_behind_nat = seen and _is_private(own) and not _is_private(seen)
-    return seen if is_behind_nat else own
+def endpoint(own: str, observed: str) -> str:
+    """Return a node's endpoint as ADDRESS:PORT: its own, unless that is private and the observed one is public."""
+    is_behind_nat = observed and _is_private(own) and not _is_private(observed)
+    return observed if is_behind_nat else own
 
 
 def _is_private(address: str) -> bool:
@@ -118,12 +119,12 @@ def _is_private(address: str) -> bool:
 
 
 async def own_key(config: Config) -> str:
-    """Return the public key that the others know this node by; empty without a mesh. Raises `Unavailable`."""
+    """Return this node's public key, or an empty string without a mesh. Raises `Unavailable`."""
     return await public_key(config) if kept_mesh(config.state_dir) else ""
 
 
 async def public_key(config: Config) -> str:
-    """Return the public key of this machine, which gets a private one the first time. Raises `Unavailable`."""
+    """Return this machine's public key, creating the private key on first use. Raises `Unavailable`."""
     if not config.mesh_key.exists():
         write_durably(config.mesh_key, (await _run("wg", "genkey")).encode(), mode=0o600)
     return await _run("wg", "pubkey", stdin=config.mesh_key.read_text())
@@ -135,7 +136,7 @@ async def _run(*command: str, stdin: str = "") -> str:
         process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=pipe)
     except FileNotFoundError:
         raise Unavailable(f"{command[0]} is missing", hint="apt-get install wireguard-tools wireguard-go") from None
-    said, complaint = await process.communicate(stdin.encode())
+    stdout, stderr = await process.communicate(stdin.encode())
     if process.returncode:
-        raise Unavailable(f"WireGuard: {' '.join(command[:2])}: {complaint.decode(errors='replace').strip()[-500:]}")
-    return said.decode().strip()
+        raise Unavailable(f"WireGuard: {' '.join(command[:2])}: {stderr.decode(errors='replace').strip()[-500:]}")
+    return stdout.decode().strip()

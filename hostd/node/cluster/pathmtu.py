@@ -1,8 +1,7 @@
 """Find the largest packet that reaches another node, on a path that may drop larger ones without an ICMP error.
 
-This is packetization layer path MTU discovery (RFC 8899) over a fixed list of sizes. `hostd.node.cluster.probes` sends
-the
-probes. All sizes are those of the whole IP packet, in bytes.
+This is packetization layer path MTU discovery (RFC 8899) over a fixed list of sizes. All sizes are those of the whole
+IP packet, in bytes.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ ROUNDS = 3
 """A size is given up after it was lost in this many consecutive rounds (MAX_PROBES in RFC 8899)."""
 
 
-class Search:
+class MtuSearch:
     """The search for one peer."""
 
     def __init__(self) -> None:
@@ -41,7 +40,7 @@ class Search:
 
 
 def condition(node: str, mtus: Mapping[str, int], *, is_on_mesh: bool) -> Condition | None:
-    """Return a condition if `mtus` has any peer. It maps those to which `node` sends too large packets to their MTU."""
+    """Return a condition for the peers in `mtus`, whose path MTU is too small for `node`; `None` if there are none."""
     if not mtus:
         return None
     mtu, peers = min(mtus.values()), ", ".join(sorted(mtus))

@@ -69,7 +69,7 @@ class _Link:
         """Raises `OSError`: the port is taken, or there is no route to the peer."""
         self.address = address
         self.sample: _Sample | None = None
-        self.search = pathmtu.Search()
+        self.search = pathmtu.MtuSearch()
         self._padded: dict[int, int] = {}  # the size of each padded probe of this round, by nonce
         self._passed: set[int] = set()
         self._version = version
@@ -127,7 +127,7 @@ class _Link:
                 self._padded = {}
 
 
-class Peers:
+class PeerProber:
     """Probes the other nodes from `local`, which is this node's (address, API port).
 
     `mesh_device` names the WireGuard device through which they are reached; it is empty without a mesh.
@@ -151,8 +151,8 @@ class Peers:
     def clock_offsets_s(self) -> dict[str, float]:
         """Return how far each node's clock is ahead of the local one, within 0.5 s. Omit nodes that do not reply."""
         # Samples are tied to the monotonic clock, so a step of our own wall clock shows at once.
-        elapsed_to, now = clock.monotonic_s(), clock.now_s()
-        offsets = {name: each.time_s + (elapsed_to - each.at_s) - now for name, each in self._samples().items()}
+        monotonic_s, now = clock.monotonic_s(), clock.now_s()
+        offsets = {name: sample.time_s + (monotonic_s - sample.at_s) - now for name, sample in self._samples().items()}
         return offsets | {self._name: 0.0}
 
     def _samples(self) -> dict[str, _Sample]:
@@ -169,7 +169,7 @@ class Peers:
                 await asyncio.sleep(_REPLY_WAIT_S)
                 skew_max_s = CLOCK_SKEW_MAX_S - (2 if conditions.has("clock") else 0)  # hysteresis
                 conditions.set("clock", clock_condition(self._name, self.clock_offsets_s(), skew_max_s))
-                versions = {name: each.version for name, each in self._samples().items()}
+                versions = {name: sample.version for name, sample in self._samples().items()}
                 conditions.set("version", version_condition(self._name, versions | {self._name: self._version}))
                 conditions.set("mtu", await self._apply_mtus())
                 await asyncio.sleep(PROBE_INTERVAL_S - _REPLY_WAIT_S)
@@ -201,11 +201,11 @@ class Peers:
         return pathmtu.condition(self._name, too_large, is_on_mesh=bool(self._mesh_device))
 
     def _reconcile_links(self) -> None:
-        wanted = {name: node.address for name, node in self._nodes().items() if name != self._name}
-        for name in [name for name, link in self._links.items() if wanted.get(name) != link.address]:
+        addresses = {name: node.address for name, node in self._nodes().items() if name != self._name}
+        for name in [name for name, link in self._links.items() if addresses.get(name) != link.address]:
             self._links.pop(name).close()
-        for name in wanted.keys() - self._links.keys():
+        for name in addresses.keys() - self._links.keys():
             try:
-                self._links[name] = _Link(self._local, wanted[name], self._version)
+                self._links[name] = _Link(self._local, addresses[name], self._version)
             except OSError as error:
                 log.debug("cannot probe node %s: %s", name, error)

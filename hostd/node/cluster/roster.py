@@ -17,7 +17,7 @@ from rootfs.oci.store import write_durably
 log = logging.getLogger(__name__)
 
 REMOVED_MAX = 64
-"""How many removed nodes the cluster remembers, so that it can tell them when they return."""
+"""How many removed nodes the cluster remembers, so that it can notify them when they return."""
 
 
 def _load(path: Path) -> Roster | None:
@@ -75,7 +75,7 @@ def read_nodes(config: Config) -> dict[str, Node]:
 
 
 def standing(roster: Roster, name: str, uuid: str) -> Standing:
-    """Return what a node is to the cluster."""
+    """Return the membership status of the node with this name and UUID."""
     if any(node.uuid == uuid for node in roster.cluster.removed):
         return "removed"
     node = roster.nodes.get(name)
@@ -97,13 +97,13 @@ def without(roster: Roster, node: Node) -> Roster:
         return roster
     cluster = replace(roster.cluster, removed=(*roster.cluster.removed, node)[-REMOVED_MAX:])
     return replace(
-        roster, cluster=cluster, nodes={name: each for name, each in roster.nodes.items() if name != node.id}
+        roster, cluster=cluster, nodes={name: other for name, other in roster.nodes.items() if name != node.id}
     )
 
 
-def with_addresses(roster: Roster, seen: Collection[Node]) -> Roster:
-    """Return the roster with every address from `seen` that is newer than its own."""
-    for other in seen:
+def with_addresses(roster: Roster, candidates: Collection[Node]) -> Roster:
+    """Return the roster with every address from `candidates` that is newer than its own."""
+    for other in candidates:
         node = roster.nodes.get(other.id)
         if node is not None and node.uuid == other.uuid and other.address_serial > node.address_serial:
             roster = with_node(roster, replace(node, address=other.address, address_serial=other.address_serial))

@@ -1,11 +1,11 @@
-"""Direct contact between nodes, for what cannot go through the store.
+"""Exchange addresses and rosters directly between nodes that cannot use the store.
 
 The firewall admits only recorded addresses to the store and the API. A node with a new address, a node that missed
-changes while it was off, and a removed node therefore cannot reach the store to find out. They greet their peers on
-`peer_port` instead, which is open to every address.
+changes while it was off, and a removed node therefore cannot reach the store. They greet their peers on `peer_port`
+instead, which is open to every address.
 
-Both ends authenticate by their own keys (`hostd.node.identity`), pinned in the roster. Any other client fails in the TLS
-handshake. The only request is `POST /greet`: it can change the caller's own address and nothing else.
+Both ends authenticate with their own keys (`hostd.node.identity`), pinned in the roster. Any other client fails in the
+TLS handshake. The only request is `POST /greet`, which can change the caller's own address and nothing else.
 """
 
 from __future__ import annotations
@@ -50,14 +50,14 @@ def _context(own: Path, trusted: tuple[str, ...], *, is_server: bool) -> ssl.SSL
 
 
 async def greet(config: Config, own: Node, peer: Node) -> GreetingReply | None:
-    """Tell a peer this node's address and return its reply; `None` if that node does not answer."""
+    """Send this node's address to a peer and return its reply; `None` if that node does not answer."""
     tls = _context(config.node_pem, (peer.certificate,), is_server=False)
     greeting = Greeting(address=own.address, address_serial=own.address_serial)
     # A mesh drops a removed node, which then reaches its peers only at their outside addresses.
     for address in filter(None, (peer.address, peer.endpoint.partition(":")[0])):
         try:
-            async with HttpClient(f"https://{address}:{config.peer_port}", tls=tls, timeout_s=_TIMEOUT_S) as caller:
-                return await caller.request("POST", "/greet", into=GreetingReply, body=greeting)
+            async with HttpClient(f"https://{address}:{config.peer_port}", tls=tls, timeout_s=_TIMEOUT_S) as client:
+                return await client.request("POST", "/greet", into=GreetingReply, body=greeting)
         except ServiceError as error:
             log.debug("node %s at %s: %s", peer.id, address, error.message)
     return None
@@ -73,18 +73,18 @@ async def serve(config: Config, current: Callable[[], Roster], on_greeting: Call
     def context() -> ssl.SSLContext:
         return _context(config.node_pem, tuple(node.certificate for node in _known(current())), is_server=True)
 
-    async def answer(call: RequestContext) -> GreetingReply:
-        shown = call.transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        node = next((node for node in _known(current()) if ssl.PEM_cert_to_DER_cert(node.certificate) == shown), None)
+    async def handle_greeting(request: RequestContext) -> GreetingReply:
+        peer_certificate = request.transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        node = next((node for node in _known(current()) if ssl.PEM_cert_to_DER_cert(node.certificate) == peer_certificate), None)
         if node is None:
-            raise Unauthorized("this certificate belongs to no node of this cluster")
+            raise Unauthorized("this certificate does not belong to a node of this cluster")
         standing = rosters.standing(current(), node.id, node.uuid)
         if standing != "member":
             return GreetingReply(standing=standing)
-        await on_greeting(replace(node, address=call.body.address, address_serial=call.body.address_serial))
+        await on_greeting(replace(node, address=request.body.address, address_serial=request.body.address_serial))
         return GreetingReply(standing=standing, roster=current())
 
-    endpoints = [Endpoint("POST", "/greet", answer, "Announce the caller's address", GreetingReply, request=Greeting)]
+    endpoints = [Endpoint("POST", "/greet", handle_greeting, "Announce the caller's address", GreetingReply, request=Greeting)]
     while True:
         try:
             async with listen_tcp(

@@ -149,10 +149,10 @@ async def attack(kind: str, address: tuple[str, int], seconds: float, folder: Pa
 def _make_certificates(folder: Path, authority: Authority) -> None:
     long_ago = datetime.now(UTC) - timedelta(days=30)
     for name, raw in (
-        ("z", authority.member("z")),
-        ("other", Authority.make().member("a")),
-        ("expired", authority.member("a", days=1, begin=long_ago)),
-        ("role", authority.client("a")),
+        ("z", authority.issue_member("z")),
+        ("other", Authority.create().issue_member("a")),
+        ("expired", authority.issue_member("a", days=1, not_before=long_ago)),
+        ("role", authority.issue_client("a")),
     ):
         (folder / f"{name}.pem").write_bytes(raw)
 

@@ -37,7 +37,7 @@ class EtcdCluster:
         purposes = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
         names = [certificates.host_alt_name(address)]
         self._server.write_bytes(authority._issue(certificates.subject_name("etcd"), purposes, names, 1, None))
-        self.client.write_bytes(authority.client("hostd"))
+        self.client.write_bytes(authority.issue_client("hostd"))
 
     @property
     def urls(self) -> Sequence[str]:

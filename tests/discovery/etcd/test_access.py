@@ -73,7 +73,7 @@ class GatewayClient:
 @pytest.fixture
 async def api(tmp_path: Path) -> AsyncIterator[TlsApi]:
     authority = Authority.ensure(tmp_path)
-    (tmp_path / "server.pem").write_bytes(authority.server(["127.0.0.1"]))
+    (tmp_path / "server.pem").write_bytes(authority.issue_server(["127.0.0.1"]))
     config = tls_listener.TlsListenerConfig("127.0.0.1", 0, tmp_path / "ca.pem", tmp_path / "server.pem")
     async with running(tmp_path / "state") as daemon:
         async with tls_listener.listen(config, daemon.application) as port:
@@ -174,7 +174,7 @@ async def test_job_cannot_watch_keys_or_revoke_leases_outside_its_prefix(api: Tl
 async def test_job_certificate_is_valid_only_while_its_grant_exists(api: TlsApi) -> None:
     root, serial = api.client(role="controller"), 1 << 158
     bundle = api.directory / "granted.pem"
-    bundle.write_bytes(api.authority.job("me", "one", serial, ["app/"]))
+    bundle.write_bytes(api.authority.issue_job("me", "one", serial, ["app/"]))
     tls = client_context(str(bundle), str(bundle), (api.directory / "ca.pem").read_text())
     job = GatewayClient(Session(f"https://127.0.0.1:{api.port}", tls=tls))
     watch = json.dumps({"create_request": {"key": b64("app/a")}}).encode()
@@ -222,8 +222,8 @@ async def test_replaced_ca_is_trusted_without_a_restart(api: TlsApi) -> None:
     config = tls_listener.TlsListenerConfig("127.0.0.1", 0, api.directory / "ca.pem", api.directory / "server.pem")
     async with tls_listener.listen(config, api.daemon.application) as api.port:
         old = api.context(role="host")
-        api.authority = Authority.ensure(api.directory, is_fresh=True)
-        (api.directory / "server.pem").write_bytes(api.authority.server(["127.0.0.1"]))
+        api.authority = Authority.ensure(api.directory, replace=True)
+        (api.directory / "server.pem").write_bytes(api.authority.issue_server(["127.0.0.1"]))
         async with asyncio.timeout(DEADLINE_S):
             while True:
                 with contextlib.suppress(OSError):
@@ -235,7 +235,7 @@ async def test_replaced_ca_is_trusted_without_a_restart(api: TlsApi) -> None:
 
 
 async def test_dropping_a_ca_closes_only_its_connections(api: TlsApi) -> None:
-    ca, old, new = api.directory / "ca.pem", api.authority, Authority.make()
+    ca, old, new = api.directory / "ca.pem", api.authority, Authority.create()
     ca.write_bytes(old.trusted + new.trusted)
     config = tls_listener.TlsListenerConfig("127.0.0.1", 0, ca, api.directory / "server.pem")
     async with (
@@ -264,7 +264,7 @@ async def test_client_without_a_trusted_certificate_is_rejected(api: TlsApi) -> 
     with pytest.raises(OSError):
         async with Session(tls=UNCHECKED).get(f"https://127.0.0.1:{api.port}/version"):
             pass
-    foreign = api.client(role="controller", authority=Authority.make())
+    foreign = api.client(role="controller", authority=Authority.create())
     with pytest.raises(OSError):
         await foreign(RANGE, {"key": "AA=="})
 
@@ -273,7 +273,7 @@ async def test_renewed_certificate_is_used_for_the_next_handshake(api: TlsApi) -
     config = tls_listener.TlsListenerConfig("127.0.0.1", 0, api.directory / "ca.pem", api.directory / "server.pem")
     async with tls_listener.listen(config, api.daemon.application) as port:
         first = await _serial(port, api.context(role="host"))
-        (api.directory / "server.pem").write_bytes(api.authority.server(["127.0.0.1"]))
+        (api.directory / "server.pem").write_bytes(api.authority.issue_server(["127.0.0.1"]))
         async with asyncio.timeout(DEADLINE_S):
             while await _serial(port, api.context(role="host")) == first:
                 await asyncio.sleep(0.05)

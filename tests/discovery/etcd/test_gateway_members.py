@@ -61,7 +61,7 @@ async def running_member(daemon: Daemon, session: Session, tasks: asyncio.TaskGr
 
 @pytest.fixture
 async def members(tmp_path: Path) -> AsyncIterator[list[MemberClient]]:
-    authority = Authority.make()
+    authority = Authority.create()
     addresses = {name: f"127.0.0.1:{port}" for name, port in zip(NAMES, free_ports(3), strict=True)}
     async with asyncio.TaskGroup() as tasks, AsyncExitStack() as stack:
         session = Session()

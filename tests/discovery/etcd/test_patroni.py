@@ -242,8 +242,8 @@ class StoreCluster:
 def store(directory: Path) -> Iterator[StoreCluster]:
     authority = Authority.ensure(directory / "authority")
     (directory / "ca.pem").write_bytes((directory / "authority/ca.pem").read_bytes())
-    (directory / "server.pem").write_bytes(authority.server(["127.0.0.1"]))
-    (directory / "job.pem").write_bytes(authority.client("database", role="job", prefixes=["/service/"]))
+    (directory / "server.pem").write_bytes(authority.issue_server(["127.0.0.1"]))
+    (directory / "job.pem").write_bytes(authority.issue_client("database", role="job", prefixes=["/service/"]))
     (directory / "ca.pem").chmod(0o644)
     (directory / "job.pem").chmod(0o600)
     if os.geteuid() == 0:
@@ -254,7 +254,7 @@ def store(directory: Path) -> Iterator[StoreCluster]:
     for number in range(MEMBERS):
         state = directory / f"store{number}"
         state.mkdir()
-        (state / "member.pem").write_bytes(authority.member(str(number)))
+        (state / "member.pem").write_bytes(authority.issue_member(str(number)))
         daemons.append(Process(state, [
             f"--api-listen=127.0.0.1:{ports[number]}",
             f"--api-ca={directory}/ca.pem", f"--api-cert={directory}/server.pem",

@@ -403,8 +403,8 @@ async def test_a_probe_that_is_overtaken_by_the_watch_loses_nothing(
 async def test_over_tls_it_shows_its_certificate_and_may_what_a_host_may(tmp_path: Path) -> None:
     authority = Authority.ensure(tmp_path)
     ca, server, host = (tmp_path / name for name in ("ca.pem", "server.pem", "host.pem"))
-    server.write_bytes(authority.server(["127.0.0.1"]))
-    host.write_bytes(authority.client("host-9", role="host"))
+    server.write_bytes(authority.issue_server(["127.0.0.1"]))
+    host.write_bytes(authority.issue_client("host-9", role="host"))
     where = tls_listener.TlsListenerConfig("127.0.0.1", 0, ca, server)
     async with (
         running(tmp_path / "state") as daemon,

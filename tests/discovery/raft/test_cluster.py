@@ -24,7 +24,7 @@ class DaemonCluster:
     """One daemon process for each member ID."""
 
     def __init__(self, directory: Path, ids: str = "abc") -> None:
-        authority = Authority.make()
+        authority = Authority.create()
         initial = {id: f"127.0.0.1:{port}" for id, port in zip(ids, free_ports(len(ids)), strict=True)}
         self.processes: dict[str, Process] = {}
         for id in ids:

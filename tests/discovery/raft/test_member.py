@@ -314,7 +314,7 @@ def _open_files() -> list[str]:
 @pytest.mark.parametrize("fault", ["log", "snapshot", "identity", "wrong id", "certificate", "cluster", "disk"])
 def test_failed_constructor_releases_its_resources(tmp_path: Path, fault: str) -> None:
     """A leaked lock or WAL would make a second attempt in the same process fail."""
-    ca, bundle = certify(Authority.make(), tmp_path / "tls", "a")
+    ca, bundle = certify(Authority.create(), tmp_path / "tls", "a")
     cluster = RaftConfig("127.0.0.1:1", {"a": "127.0.0.1:1", "b": "127.0.0.1:2"}, ca, bundle, bundle)
     directory = tmp_path / "a"
     Member(directory, "a", cluster=cluster).close()
@@ -346,7 +346,7 @@ def test_failed_constructor_releases_its_resources(tmp_path: Path, fault: str) -
     assert threading.active_count() == threads
     shutil.rmtree(directory)
     healthy.rename(directory)
-    bundle.write_bytes(certify(Authority.make(), tmp_path / "again", "a")[1].read_bytes())
+    bundle.write_bytes(certify(Authority.create(), tmp_path / "again", "a")[1].read_bytes())
     Member(directory, "a", cluster=cluster).close()
 
 

@@ -40,7 +40,7 @@ class Server:
         self.names: list[str] = []
         self.port = 0
         (directory / "ca.pem").write_bytes(authority.certificate.public_bytes(Encoding.PEM))
-        (directory / "server.pem").write_bytes(authority.server(["127.0.0.1"]))
+        (directory / "server.pem").write_bytes(authority.issue_server(["127.0.0.1"]))
         self.context = server_context(directory / "ca.pem", directory / "server.pem")
         self.connections = lambda: 0
 
@@ -60,7 +60,7 @@ class Server:
 
     def bundle(self, name: str = "alice", **options: Any) -> Path:
         path = self.directory / f"{name}.pem"
-        path.write_bytes(self.authority.client(name, **options))
+        path.write_bytes(self.authority.issue_client(name, **options))
         return path
 
     def client(self, bundle: Path, authority: Authority | None = None, host: str = "127.0.0.1") -> SyncHttpClient:
@@ -74,7 +74,7 @@ class Server:
 
 @contextmanager
 def serving(directory: Path) -> Iterator[Server]:
-    server = Server(directory, Authority.make())
+    server = Server(directory, Authority.create())
     ready, loop, stop = threading.Event(), asyncio.new_event_loop(), asyncio.Event()
     thread = threading.Thread(target=lambda: loop.run_until_complete(server.run(ready, stop)))
     thread.start()
@@ -125,13 +125,13 @@ def invalid_certificate(server: Server, kind: str) -> Path:
     """Create a certificate that the server must reject."""
     path = server.directory / "invalid.pem"
     if kind == "other CA":
-        path.write_bytes(Authority.make().client("alice"))
+        path.write_bytes(Authority.create().issue_client("alice"))
     elif kind == "expired":
-        path.write_bytes(server.authority.client("alice", days=1, begin=NOW - timedelta(days=2)))
+        path.write_bytes(server.authority.issue_client("alice", days=1, not_before=NOW - timedelta(days=2)))
     elif kind == "not yet valid":
-        path.write_bytes(server.authority.client("alice", begin=NOW + timedelta(days=1)))
+        path.write_bytes(server.authority.issue_client("alice", not_before=NOW + timedelta(days=1)))
     else:  # A server certificate is not valid for client authentication.
-        path.write_bytes(server.authority.server(["127.0.0.1"]))
+        path.write_bytes(server.authority.issue_server(["127.0.0.1"]))
     return path
 
 
@@ -168,7 +168,7 @@ def test_client_rejects_a_server_with_the_wrong_name_or_ca(server: Server) -> No
     with pytest.raises(Unauthorized, match="localhost"):
         server.request(bundle, host="localhost")
     with pytest.raises(Unauthorized):
-        server.request(bundle, authority=Authority.make())
+        server.request(bundle, authority=Authority.create())
     assert server.names == []
 
 
@@ -213,9 +213,9 @@ def test_hundreds_of_stalled_handshakes_do_not_block_clients(server: Server) -> 
 
 async def test_handshake_limit_holds_during_a_burst(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acceptor, "HANDSHAKE_TIMEOUT_S", 600.0)
-    authority = Authority.make()
+    authority = Authority.create()
     (tmp_path / "ca.pem").write_bytes(authority.certificate.public_bytes(Encoding.PEM))
-    (tmp_path / "server.pem").write_bytes(authority.server(["127.0.0.1"]))
+    (tmp_path / "server.pem").write_bytes(authority.issue_server(["127.0.0.1"]))
     context = server_context(tmp_path / "ca.pem", tmp_path / "server.pem")
     with socket.create_server(("127.0.0.1", 0), backlog=64) as listener, ExitStack() as stack:
         listener.setblocking(False)
@@ -310,7 +310,7 @@ def test_oversized_header_is_rejected(server: Server) -> None:
 def test_renewed_certificate_is_used_for_the_next_handshake(server: Server) -> None:
     with server.client(server.bundle()).connect() as before:
         assert isinstance(before, ssl.SSLSocket)
-        (server.directory / "server.pem").write_bytes(server.authority.server(["127.0.0.1", "new.example"]))
+        (server.directory / "server.pem").write_bytes(server.authority.issue_server(["127.0.0.1", "new.example"]))
         server.context.load_cert_chain(server.directory / "server.pem")
         with server.client(server.bundle()).connect() as after:
             assert isinstance(after, ssl.SSLSocket)

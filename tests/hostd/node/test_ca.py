@@ -1,4 +1,4 @@
-"""The host's authority: made once, private, and its server certificate renews itself."""
+"""The CA is created once and kept private, and a node's certificates are reissued when necessary."""
 
 from __future__ import annotations
 
@@ -18,31 +18,31 @@ from hostd.node.ca import Authority, authority_file, ensure_node, expiry, member
 from tests.hostd.node.test_tls_listener import handshake
 
 
-def test_it_is_made_once_and_only_root_may_read_it(tmp_path: Path) -> None:
-    folder = tmp_path / "tls"
-    first = Authority.ensure(folder)
-    assert Authority.ensure(folder).certificate == first.certificate
-    assert Authority.ensure(folder, is_fresh=True).certificate != first.certificate
-    assert stat.S_IMODE(folder.stat().st_mode) == 0o700
-    assert {stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir()} == {0o600}
+def test_ca_is_created_once_and_readable_only_by_its_owner(tmp_path: Path) -> None:
+    directory = tmp_path / "tls"
+    first = Authority.ensure(directory)
+    assert Authority.ensure(directory).certificate == first.certificate
+    assert Authority.ensure(directory, replace=True).certificate != first.certificate
+    assert stat.S_IMODE(directory.stat().st_mode) == 0o700
+    assert {stat.S_IMODE(path.stat().st_mode) for path in directory.iterdir()} == {0o600}
 
 
-def test_many_who_make_it_at_once_make_one(tmp_path: Path) -> None:
+def test_concurrent_processes_create_one_ca(tmp_path: Path) -> None:
     command = [sys.executable, "-P", "-m", "hostd.node.ca", "node", str(tmp_path / "tls"), "a", "192.0.2.1"]
     for process in [subprocess.Popen(command, stdout=subprocess.DEVNULL) for _ in range(4)]:
         assert process.wait(30) == 0
     authority = Authority.open(tmp_path / "tls")
-    made = x509.load_pem_x509_certificate(server_file(tmp_path / "tls").read_bytes())
-    made.verify_directly_issued_by(authority.certificate)
+    certificate = x509.load_pem_x509_certificate(server_file(tmp_path / "tls").read_bytes())
+    certificate.verify_directly_issued_by(authority.certificate)
 
 
-def test_a_folder_without_one_says_what_to_do(tmp_path: Path) -> None:
-    with pytest.raises(NotFound) as refusal:
+def test_missing_ca_names_the_next_step(tmp_path: Path) -> None:
+    with pytest.raises(NotFound) as raised:
         Authority.open(tmp_path)
-    assert refusal.value.hint == "create one with `hostd tls init`"
+    assert raised.value.hint == "create one with `hostd tls init`"
 
 
-def test_files_that_do_not_belong_together_are_refused(tmp_path: Path) -> None:
+def test_mismatched_or_damaged_ca_files_are_refused(tmp_path: Path) -> None:
     Authority.ensure(tmp_path / "a")
     Authority.ensure(tmp_path / "b")
     (tmp_path / "b" / "ca.key").replace(tmp_path / "a" / "ca.key")
@@ -53,7 +53,7 @@ def test_files_that_do_not_belong_together_are_refused(tmp_path: Path) -> None:
         Authority.open(tmp_path / "a")
 
 
-def test_the_server_certificate_is_kept_while_it_is_good(tmp_path: Path) -> None:
+def test_valid_server_certificate_is_kept(tmp_path: Path) -> None:
     names = ["192.0.2.1", "host.example"]
     assert ensure_node(tmp_path, "a", names)
     before = server_file(tmp_path).read_bytes()
@@ -62,48 +62,48 @@ def test_the_server_certificate_is_kept_while_it_is_good(tmp_path: Path) -> None
     assert b"PRIVATE KEY" in before
 
 
-def test_a_member_that_has_another_name_by_now_gets_another_certificate(tmp_path: Path) -> None:
+def test_renamed_node_gets_a_new_member_certificate(tmp_path: Path) -> None:
     ensure_node(tmp_path, "a", ["192.0.2.1"])
     server, before = server_file(tmp_path).read_bytes(), member_file(tmp_path).read_bytes()
     assert ensure_node(tmp_path, "b", ["192.0.2.1"])
     assert (server_file(tmp_path).read_bytes(), member_file(tmp_path).read_bytes() == before) == (server, False)
 
 
-@pytest.mark.parametrize("why", ["old", "other names", "torn", "gone", "of another authority", "from the future"])
-def test_the_server_certificate_is_renewed(tmp_path: Path, why: str) -> None:
+@pytest.mark.parametrize("reason", ["old", "other names", "truncated", "missing", "other CA", "not yet valid"])
+def test_the_server_certificate_is_renewed(tmp_path: Path, reason: str) -> None:
     ensure_node(tmp_path, "a", ["192.0.2.1"])
     authority, path = Authority.open(tmp_path), server_file(tmp_path)
     names, now = ["192.0.2.1"], datetime.now(UTC)
-    match why:
+    match reason:
         case "old":
-            path.write_bytes(authority.server(names, days=90, begin=now - timedelta(days=61)))
+            path.write_bytes(authority.issue_server(names, days=90, not_before=now - timedelta(days=61)))
         case "other names":
             names = ["192.0.2.2"]
-        case "torn":
+        case "truncated":
             path.write_bytes(path.read_bytes()[:100])
-        case "gone":
+        case "missing":
             path.unlink()
-        case "of another authority":
-            path.write_bytes(Authority.make().server(names))
+        case "other CA":
+            path.write_bytes(Authority.create().issue_server(names))
         case _:
-            path.write_bytes(authority.server(names, begin=now + timedelta(days=1)))
+            path.write_bytes(authority.issue_server(names, not_before=now + timedelta(days=1)))
     assert ensure_node(tmp_path, "a", names)
     assert expiry(path) > now + timedelta(days=80)
 
 
-def test_nothing_outlives_the_authority(tmp_path: Path) -> None:
+def test_certificate_does_not_outlive_the_ca(tmp_path: Path) -> None:
     authority = Authority.ensure(tmp_path)
-    bundle = authority.client("alice", days=3650)
+    bundle = authority.issue_client("alice", days=3650)
     assert x509.load_pem_x509_certificate(bundle).not_valid_after_utc <= expiry(authority_file(tmp_path))
 
 
 @pytest.mark.parametrize(("name", "days"), [("", 1.0), ("a\nb", 1.0), ("a" * 64, 1.0), ("a", 0.0), ("a", 1e9)])
-def test_nonsense_is_refused(name: str, days: float) -> None:
+def test_invalid_client_name_or_validity_is_refused(name: str, days: float) -> None:
     with pytest.raises(Invalid):
-        Authority.make().client(name, days=days)
+        Authority.create().issue_client(name, days=days)
 
 
-def test_the_daemons_own_way_is_a_program(tmp_path: Path) -> None:
+def test_subprocess_reports_only_newly_issued_certificates(tmp_path: Path) -> None:
     command = [
         sys.executable,
         "-P",
@@ -153,7 +153,7 @@ def test_certificates_issued_under_a_wrong_clock_are_valid(
     shift_clock(monkeypatch, days)
     ensure_node(tmp_path, "a", ["192.0.2.1"])
     job, ca = tmp_path / "job.pem", authority_file(tmp_path)
-    job.write_bytes(Authority.open(tmp_path).job("a", "job-1", 1, ["/app/"]))
+    job.write_bytes(Authority.open(tmp_path).issue_job("a", "job-1", 1, ["/app/"]))
     for client in map(str, (member_file(tmp_path), job)):
         assert handshake(server_context(ca, server_file(tmp_path)), client_context(client, client, ca.read_text()))
 

@@ -1,4 +1,4 @@
-"""A real node sets conditions for a full disk, scarce memory and failing starts, and clears them by itself."""
+"""A real node sets conditions for a full disk, scarce memory and failing starts, and clears them again."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ needs_root = pytest.mark.needs_root
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    with up_node(has_discovery=False) as made:
-        yield made
+    with up_node(has_discovery=False) as test_node:
+        yield test_node
 
 
 def condition(node: Node, kind: str) -> Condition | None:
-    found = node.caller().request("GET", "/conditions", into=list[Condition])
-    return next((each for each in found if each.kind == kind), None)
+    conditions = node.caller().request("GET", "/conditions", into=list[Condition])
+    return next((each for each in conditions if each.kind == kind), None)
 
 
 @needs_root
@@ -44,7 +44,7 @@ def test_disk_condition_covers_bytes_inodes_and_a_read_only_remount(tmp_path: Pa
         assert (warning := verdict())
         assert not warning.blocks_placement
         filler.write_bytes(bytes(84 * MIB // 10))
-        assert (verdict(), verdict(warning) is None) == (None, False), "it does not flap at the threshold"
+        assert (verdict(), verdict(warning) is None) == (None, False), "the condition must not flap at the threshold"
         filler.write_bytes(bytes(10 * MIB))
         assert (full := verdict())
         assert (full.blocks_placement, "hostd drain a" in full.hint) == (True, True)
@@ -62,13 +62,13 @@ def test_disk_condition_covers_bytes_inodes_and_a_read_only_remount(tmp_path: Pa
 
 
 def test_a_job_that_thrashes_within_its_own_limit_is_not_memory_pressure() -> None:
-    assert memory_condition("a", Memory(4096 * MIB, 2000 * MIB), 80, had_oom_kill=False, before=None) is None
-    assert memory_condition("a", Memory(4096 * MIB, 400 * MIB), 0, had_oom_kill=False, before=None) is None
-    assert memory_condition("a", Memory(4096 * MIB, 400 * MIB), 80, had_oom_kill=False, before=None)
+    assert memory_condition("a", Memory(4096 * MIB, 2000 * MIB), 80, had_oom_kill=False, previous=None) is None
+    assert memory_condition("a", Memory(4096 * MIB, 400 * MIB), 0, had_oom_kill=False, previous=None) is None
+    assert memory_condition("a", Memory(4096 * MIB, 400 * MIB), 80, had_oom_kill=False, previous=None)
 
 
 @needs_root
-def test_a_node_that_cannot_start_jobs_says_so_and_recovers_without_new_jobs(node: Node) -> None:
+def test_failing_starts_set_a_condition_that_clears_without_new_jobs(node: Node) -> None:
     for number in range(3):
         node.start(node.spec(f"typo{number}", "/no/such/program"))
         assert node.wait_ended(f"typo{number}").status == "failed"

@@ -1,4 +1,4 @@
-"""A singleton ends before the cluster may start it elsewhere: on a host that is cut off, and on one without hostd."""
+"""A host that is cut off, or whose hostd has died, kills its singletons before the cluster may start them elsewhere."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 from discovery.wire.errors import Invalid, Unavailable
-from hostd.node.registry import FENCE_S, LEASE_S
+from hostd.node.registry import FENCE_AFTER_S, LEASE_TTL_S
 from hostd.types import ENDED, Job
 from tests.support.waiting import wait_until
 from vagrant.lab.node import Node, is_dead, up_node
@@ -21,13 +21,13 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reas
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    with up_node(3) as made:
-        yield made
+    with up_node(3) as test_node:
+        yield test_node
 
 
-def running(node: Node, job_id: str, *, is_singleton: bool) -> Job:
+def start_job(node: Node, job_id: str, *, is_singleton: bool) -> Job:
     spec = node.spec(job_id, "/bin/sleep", "600", is_singleton=is_singleton)
-    wait_until("it is taken, as soon as a new hostd has a lease", lambda: node.start(spec))
+    wait_until("hostd has a lease and accepts the job", lambda: node.start(spec))
     return wait_until(f"{job_id} runs", lambda: job if (job := node.job(job_id)).status == "running" else None)
 
 
@@ -36,8 +36,8 @@ def pid_of(node: Node, part: str) -> int:
 
 
 @contextmanager
-def store_away(node: Node) -> Iterator[None]:
-    """Hold the node's store still: to hostd this is the same as a broken network."""
+def suspended_store(node: Node) -> Iterator[None]:
+    """Suspend the node's store. To hostd, this looks like a network failure."""
     pid = pid_of(node, "discovery")
     os.kill(pid, signal.SIGSTOP)
     try:
@@ -46,31 +46,31 @@ def store_away(node: Node) -> Iterator[None]:
         os.kill(pid, signal.SIGCONT)
 
 
-def ends_in_time(job: Job) -> None:
-    began = time.monotonic()
-    wait_until(f"{job.spec.id} is dead", lambda: is_dead(job.pid), LEASE_S)
-    assert time.monotonic() - began < LEASE_S, "another host may have started it by now"
+def assert_killed_before_lease_expiry(job: Job) -> None:
+    started_at_s = time.monotonic()
+    wait_until(f"{job.spec.id} is dead", lambda: is_dead(job.pid), LEASE_TTL_S)
+    assert time.monotonic() - started_at_s < LEASE_TTL_S, "another host may have started it by now"
 
 
-def test_a_host_that_cannot_renew_its_lease_ends_its_singletons_only(node: Node) -> None:
-    plain, single = running(node, "plain", is_singleton=False), running(node, "single", is_singleton=True)
-    time.sleep(FENCE_S + 1)  # renewals keep it alive
-    assert not is_dead(single.pid)
-    with store_away(node):
-        ends_in_time(single)
+def test_host_that_cannot_renew_its_lease_kills_only_its_singletons(node: Node) -> None:
+    plain, singleton = start_job(node, "plain", is_singleton=False), start_job(node, "single", is_singleton=True)
+    time.sleep(FENCE_AFTER_S + 1)  # renewals keep it alive
+    assert not is_dead(singleton.pid)
+    with suspended_store(node):
+        assert_killed_before_lease_expiry(singleton)
         assert not is_dead(plain.pid)
         with pytest.raises(Unavailable, match="cannot reach"):
             node.start(node.spec("late", "/bin/true", is_singleton=True))
-    assert wait_until("its end is known", lambda: node.job("single").status in ENDED)
-    wait_until("singletons may run again", lambda: running(node, "next", is_singleton=True))
+    assert wait_until("the singleton is recorded as ended", lambda: node.job("single").status in ENDED)
+    wait_until("singletons may run again", lambda: start_job(node, "next", is_singleton=True))
     node.stop("plain")
     node.stop("next")
 
 
-def test_a_singleton_ends_even_if_hostd_is_dead_and_stays_so(node: Node) -> None:
-    plain, single = running(node, "plain-2", is_singleton=False), running(node, "single-2", is_singleton=True)
+def test_singleton_is_killed_while_hostd_is_dead(node: Node) -> None:
+    plain, singleton = start_job(node, "plain-2", is_singleton=False), start_job(node, "single-2", is_singleton=True)
     node.kill_daemon()
-    ends_in_time(single)
+    assert_killed_before_lease_expiry(singleton)
     assert not is_dead(plain.pid)
     node.up()
     assert node.job("single-2").status in ENDED
@@ -78,16 +78,16 @@ def test_a_singleton_ends_even_if_hostd_is_dead_and_stays_so(node: Node) -> None
     node.stop("plain-2")
 
 
-def test_a_singleton_that_hostd_and_spawner_left_alone_is_ended_when_they_return(node: Node) -> None:
-    single = running(node, "single-3", is_singleton=True)
+def test_orphaned_singleton_is_killed_when_hostd_and_the_spawner_restart(node: Node) -> None:
+    singleton = start_job(node, "single-3", is_singleton=True)
     spawner = pid_of(node, "spawner")
     node.kill_daemon()
     os.kill(spawner, signal.SIGKILL)
     node.up()
     assert node.job("single-3").status in ENDED
-    assert is_dead(single.pid)
+    assert is_dead(singleton.pid)
 
 
-def test_only_a_scheduler_may_start_a_singleton_again(node: Node) -> None:
+def test_singleton_with_a_restart_policy_is_refused(node: Node) -> None:
     with pytest.raises(Invalid, match="restart"):
         node.start(node.spec("both", "/bin/true", is_singleton=True, restart="always"))

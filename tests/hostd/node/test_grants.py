@@ -1,4 +1,4 @@
-"""A job that is granted a prefix of the store: it gets there and no further, nobody else does, and it ends with it."""
+"""A store grant gives one job access to its own key prefixes, until that job ends."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from discovery.wire.tls.contexts import client_context
 from hostd.config import Config, load
 from hostd.errors import InvalidSpec
 from hostd.node import grants
-from hostd.node.grants import Grants
+from hostd.node.grants import StoreGrants
 from hostd.runtime.launch import NoStore
 from hostd.types import BindMount, JobSpec, Layer, SecretFile
 from tests.hostd import faulty_daemon
@@ -35,35 +35,35 @@ from vagrant.lab.node import node as new_node
 
 GATEWAY = "100.102.0.1"
 
-USE = """
+ACCESS_SCRIPT = """
 import base64, json, os, ssl, sys, urllib.error, urllib.request
 tls = ssl.create_default_context(cafile=os.environ["STORE_CA"])
 tls.load_cert_chain(os.environ["STORE_CERT"], os.environ["STORE_KEY"])
 b64 = lambda text: base64.b64encode(text.encode()).decode()
 
-def ask(path, **body):
+def post(path, **body):
     request = urllib.request.Request(os.environ["STORE_URL"] + path, json.dumps(body).encode())
     try:
-        with urllib.request.urlopen(request, context=tls, timeout=20) as answer:
-            return answer.status
+        with urllib.request.urlopen(request, context=tls, timeout=20) as response:
+            return response.status
     except urllib.error.HTTPError as error:
         return error.code
     except OSError as error:
         return type(getattr(error, "reason", error)).__name__
 
-found = {}
+results = {}
 for key in sys.argv[1:]:
-    found[key] = [ask("/v3/kv/put", key=b64(key), value=b64("x")), ask("/v3/kv/range", key=b64(key))]
-found["everything"] = ask("/v3/kv/range", key="AA==", range_end="AA==")
-print(json.dumps(found), flush=True)
+    results[key] = [post("/v3/kv/put", key=b64(key), value=b64("x")), post("/v3/kv/range", key=b64(key))]
+results["everything"] = post("/v3/kv/range", key="AA==", range_end="AA==")
+print(json.dumps(results), flush=True)
 """
 ETCD3GW = """
 import os
 from urllib.parse import urlsplit
 import etcd3gw
-where = urlsplit(os.environ["STORE_URL"])
+url = urlsplit(os.environ["STORE_URL"])
 etcd = etcd3gw.client(
-    host=where.hostname, port=where.port, protocol="https", ca_cert=os.environ["STORE_CA"],
+    host=url.hostname, port=url.port, protocol="https", ca_cert=os.environ["STORE_CA"],
     cert_cert=os.environ["STORE_CERT"], cert_key=os.environ["STORE_KEY"],
 )
 assert etcd.put("/app/a", "1") is True
@@ -82,53 +82,53 @@ for key in ("/other/a", "/discoverd/grants/testhost/me"):
     except Exception as error:
         print("refused:", key, type(error).__name__)
     else:
-        raise SystemExit("it could write " + key)
-print("well")
+        raise SystemExit("unexpectedly wrote " + key)
+print("ok")
 """
 
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    with new_node(8) as made:
-        before = snapshot(made)
-        made.up()
-        yield made
-        made.down()
-        assert snapshot(made) == before
+    with new_node(8) as test_node:
+        before = snapshot(test_node)
+        test_node.up()
+        yield test_node
+        test_node.down()
+        assert snapshot(test_node) == before
 
 
-def spec(node: Node, job_id: str, *args: str, prefixes: tuple[str, ...] = ("/app/",), **more: Any) -> JobSpec:
-    return node.spec(job_id, *args, image="system", store_prefixes=prefixes, **more)
+def spec(node: Node, job_id: str, *args: str, prefixes: tuple[str, ...] = ("/app/",), **fields: Any) -> JobSpec:
+    return node.spec(job_id, *args, image="system", store_prefixes=prefixes, **fields)
 
 
-def used(node: Node, job_id: str, *keys: str, **more: Any) -> dict[str, Any]:
-    """Have a job use keys, and return what became of it."""
-    node.start(spec(node, job_id, "python3", "-c", USE, *keys, **more))
+def access_keys(node: Node, job_id: str, *keys: str, **fields: Any) -> dict[str, Any]:
+    """Run a job that writes and reads `keys`, and return the HTTP status or the error of each request."""
+    node.start(spec(node, job_id, "python3", "-c", ACCESS_SCRIPT, *keys, **fields))
     ended = node.wait_ended(job_id)
     assert ended.exit_status == 0, (ended, node.log(job_id))
-    found: dict[str, Any] = json.loads(node.log(job_id)[-1])
-    return found
+    results: dict[str, Any] = json.loads(node.log(job_id)[-1])
+    return results
 
 
-def granted(node: Node) -> list[str]:
-    """Return the jobs whose grants are in force."""
+def granted_job_ids(node: Node) -> list[str]:
+    """Return the IDs of the jobs that have a grant."""
     store = SyncHttpClient(f"unix://{node.run_dir}/discovery/discovery.sock", timeout_s=30)
-    asked = {"key": "L2Rpc2NvdmVyZC9ncmFudHMv", "range_end": "L2Rpc2NvdmVyZC9ncmFudHMw"}  # /discoverd/grants/ and below
-    answer = store.request("POST", "/v3/kv/range", into=dict[str, Any], body=asked)
-    return [base64.b64decode(kv["key"]).decode().rpartition("/")[2] for kv in answer.get("kvs", [])]
+    body = {"key": "L2Rpc2NvdmVyZC9ncmFudHMv", "range_end": "L2Rpc2NvdmVyZC9ncmFudHMw"}  # /discoverd/grants/ and below
+    response = store.request("POST", "/v3/kv/range", into=dict[str, Any], body=body)
+    return [base64.b64decode(kv["key"]).decode().rpartition("/")[2] for kv in response.get("kvs", [])]
 
 
-def bundle_of(node: Node, job_id: str) -> Path:
+def steal_bundle(node: Node, job_id: str) -> Path:
     """Steal a running job's certificate, with its key."""
     path = node.folder / f"{job_id}.pem"
-    inside = Path(f"/proc/{wait_until('it runs', lambda: node.job(job_id).pid)}/root/run/secrets/store")
-    wait_until("it has its certificate", lambda: (inside / "cert.pem").exists())
+    inside = Path(f"/proc/{wait_until('the job runs', lambda: node.job(job_id).pid)}/root/run/secrets/store")
+    wait_until("the job has its certificate", lambda: (inside / "cert.pem").exists())
     path.write_bytes((inside / "cert.pem").read_bytes() + (inside / "key.pem").read_bytes())
     return path
 
 
-def thief(node: Node, bundle: Path) -> Callable[[str], str]:
-    """Return what somebody on the host gets with that certificate who asks for a key."""
+def key_reader(node: Node, bundle: Path) -> Callable[[str], str]:
+    """Return a function that reads a key from the host with a stolen certificate, and returns the outcome."""
     script = (
         "import base64, sys\n"
         "from discovery.wire.http.sync_client import SyncHttpClient\n"
@@ -141,29 +141,29 @@ def thief(node: Node, bundle: Path) -> Callable[[str], str]:
         "except Exception as error:\n"
         "    print(type(error).__name__, error)\n"
         "else:\n"
-        "    print('got it')\n"
+        "    print('allowed')\n"
     )
     return lambda key: node.python("-c", script, str(bundle), key).stdout.strip()
 
 
 @pytest.mark.needs_root
-def test_a_job_uses_its_own_prefix_and_no_other(node: Node) -> None:
+def test_job_can_use_only_its_own_prefixes(node: Node) -> None:
     assert "settings" not in node.status().features["discovery"]
-    found = used(node, "mine", "/app/a", "/app", "/other/a", "/discoverd/x", prefixes=("/app/", "/second/"))
-    assert found == {
+    results = access_keys(node, "mine", "/app/a", "/app", "/other/a", "/discoverd/x", prefixes=("/app/", "/second/"))
+    assert results == {
         "/app/a": [200, 200],
         "/app": [403, 403],
         "/other/a": [403, 403],
         "/discoverd/x": [403, 403],
         "everything": 403,
     }
-    assert granted(node) == []
+    assert granted_job_ids(node) == []
 
 
 @pytest.mark.needs_root
-def test_without_a_grant_the_port_is_closed_also_to_who_has_a_certificate(node: Node) -> None:
+def test_port_is_closed_to_a_job_without_a_grant_even_with_a_certificate(node: Node) -> None:
     node.start(spec(node, "victim", "sleep", "600"))
-    bundle = bundle_of(node, "victim")
+    bundle = steal_bundle(node, "victim")
     ca = (node.state_dir / "tls" / "ca.pem").read_text()
     stolen = {"cert.pem": bundle.read_text(), "ca.pem": ca}
     program = "import socket; socket.create_connection(('100.102.0.1', 1111), 20)"
@@ -173,88 +173,88 @@ def test_without_a_grant_the_port_is_closed_also_to_who_has_a_certificate(node: 
     env = {"STORE_URL": f"https://{GATEWAY}:1111", "STORE_CA": "/run/secrets/ca.pem",
            "STORE_CERT": "/run/secrets/cert.pem", "STORE_KEY": "/run/secrets/cert.pem"}  # fmt: skip
     files = tuple(SecretFile(path=path, content=content) for path, content in stolen.items())
-    assert used(node, "robber", "/app/a", prefixes=(), env=env, secrets=files) == {
+    assert access_keys(node, "attacker", "/app/a", prefixes=(), env=env, secrets=files) == {
         "/app/a": ["ConnectionRefusedError"] * 2, "everything": "ConnectionRefusedError",
     }  # fmt: skip
-    assert used(node, "robber2", "/app/a", prefixes=(), env=env, secrets=files, has_host_network=True) == {
+    assert access_keys(node, "attacker2", "/app/a", prefixes=(), env=env, secrets=files, has_host_network=True) == {
         "/app/a": [200, 200], "everything": 403,
     }  # fmt: skip
     node.stop("victim")
 
 
 @pytest.mark.needs_root
-def test_a_grant_ends_with_its_job_and_does_not_come_back_with_its_name(node: Node) -> None:
+def test_grant_ends_with_its_job_and_is_not_revived_by_reusing_the_name(node: Node) -> None:
     node.start(spec(node, "again", "sleep", "600"))
-    stolen = thief(node, bundle_of(node, "again"))
-    assert stolen("/app/a") == "got it"
+    stolen = key_reader(node, steal_bundle(node, "again"))
+    assert stolen("/app/a") == "allowed"
     assert "permission denied" in stolen("/other")
-    assert granted(node) == ["again"]
+    assert granted_job_ids(node) == ["again"]
     node.stop("again")
-    assert granted(node) == []
+    assert granted_job_ids(node) == []
     assert "permission denied" in stolen("/app/a")
     assert node.hostd("forget", "again").returncode == 0
     node.start(spec(node, "again", "sleep", "600"))
-    newer = thief(node, bundle_of(node, "again").rename(node.folder / "newer.pem"))
-    assert newer("/app/a") == "got it"
-    assert granted(node) == ["again"]
+    newer = key_reader(node, steal_bundle(node, "again").rename(node.folder / "newer.pem"))
+    assert newer("/app/a") == "allowed"
+    assert granted_job_ids(node) == ["again"]
     node.stop("again")
 
 
 @pytest.mark.needs_root
-def test_a_hostd_that_is_away_takes_nothing_and_what_ended_meanwhile_is_taken_back(node: Node) -> None:
+def test_grants_survive_a_hostd_outage_and_those_of_ended_jobs_are_revoked(node: Node) -> None:
     lasting = spec(node, "lasting", "sleep", "600")
     node.start(lasting)
     node.start(spec(node, "short", "sleep", "600"))
-    stolen, dead = thief(node, bundle_of(node, "lasting")), thief(node, bundle_of(node, "short"))
+    stolen, dead = key_reader(node, steal_bundle(node, "lasting")), key_reader(node, steal_bundle(node, "short"))
     short = node.job("short").pid
     node.kill_daemon()
     os.kill(short, 9)
-    assert stolen("/app/a") == "got it"
+    assert stolen("/app/a") == "allowed"
     node.up()
-    wait_until("the grant of the dead is taken back", lambda: granted(node) == ["lasting"])
-    assert stolen("/app/a") == "got it"
+    wait_until("the dead job's grant is revoked", lambda: granted_job_ids(node) == ["lasting"])
+    assert stolen("/app/a") == "allowed"
     assert "permission denied" in dead("/app/a")
     env = node.hostd("exec", "lasting", "--", "/bin/sh", "-c", "echo $STORE_URL $STORE_CERT; ls -l /run/secrets/store")
     assert f"https://{GATEWAY}:1111 /run/secrets/store/cert.pem" in env.stdout, env.stderr
     assert len(re.findall(r"-r--r-----", env.stdout)) == 3
     node.stop("lasting")
-    assert granted(node) == []
+    assert granted_job_ids(node) == []
 
 
 @pytest.mark.needs_root
 @pytest.mark.parametrize("point", GRANT_POINTS)
-def test_a_hostd_that_dies_while_it_grants_or_takes_back_leaves_no_grant(node: Node, point: str) -> None:
+def test_crash_while_granting_or_revoking_leaves_no_grant(node: Node, point: str) -> None:
     job_id, fault = point.replace(".", "-").replace(" ", "-"), node.folder / "fault"
     node.kill_daemon()
     with (node.state_dir / "hostd.log").open("ab") as log:
         command = node.inside(sys.executable, faulty_daemon.__file__)
         daemon = subprocess.Popen(command, env=node.environment() | {"FAULT_FILE": str(fault)}, stdout=log, stderr=log)
-    wait_until("it serves", lambda: bool(node.status().host_id))
-    wanted = spec(node, job_id, "sleep", "600")
+    wait_until("hostd responds", lambda: bool(node.status().host_id))
+    job_spec = spec(node, job_id, "sleep", "600")
     if "undo" in point:
-        node.start(wanted)
-        stolen = thief(node, bundle_of(node, job_id))
-        assert stolen("/app/a") == "got it"
+        node.start(job_spec)
+        stolen = key_reader(node, steal_bundle(node, job_id))
+        assert stolen("/app/a") == "allowed"
     fault.write_text(f"{point} hostd {job_id}")
     with suppress(ServiceError):
-        node.stop(job_id) if "undo" in point else node.start(wanted)
+        node.stop(job_id) if "undo" in point else node.start(job_spec)
     daemon.wait(60)
     node.up()
     if "undo" in point:
-        wait_until("it has ended", lambda: node.job(job_id).status == "done")
+        wait_until("the job has ended", lambda: node.job(job_id).status == "done")
         assert "permission denied" in stolen("/app/a")
     else:
-        node.start(wanted)
-        stolen = thief(node, bundle_of(node, job_id))
-        assert stolen("/app/a") == "got it"
+        node.start(job_spec)
+        stolen = key_reader(node, steal_bundle(node, job_id))
+        assert stolen("/app/a") == "allowed"
         node.stop(job_id)
-    wait_until("no grant is left", lambda: granted(node) == [])
+    wait_until("no grant is left", lambda: granted_job_ids(node) == [])
 
 
 @pytest.mark.needs_root
-def test_nothing_of_it_is_shown_or_written(node: Node) -> None:
+def test_private_key_is_neither_shown_nor_stored(node: Node) -> None:
     node.start(spec(node, "shown", "sleep", "600"))
-    bundle = bundle_of(node, "shown").read_bytes()
+    bundle = steal_bundle(node, "shown").read_bytes()
     secret = bundle.split(b"PRIVATE KEY-----\n")[1].splitlines()[1]
     assert secret not in node.hostd("inspect", "shown").stdout.encode()
     for path in (node.state_dir / "hostd.db", node.state_dir / "hostd.log", node.state_dir / "discovery.log"):
@@ -264,71 +264,71 @@ def test_nothing_of_it_is_shown_or_written(node: Node) -> None:
 
 
 @pytest.mark.needs_root
-def test_etcd3gw_in_a_job_of_an_ordinary_user(node: Node) -> None:
+def test_etcd3gw_works_in_an_unprivileged_job(node: Node) -> None:
     pytest.importorskip("etcd3gw", reason="the client under test: pip install etcd3gw")
     packages = sysconfig.get_paths()["purelib"]
-    done = node.start(
+    result = node.start(
         spec(
             node, "client", "python3", "-c", ETCD3GW, user="1000:1000", env={"PYTHONPATH": "/packages"},
             mounts=(BindMount(source=packages, path="/packages"),),
         )
     )  # fmt: skip
-    assert done.status in ("pending", "starting", "running")
+    assert result.status in ("pending", "starting", "running")
     ended = node.wait_ended("client")
     assert ended.exit_status == 0, node.log("client")
-    assert node.log("client")[-1] == "well"
+    assert node.log("client")[-1] == "ok"
 
 
 @pytest.mark.needs_root
-def test_by_hand(node: Node) -> None:
+def test_hostd_run_grants_a_store_prefix(node: Node) -> None:
     script = (
         "import os, ssl, urllib.request as u; t = ssl.create_default_context(cafile=os.environ['STORE_CA']);"
         "t.load_cert_chain(os.environ['STORE_CERT'], os.environ['STORE_KEY']);"
         "r = u.Request(os.environ['STORE_URL'] + '/v3/kv/range', b'{\"key\": \"L2J5L2hhbmQ=\"}');"  # /by/hand
         "print(u.urlopen(r, context=t).status)"
     )
-    words = ("--image", "system", "--store-prefix", "/by/", "--", "python3", "-c", script)
-    done = node.hostd("run", *words)
-    assert (done.returncode, done.stdout) == (0, "200\n"), done.stderr
+    args = ("--image", "system", "--store-prefix", "/by/", "--", "python3", "-c", script)
+    result = node.hostd("run", *args)
+    assert (result.returncode, result.stdout) == (0, "200\n"), result.stderr
     refused = node.hostd("run", "--store-prefix", "/", "--", "/bin/true")
     assert (refused.returncode, "discovery's own" in refused.stderr) == (64, True)
 
 
 @pytest.mark.needs_root
-def test_curl_on_the_host_with_a_certificate_by_hand(node: Node) -> None:
-    """The port is there for people and agents, too, by `hostd tls client`."""
+def test_curl_on_the_host_works_with_a_client_certificate(node: Node) -> None:
+    """Operators and tools can use the port with a certificate from `hostd tls client`."""
     bundle = node.folder / "reader.pem"
-    made = node.hostd("tls", "client", "reader", "--role", "read-only")
-    bundle.write_text(made.stdout)
+    result = node.hostd("tls", "client", "reader", "--role", "read-only")
+    bundle.write_text(result.stdout)
     bundle.chmod(0o600)
     ca = str(node.state_dir / "tls" / "ca.pem")
-    asked = ("--cacert", ca, "--cert", str(bundle), "-d", '{"key": "AA==", "range_end": "AA=="}')
-    answer = sh(*node.inside("curl", "-sS", "-m", "20", *asked, f"https://{GATEWAY}:1111/v3/kv/range"))
-    assert json.loads(answer)["kvs"]
+    options = ("--cacert", ca, "--cert", str(bundle), "-d", '{"key": "AA==", "range_end": "AA=="}')
+    response = sh(*node.inside("curl", "-sS", "-m", "20", *options, f"https://{GATEWAY}:1111/v3/kv/range"))
+    assert json.loads(response)["kvs"]
     bare = subprocess.run(
         node.inside("curl", "-sS", "-m", "20", "--cacert", ca, f"https://{GATEWAY}:1111/version"), capture_output=True
     )
     assert bare.returncode != 0
 
 
-# without a machine
+# Tests that need no running node
 
 
-GOOD = JobSpec(
+SPEC = JobSpec(
     id="a", layers=(Layer(digest="sha256:" + "a" * 64, size_bytes=1),), args=("/x",), store_prefixes=("/app/",)
 )
 
 
 class FakeStore:
-    """The store, away as long as `is_away`."""
+    """An in-memory store that fails while `is_down` is set."""
 
     def __init__(self) -> None:
         self.keys: dict[str, bytes] = {}
-        self.is_away = False
+        self.is_down = False
 
     def _check(self) -> None:
-        if self.is_away:
-            raise Unavailable("away")
+        if self.is_down:
+            raise Unavailable("the store is down")
 
     async def put(self, key: str, value: bytes) -> int:
         self._check()
@@ -341,12 +341,12 @@ class FakeStore:
 
     async def range(self, prefix: str) -> Range:
         self._check()
-        found = [
+        items = [
             KeyValue(key=key, value=value, create_revision=1, mod_revision=1, version=1)
             for key, value in self.keys.items()
             if key.startswith(prefix)
         ]
-        return Range(items=found, revision=1)
+        return Range(items=items, revision=1)
 
     async def close(self) -> None:
         return
@@ -361,69 +361,69 @@ def config(tmp_path: Path) -> Config:
 
 
 @pytest.fixture
-async def made(config: Config, monkeypatch: pytest.MonkeyPatch) -> tuple[Grants, FakeStore]:
-    async def reach(_: Grants) -> None:
+async def grants_and_store(config: Config, monkeypatch: pytest.MonkeyPatch) -> tuple[StoreGrants, FakeStore]:
+    async def reach(_: StoreGrants) -> None:
         return
 
-    monkeypatch.setattr(Grants, "_reach", reach)
-    found, store = Grants(config), FakeStore()
-    await found.close()
-    monkeypatch.setattr(found, "_store", store)
-    return found, store
+    monkeypatch.setattr(StoreGrants, "_check_listener", reach)
+    store_grants, store = StoreGrants(config), FakeStore()
+    await store_grants.close()
+    monkeypatch.setattr(store_grants, "_store", store)
+    return store_grants, store
 
 
-async def test_the_certificate_is_the_one_that_the_store_knows(made: tuple[Grants, FakeStore], config: Config) -> None:
+async def test_grant_holds_the_serial_of_the_issued_certificate(grants_and_store: tuple[StoreGrants, FakeStore], config: Config) -> None:
     from cryptography import x509
 
-    given, store = made
-    files = {file.path.rpartition("/")[2]: file for file in await given.apply(GOOD)}
+    store_grants, store = grants_and_store
+    files = {file.path.rpartition("/")[2]: file for file in await store_grants.apply(SPEC)}
     certificate = x509.load_pem_x509_certificate(files["cert.pem"].content.encode())
     assert store.keys == {"/discoverd/grants/me/a": f"{certificate.serial_number:X}".encode()}
     assert {file.mode for file in files.values()} == {0o440}
     bundle = config.state_dir / "bundle.pem"
     bundle.write_text(files["cert.pem"].content + files["key.pem"].content)
     client_context(str(bundle), str(bundle), files["ca.pem"].content)
-    await given.undo("a")
-    await given.undo("a")
-    await given.undo("never")
+    await store_grants.undo("a")
+    await store_grants.undo("a")
+    await store_grants.undo("never")
     assert store.keys == {}
 
 
-async def test_what_cannot_be_taken_back_is_taken_back_later(made: tuple[Grants, FakeStore]) -> None:
-    given, store = made
-    await given.apply(GOOD)
-    store.is_away = True
-    await given.undo("a")
+async def test_failed_revocation_is_retried(grants_and_store: tuple[StoreGrants, FakeStore]) -> None:
+    store_grants, store = grants_and_store
+    await store_grants.apply(SPEC)
+    store.is_down = True
+    await store_grants.undo("a")
     assert store.keys
     with pytest.raises(Unavailable):
-        await given._sweep(lambda: {"a"})
-    store.is_away = False
-    await given._sweep(lambda: {"a"})  # its record may not say yet that it has ended
+        await store_grants._sweep(lambda: {"a"})
+    store.is_down = False
+    await store_grants._sweep(lambda: {"a"})  # the job's record may still be active
     assert store.keys == {}
 
 
-async def test_after_a_restart_what_is_of_no_living_job_goes(made: tuple[Grants, FakeStore]) -> None:
-    given, store = made
+async def test_sweep_revokes_this_hosts_grants_of_inactive_jobs(grants_and_store: tuple[StoreGrants, FakeStore]) -> None:
+    store_grants, store = grants_and_store
     store.keys = {"/discoverd/grants/me/lives": b"1", "/discoverd/grants/me/dead": b"2", "/discoverd/grants/it/x": b"3"}
-    await given._sweep(lambda: {"lives"})
+    await store_grants._sweep(lambda: {"lives"})
     assert list(store.keys) == ["/discoverd/grants/me/lives", "/discoverd/grants/it/x"]
-    await given.undo("lives")
+    await store_grants.undo("lives")
     assert list(store.keys) == ["/discoverd/grants/it/x"]
 
 
-async def test_a_store_that_does_not_come_is_said(
-    made: tuple[Grants, FakeStore], monkeypatch: pytest.MonkeyPatch
+async def test_grant_fails_if_the_store_stays_down(
+    grants_and_store: tuple[StoreGrants, FakeStore], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    given, store = made
-    store.is_away = True
-    monkeypatch.setattr(grants, "READY_S", 0.0)
+    store_grants, store = grants_and_store
+    store.is_down = True
+    monkeypatch.setattr(grants, "READY_TIMEOUT_S", 0.0)
     with pytest.raises(Unavailable):
-        await given.apply(GOOD)
+        await store_grants.apply(SPEC)
 
 
-async def test_a_host_whose_store_does_not_listen_grants_nothing(tmp_path: Path) -> None:
+async def test_host_without_a_store_listener_refuses_grants(tmp_path: Path) -> None:
     flags = {"state_dir": str(tmp_path), "run_dir": "/run/x", "discovery_listen": ""}
     assert not load(flags, file=tmp_path / "none").store_url
     with pytest.raises(InvalidSpec):
-        await NoStore().apply(GOOD)
-    assert await NoStore().apply(msgspec.structs.replace(GOOD, store_prefixes=())) == ()
+        await NoStore().apply(SPEC)
+    assert await NoStore().apply(msgspec.structs.replace(SPEC, store_prefixes=())) == ()

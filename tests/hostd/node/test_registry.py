@@ -1,4 +1,4 @@
-"""What is wanted is in a real discovery, whatever happens to leases, to hostd, or to discovery itself."""
+"""Registrations in a real discovery daemon converge after lost leases and after restarts of either daemon."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import async_wait_until
 from discovery.types import Instance
 from discovery.wire.errors import Unavailable
 from hostd.node.registry import DiscoveryRegistry
@@ -26,54 +27,45 @@ def instance(number: int, service: str = "web") -> Instance:
 
 
 class Discovery:
-    """A real daemon, that can be killed and started again."""
+    """A real discovery daemon that can be killed and restarted."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.address = f"unix://{folder}/d.sock"
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.address = f"unix://{directory}/d.sock"
         self._process: asyncio.subprocess.Process | None = None
 
     async def start(self) -> None:
         self._process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "discovery.daemon", f"--state-dir={self.folder}/state",
-            f"--socket={self.folder}/d.sock", "--member-id=h", stderr=asyncio.subprocess.DEVNULL,
+            sys.executable, "-m", "discovery.daemon", f"--state-dir={self.directory}/state",
+            f"--socket={self.directory}/d.sock", "--member-id=h", stderr=asyncio.subprocess.DEVNULL,
         )  # fmt: skip
         async with Services(self.address) as services:
-            await eventually(lambda: _answers(services))
+            await async_wait_until("discovery responds", lambda: _responds(services))
 
     async def kill(self) -> None:
         assert self._process is not None
         self._process.send_signal(signal.SIGKILL)
         await self._process.wait()
 
-    async def found(self, service: str = "web") -> set[str]:
+    async def instance_ids(self, service: str = "web") -> set[str]:
         async with Services(self.address) as services:
             return {each.id for each in await services.instances(service)}
 
 
-async def _answers(services: Services) -> bool:
+async def _responds(services: Services) -> bool:
     await services.all()
     return True
 
 
-async def eventually(probe: Callable[[], Awaitable[bool]]) -> None:
-    async with asyncio.timeout(DEADLINE_S):
-        while True:
-            try:
-                if await probe():
-                    return
-            except Unavailable:
-                pass
-            await asyncio.sleep(0.05)
 
 
 @pytest.fixture
 async def discovery() -> AsyncIterator[Discovery]:
-    with tempfile.TemporaryDirectory(prefix="hostd-reg-") as folder:
-        made = Discovery(Path(folder))
-        await made.start()
-        yield made
-        await made.kill()
+    with tempfile.TemporaryDirectory(prefix="hostd-reg-") as directory:
+        daemon = Discovery(Path(directory))
+        await daemon.start()
+        yield daemon
+        await daemon.kill()
 
 
 @asynccontextmanager
@@ -94,71 +86,73 @@ async def running(discovery: Discovery, *, old_lease: int = 0) -> AsyncIterator[
     await registry.close()
 
 
-async def test_registered_means_found_and_deregistered_means_gone(discovery: Discovery) -> None:
+async def test_instance_is_listed_only_while_it_is_registered(discovery: Discovery) -> None:
     async with running(discovery) as (registry, _):
         await registry.register(instance(1))
-        assert await discovery.found() == {"h-1"}
+        assert await discovery.instance_ids() == {"h-1"}
         await registry.deregister("web", "h-1")
-        assert await discovery.found() == set()
+        assert await discovery.instance_ids() == set()
         await registry.deregister("web", "h-1")
 
 
-async def test_a_lost_lease_is_replaced_and_everything_is_back(discovery: Discovery) -> None:
+async def test_lost_lease_is_replaced_and_instances_are_registered_again(discovery: Discovery) -> None:
     async with running(discovery) as (registry, leases):
         await registry.register(instance(1))
         async with Store(discovery.address) as store:
             await store.lease_revoke(leases[0])
-        assert await discovery.found() == set()
-        await registry.register(instance(2))  # whatever comes next finds out
+        assert await discovery.instance_ids() == set()
+        await registry.register(instance(2))  # the next request detects the lost lease
 
         async def both() -> bool:
-            return await discovery.found() == {"h-1", "h-2"}
+            return await discovery.instance_ids() == {"h-1", "h-2"}
 
-        await eventually(both)
+        await async_wait_until("both instances are registered", both)
         assert len(leases) == 2
 
 
-async def test_a_killed_discovery_costs_nothing_that_is_wanted(discovery: Discovery) -> None:
+async def test_registrations_converge_after_discovery_restarts(discovery: Discovery) -> None:
     async with running(discovery) as (registry, _):
         await registry.register(instance(1))
         await registry.register(instance(2))
         await discovery.kill()
-        await registry.deregister("web", "h-1", timeout_s=0.2)  # returns, though nobody heard it
+        await registry.deregister("web", "h-1", timeout_s=0.2)  # times out without an error
         await discovery.start()
 
         async def settled() -> bool:
-            return await discovery.found() == {"h-2"}
+            return await discovery.instance_ids() == {"h-2"}
 
-        await eventually(settled)
+        await async_wait_until("only h-2 is registered", settled)
 
 
-async def test_a_restarted_hostd_keeps_what_lives_and_ends_what_died(discovery: Discovery) -> None:
+async def test_restarted_hostd_keeps_running_instances_and_drops_dead_ones(discovery: Discovery) -> None:
     async with running(discovery) as (registry, leases):
         await registry.register(instance(1))
         await registry.register(instance(2))
-    later = DiscoveryRegistry(discovery.address, old_lease=leases[0], save_lease=_forget)
-    later.want(instance(1))
+    restarted = DiscoveryRegistry(discovery.address, old_lease=leases[0], save_lease=_discard_lease)
+    restarted.want(instance(1))
     async with asyncio.TaskGroup() as group:
-        task = group.create_task(later.run())
+        task = group.create_task(restarted.run())
 
-        async def settled() -> bool:
-            found = await discovery.found()
-            assert "h-1" in found  # not for a moment was it away
-            return found == {"h-1"}
+        async def is_old_instance_gone() -> bool:
+            observed.append(await discovery.instance_ids())
+            return "h-2" not in observed[-1]
 
-        await eventually(settled)
-        await later.leave()
-        assert await discovery.found() == set()
+        observed: list[set[str]] = []
+        await async_wait_until("h-2 is deregistered", is_old_instance_gone)
+        assert observed[-1] == {"h-1"}
+        assert all("h-1" in ids for ids in observed), "a running instance must never disappear"
+        await restarted.leave()
+        assert await discovery.instance_ids() == set()
         task.cancel()
-    await later.close()
+    await restarted.close()
 
 
-async def _forget(_: int) -> None:
+async def _discard_lease(_: int) -> None:
     return
 
 
-async def test_without_discovery_stopping_does_not_wait_for_ever() -> None:
-    registry = DiscoveryRegistry("unix:///nonexistent/d.sock", old_lease=0, save_lease=_forget)
+async def test_deregister_times_out_without_discovery() -> None:
+    registry = DiscoveryRegistry("unix:///nonexistent/d.sock", old_lease=0, save_lease=_discard_lease)
     async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
         task = group.create_task(registry.run())
         registry.want(instance(1))

@@ -1,4 +1,4 @@
-"""What hostd says to a service manager."""
+"""Notifications to systemd."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hostd.node import systemd
 
 
 @pytest.mark.parametrize("is_abstract", [False, True])
-def test_it_says_when_it_is_ready_and_nobody_else_hears_of_the_socket(
+def test_readiness_is_sent_and_the_socket_is_removed_from_the_environment(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_abstract: bool
 ) -> None:
     name = f"{tmp_path}/notify"
@@ -20,14 +20,14 @@ def test_it_says_when_it_is_ready_and_nobody_else_hears_of_the_socket(
         service.bind("\0" + name if is_abstract else name)
         service.settimeout(5)
         monkeypatch.setenv("NOTIFY_SOCKET", "@" + name if is_abstract else name)
-        teller = systemd.Teller()
+        notifier = systemd.SystemdNotifier()
         assert "NOTIFY_SOCKET" not in os.environ
-        teller.tell(systemd.READY)
+        notifier.notify(systemd.READY)
         assert service.recv(100) == b"READY=1"
 
 
-def test_without_one_and_with_one_that_is_gone_nothing_happens(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_unset_or_missing_socket_is_ignored(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
-    systemd.Teller().tell(systemd.READY)
+    systemd.SystemdNotifier().notify(systemd.READY)
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "none"))
-    systemd.Teller().tell(systemd.READY)
+    systemd.SystemdNotifier().notify(systemd.READY)

@@ -1,4 +1,4 @@
-"""Sending a volume as a tar: the volume is released when the receiver goes away."""
+"""A volume that is being sent as a tar is released when the receiver fails."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any, cast
 
 import pytest
 
+from tests.support.waiting import async_wait_until
 from discovery.wire.http import server as serve
 from discovery.wire.http.server import Endpoint, RequestContext
 from hostd.host import volumes
@@ -41,8 +42,7 @@ async def test_volume_is_released_when_its_receiver_fails(
         try:
             writer.write(b"GET /data?unused=1 HTTP/1.1\r\nHost: t\r\n\r\n")
             transport = (await calls.get()).transport
-            while not (transport.get_write_buffer_size() or ended.is_set()):
-                await asyncio.sleep(0.02)
+            await async_wait_until("the response backs up", lambda: transport.get_write_buffer_size() or ended.is_set())
             if receiver == "disconnects":
                 await asyncio.sleep(0.5)  # tar fills its pipe; no event shows that
                 writer.transport.abort()

@@ -1,4 +1,4 @@
-"""The decisions of an update that need no cluster."""
+"""Update logic that can be tested without a cluster."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_spawner_files_are_the_modules_that_the_spawner_imports() -> None:
     )
 
 
-async def test_update_on_a_removed_node_says_that_it_was_removed(tmp_path: Path) -> None:
+async def test_update_on_a_removed_node_reports_the_removal(tmp_path: Path) -> None:
     config = load({"host_id": "a", "state_dir": str(tmp_path), "run_dir": "/nonexistent"}, file=tmp_path / "none")
     identity.retire(config, "removed")
     async with Store(f"unix://{config.discovery_socket}") as store:

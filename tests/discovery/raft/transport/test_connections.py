@@ -99,7 +99,7 @@ async def is_disconnected(reader: asyncio.StreamReader) -> bool:
 
 
 async def test_messages_arrive_in_order_from_the_member_in_the_certificate(tmp_path: Path) -> None:
-    authority, addresses = Authority.make(), two_addresses()
+    authority, addresses = Authority.create(), two_addresses()
     async with (
         serving(tmp_path, authority, "a", addresses) as (a, handler_a),
         serving(tmp_path, authority, "b", addresses) as (_, handler_b),
@@ -115,7 +115,7 @@ async def test_messages_arrive_in_order_from_the_member_in_the_certificate(tmp_p
 
 
 async def test_disconnected_member_is_reported_and_redialled(tmp_path: Path) -> None:
-    authority, addresses = Authority.make(), two_addresses()
+    authority, addresses = Authority.create(), two_addresses()
     async with serving(tmp_path, authority, "a", addresses) as (a, handler):
         for attempt in (1, 2):
             async with serving(tmp_path, authority, "b", addresses):
@@ -126,7 +126,7 @@ async def test_disconnected_member_is_reported_and_redialled(tmp_path: Path) -> 
 
 async def test_transport_listens_only_on_the_configured_address(tmp_path: Path) -> None:
     addresses = {"a": f"127.0.0.1:{free_ports(1)[0]}"}
-    async with serving(tmp_path, Authority.make(), "a", addresses):
+    async with serving(tmp_path, Authority.create(), "a", addresses):
         await asyncio.sleep(0)
         port = int(addresses["a"].rpartition(":")[2])
         with pytest.raises(ConnectionRefusedError):
@@ -144,17 +144,17 @@ def client_context(bundle: Path | None, ca: Path) -> ssl.SSLContext:
 
 @pytest.mark.parametrize("certificate", ["none", "other authority", "expired", "client", "server"])
 async def test_client_without_a_member_certificate_is_rejected(tmp_path: Path, certificate: str) -> None:
-    authority, addresses = Authority.make(), {"a": f"127.0.0.1:{free_ports(1)[0]}"}
+    authority, addresses = Authority.create(), {"a": f"127.0.0.1:{free_ports(1)[0]}"}
     bundle = tmp_path / "client.pem"
     match certificate:
         case "other authority":
-            bundle.write_bytes(Authority.make().member("b"))
+            bundle.write_bytes(Authority.create().issue_member("b"))
         case "expired":
-            bundle.write_bytes(authority.member("b", days=1, begin=datetime.now(UTC) - timedelta(days=2)))
+            bundle.write_bytes(authority.issue_member("b", days=1, not_before=datetime.now(UTC) - timedelta(days=2)))
         case "client":
-            bundle.write_bytes(authority.client("b"))
+            bundle.write_bytes(authority.issue_client("b"))
         case "server":
-            bundle.write_bytes(authority.server(["127.0.0.1"]))
+            bundle.write_bytes(authority.issue_server(["127.0.0.1"]))
     async with serving(tmp_path, authority, "a", addresses) as (_, handler):
         context = client_context(None if certificate == "none" else bundle, tmp_path / "ca.pem")
         with contextlib.suppress(OSError):
@@ -176,7 +176,7 @@ INVALID_STREAMS = {
 
 @pytest.mark.parametrize("case", INVALID_STREAMS)
 async def test_member_that_sends_invalid_data_is_disconnected(tmp_path: Path, case: str) -> None:
-    authority, addresses = Authority.make(), two_addresses()
+    authority, addresses = Authority.create(), two_addresses()
     ca, bundle = certify(authority, tmp_path, "b")
     async with serving(tmp_path, authority, "a", {"a": addresses["a"]}) as (_, handler):
         reader, writer = await dial(addresses["a"], client_context(bundle, ca))
@@ -190,7 +190,7 @@ async def test_idle_unauthenticated_clients_do_not_block_members(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(acceptor, "HANDSHAKE_TIMEOUT_S", 2.0)
-    authority, addresses = Authority.make(), two_addresses()
+    authority, addresses = Authority.create(), two_addresses()
     async with serving(tmp_path, authority, "b", addresses):
         clients = []
         async with serving(tmp_path, authority, "a", addresses) as (_, handler):
@@ -210,7 +210,7 @@ async def test_idle_unauthenticated_clients_do_not_block_members(
 
 async def test_idle_member_is_disconnected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "IDLE_TIMEOUT_S", 0.5)
-    authority, addresses = Authority.make(), two_addresses()
+    authority, addresses = Authority.create(), two_addresses()
     ca, bundle = certify(authority, tmp_path, "b")
     async with serving(tmp_path, authority, "a", {"a": addresses["a"]}):
         reader, writer = await dial(addresses["a"], client_context(bundle, ca))
@@ -235,7 +235,7 @@ def test_random_bytes_decode_or_raise_invalid_peer_message() -> None:
 
 
 async def test_dropping_a_ca_closes_its_connections(tmp_path: Path) -> None:
-    old, new, addresses = Authority.make(), Authority.make(), two_addresses()
+    old, new, addresses = Authority.create(), Authority.create(), two_addresses()
     for id in "ab":
         (tmp_path / id).mkdir()
     async with (
@@ -254,10 +254,10 @@ async def test_dropping_a_ca_closes_its_connections(tmp_path: Path) -> None:
 async def test_log_names_the_clock_when_a_certificate_is_out_of_date(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    authority, addresses = Authority.make(), two_addresses()
+    authority, addresses = Authority.create(), two_addresses()
     async with serving(tmp_path, authority, "b", addresses):
         _, bundle = certify(authority, tmp_path, "b")
-        bundle.write_bytes(authority.member("b", begin=datetime.now(UTC) + timedelta(days=2)))
+        bundle.write_bytes(authority.issue_member("b", not_before=datetime.now(UTC) + timedelta(days=2)))
         async with serving(tmp_path, authority, "a", addresses):
             await async_wait_until(
                 "the clock hint is logged", lambda: "not yet valid; check this node's clock" in caplog.text

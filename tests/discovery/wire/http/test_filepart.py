@@ -70,11 +70,11 @@ def connected_client(server: Server, directory: Path, kind: str) -> Iterator[Syn
                 ready.set()
                 await stop.wait()
             return
-        authority = Authority.make()
+        authority = Authority.create()
         ca = authority.certificate.public_bytes(Encoding.PEM)
         (directory / "ca.pem").write_bytes(ca)
-        (directory / "server.pem").write_bytes(authority.server(["127.0.0.1"]))
-        (directory / "me.pem").write_bytes(authority.client("me"))
+        (directory / "server.pem").write_bytes(authority.issue_server(["127.0.0.1"]))
+        (directory / "me.pem").write_bytes(authority.issue_client("me"))
         tls = client_context(str(directory / "me.pem"), str(directory / "me.pem"), ca.decode())
         context = server_context(directory / "ca.pem", directory / "server.pem")
         async with listen_tcp(

@@ -71,7 +71,7 @@ async def test_running_client_and_server_follow_a_replaced_ca(tmp_path: Path) ->
     peer = ServicePeer.from_environment("controller", job_environment(directory, "gitreceive"))
     async with serving(directory, "controller") as port:
         assert await request(port, peer) == "controller"
-        Authority.ensure(directory, is_fresh=True)
+        Authority.ensure(directory, replace=True)
         node_tls(directory)
         assert await request(port, peer) == "controller"
         with pytest.raises(Unavailable, match="certificate verify failed"):

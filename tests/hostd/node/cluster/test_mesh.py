@@ -1,4 +1,4 @@
-"""What a mesh decides without WireGuard; `tests/lab/test_mesh.py` has real machines on one."""
+"""Mesh logic that needs no WireGuard. `tests/lab/test_mesh.py` tests a real mesh."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from hostd.types import Node
 BY_ID = {id: Node(id=id, address=address) for id, address in (("a", "10.9.0.1"), ("b", "10.9.0.3"))}
 
 
-async def test_a_mesh_begins_with_one_node(tmp_path: Path) -> None:
+async def test_mesh_cannot_be_created_with_several_nodes(tmp_path: Path) -> None:
     settings = config.load({"state_dir": str(tmp_path), "host_id": "a"}, file=tmp_path / "none")
-    with pytest.raises(Conflict, match="2 nodes speak to each other without a mesh"):
-        await mesh.found(settings, BY_ID)
+    with pytest.raises(Conflict, match="already has 2 nodes"):
+        await mesh.create(settings, BY_ID)
     assert not settings.mesh_file.exists()
 
 
-def test_a_host_on_a_mesh_has_its_address_there(tmp_path: Path) -> None:
+def test_host_ip_is_the_mesh_address(tmp_path: Path) -> None:
     settings = config.load({"state_dir": str(tmp_path), "host_ip": "192.0.2.7"}, file=tmp_path / "none")
     addresses = IPv4Network("10.9.0.0/22")
-    mesh.settle(settings, addresses[5], addresses)
-    settled = config.with_host_ip(settings)
-    assert (settled.host_ip, settled.outside_ip) == ("10.9.0.5", "192.0.2.7")
+    mesh.save_address(settings, addresses[5], addresses)
+    resolved = config.with_host_ip(settings)
+    assert (resolved.host_ip, resolved.outside_ip) == ("10.9.0.5", "192.0.2.7")
 
 
 def test_a_new_node_gets_a_free_address() -> None:
@@ -45,5 +45,5 @@ def test_a_new_node_gets_a_free_address() -> None:
         ("10.0.0.4:51820", "", "10.0.0.4:51820"),
     ],
 )
-def test_a_node_behind_nat_is_where_others_see_it(own: str, seen: str, reached: str) -> None:
+def test_node_behind_nat_uses_its_observed_endpoint(own: str, seen: str, reached: str) -> None:
     assert mesh.endpoint(own, seen) == reached

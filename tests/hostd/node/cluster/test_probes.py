@@ -14,7 +14,7 @@ import pytest
 from discovery.wire import clock
 from hostd.conditions import Conditions, clock_condition, version_condition
 from hostd.node.cluster import pathmtu, probes
-from hostd.node.cluster.probes import Peers
+from hostd.node.cluster.probes import PeerProber
 from hostd.types import Node
 from tests.controller.fake_host import free_port
 from tests.netns import topology
@@ -41,7 +41,7 @@ async def probing(port: int, **versions: str) -> AsyncIterator[dict[str, Conditi
 
     async def run(name: str) -> None:
         _node.set(name)
-        await Peers(name, (NODES[name].address, port), versions[name], lambda: NODES).run(conditions[name])
+        await PeerProber(name, (NODES[name].address, port), versions[name], lambda: NODES).run(conditions[name])
 
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(run(name)) for name in versions]
@@ -50,7 +50,7 @@ async def probing(port: int, **versions: str) -> AsyncIterator[dict[str, Conditi
             task.cancel()
 
 
-def having(conditions: dict[str, Conditions], kind: str) -> list[str]:
+def nodes_with(conditions: dict[str, Conditions], kind: str) -> list[str]:
     return [name for name, each in conditions.items() if each.has(kind)]
 
 
@@ -61,17 +61,17 @@ async def test_only_the_node_with_the_wrong_clock_reports_it(skews_s: dict[str, 
         await async_wait_until(
             "c reports its clock", lambda: any(text in each.message for each in conditions["c"].current())
         )
-        assert having(conditions, "clock") == ["c"]
+        assert nodes_with(conditions, "clock") == ["c"]
         assert conditions["c"].current()[0].blocks_placement
         skews_s["c"] = 0
-        await async_wait_until("the condition clears", lambda: not having(conditions, "clock"))
+        await async_wait_until("the condition clears", lambda: not nodes_with(conditions, "clock"))
 
 
 @pytest.mark.usefixtures("skews_s")
-async def test_the_node_with_another_program_reports_it_and_strangers_get_no_reply() -> None:
+async def test_version_mismatch_is_reported_and_non_members_get_no_reply() -> None:
     port = free_port()
     async with probing(port, a="1", b="2", c="1") as conditions:
-        await async_wait_until("b reports its version", lambda: having(conditions, "version") == ["b"])
+        await async_wait_until("b reports its version", lambda: nodes_with(conditions, "version") == ["b"])
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.settimeout(5)
             client.connect((NODES["a"].address, port))
@@ -89,22 +89,22 @@ async def test_path_that_drops_large_packets_is_reported_by_the_sender() -> None
         topology.ip("link", "set", "lo", "mtu", "1500")
         subprocess.run(["nft", "-f", "-"], input=rules, text=True, check=True)  # noqa: ASYNC221
         async with probing(1113, a="1", b="1", c="1") as conditions:
-            await async_wait_until("a reports the path", lambda: having(conditions, "mtu") == ["a"])
+            await async_wait_until("a reports the path", lambda: nodes_with(conditions, "mtu") == ["a"])
             assert "from node a to b are dropped" in conditions["a"].current()[0].message
             assert "to 1400" in conditions["a"].current()[0].hint
             subprocess.run(["nft", "delete table ip path"], check=True)  # noqa: ASYNC221
-            await async_wait_until("the condition clears", lambda: not having(conditions, "mtu"))
+            await async_wait_until("the condition clears", lambda: not nodes_with(conditions, "mtu"))
 
 
 def test_path_mtu_survives_two_lost_probes_and_follows_the_path() -> None:
-    search = pathmtu.Search()
+    search = pathmtu.MtuSearch()
 
     def mtus(*limits: int) -> list[int]:
-        found = []
+        results = []
         for limit in limits:
             search.record([size for size in search.sizes(1420) if size <= limit])
-            found.append(search.mtu(1420))
-        return found
+            results.append(search.mtu(1420))
+        return results
 
     assert mtus(1420, 0, 1390, 1420) == [1420] * 4
     assert mtus(1390, 1390, 1390) == [1420, 1420, 1380]
@@ -115,9 +115,9 @@ def test_path_mtu_survives_two_lost_probes_and_follows_the_path() -> None:
 
 def test_without_a_majority_no_clock_is_blamed() -> None:
     for name in "ab":
-        found = clock_condition(name, {"a": 0, "b": 60})
-        assert found
-        assert not found.blocks_placement
+        condition = clock_condition(name, {"a": 0, "b": 60})
+        assert condition
+        assert not condition.blocks_placement
     assert clock_condition("a", {"a": 0}) is None
     assert clock_condition("b", {"a": 0, "b": 2}) is None
     assert version_condition("a", {"a": "1"}) is None

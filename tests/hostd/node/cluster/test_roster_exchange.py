@@ -1,4 +1,4 @@
-"""Only a node's own key can announce its address, and a removed node is told nothing but that."""
+"""Only a node's own key can announce its address, and a removed node learns only that it was removed."""
 
 from __future__ import annotations
 
@@ -9,15 +9,16 @@ from msgspec.structs import replace
 
 from hostd.config import Config, load
 from hostd.node import identity
+from tests.support.waiting import async_wait_until
 from hostd.node.cluster import roster, roster_exchange
 from hostd.types import GreetingReply, Node, Roster
 from tests.discovery.members import DEADLINE_S, free_ports
 
 
-async def make_node(folder: Path, name: str, port: int, uuid: str = "") -> tuple[Config, Node]:
-    config = load({"state_dir": str(folder), "run_dir": "/run/x", "peer_port": str(port)}, file=folder / "none")
+async def make_node(directory: Path, name: str, port: int, uuid: str = "") -> tuple[Config, Node]:
+    config = load({"state_dir": str(directory), "run_dir": "/run/x", "peer_port": str(port)}, file=directory / "none")
     uuid = uuid or identity.new_id()
-    folder.mkdir()
+    directory.mkdir()
     config.uuid_file.write_text(uuid)
     return config, Node(id=name, uuid=uuid, address="127.0.0.1", certificate=await identity.ensure_key(config))
 
@@ -35,8 +36,7 @@ async def test_greetings_are_authenticated_by_the_nodes_own_keys(tmp_path: Path)
     async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
         serving = group.create_task(roster_exchange.serve(a_config, lambda: known, on_greeting))
         moved = roster.moved(b, "192.0.2.7")
-        while (reply := await roster_exchange.greet(b_config, moved, a)) is None:
-            await asyncio.sleep(0.01)
+        reply = await async_wait_until("node a responds", lambda: roster_exchange.greet(b_config, moved, a))
         assert reply == GreetingReply(standing="member", roster=known)
         assert await roster_exchange.greet(c_config, roster.moved(c, "192.0.2.8"), a) == GreetingReply(
             standing="removed"
