@@ -200,7 +200,9 @@ def _install_identity(config: Config, staging: Config, response: Admitted) -> No
     for name, text in files.items():
         write_durably(config.state_dir / name, text.encode())  # only root can enter this directory
     if response.mesh:
-        mesh.save_address(config, IPv4Address(response.roster.nodes[response.host_id].address), IPv4Network(response.mesh))
+        mesh.save_address(
+            config, IPv4Address(response.roster.nodes[response.host_id].address), IPv4Network(response.mesh)
+        )
     roster.write(config, response.roster)
 
 

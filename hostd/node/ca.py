@@ -109,7 +109,9 @@ class Authority:
         try:
             return cls.parse(authority_file(directory).read_bytes(), (directory / "ca.key").read_bytes())
         except FileNotFoundError as error:
-            raise NotFound(f"no certificate authority in {directory}", hint="create one with `hostd tls init`") from error
+            raise NotFound(
+                f"no certificate authority in {directory}", hint="create one with `hostd tls init`"
+            ) from error
         except ValueError as error:
             hint = "`hostd tls init --fresh` creates a new CA"
             raise Invalid(f"cannot load the certificate authority in {directory}: {error}", hint=hint) from error
@@ -128,9 +130,13 @@ class Authority:
         """Create a CA in memory."""
         return cls(certificates.create_ca("hostd authority " + os.urandom(4).hex()))
 
-    def issue_server(self, names: Iterable[str], *, days: float | None = None, not_before: datetime | None = None) -> bytes:
+    def issue_server(
+        self, names: Iterable[str], *, days: float | None = None, not_before: datetime | None = None
+    ) -> bytes:
         """Issue a server certificate for host names and addresses, and return it with its key as PEM."""
-        return self._issue(subject_name("hostd"), [SERVER_AUTH], [host_alt_name(name) for name in names], days, not_before)
+        return self._issue(
+            subject_name("hostd"), [SERVER_AUTH], [host_alt_name(name) for name in names], days, not_before
+        )
 
     def issue_client(
         self,
@@ -150,7 +156,9 @@ class Authority:
             Invalid: the name, the role, the prefixes or the number of days is not allowed.
         """
         if role not in ("", *tls_identity.ROLES) or (is_read_only and role not in ("", tls_identity.READ_ONLY)):
-            raise Invalid(f"cannot issue a certificate with role {role[:40]!r}", hint="use " + ", ".join(tls_identity.ROLES))
+            raise Invalid(
+                f"cannot issue a certificate with role {role[:40]!r}", hint="use " + ", ".join(tls_identity.ROLES)
+            )
         if bool(prefixes) != (role == tls_identity.JOB) or not all(prefixes):
             raise Invalid("the role `job` requires non-empty key prefixes, and no other role accepts any")
         if not _NAME.fullmatch(name):
@@ -169,7 +177,9 @@ class Authority:
         """
         uris = [*map(tls_identity.prefix_uri, prefixes), tls_identity.grant_uri(host_id, job_id)]
         alt_names = [x509.UniformResourceIdentifier(uri) for uri in uris]
-        return self._issue(subject_name(job_id, tls_identity.JOB), [CLIENT_AUTH], alt_names, serial=serial) + self.trusted
+        return (
+            self._issue(subject_name(job_id, tls_identity.JOB), [CLIENT_AUTH], alt_names, serial=serial) + self.trusted
+        )
 
     def issue_member(
         self, id: str, *, names: Sequence[str] = (), days: float | None = None, not_before: datetime | None = None
@@ -181,7 +191,9 @@ class Authority:
         if not _MEMBER_ID.fullmatch(id):
             raise Invalid(f"invalid member ID {id[:80]!r}", hint="use 1 to 63 letters, digits and :._@[]-")
         alt_names = [x509.DNSName(name) for name in names]
-        return self._issue(subject_name(id, tls_identity.MEMBER), [SERVER_AUTH, CLIENT_AUTH], alt_names, days, not_before)
+        return self._issue(
+            subject_name(id, tls_identity.MEMBER), [SERVER_AUTH, CLIENT_AUTH], alt_names, days, not_before
+        )
 
     def issue_service(self, service: str) -> bytes:
         """Issue the server certificate of a platform service, and return it with its key as PEM."""

@@ -56,7 +56,9 @@ def disk_condition(config: Config, disk: os.statvfs_result, previous: Condition 
         used_percent = 100 * (size - free) / size
         is_critical = free < min(reserve, size / 20) * reserve_factor
         if is_critical or used_percent > high_percent - slack_percent:
-            conditions.append(Condition("disk", f"{subject} is {used_percent:.0f} % full: {text} free.", hint, is_critical))
+            conditions.append(
+                Condition("disk", f"{subject} is {used_percent:.0f} % full: {text} free.", hint, is_critical)
+            )
     return max(conditions, key=lambda each: each.blocks_placement, default=None)
 
 

@@ -137,7 +137,11 @@ class DiscoveryProcess:
                 log.error("cannot start discovery: %s", error.message)
             self.pid = 0
             if self._should_run:
-                backoff_s = _BACKOFF_MIN_S if clock.monotonic_s() - started_at_s > _BACKOFF_RESET_S else min(backoff_s * 2, _BACKOFF_MAX_S)
+                backoff_s = (
+                    _BACKOFF_MIN_S
+                    if clock.monotonic_s() - started_at_s > _BACKOFF_RESET_S
+                    else min(backoff_s * 2, _BACKOFF_MAX_S)
+                )
                 await asyncio.sleep(backoff_s)
 
     async def _start(self) -> None:

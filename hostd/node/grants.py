@@ -20,7 +20,7 @@ from discovery.wire.errors import Internal, ServiceError, Unavailable
 from discovery.wire.tls import identity as tls_identity
 from hostd.admission import STORE_FILES, user_of
 from hostd.config import Config
-from hostd.node.tls_listener import split_address, run_ca
+from hostd.node.tls_listener import run_ca, split_address
 from hostd.types import JobSpec, SecretFile
 
 log = logging.getLogger(__name__)

@@ -88,7 +88,7 @@ class DiscoveryRegistry(Registry):
         await self._services.close()
         await self._store.close()
 
-    def want(self, instance: Instance) -> None:
+    def register_nowait(self, instance: Instance) -> None:
         """Request the registration of an instance without waiting for it."""
         key = (instance.service, instance.id)
         self._desired[key] = instance
@@ -100,7 +100,7 @@ class DiscoveryRegistry(Registry):
         """Register an instance, and return once it can be looked up."""
         key = (instance.service, instance.id)
         if self._desired.get(key) != instance:
-            self.want(instance)
+            self.register_nowait(instance)
         while key in self._desired and key not in self._registered:
             await self._progress.wait()
 

@@ -27,7 +27,7 @@ from discovery.client import Store
 from discovery.wire.errors import Conflict, NotFound, Unavailable
 from hostd.config import ANY_ADDRESS, Config
 from hostd.node.cluster.join import TOKENS
-from hostd.node.tls_listener import split_address, run_ca, certificate_names
+from hostd.node.tls_listener import certificate_names, run_ca, split_address
 from hostd.types import NewAuthority
 
 log = logging.getLogger(__name__)

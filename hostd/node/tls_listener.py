@@ -167,7 +167,9 @@ async def listen(
             try:
                 bound_port = await stack.enter_async_context(listen_tcp(app, host, port, context=context))
             except OSError as error:
-                raise Unavailable(f"cannot listen on api_listen {config.api_listen}: {error.strerror or error}") from error
+                raise Unavailable(
+                    f"cannot listen on api_listen {config.api_listen}: {error.strerror or error}"
+                ) from error
             log.info("serving the API with mutual TLS on %s port %d", host, bound_port)
         async with asyncio.TaskGroup() as group:
             renewal = group.create_task(maintain_certificates(config))

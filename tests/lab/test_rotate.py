@@ -110,7 +110,11 @@ def test_rotation_under_load_refuses_everything_old(nodes: list[Machine]) -> Non
     for machine in nodes:
         assert key_statuses(machine, keys) == ["401"] * 3
         assert key_statuses(machine, keys_of(machine)) == ["200"] * 3
-        for certificate in (member, old_ca.issue_member(c.name).decode(), old_ca.issue_client("x", role="controller").decode()):
+        for certificate in (
+            member,
+            old_ca.issue_member(c.name).decode(),
+            old_ca.issue_client("x", role="controller").decode(),
+        ):
             assert ports_accepting(machine, certificate) == []
         assert "hello" in machine.run("flynn", "apps")
     assert platform_jobs(a)["gitreceive"].spec.env["SSH_PRIVATE_KEYS"] != host_key

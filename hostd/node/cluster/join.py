@@ -170,7 +170,9 @@ class JoinServer:
         record = msgspec.json.decode(item.value, type=_TokenRecord) if item else None
         if item is None or record is None or record.issuer_uuid != self._uuid:
             raise Unauthorized("the token is unknown or has expired", hint=hint)
-        if record.node and rosters.standing(await self._cluster.records.roster(), record.node.id, record.node.uuid) not in (
+        if record.node and rosters.standing(
+            await self._cluster.records.roster(), record.node.id, record.node.uuid
+        ) not in (
             "member",
             "unknown",
         ):
@@ -188,7 +190,8 @@ class JoinServer:
         """Send the libraries. Raises `Conflict` if the caller has another Python version, architecture or prefix."""
         if request.query.get("for", "") != self_update.platform_tag():
             raise Conflict(
-                f"this node's libraries are for {self_update.platform_tag()}", hint="install them from the package index"
+                f"this node's libraries are for {self_update.platform_tag()}",
+                hint="install them from the package index",
             )
         return await self_update.send_libraries(request)
 
@@ -263,7 +266,9 @@ class JoinServer:
             node,
             address=mesh.free_address(interface.network, roster.nodes),
             mesh_key=applicant.mesh_key,
-            endpoint=mesh.endpoint(f"{applicant.address}:{applicant.mesh_port}", f"{peer_address}:{applicant.mesh_port}"),
+            endpoint=mesh.endpoint(
+                f"{applicant.address}:{applicant.mesh_port}", f"{peer_address}:{applicant.mesh_port}"
+            ),
         )
 
     def _free_name(self, applicant: Newcomer, roster: Roster) -> str:

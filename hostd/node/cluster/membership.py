@@ -236,7 +236,10 @@ class NodeMembership:
 
     async def _merge(self, peer_roster: Roster, *, has_store: bool) -> None:
         def merged(local_roster: Roster) -> Roster:
-            is_same_store = (peer_roster.cluster.id, peer_roster.cluster.store_id) == (local_roster.cluster.id, local_roster.cluster.store_id)
+            is_same_store = (peer_roster.cluster.id, peer_roster.cluster.store_id) == (
+                local_roster.cluster.id,
+                local_roster.cluster.store_id,
+            )
             if not has_store and is_same_store and peer_roster.revision > local_roster.revision:
                 self._is_stale.set()  # the store is authoritative
                 return peer_roster

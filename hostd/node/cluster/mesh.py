@@ -41,7 +41,9 @@ async def ensure(config: Config, nodes: Mapping[str, Node]) -> None:
         mtu = config.mesh_mtu or (await links.egress_mtu() or 1500) - _OVERHEAD_BYTES
     if device_mtu(config.mesh_device) != mtu:
         await _run("ip", "link", "set", config.mesh_device, "mtu", str(mtu))
-    endpoints = dict(line.split("\t") for line in (await _run("wg", "show", config.mesh_device, "endpoints")).splitlines())
+    endpoints = dict(
+        line.split("\t") for line in (await _run("wg", "show", config.mesh_device, "endpoints")).splitlines()
+    )
     lines = ["[Interface]", f"PrivateKey = {config.mesh_key.read_text()}", f"ListenPort = {config.mesh_port}"]
     for node in nodes.values():
         if node.id != config.host_id and node.mesh_key:
@@ -86,7 +88,9 @@ async def create(config: Config, nodes: Mapping[str, Node]) -> bool:
     await public_key(config)
     async with open_links() as links:
         network = free_subnet(await subnet.networks_in_use(links, ""), start=secrets.randbelow(2**14))
-    await _ensure_device(config, IPv4Interface(f"{network[1]}/{network.prefixlen}"))  # first, so a failure changes nothing
+    await _ensure_device(
+        config, IPv4Interface(f"{network[1]}/{network.prefixlen}")
+    )  # first, so a failure changes nothing
     save_address(config, network[1], network)
     return True
 

@@ -1,4 +1,4 @@
-"""This node's view of the cluster's members, and a local proxy to each member's API.
+"""Track the members of the cluster, and run a local proxy to the API of each one.
 
 The members are read from the store and saved on disk for a cold start. The firewall admits only members to the store,
 so their addresses must be known before the store is up.
@@ -107,7 +107,8 @@ class ClusterView:
         async with HttpClient(f"unix://{self._config.discovery_socket}") as client:
             store = await client.request("GET", "/status", into=StoreStatus)
         votes = {
-            member.id: "leader" if member.is_leader else "voter" if member.is_voter else "learner" for member in store.members
+            member.id: "leader" if member.is_leader else "voter" if member.is_voter else "learner"
+            for member in store.members
         }
         default_vote = "elsewhere" if store.role == "agent" else ""
         return [
@@ -198,7 +199,10 @@ class ClusterView:
                 log.debug("node %s at %s: %s", node.id, node.address, str(error) or "no answer")
                 writer.close()
                 return
-            copying = [asyncio.ensure_future(_copy(reader, remote_writer)), asyncio.ensure_future(_copy(remote_reader, writer))]
+            copying = [
+                asyncio.ensure_future(_copy(reader, remote_writer)),
+                asyncio.ensure_future(_copy(remote_reader, writer)),
+            ]
             try:
                 await asyncio.wait(copying, return_when=asyncio.FIRST_COMPLETED)
             finally:

@@ -75,7 +75,9 @@ async def serve(config: Config, current: Callable[[], Roster], on_greeting: Call
 
     async def handle_greeting(request: RequestContext) -> GreetingReply:
         peer_certificate = request.transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        node = next((node for node in _known(current()) if ssl.PEM_cert_to_DER_cert(node.certificate) == peer_certificate), None)
+        node = next(
+            (node for node in _known(current()) if ssl.PEM_cert_to_DER_cert(node.certificate) == peer_certificate), None
+        )
         if node is None:
             raise Unauthorized("this certificate does not belong to a node of this cluster")
         standing = rosters.standing(current(), node.id, node.uuid)
@@ -84,7 +86,9 @@ async def serve(config: Config, current: Callable[[], Roster], on_greeting: Call
         await on_greeting(replace(node, address=request.body.address, address_serial=request.body.address_serial))
         return GreetingReply(standing=standing, roster=current())
 
-    endpoints = [Endpoint("POST", "/greet", handle_greeting, "Announce the caller's address", GreetingReply, request=Greeting)]
+    endpoints = [
+        Endpoint("POST", "/greet", handle_greeting, "Announce the caller's address", GreetingReply, request=Greeting)
+    ]
     while True:
         try:
             async with listen_tcp(

@@ -14,8 +14,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.sync_client import SyncHttpClient
-from discovery.wire.tls.contexts import client_context
 from discovery.wire.tls import certificates
+from discovery.wire.tls.contexts import client_context
 from hostd.node import ca as authorities
 from tests.discovery.etcd.test_etcd_differential import free_ports
 from tests.support.waiting import wait_until

@@ -17,21 +17,17 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
 import pytest
-from discovery.wire.tls.certificates import create_self_signed
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import NameOID
 
 from discovery.wire.attach import frames
 from discovery.wire.errors import Conflict, NotFound
 from discovery.wire.http import server as http_server
 from discovery.wire.http.sync_client import certificate_pin
+from discovery.wire.tls.certificates import create_self_signed
 from tests.support.waiting import wait_until
 
 CLIENT = """

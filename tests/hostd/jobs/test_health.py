@@ -28,7 +28,7 @@ class Announced(Registry):
         self.found: set[str] = set()
         self.others: tuple[Instance, ...] = ()
 
-    def want(self, instance: Instance) -> None:
+    def register_nowait(self, instance: Instance) -> None:
         self.found.add(instance.id)
 
     async def register(self, instance: Instance) -> None:

@@ -372,7 +372,9 @@ async def grants_and_store(config: Config, monkeypatch: pytest.MonkeyPatch) -> t
     return store_grants, store
 
 
-async def test_grant_holds_the_serial_of_the_issued_certificate(grants_and_store: tuple[StoreGrants, FakeStore], config: Config) -> None:
+async def test_grant_holds_the_serial_of_the_issued_certificate(
+    grants_and_store: tuple[StoreGrants, FakeStore], config: Config
+) -> None:
     from cryptography import x509
 
     store_grants, store = grants_and_store
@@ -402,7 +404,9 @@ async def test_failed_revocation_is_retried(grants_and_store: tuple[StoreGrants,
     assert store.keys == {}
 
 
-async def test_sweep_revokes_this_hosts_grants_of_inactive_jobs(grants_and_store: tuple[StoreGrants, FakeStore]) -> None:
+async def test_sweep_revokes_this_hosts_grants_of_inactive_jobs(
+    grants_and_store: tuple[StoreGrants, FakeStore],
+) -> None:
     store_grants, store = grants_and_store
     store.keys = {"/discoverd/grants/me/lives": b"1", "/discoverd/grants/me/dead": b"2", "/discoverd/grants/it/x": b"3"}
     await store_grants._sweep(lambda: {"lives"})

@@ -6,18 +6,16 @@ import asyncio
 import signal
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
 
-from tests.support.waiting import async_wait_until
 from discovery.types import Instance
-from discovery.wire.errors import Unavailable
 from hostd.node.registry import DiscoveryRegistry
 from tests.discovery.client import Services, Store
-from tests.support.waiting import SLOWNESS
+from tests.support.waiting import SLOWNESS, async_wait_until
 
 DEADLINE_S = 20.0 * SLOWNESS
 
@@ -55,8 +53,6 @@ class Discovery:
 async def _responds(services: Services) -> bool:
     await services.all()
     return True
-
-
 
 
 @pytest.fixture
@@ -129,7 +125,7 @@ async def test_restarted_hostd_keeps_running_instances_and_drops_dead_ones(disco
         await registry.register(instance(1))
         await registry.register(instance(2))
     restarted = DiscoveryRegistry(discovery.address, old_lease=leases[0], save_lease=_discard_lease)
-    restarted.want(instance(1))
+    restarted.register_nowait(instance(1))
     async with asyncio.TaskGroup() as group:
         task = group.create_task(restarted.run())
 
@@ -155,7 +151,7 @@ async def test_deregister_times_out_without_discovery() -> None:
     registry = DiscoveryRegistry("unix:///nonexistent/d.sock", old_lease=0, save_lease=_discard_lease)
     async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
         task = group.create_task(registry.run())
-        registry.want(instance(1))
+        registry.register_nowait(instance(1))
         await registry.deregister("web", "h-1", timeout_s=0.2)
         task.cancel()
     await registry.close()

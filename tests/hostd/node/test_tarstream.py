@@ -10,11 +10,11 @@ from typing import Any, cast
 
 import pytest
 
-from tests.support.waiting import async_wait_until
-from discovery.wire.http import server as serve
+from discovery.wire.http import server
 from discovery.wire.http.server import Endpoint, RequestContext
 from hostd.host import volumes
 from hostd.runtime.storage.volumes import VolumeStore
+from tests.support.waiting import async_wait_until
 
 
 @pytest.mark.parametrize("receiver", ["disconnects", "stalls"])
@@ -36,8 +36,8 @@ async def test_volume_is_released_when_its_receiver_fails(
         finally:
             ended.set()
 
-    app = serve.application("t", "1", [Endpoint("GET", "/data", send, "", kind="bytes")])
-    async with serve.listen_tcp(app, "127.0.0.1", 0) as port, asyncio.timeout(30):
+    app = server.application("t", "1", [Endpoint("GET", "/data", send, "", kind="bytes")])
+    async with server.listen_tcp(app, "127.0.0.1", 0) as port, asyncio.timeout(30):
         _, writer = await asyncio.open_connection("127.0.0.1", port)
         try:
             writer.write(b"GET /data?unused=1 HTTP/1.1\r\nHost: t\r\n\r\n")

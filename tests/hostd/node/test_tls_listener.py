@@ -13,12 +13,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.support.waiting import async_wait_until
 from discovery.wire.tls.contexts import client_context, reloading_server_context
 from hostd.config import load
 from hostd.node import tls_listener
 from hostd.node.ca import Authority
-from tests.support.waiting import SLOWNESS, wait_until
+from tests.support.waiting import SLOWNESS, async_wait_until, wait_until
 from vagrant.lab.node import Node
 from vagrant.lab.node import node as new_node
 
@@ -76,7 +75,9 @@ def make_bundle(node: Node, name: str, *flags: str) -> Path:
 
 def test_commands_work_remotely(node: Node, bundle: Path) -> None:
     remote_args = ("--host", URL, "--cert", str(bundle))
-    result = node.hostd(*remote_args, "run", "--name", "hello", "-i", "--image", "base", "--", "/bin/cat", stdin="remote input\n")
+    result = node.hostd(
+        *remote_args, "run", "--name", "hello", "-i", "--image", "base", "--", "/bin/cat", stdin="remote input\n"
+    )
     assert (result.returncode, result.stdout) == (0, "remote input\n"), result.stderr
     assert "remote input" in node.hostd(*remote_args, "log", "hello").stdout
     assert json.loads(node.hostd(*remote_args, "inspect", "hello").stdout)["exit_status"] == 0
@@ -166,7 +167,10 @@ async def test_reissued_certificate_is_used_from_the_next_handshake(
 def handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> object:
     """Run a handshake in memory, and return the serial number of the server's certificate."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = [server.wrap_bio(to_server, to_client, server_side=True), client.wrap_bio(to_client, to_server, server_hostname="192.0.2.1")]
+    ends = [
+        server.wrap_bio(to_server, to_client, server_side=True),
+        client.wrap_bio(to_client, to_server, server_hostname="192.0.2.1"),
+    ]
     for end in reversed(ends * 3):
         with contextlib.suppress(ssl.SSLWantReadError):
             end.do_handshake()

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from hostd.config import Config, load
 from hostd.node import identity
-from tests.support.waiting import async_wait_until
 from hostd.node.cluster import roster, roster_exchange
 from hostd.types import GreetingReply, Node, Roster
 from tests.discovery.members import DEADLINE_S, free_ports
+from tests.support.waiting import async_wait_until
 
 
 async def make_node(directory: Path, name: str, port: int, uuid: str = "") -> tuple[Config, Node]:
