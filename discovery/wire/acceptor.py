@@ -14,7 +14,7 @@ import signal
 import socket
 import ssl
 from collections.abc import Callable, Iterable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import cast
 
 log = logging.getLogger(__name__)
@@ -104,15 +104,28 @@ class Acceptor:
                     ssl=context,
                     ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S if context else None,
                 )
-        except (OSError, TimeoutError) as error:  # SSLError is a subclass of OSError.
+        except TimeoutError:
+            log.debug("handshake timed out")
+            _shut_down(connection)
+        except OSError as error:  # SSLError is a subclass of OSError.
             log.debug("handshake failed: %s", error)
             connection.close()
         except asyncio.CancelledError:
-            connection.close()
+            _shut_down(connection)
             raise
         else:
             if not transport.is_closing():  # A request that arrived with the handshake may already have been rejected.
                 self._on_connected(transport)
+
+
+def _shut_down(connection: socket.socket) -> None:
+    """Make the transport of an interrupted handshake see EOF, so that it closes the socket itself.
+
+    If the handshake had just completed, the transport is still waiting for the peer's close_notify. Closing the socket
+    here would leave its descriptor registered with the event loop, where the next connection could reuse it.
+    """
+    with suppress(OSError):
+        connection.shutdown(socket.SHUT_RDWR)
 
 
 async def run_until_signal(server: AbstractAsyncContextManager[object]) -> None:

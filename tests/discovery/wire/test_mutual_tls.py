@@ -239,6 +239,26 @@ async def test_handshake_limit_holds_during_a_burst(tmp_path: Path, monkeypatch:
                 assert sock.recv(1) == b""
 
 
+async def test_handshake_cancelled_as_it_completes_releases_its_transport(server: Server) -> None:
+    lost = asyncio.Event()
+
+    class CancellingProtocol(asyncio.Protocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            accepting.cancel()
+
+        def connection_lost(self, exc: Exception | None) -> None:
+            lost.set()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        accepting = asyncio.create_task(Acceptor(listener, lambda: server.context, CancellingProtocol, 8).serve())
+        client = server.client(server.bundle())
+        client.address = f"https://127.0.0.1:{listener.getsockname()[1]}"
+        with await asyncio.to_thread(client.connect):
+            await asyncio.wait_for(lost.wait(), DEADLINE_S)
+        await asyncio.wait([accepting])
+
+
 def test_connection_without_a_request_is_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "FIRST_REQUEST_TIMEOUT_S", 0.3)
     with (
