@@ -85,7 +85,7 @@ class HostClient:
         tls: ssl.SSLContext | None = None,
         fencing_token: Callable[[], int] = lambda: 0,
     ) -> None:
-        """Take an address and, for an `https://` one, the context with our certificate (`wire.mutual`).
+        """Take an address and, for an `https://` one, the context with our certificate (`wire.tls.contexts`).
 
         `fencing_token` is called for each command. It returns the leader's token, or 0 to send none.
         """

@@ -1,6 +1,6 @@
 """An asynchronous, typed HTTP/1.1 client that raises the same error classes as the server.
 
-It is built on asyncio streams and httptools (llhttp), the parser that uvicorn uses. `sync_client` speaks the same
+It is built on asyncio streams and httptools (llhttp), the parser that uvicorn uses. `sync_client` uses the same
 protocol without asyncio.
 """
 

@@ -251,12 +251,12 @@ async def test_handshake_cancelled_as_it_completes_releases_its_transport(server
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setblocking(False)
-        accepting = asyncio.create_task(Acceptor(listener, lambda: server.context, CancellingProtocol, 8).serve())
         client = server.client(server.bundle())
         client.address = f"https://127.0.0.1:{listener.getsockname()[1]}"
-        with await asyncio.to_thread(client.connect):
-            await asyncio.wait_for(lost.wait(), DEADLINE_S)
-        await asyncio.wait([accepting])
+        async with asyncio.TaskGroup() as group:
+            accepting = group.create_task(Acceptor(listener, lambda: server.context, CancellingProtocol, 8).serve())
+            with await asyncio.to_thread(client.connect):
+                await asyncio.wait_for(lost.wait(), DEADLINE_S)
 
 
 def test_connection_without_a_request_is_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
