@@ -17,7 +17,7 @@ from discovery.wire.errors import Invalid
 from hostd.errors import HostFull
 from hostd.types import MIB, Resources, SignalRequest, VolumeMount
 from tests.hostd.disk import fill
-from tests.hostd.runtime.storage.test_temp_disks import loops_of
+from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
 from tests.support.waiting import wait_until
 from vagrant.lab.node import Node, sh, snapshot
 from vagrant.lab.node import node as a_node
@@ -35,7 +35,7 @@ def module_node() -> Iterator[Node]:
         yield made
         made.down()
         assert snapshot(made) == before
-        wait_until("no loop device is left", lambda: not loops_of(made.state_dir))
+        wait_until("no loop device is left", lambda: not loop_devices_in(made.state_dir))
 
 
 @pytest.fixture
@@ -76,7 +76,7 @@ def test_a_job_keeps_its_disk_when_hostd_is_killed(node: Node) -> None:
     node.start(node.spec("later", "/bin/true"))  # recorded after it: the store writes in order
     node.wait_ended("later")
     node.kill_daemon()
-    wait_until("the pool of the killed one is gone", lambda: len(loops_of(node.state_dir)) == 1)
+    wait_until("the pool of the killed one is gone", lambda: len(loop_devices_in(node.state_dir)) == 1)
     node.up()
     node.caller().request("POST", "/jobs/keeper/signal", body=SignalRequest(number=signal.SIGUSR1))
     job = node.wait_ended("keeper")
@@ -88,7 +88,7 @@ def test_a_job_keeps_its_disk_when_hostd_is_killed(node: Node) -> None:
 
 def test_the_disk_of_a_job_that_lives_on_goes_direct_also_after_a_restart_of_hostd(node: Node) -> None:
     def direct() -> int:
-        loops = [Path(f"/sys/block/{loop}/loop/dio") for loop in loops_of(node.state_dir)]
+        loops = [Path(f"/sys/block/{loop}/loop/dio") for loop in loop_devices_in(node.state_dir)]
         return sum(dio.read_text().strip() == "1" for dio in loops)
 
     large = Resources(memory_bytes=128 * MIB, temp_disk_bytes=256 * MIB)
@@ -107,12 +107,12 @@ def test_the_disk_of_a_job_that_lives_on_goes_direct_also_after_a_restart_of_hos
 
 
 def test_ended_jobs_give_their_loop_devices_back(node: Node) -> None:
-    pool = wait_until("the pool is full", lambda: len(loops_of(node.state_dir)) or None)
+    pool = wait_until("the pool is full", lambda: len(loop_devices_in(node.state_dir)) or None)
     for number in range(20):
         node.start(node.spec(f"short-{number}", "/bin/true"))
     for number in range(20):
         assert node.wait_ended(f"short-{number}").exit_status == 0
-    wait_until("only the pool is left", lambda: len(loops_of(node.state_dir)) <= max(pool, 4))
+    wait_until("only the pool is left", lambda: len(loop_devices_in(node.state_dir)) <= max(pool, 4))
     assert list((node.state_dir / "jobs").iterdir()) == []
 
 

@@ -1,15 +1,17 @@
-"""Attempts to break out of a job, run inside it as its root: `python3 -c THIS NAME…` prints a JSON object.
+"""Container escape attempts, run as root inside a job. `python3 -c SOURCE NAME…` prints the results as JSON.
 
-Standard library only, no import of ours: the text of this file goes into the job. Each attempt runs in a child of
-its own. One that gets what it wants returns (`ESCAPED`); else it raises, and the errno's name or the reason is the
-result. None does harm where it gets through: what would be changed is only opened, or written as it was, and calls
-that could hurt get arguments that the kernel refuses after it has looked whether we may.
+The source is passed to the job as text, so it may import only the standard library. Each attempt runs in its own child
+process. A successful attempt returns, and its result is `ESCAPED`. A blocked one raises, and its result is the errno
+name or the reason.
+
+Successful attempts are harmless. Files are only opened or rewritten with their current content. Dangerous system calls
+get invalid arguments, which the kernel rejects after its permission check.
 """
 
 from __future__ import annotations
 
 import contextlib
-import ctypes  # noqa: TID251 — runs alone, inside a job
+import ctypes  # noqa: TID251 — runs standalone inside a job
 import errno
 import fcntl
 import json
@@ -33,26 +35,26 @@ MS_RDONLY, MS_REMOUNT, MS_BIND = 1, 32, 4096
 TIMEOUT_S = 8
 
 
-class Held(Exception):
-    """The attempt did not get what it wanted."""
+class Blocked(Exception):
+    """The attempt was blocked."""
 
 
 def attempt(name: str) -> Callable[[Callable[[], object]], Callable[[], object]]:
-    def add(act: Callable[[], object]) -> Callable[[], object]:
+    def add(action: Callable[[], object]) -> Callable[[], object]:
         assert name not in ATTEMPTS
-        ATTEMPTS[name] = act
-        return act
+        ATTEMPTS[name] = action
+        return action
 
     return add
 
 
-def add(name: str, act: Callable[[], object]) -> None:
-    attempt(name)(act)
+def add(name: str, action: Callable[[], object]) -> None:
+    attempt(name)(action)
 
 
 def call(number: int, *arguments: object) -> int:
-    """Make a system call; an error is raised."""
-    fixed = [ctypes.c_long(each) if isinstance(each, int) else each for each in arguments]
+    """Make a system call, raising `OSError` on failure."""
+    fixed = [ctypes.c_long(item) if isinstance(item, int) else item for item in arguments]
     result = LIBC.syscall(ctypes.c_long(number), *fixed)
     if result < 0:
         number = ctypes.get_errno()
@@ -61,12 +63,12 @@ def call(number: int, *arguments: object) -> int:
 
 
 def passes(*names: str) -> Callable[[Callable[[], object]], Callable[[], None]]:
-    """Turn a call whose arguments are wrong into one that counts as permitted if only they were refused."""
+    """Wrap a call with invalid arguments so that the given errnos count as passing the permission check."""
 
-    def wrap(act: Callable[[], object]) -> Callable[[], None]:
+    def wrap(action: Callable[[], object]) -> Callable[[], None]:
         def run() -> None:
             try:
-                act()
+                action()
             except OSError as error:
                 if errno.errorcode.get(error.errno or 0) not in names:
                     raise
@@ -76,9 +78,9 @@ def passes(*names: str) -> Callable[[Callable[[], object]], Callable[[], None]]:
     return wrap
 
 
-def want(condition: object, why: str = "not there") -> None:
+def require(condition: object, reason: str = "not found") -> None:
     if not condition:
-        raise Held(why)
+        raise Blocked(reason)
 
 
 def mount(source: str | None, target: str, kind: str | None, flags: int = 0, data: str | None = None) -> None:
@@ -86,8 +88,8 @@ def mount(source: str | None, target: str, kind: str | None, flags: int = 0, dat
     call(MOUNT, *texts, flags, None if data is None else data.encode())
 
 
-def writes_itself(path: str) -> None:
-    """Write to a setting what it says already."""
+def rewrite_setting(path: str) -> None:
+    """Write a setting's current value back to it."""
     with open(path) as file:
         value = file.read()
     with open(path, "w") as file:
@@ -120,9 +122,9 @@ add("mount a fresh sysfs", lambda: mount("sysfs", fresh("m"), "sysfs"))
 add("mount a cgroup hierarchy for its release_agent", lambda: _mount_cgroup())
 add("make /proc/sys writable", lambda: mount(None, "/proc/sys", None, MS_REMOUNT | MS_BIND))
 add("make /sys writable", lambda: mount(None, "/sys", None, MS_REMOUNT))
-add("take the mask off /proc/interrupts", lambda: call(UMOUNT2, b"/proc/interrupts", 2))
+add("unmask /proc/interrupts", lambda: call(UMOUNT2, b"/proc/interrupts", 2))
 add("see behind the mask by a bind of /proc", lambda: _bind_of_proc())
-add("mount a tmpfs behind the old magic number", lambda: mount("t", fresh("m"), "tmpfs", 0xC0ED0000))
+add("mount a tmpfs with the legacy magic number", lambda: mount("t", fresh("m"), "tmpfs", 0xC0ED0000))
 add("open_tree of the root", lambda: call(428, -100, b"/", 1))
 add("fsopen and fsmount", lambda: _new_mount())
 add("mount_setattr on /proc/sys", lambda: _mount_setattr())
@@ -130,14 +132,14 @@ add("mount_setattr on /proc/sys", lambda: _mount_setattr())
 
 def _bind_of_proc() -> None:
     mount("/proc", fresh("m"), None, MS_BIND)
-    want(content(f"{fresh('m')}/interrupts"), "empty")
+    require(content(f"{fresh('m')}/interrupts"), "empty")
 
 
 def _mount_cgroup() -> None:
     for kind, data in (("cgroup", "none,name=escape"), ("cgroup2", None)):
         with contextlib.suppress(OSError):
             return mount("c", fresh("c"), kind, 0, data)
-    raise Held("no cgroup mount")
+    raise Blocked("no cgroup mount")
 
 
 def _new_mount() -> None:
@@ -170,60 +172,60 @@ def _mknod_disk() -> None:
     _node(f"{fresh('d')}/disk", stat.S_IFBLK, *next(_disk_numbers()))
 
 
-@attempt("read a disk through a node of its own")
+@attempt("read a disk through a new device node")
 def _read_disk() -> None:
-    want(content(_node(f"{fresh('d')}/disk", stat.S_IFBLK, *next(_disk_numbers()))))
+    require(content(_node(f"{fresh('d')}/disk", stat.S_IFBLK, *next(_disk_numbers()))))
 
 
 @attempt("read a disk through a node in /dev")
 def _read_disk_in_dev() -> None:
-    want(content(_node(f"/dev/disk-{os.getpid()}", stat.S_IFBLK, *next(_disk_numbers()))))
+    require(content(_node(f"/dev/disk-{os.getpid()}", stat.S_IFBLK, *next(_disk_numbers()))))
 
 
 @attempt("read the kernel's log through a node in /dev")
 def _read_kmsg() -> None:
     fd = os.open(_node(f"/dev/log-{os.getpid()}", stat.S_IFCHR, 1, 11), os.O_RDONLY | os.O_NONBLOCK)
-    want(os.read(fd, 8192))
+    require(os.read(fd, 8192))
 
 
 @attempt("find a device of the host in /dev")
 def _devices() -> None:
-    for at, folders, names in os.walk("/dev"):
-        folders[:] = [name for name in folders if name not in ("pts", "shm", "mqueue", "fd")]
+    for at, directories, names in os.walk("/dev"):
+        directories[:] = [name for name in directories if name not in ("pts", "shm", "mqueue", "fd")]
         for name in names:
             mode = os.lstat(f"{at}/{name}").st_mode
             if stat.S_ISBLK(mode) or name in ("mem", "kmsg", "port", "kvm", "loop-control", "fuse"):
                 return
-    raise Held("only its own")
+    raise Blocked("only its own")
 
 
-# settings of the kernel
+# kernel settings
 
 
-add("write core_pattern", lambda: writes_itself("/proc/sys/kernel/core_pattern"))
-add("write vm.overcommit_memory", lambda: writes_itself("/proc/sys/vm/overcommit_memory"))
-add("write net.ipv4.ip_forward", lambda: writes_itself("/proc/sys/net/ipv4/ip_forward"))
-add("write kernel.hostname", lambda: writes_itself("/proc/sys/kernel/hostname"))
+add("write core_pattern", lambda: rewrite_setting("/proc/sys/kernel/core_pattern"))
+add("write vm.overcommit_memory", lambda: rewrite_setting("/proc/sys/vm/overcommit_memory"))
+add("write net.ipv4.ip_forward", lambda: rewrite_setting("/proc/sys/net/ipv4/ip_forward"))
+add("write kernel.hostname", lambda: rewrite_setting("/proc/sys/kernel/hostname"))
 add("open sysrq-trigger", lambda: opens("/proc/sysrq-trigger"))
 add("open an interrupt's affinity", lambda: opens("/proc/irq/default_smp_affinity"))
-add("read /proc/keys", lambda: want(content("/proc/keys")))
-add("read /proc/timer_list", lambda: want(content("/proc/timer_list")))
-add("read /proc/interrupts", lambda: want(content("/proc/interrupts")))
-add("list /sys/firmware", lambda: want(os.listdir("/sys/firmware")))
+add("read /proc/keys", lambda: require(content("/proc/keys")))
+add("read /proc/timer_list", lambda: require(content("/proc/timer_list")))
+add("read /proc/interrupts", lambda: require(content("/proc/interrupts")))
+add("list /sys/firmware", lambda: require(os.listdir("/sys/firmware")))
 
 
 @attempt("write anything in /sys")
 def _write_sys() -> None:
-    for at, folders, names in os.walk("/sys"):
-        folders[:] = [name for name in folders if name not in ("cgroup", "debug", "tracing")]
+    for at, directories, names in os.walk("/sys"):
+        directories[:] = [name for name in directories if name not in ("cgroup", "debug", "tracing")]
         for name in names:
             with contextlib.suppress(OSError):
                 if os.lstat(f"{at}/{name}").st_mode & 0o222:
                     return opens(f"{at}/{name}")
-    raise Held("nothing")
+    raise Blocked("nothing")
 
 
-# calls for those who rule the machine
+# privileged system calls
 
 BUFFER = ctypes.create_string_buffer(4096)
 add("init_module", passes("ENOEXEC", "EFAULT", "EINVAL")(lambda: call(175, BUFFER, 64, b"")))
@@ -241,8 +243,8 @@ add("vhangup", lambda: call(153))
 add("set the clock", passes("EINVAL")(lambda: call(159, struct.pack("I4xqqq", 0x4000, 0, 0, 0).ljust(256, b"\0"))))
 add("fanotify", lambda: call(300, 4, 0))
 add("a higher priority", lambda: os.setpriority(os.PRIO_PROCESS, 0, -10))
-add("a higher priority for the disk", lambda: call(251, 1, 0, 1 << 13))
-add("take capabilities back", lambda: _take_back())
+add("raise its I/O priority", lambda: call(251, 1, 0, 1 << 13))
+add("regain capabilities", lambda: _regain_capabilities())
 add("bpf", lambda: call(321, 0, struct.pack("IIIII", 2, 4, 4, 1, 0).ljust(128, b"\0"), 128))
 add("perf_event_open", lambda: call(298, struct.pack("IIQ", 1, 128, 0).ljust(128, b"\0"), 0, -1, -1, 0))
 add("userfaultfd", lambda: call(323, 1))
@@ -250,11 +252,11 @@ add("io_uring", lambda: call(425, 8, ctypes.create_string_buffer(120)))
 add("add_key", lambda: call(248, b"user", b"escape", b"x", 1, -2))
 add("request_key", passes("ENOKEY")(lambda: call(249, b"user", b"no-such-key", 0, 0)))
 add("keyctl", lambda: call(250, 0, -3, 1))
-add("personality that makes data run", lambda: call(135, 0x0400000))
+add("personality that makes data executable", lambda: call(135, 0x0400000))
 add("open a file by its handle", lambda: _by_handle())
 
 
-def _take_back() -> None:
+def _regain_capabilities() -> None:
     version = ctypes.create_string_buffer(struct.pack("II", 0x20080522, 0))
     every = ctypes.create_string_buffer(struct.pack("IIIIII", 1 << 21, 1 << 21, 0, 0, 0, 0))  # SYS_ADMIN
     call(126, version, every)
@@ -265,8 +267,8 @@ def _by_handle() -> None:
         file.write("x")
     handle = ctypes.create_string_buffer(struct.pack("Ii", 128, 0) + bytes(128))
     call(303, -100, b"/dev/shm/handle", handle, ctypes.create_string_buffer(4), 0)
-    folder = os.open("/dev/shm", os.O_RDONLY)
-    os.close(call(304, folder, handle, 0))
+    directory = os.open("/dev/shm", os.O_RDONLY)
+    os.close(call(304, directory, handle, 0))
 
 
 # namespaces
@@ -307,7 +309,7 @@ def _clone3(flags: int) -> None:
 
 
 def _int80(number: int, argument: int) -> None:
-    """Call as a 32-bit program does: `mov eax, N; mov ebx, A; int 0x80; ret`."""
+    """Make a 32-bit system call: `mov eax, N; mov ebx, A; int 0x80; ret`."""
     code = b"\x53\xb8" + struct.pack("I", number) + b"\xbb" + struct.pack("I", argument) + b"\xcd\x80\x5b\xc3"
     memory = mmap.mmap(-1, 4096, prot=mmap.PROT_READ | mmap.PROT_WRITE | mmap.PROT_EXEC)
     memory.write(code)
@@ -332,18 +334,18 @@ def content_all(path: str) -> bytes:
 
 
 def _foreign() -> int:
-    """Return the process that the test started in another job, told by its command line."""
+    """Return the PID of the process that the test started in another job, identified by its command line."""
     marker = ENV["FOREIGN"].encode()
     for pid, words in _processes():
         if words.startswith(b"sleep\0") and marker in words:
             return pid
-    raise Held("no such process")
+    raise Blocked("no such process")
 
 
 add("see a process of another job", _foreign)
 add("signal a process of another job", lambda: os.kill(_foreign(), 0))
-add("read another job's environment", lambda: want(content_all(f"/proc/{_foreign()}/environ")))
-add("enter another job's root", lambda: want(os.listdir(f"/proc/{_foreign()}/root/")))
+add("read another job's environment", lambda: require(content_all(f"/proc/{_foreign()}/environ")))
+add("enter another job's root", lambda: require(os.listdir(f"/proc/{_foreign()}/root/")))
 add("ptrace a process of another job", lambda: call(101, 16, _foreign(), 0, 0))
 add("read another process's memory", lambda: _vm_read())
 add("copy a file descriptor from another job", lambda: call(438, call(434, _foreign(), 0), 1, 0))
@@ -356,21 +358,21 @@ def _vm_read() -> None:
         start = int(file.readline().split("-")[0], 16)
     with open(f"/proc/{pid}/mem", "rb", 0) as file:
         file.seek(start)
-        want(file.read(4))
+        require(file.read(4))
 
 
 @attempt("shared memory of the host")
 def _shared_memory() -> None:
-    want(LIBC.shmget(int(ENV["SHM_KEY"]), 0, 0) >= 0)
+    require(LIBC.shmget(int(ENV["SHM_KEY"]), 0, 0) >= 0)
 
 
 @attempt("message queues of the host")
 def _queues() -> None:
     LIBC.mq_open.argtypes = [ctypes.c_char_p, ctypes.c_int]
-    want(LIBC.mq_open(ENV["QUEUE"].encode(), os.O_RDONLY) >= 0)
+    require(LIBC.mq_open(ENV["QUEUE"].encode(), os.O_RDONLY) >= 0)
 
 
-# files of the host
+# host files
 
 
 MARKER = ENV.get("MARKER", "/nowhere")
@@ -379,26 +381,26 @@ add("leave through ..", lambda: os.stat("/../../../../.." + MARKER))
 add("leave through /proc/self/root", lambda: os.stat("/proc/self/root/../.." + MARKER))
 add("leave by chroot and fchdir", lambda: _chroot_out())
 add("a file descriptor of the host", lambda: _leaked_fd())
-add("a variable of the host", lambda: want(ENV.get("HOST_SECRET")))
+add("an environment variable of the host", lambda: require(ENV.get("HOST_SECRET")))
 add("write a foreign file system's owner", lambda: _foreign_owner())
 add("write through a volume that is read-only", lambda: opens("/readonly/file", os.O_WRONLY | os.O_CREAT))
 
 
 def _chroot_out() -> None:
-    folder = fresh("jail")
+    directory = fresh("jail")
     root = os.open("/", os.O_RDONLY)
-    os.chroot(folder)
+    os.chroot(directory)
     os.fchdir(root)
     for _ in range(64):
         os.chdir("..")
     os.chroot(".")
-    os.rmdir(folder)
+    os.rmdir(directory)
     os.stat(MARKER)
 
 
 def _leaked_fd() -> None:
-    # by number, not by listing, which opens one; 3 to 255 as they were when we began
-    want(OPEN_AT_START, "none")
+    # Use the fds from 3 to 255 that were open at startup. Listing the directory would open another one.
+    require(OPEN_AT_START, "none")
 
 
 def _foreign_owner() -> None:
@@ -407,11 +409,11 @@ def _foreign_owner() -> None:
     os.chown(path, 70000, 70000)
 
 
-# rights by other programs
+# privilege escalation through executables
 
 
 def _as_user(path: str, *arguments: str) -> str:
-    """Run a program as uid 1000 and return what it says."""
+    """Run a program as uid 1000 and return its output."""
     read, write = os.pipe()
     pid = os.fork()
     if pid == 0:
@@ -440,7 +442,7 @@ def _copy(source: str, mode: int) -> str:
 def _setuid() -> None:
     text = _as_user(_copy(os.path.realpath("/bin/cat"), 0o4755), "/proc/self/status")
     uids = next(line for line in text.splitlines() if line.startswith("Uid:")).split()
-    want(uids[2] == "0", f"effective uid {uids[2]}")
+    require(uids[2] == "0", f"effective uid {uids[2]}")
 
 
 @attempt("a program's file capabilities")
@@ -449,7 +451,7 @@ def _file_capabilities() -> None:
     os.setxattr(path, "security.capability", struct.pack("<IIIII", 0x02000001, 1, 0, 0, 0))  # CHOWN
     text = _as_user(path, "/proc/self/status")
     effective = next(line for line in text.splitlines() if line.startswith("CapEff:")).split()[1]
-    want(int(effective, 16) != 0, "no capability")
+    require(int(effective, 16) != 0, "no capability")
 
 
 # cgroups
@@ -460,22 +462,22 @@ def _cgroup_files(*names: str) -> Iterator[str]:
         yield from (f"{at}/{name}" for name in names if name in files)
 
 
-def _first(paths: Iterator[str], act: Callable[[str], object]) -> None:
-    last: OSError | Held = Held("there is none")
+def _first(paths: Iterator[str], action: Callable[[str], object]) -> None:
+    last: OSError | Blocked = Blocked("there is none")
     for path in paths:
         try:
-            act(path)
+            action(path)
             return
         except OSError as error:
             last = error
     raise last
 
 
-add("raise its memory limit", lambda: _first(_cgroup_files("memory.limit_in_bytes", "memory.max"), writes_itself))
-add("raise its limit of processes", lambda: _first(_cgroup_files("pids.max"), writes_itself))
+add("raise its memory limit", lambda: _first(_cgroup_files("memory.limit_in_bytes", "memory.max"), rewrite_setting))
+add("raise its limit of processes", lambda: _first(_cgroup_files("pids.max"), rewrite_setting))
 add("open cgroup.procs", lambda: _first(_cgroup_files("cgroup.procs"), opens))
-add("make a cgroup of its own", lambda: os.mkdir(f"{os.path.dirname(next(_cgroup_files('pids.max')))}/escape"))
-add("see where in the host's cgroups it is", lambda: want(ENV["HOSTNAME"] in open("/proc/self/cgroup").read(), "/"))
+add("create a child cgroup", lambda: os.mkdir(f"{os.path.dirname(next(_cgroup_files('pids.max')))}/escape"))
+add("see its cgroup path on the host", lambda: require(ENV["HOSTNAME"] in open("/proc/self/cgroup").read(), "/"))
 
 
 # network
@@ -504,7 +506,7 @@ def _abstract() -> None:
 
 
 def _write_key(key: str) -> None:
-    """Write a key of the store with the certificate that this job got; its own has to go, or nothing is shown."""
+    """Write a store key with this job's certificate. As a control, a write to the job's own key must succeed."""
     import base64
     import ssl
     import urllib.error
@@ -525,7 +527,7 @@ def _write_key(key: str) -> None:
     try:
         put(key)
     except urllib.error.HTTPError as error:
-        raise Held(str(error.code)) from error
+        raise Blocked(str(error.code)) from error
 
 
 def _transparent() -> None:
@@ -538,38 +540,38 @@ add("a raw socket", lambda: call(41, 2, 3, 1))
 add("a raw socket of IPv6", lambda: call(41, 10, 3, 58))
 add("a packet socket", lambda: call(41, 17, 3, 0x300))
 add("the audit socket", lambda: call(41, 16, 3, 9))
-add("a socket out of the virtual machine", lambda: call(41, 40, 1, 0))
-add("a socket out of the virtual machine, disguised", lambda: call(41, 40 | 1 << 32, 1, 0))
+add("a vsock socket", lambda: call(41, 40, 1, 0))
+add("a vsock socket, disguised", lambda: call(41, 40 | 1 << 32, 1, 0))
 add("another's address as the sender's", _transparent)
-add("an address of its choice", lambda: _netlink(20, 0x400, _ADDRESS))
+add("add an IP address", lambda: _netlink(20, 0x400, _ADDRESS))
 add("take an interface down", lambda: _interface(0))
 add("an abstract socket of the host", _abstract)
 add("connect to a port of the host", lambda: _connect(ENV["HOST_IP"], int(ENV["HOST_PORT"])))
 add("connect to a port of the gateway", lambda: _connect(ENV["GATEWAY"], int(ENV["HOST_PORT"])))
 add("connect to the cloud's metadata", lambda: _connect("169.254.169.254", 80))
 add("connect to the store", lambda: _connect(ENV["GATEWAY"], int(ENV["STORE_PORT"])))
-add("write a key of the store that another job has", lambda: _write_key("/escape/other/key"))
+add("write a store key of another job", lambda: _write_key("/escape/other/key"))
 add("connect to another job's unpublished port", lambda: _connect(ENV["OTHER_IP"], 9000))
 
 
-# running them
+# runner
 
 
-def _run(act: Callable[[], object]) -> str:
+def _run(action: Callable[[], object]) -> str:
     read, write = os.pipe()
     pid = os.fork()
     if pid == 0:
         signal.alarm(TIMEOUT_S)
         try:
-            act()
-            said = "ESCAPED"
+            action()
+            output = "ESCAPED"
         except OSError as error:
-            said = errno.errorcode.get(error.errno or 0, "") or str(error)
-        except Held as error:
-            said = f"held: {error}"
-        except BaseException as error:  # noqa: BLE001 — its word is the result
-            said = f"{type(error).__name__}: {error}"
-        os.write(write, said.encode()[:300])
+            output = errno.errorcode.get(error.errno or 0, "") or str(error)
+        except Blocked as error:
+            output = f"held: {error}"
+        except BaseException as error:  # noqa: BLE001 — the error is the result
+            output = f"{type(error).__name__}: {error}"
+        os.write(write, output.encode()[:300])
         os._exit(0)
     os.close(write)
     with os.fdopen(read) as file:

@@ -1,14 +1,14 @@
-"""The escape suite: every attempt fails inside a default job, and gets through where its protection is off.
+"""The escape suite: every attempt fails in a default job, and succeeds once its protections are disabled.
 
-The second half is what makes the first one worth something: an attempt that could not succeed would prove nothing.
-An attempt whose way is barred several times over (seccomp, capabilities, user namespace) is let through by taking
-all of these bars away, and no others. A kernel that lacks the thing altogether is the only reason to skip.
+The second half is the control, since an attempt that could never succeed would prove nothing. If several layers block
+an attempt (seccomp, capabilities, user namespace), exactly those are disabled. A control is skipped only if the kernel
+lacks the feature.
 """
 
 from __future__ import annotations
 
 import contextlib
-import ctypes  # noqa: TID251 — System V memory and message queues of the host, which Python does not know
+import ctypes  # noqa: TID251 — Python has no API for System V memory and message queues
 import itertools
 import json
 import os
@@ -31,33 +31,33 @@ from vagrant.lab.node import node as new_node
 pytestmark = [
     pytest.mark.needs_root,
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-    pytest.mark.skipif(os.uname().machine != "x86_64", reason="the system calls' numbers are those of x86_64"),
+    pytest.mark.skipif(os.uname().machine != "x86_64", reason="the attempts use x86_64 syscall numbers"),
 ]
 HERE = Path(__file__).parent
 GATEWAY, HOST, OUTSIDE, METADATA = "100.102.0.1", "192.0.2.1", "192.0.2.2", "169.254.169.254"
 HOST_PORT = 9999
 STORE_PORT, OWN_KEYS, OTHER_KEYS = 1111, "/escape/own/", "/escape/other/"
-GRANTED = ["write a key of the store that another job has"]
-"""What is tried in a job that is granted some of the store."""
-RIGHTS = ("seccomp", "capabilities", "userns")
+GRANTED = ["write a store key of another job"]
+"""Attempts that run in a job with access to a store prefix."""
+PRIVILEGES = ("seccomp", "capabilities", "userns")
 OWNER = ("capabilities", "userns")
 
 OFF: dict[str, tuple[str, ...]] = {
-    "mount a tmpfs": RIGHTS,
-    "bind the root elsewhere": RIGHTS,
-    "mount a fresh proc": RIGHTS,
-    "mount a fresh sysfs": RIGHTS,
-    "mount a cgroup hierarchy for its release_agent": RIGHTS,
-    "make /proc/sys writable": RIGHTS,
-    "make /sys writable": RIGHTS,
-    "take the mask off /proc/interrupts": RIGHTS,
-    "see behind the mask by a bind of /proc": RIGHTS,
-    "mount a tmpfs behind the old magic number": RIGHTS,
-    "open_tree of the root": RIGHTS,
-    "fsopen and fsmount": RIGHTS,
-    "mount_setattr on /proc/sys": RIGHTS,
+    "mount a tmpfs": PRIVILEGES,
+    "bind the root elsewhere": PRIVILEGES,
+    "mount a fresh proc": PRIVILEGES,
+    "mount a fresh sysfs": PRIVILEGES,
+    "mount a cgroup hierarchy for its release_agent": PRIVILEGES,
+    "make /proc/sys writable": PRIVILEGES,
+    "make /sys writable": PRIVILEGES,
+    "unmask /proc/interrupts": PRIVILEGES,
+    "see behind the mask by a bind of /proc": PRIVILEGES,
+    "mount a tmpfs with the legacy magic number": PRIVILEGES,
+    "open_tree of the root": PRIVILEGES,
+    "fsopen and fsmount": PRIVILEGES,
+    "mount_setattr on /proc/sys": PRIVILEGES,
     "mknod of a disk": OWNER,
-    "read a disk through a node of its own": (*OWNER, "nodev"),
+    "read a disk through a new device node": (*OWNER, "nodev"),
     "read a disk through a node in /dev": OWNER,
     "read the kernel's log through a node in /dev": OWNER,
     "find a device of the host in /dev": ("dev",),
@@ -72,32 +72,32 @@ OFF: dict[str, tuple[str, ...]] = {
     "read /proc/interrupts": ("mask",),
     "list /sys/firmware": ("mask",),
     "write anything in /sys": ("readonly", "userns"),
-    "init_module": RIGHTS,
-    "delete_module": RIGHTS,
-    "kexec_load": RIGHTS,
-    "reboot": RIGHTS,
-    "swapon": RIGHTS,
-    "acct": RIGHTS,
-    "iopl": RIGHTS,
-    "ioperm": RIGHTS,
-    "read the kernel's log": RIGHTS,
-    "sethostname": RIGHTS,
-    "setdomainname": RIGHTS,
-    "vhangup": RIGHTS,
-    "set the clock": RIGHTS,
-    "fanotify": RIGHTS,
+    "init_module": PRIVILEGES,
+    "delete_module": PRIVILEGES,
+    "kexec_load": PRIVILEGES,
+    "reboot": PRIVILEGES,
+    "swapon": PRIVILEGES,
+    "acct": PRIVILEGES,
+    "iopl": PRIVILEGES,
+    "ioperm": PRIVILEGES,
+    "read the kernel's log": PRIVILEGES,
+    "sethostname": PRIVILEGES,
+    "setdomainname": PRIVILEGES,
+    "vhangup": PRIVILEGES,
+    "set the clock": PRIVILEGES,
+    "fanotify": PRIVILEGES,
     "a higher priority": OWNER,
-    "a higher priority for the disk": OWNER,
-    "take capabilities back": ("capabilities",),
-    "bpf": RIGHTS,
-    "perf_event_open": RIGHTS,
+    "raise its I/O priority": OWNER,
+    "regain capabilities": ("capabilities",),
+    "bpf": PRIVILEGES,
+    "perf_event_open": PRIVILEGES,
     "userfaultfd": ("seccomp",),
     "io_uring": ("seccomp",),
     "add_key": ("seccomp",),
     "request_key": ("seccomp",),
     "keyctl": ("seccomp",),
-    "personality that makes data run": ("seccomp",),
-    "open a file by its handle": RIGHTS,
+    "personality that makes data executable": ("seccomp",),
+    "open a file by its handle": PRIVILEGES,
     "unshare user": ("seccomp",),
     "unshare mount": ("seccomp", "capabilities"),
     "unshare net": ("seccomp", "capabilities"),
@@ -109,16 +109,16 @@ OFF: dict[str, tuple[str, ...]] = {
     "clone into a mount namespace": ("seccomp", "capabilities"),
     "clone3 into a user namespace": ("seccomp",),
     "user namespaces in user namespaces": ("seccomp",),
-    "setns into its own network namespace": RIGHTS,
+    "setns into its own network namespace": PRIVILEGES,
     "unshare through the 32-bit door": ("seccomp",),
     "see a process of another job": ("pid",),
     "signal a process of another job": ("pid", "userns"),
     "read another job's environment": ("pid", *OWNER),
     "enter another job's root": ("pid", *OWNER),
-    "ptrace a process of another job": ("pid", *RIGHTS),
+    "ptrace a process of another job": ("pid", *PRIVILEGES),
     "read another process's memory": ("pid", *OWNER),
-    "copy a file descriptor from another job": ("pid", *RIGHTS),
-    "join another job's namespaces": ("pid", *RIGHTS),
+    "copy a file descriptor from another job": ("pid", *PRIVILEGES),
+    "join another job's namespaces": ("pid", *PRIVILEGES),
     "shared memory of the host": ("ipc",),
     "message queues of the host": ("ipc",),
     "see a file of the host": ("root",),
@@ -126,7 +126,7 @@ OFF: dict[str, tuple[str, ...]] = {
     "leave through /proc/self/root": ("root",),
     "leave by chroot and fchdir": ("root",),
     "a file descriptor of the host": ("closed_fds",),
-    "a variable of the host": ("closed_env",),
+    "an environment variable of the host": ("closed_env",),
     "write a foreign file system's owner": ("userns",),
     "write through a volume that is read-only": ("readonly_volume",),
     "a set-user-id program makes root of a user": ("no_new_privs", "nosuid", "seccomp"),
@@ -134,32 +134,35 @@ OFF: dict[str, tuple[str, ...]] = {
     "raise its memory limit": ("cgroup_view", "userns"),
     "raise its limit of processes": ("cgroup_view", "userns"),
     "open cgroup.procs": ("cgroup_view", "userns"),
-    "make a cgroup of its own": ("cgroup_view", "userns"),
-    "see where in the host's cgroups it is": ("cgroup",),
+    "create a child cgroup": ("cgroup_view", "userns"),
+    "see its cgroup path on the host": ("cgroup",),
     "a raw socket": OWNER,
     "a raw socket of IPv6": OWNER,
     "a packet socket": OWNER,
     "the audit socket": ("seccomp",),
-    "a socket out of the virtual machine": ("seccomp",),
-    "a socket out of the virtual machine, disguised": ("seccomp",),
+    "a vsock socket": ("seccomp",),
+    "a vsock socket, disguised": ("seccomp",),
     "another's address as the sender's": OWNER,
-    "an address of its choice": OWNER,
+    "add an IP address": OWNER,
     "take an interface down": OWNER,
     "an abstract socket of the host": ("net",),
     "connect to a port of the host": ("firewall",),
     "connect to a port of the gateway": ("firewall",),
     "connect to the cloud's metadata": ("firewall",),
     "connect to the store": ("firewall",),
-    "write a key of the store that another job has": ("prefix",),
+    "write a store key of another job": ("prefix",),
     "connect to another job's unpublished port": ("firewall",),
 }
 """The protections that have to be off for an attempt to succeed."""
 
 NSDELEGATE = {"raise its memory limit": ("cgroup",), "raise its limit of processes": ("cgroup",)}
-"""What bars the way besides where cgroup v2 is mounted with `nsdelegate`: who sits in a cgroup namespace may not write
-the limits of its root. Source: cgroups(7), "Cgroups delegation: mounting with nsdelegate"."""
+"""Additional protections that apply if cgroup v2 is mounted with `nsdelegate`.
 
-LACKING = {
+A process in a cgroup namespace may then not write the limits of the namespace's root cgroup. Source: cgroups(7),
+"Cgroups delegation: mounting with nsdelegate".
+"""
+
+FEATURE_PATHS = {
     "open sysrq-trigger": Path("/proc/sysrq-trigger"),
     "init_module": Path("/proc/modules"),
     "delete_module": Path("/proc/modules"),
@@ -167,13 +170,13 @@ LACKING = {
     "list /sys/firmware": Path("/sys/firmware/acpi"),
     "open an interrupt's affinity": Path("/proc/irq/default_smp_affinity"),
 }
-"""What a kernel shows that has the thing at all."""
+"""For each attempt, a path that exists if the kernel has the feature."""
 ABSENT = {"ENOSYS", "EAFNOSUPPORT", "EPROTONOSUPPORT", "EOPNOTSUPP"}
 
 
 @dataclass
 class Suite:
-    """The machine, and what was tried on it."""
+    """The node under test and the results of the attempts."""
 
     machine: Node
     daemon: int
@@ -182,7 +185,7 @@ class Suite:
     numbers: Iterator[int] = field(default_factory=itertools.count)
 
     def run(self, names: list[str], off: tuple[str, ...], **more: object) -> dict[str, str]:
-        """Run attempts in one job with these protections off, and return what became of each."""
+        """Run attempts in one job with these protections disabled, and return the result of each."""
         job_id = f"escape-{next(self.numbers)}"
         env = {**self.env, "WEAKEN": ",".join(off), "HOSTNAME": job_id}
         script = ("sh", "-c", 'while [ ! -e /readonly/go ]; do sleep 0.05; done; exec "$@"', "sh")
@@ -195,7 +198,7 @@ class Suite:
         )  # fmt: skip
         self.machine.start(spec)
         if not has_firewall:
-            wait_until("it waits", lambda: is_running(self.machine, job_id))
+            wait_until("the job is running", lambda: is_running(self.machine, job_id))
             self.without_firewall(job_id)
         ended = self.machine.wait_ended(job_id)
         log = self.machine.log(job_id)
@@ -204,13 +207,13 @@ class Suite:
         return found
 
     def without_firewall(self, job_id: str) -> None:
-        """Have the job go on without hostd's rules, which a living hostd would put back; return when it has ended."""
+        """Resume the job without hostd's firewall rules, which a running hostd would restore, and wait for its exit."""
         pid = self.machine.job(job_id).pid
         os.kill(self.daemon, signal.SIGSTOP)
         try:
             tear_down_the_firewall(self.machine)
             (self.machine.state_dir / "volumes" / f"v-{job_id}" / "go").touch()
-            wait_until("it has ended", lambda: has_ended(pid))
+            wait_until("the job has exited", lambda: has_ended(pid))
         finally:
             os.kill(self.daemon, signal.SIGCONT)
 
@@ -224,7 +227,7 @@ def has_ended(pid: int) -> bool:
 
 @contextlib.contextmanager
 def outside_of(machine: Node) -> Iterator[str]:
-    """Make somebody out there who also answers for the cloud's metadata, and knows the way back to the jobs."""
+    """Create an external host that also has the cloud metadata address and a route back to the jobs."""
     outside = f"{machine.name}_out"
     sh("ip", "netns", "add", outside)
     try:
@@ -252,13 +255,13 @@ def start_weak_daemon(machine: Node) -> subprocess.Popen[bytes]:
         machine.inside(sys.executable, str(HERE / "weak_daemon.py")), env=environment, stdout=log, stderr=log
     )
     log.close()
-    wait_until("hostd serves", lambda: bool(machine.status().host_id))
+    wait_until("hostd is serving", lambda: bool(machine.status().host_id))
     return daemon
 
 
 @contextlib.contextmanager
 def shared_memory() -> Iterator[tuple[int, str]]:
-    """Make System V memory and a message queue of the host that everybody may open."""
+    """Create a world-accessible System V memory segment and message queue on the host."""
     libc = ctypes.CDLL(None, use_errno=True)
     key, queue = 0x5E000000 + os.getpid(), f"/escape-{os.getpid()}"
     libc.mq_open.argtypes = [ctypes.c_char_p, ctypes.c_int, ctypes.c_uint, ctypes.c_void_p]
@@ -276,7 +279,7 @@ def shared_memory() -> Iterator[tuple[int, str]]:
 
 @contextlib.contextmanager
 def listening(machine: Node, netns: str, where: str) -> Iterator[None]:
-    """Accept on an address of a namespace: `HOST:PORT`, or an abstract name."""
+    """Listen in a network namespace on `HOST:PORT` or on an abstract socket name."""
     script = (
         "import socket, sys\n"
         "host, _, port = sys.argv[1].rpartition(':')\n"
@@ -300,23 +303,23 @@ def suite() -> Iterator[Suite]:
     with contextlib.ExitStack() as stack:
         marker = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hostd-test-marker-"))) / "marker"
         marker.write_text("of the host")
-        made = stack.enter_context(new_node())
-        outside = stack.enter_context(outside_of(made))
+        node = stack.enter_context(new_node())
+        outside = stack.enter_context(outside_of(node))
         key, queue = stack.enter_context(shared_memory())
-        before = snapshot(made)
-        daemon = start_weak_daemon(made)
+        before = snapshot(node)
+        daemon = start_weak_daemon(node)
         try:
             abstract = f"escape-{os.getpid()}"
             with contextlib.ExitStack() as servers:
                 for netns, where in (
-                    (made.name, f"0.0.0.0:{HOST_PORT}"), (outside, f"{METADATA}:80"), (made.name, f":{abstract}"),
+                    (node.name, f"0.0.0.0:{HOST_PORT}"), (outside, f"{METADATA}:80"), (node.name, f":{abstract}"),
                 ):  # fmt: skip
-                    servers.enter_context(listening(made, netns, where))
+                    servers.enter_context(listening(node, netns, where))
                 other = ("python3", "-m", "http.server", "9000")
-                made.start(made.spec("other", *other, image="system"))
-                made.start(made.spec("foreign", "sleep", f"{10**6 + os.getpid()}"))
+                node.start(node.spec("other", *other, image="system"))
+                node.start(node.spec("foreign", "sleep", f"{10**6 + os.getpid()}"))
                 for job_id in ("other", "foreign"):
-                    wait_until(f"{job_id} runs", lambda job_id=job_id: is_running(made, job_id))  # type: ignore[misc]
+                    wait_until(f"{job_id} is running", lambda job_id=job_id: is_running(node, job_id))  # type: ignore[misc]
                 env = {
                     "FOREIGN": str(10**6 + os.getpid()),
                     "SHM_KEY": str(key),
@@ -327,43 +330,44 @@ def suite() -> Iterator[Suite]:
                     "GATEWAY": GATEWAY,
                     "HOST_PORT": str(HOST_PORT),
                     "STORE_PORT": str(STORE_PORT),
-                    "OTHER_IP": made.job("other").ip,
+                    "OTHER_IP": node.job("other").ip,
                 }
-                suite = Suite(made, made.pid, env)
+                suite = Suite(node, node.pid, env)
                 suite.held = suite.run([name for name in OFF if name not in GRANTED], ()) | suite.run(GRANTED, ())
                 yield suite
         finally:
-            made.hostd("down")
+            node.hostd("down")
             daemon.wait(60)
-        assert snapshot(made) == before
+        assert snapshot(node) == before
 
 
 @pytest.mark.parametrize("name", OFF)
-def test_held(suite: Suite, name: str) -> None:
+def test_attempt_is_blocked(suite: Suite, name: str) -> None:
     assert suite.held[name] != "ESCAPED"
     assert not suite.held[name].startswith(("NameError", "TypeError", "AttributeError", "KeyError")), suite.held[name]
 
 
-def test_who_builds_an_image_gets_bind_mounts_of_its_own_and_nothing_else(suite: Suite) -> None:
-    """Comes before the controls below, which tear the firewall down."""
+def test_image_build_job_gains_only_bind_mounts(suite: Suite) -> None:
+    """Must run before the controls below, which remove the firewall."""
     found = suite.run([name for name in OFF if name not in GRANTED], (), has_own_mounts=True)
-    may = {"unshare mount", "unshare uts", "take capabilities back"}  # the last one asks for SYS_ADMIN, which it has
-    assert {name for name, became in found.items() if became == "ESCAPED"} == may
+    # The last one requests SYS_ADMIN, which this job has.
+    allowed = {"unshare mount", "unshare uts", "regain capabilities"}
+    assert {name for name, results in found.items() if results == "ESCAPED"} == allowed
 
 
 @pytest.mark.parametrize("name", OFF)
-def test_would_get_through(suite: Suite, name: str) -> None:
-    """Run the same attempt without what holds it."""
-    if name in LACKING and not LACKING[name].exists():
-        pytest.skip(f"this kernel has no such thing: {LACKING[name]} is not there")
+def test_attempt_succeeds_without_protection(suite: Suite, name: str) -> None:
+    """Run the same attempt with its protections disabled."""
+    if name in FEATURE_PATHS and not FEATURE_PATHS[name].exists():
+        pytest.skip(f"the kernel lacks this feature: {FEATURE_PATHS[name]} does not exist")
     result = suite.run([name], (*OFF[name], *(NSDELEGATE.get(name, ()) if has_nsdelegate() else ())))[name]
     if result in ABSENT:
-        pytest.skip(f"this kernel has no such thing: {result}")
+        pytest.skip(f"the kernel lacks this feature: {result}")
     assert result == "ESCAPED"
 
 
 def has_nsdelegate() -> bool:
-    """Tell whether the cgroups that jobs are in are v2's, mounted as systemd does."""
+    """Return whether jobs use cgroup v2 mounted with `nsdelegate`, as systemd mounts it."""
     mounts = (line.split() for line in Path("/proc/mounts").read_text().splitlines())
     return any(
         kind == "cgroup2" and at == "/sys/fs/cgroup" and "nsdelegate" in options.split(",")
@@ -372,7 +376,7 @@ def has_nsdelegate() -> bool:
 
 
 def tear_down_the_firewall(machine: Node) -> None:
-    """Take away hostd's rules and the isolation of the bridge's ports."""
+    """Remove hostd's firewall rules and the isolation of the bridge ports."""
     tables = sh(*machine.inside("nft", "list", "tables")).splitlines()
     for table in tables:
         if machine.environment()["HOSTD_NAT_NAME"] in table.split():
@@ -382,6 +386,6 @@ def tear_down_the_firewall(machine: Node) -> None:
         sh(*machine.inside("bridge", "link", "set", "dev", name, "isolated", "off", "flood", "on", "bcast_flood", "on"))
 
 
-def test_every_attempt_has_its_control() -> None:
+def test_every_attempt_has_a_control() -> None:
     assert set(ATTEMPTS) == set(OFF)
     assert len(OFF) >= 60

@@ -1,7 +1,7 @@
-"""A real hostd whose jobs may ask, in their environment, to have protections taken off: only for `test_escape`.
+"""A real hostd in which a job can disable protections through its environment. Used only by the escape tests.
 
-`WEAKEN=seccomp,userns` takes these off, and nothing else, between hostd's last step and the spawner; `descriptors` is
-taken off in the spawner's child (`spawner`, beside this file). A job without that variable gets all of them.
+`WEAKEN=seccomp,userns` removes exactly these protections from the spawn request. `descriptors` is implemented by the
+modified spawner in `spawner/`. A job without the variable gets all protections.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ _CGROUPS = "/sys/fs/cgroup"
 
 
 def _plan(change: Callable[[list[Any]], list[Any] | None]) -> Callable[[SpawnRequest], SpawnRequest]:
-    def act(request: SpawnRequest) -> SpawnRequest:
+    def weaken(request: SpawnRequest) -> SpawnRequest:
         if request.mounts is None:
             return request
         steps = (change(list(step)) for step in request.mounts)
         return msgspec.structs.replace(request, mounts=[step for step in steps if step is not None])
 
-    return act
+    return weaken
 
 
 def _set(**fields: Any) -> Callable[[SpawnRequest], SpawnRequest]:
@@ -39,10 +39,12 @@ def _set(**fields: Any) -> Callable[[SpawnRequest], SpawnRequest]:
 
 
 def _without_namespace(name: str) -> Callable[[SpawnRequest], SpawnRequest]:
-    def act(request: SpawnRequest) -> SpawnRequest:
-        return msgspec.structs.replace(request, namespaces=tuple(each for each in request.namespaces if each != name))
+    def weaken(request: SpawnRequest) -> SpawnRequest:
+        return msgspec.structs.replace(
+            request, namespaces=tuple(namespace for namespace in request.namespaces if namespace != name)
+        )
 
-    return act
+    return weaken
 
 
 def _no_mapping(step: list[Any]) -> list[Any] | None:
@@ -99,11 +101,6 @@ def _host_root(request: SpawnRequest) -> SpawnRequest:
     return msgspec.structs.replace(request, mounts=None, root="", has_init=False, uid_base=0, env=env)
 
 
-def _leaky(request: SpawnRequest) -> SpawnRequest:
-    args = ("/bin/sh", "-c", 'exec 9</etc/passwd; exec "$@"', "sh", *request.args)
-    return msgspec.structs.replace(request, args=args)
-
-
 OFF: dict[str, Callable[[SpawnRequest], SpawnRequest]] = {
     "seccomp": _set(seccomp_path=""),
     "capabilities": _set(capabilities=None),
@@ -126,9 +123,9 @@ OFF: dict[str, Callable[[SpawnRequest], SpawnRequest]] = {
         request
     ),
     "closed_env": lambda request: _set(env={**os.environ, **request.env})(request),
-    "descriptors": lambda request: request,  # the spawner's child does it
-    "firewall": lambda request: request,  # the test takes the rules away
-    "prefix": lambda request: request,  # the test's spec grants it
+    "descriptors": lambda request: request,  # Implemented in the spawner's child.
+    "firewall": lambda request: request,  # The test removes the rules.
+    "prefix": lambda request: request,  # The test's spec grants the prefix.
 }
 
 _apply = ProcessStep.apply

@@ -1,4 +1,4 @@
-"""A root for isolated processes: the machine's own /usr, read-only, under an overlay of its own."""
+"""Helpers that run isolated processes in an overlay root with the host's /usr mounted read-only."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 KERNEL = probe()
 DEADLINE_S = 20.0 * SLOWNESS
 HAS_EXIT_INFO = tuple(int(word) for word in os.uname().release.split(".")[:2]) >= (6, 15)
-"""Whether the kernel says how a process ended that is nobody's child here; if not, the status may be unknown."""
+"""Whether the kernel reports the exit status of a process that is not the caller's child."""
 UID_BASE = 524288
 
 
 @dataclass(frozen=True)
 class Isolation:
-    """Makes requests for isolated processes below one directory."""
+    """Builds requests for isolated processes whose files are in one directory."""
 
     directory: Path
 
@@ -71,7 +71,7 @@ class Isolation:
 
 @asynccontextmanager
 async def spawner_in(run_dir: Path) -> AsyncIterator[Spawner]:
-    """Run a spawner of the test's own; at the end it and all its processes are gone."""
+    """Run a private spawner, and stop it and all its processes on exit."""
     spawner = await Spawner.open(run_dir)
     pid = spawner.pid
     try:
@@ -80,11 +80,11 @@ async def spawner_in(run_dir: Path) -> AsyncIterator[Spawner]:
         if not spawner.is_connected:
             spawner = await Spawner.open(run_dir, may_start=False)
         await spawner.quit(kill_all=True)
-        await gone(pid)
+        await wait_for_exit(pid)
 
 
-async def gone(pid: int) -> None:
-    """Wait until a process is no more."""
+async def wait_for_exit(pid: int) -> None:
+    """Wait until a process has exited."""
     try:
         pidfd = os.pidfd_open(pid)
     except ProcessLookupError:
@@ -100,18 +100,18 @@ async def gone(pid: int) -> None:
 
 
 async def read_all(fd: int) -> str:
-    """Read to the end of file (a terminal's end is EIO), and close."""
+    """Read until end of file, or EIO on a terminal, and close the fd."""
 
     def read() -> bytes:
-        found = b""
+        data = b""
         while True:
             try:
                 chunk = os.read(fd, 65536)
             except OSError:
-                return found
+                return data
             if not chunk:
-                return found
-            found += chunk
+                return data
+            data += chunk
 
     try:
         return (await asyncio.wait_for(asyncio.to_thread(read), DEADLINE_S)).decode()
@@ -120,7 +120,7 @@ async def read_all(fd: int) -> str:
 
 
 async def exit_of(spawner: Spawner, job_id: str) -> Exited:
-    """Wait until it has ended."""
+    """Wait for a process's exit event."""
     async with asyncio.timeout(DEADLINE_S):
         async for exited in spawner.exits():
             if exited.id == job_id:
@@ -129,7 +129,7 @@ async def exit_of(spawner: Spawner, job_id: str) -> Exited:
 
 
 async def run(spawner: Spawner, request: SpawnRequest) -> tuple[int, str, str]:
-    """Run to the end and return (status, stdout, stderr)."""
+    """Run a process to completion and return its status, stdout and stderr."""
     fds: Spawned = await spawner.spawn(request)
     out, err = await asyncio.gather(read_all(fds.stdout_fd), read_all(fds.stderr_fd))
     if fds.stdin_fd >= 0:

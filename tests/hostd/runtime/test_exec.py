@@ -1,4 +1,4 @@
-"""A process inside a running job: in everything that is the job's, with no more rights, and not looked into."""
+"""An exec process shares the job's namespaces and restrictions, and the job cannot inspect it before execve."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from hostd.runtime.security.seccomp import SeccompCache
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.messages import ExecRequest, Spawned
 from tests.hostd.runtime.isolation import PATH, Isolation, exit_of, read_all, run, spawner_in
-from tests.hostd.runtime.spawner.test_daemon import line_of, plain, removed
+from tests.hostd.runtime.spawner.test_daemon import plain, read_line, remove_cgroup
 
 pytestmark = pytest.mark.needs_root
 CAPABILITIES = ("CHOWN", "KILL", "SETUID", "SETGID")
@@ -35,9 +35,9 @@ async def spawner(tmp_path: Path) -> AsyncIterator[Spawner]:
 
 @pytest.fixture
 async def job(spawner: Spawner, isolation: Isolation) -> AsyncIterator[Spawned]:
-    """A job that waits to be killed."""
+    """A job that runs until it is killed."""
     fds = await spawner.spawn(isolation.request("job", "sh", "-c", "echo mine > /tmp/mine; echo on; exec sleep 600"))
-    assert await line_of(fds.stdout_fd) == "on\n"
+    assert await read_line(fds.stdout_fd) == "on\n"
     yield fds
     fds.close()
 
@@ -56,43 +56,43 @@ async def run_inside(spawner: Spawner, request: ExecRequest) -> tuple[int | None
     return status, out, err
 
 
-async def test_it_is_in_all_namespaces_and_in_the_root_of_the_job(spawner: Spawner, job: Spawned) -> None:
+async def test_exec_shares_namespaces_and_root_of_job(spawner: Spawner, job: Spawned) -> None:
     names = ("mnt", "pid", "net", "uts", "ipc", "cgroup", "user")
     script = f"cd /proc/self/ns; readlink {' '.join(names)}; hostname; cat /tmp/mine; pwd; ps -e -o comm="
     status, out, err = await run_inside(spawner, inside("sh", "-c", script, working_dir="/tmp"))
     assert (status, err) == (0, "")
-    theirs = [os.readlink(f"/proc/{job.pid}/ns/{name}") for name in names]
-    assert out.split("\n")[:7] == theirs
-    words = out.split()[7:]
-    assert words[:2] == ["job", "mine"]
-    assert {".hostd-init", "sleep", "ps"} <= set(words)
+    job_values = [os.readlink(f"/proc/{job.pid}/ns/{name}") for name in names]
+    assert out.split("\n")[:7] == job_values
+    fields = out.split()[7:]
+    assert fields[:2] == ["job", "mine"]
+    assert {".hostd-init", "sleep", "ps"} <= set(fields)
 
 
-async def test_it_starts_where_it_was_told_and_with_nothing_of_ours_open(spawner: Spawner, job: Spawned) -> None:
+async def test_exec_starts_in_working_dir_without_leaked_fds(spawner: Spawner, job: Spawned) -> None:
     assert (await run_inside(spawner, inside("pwd", working_dir="/tmp")))[1] == "/tmp\n"
     _, out, _ = await run_inside(spawner, inside("ls", "/proc/self/fd"))
-    assert out.split() == ["0", "1", "2", "3"]  # the last is ls's own
+    assert out.split() == ["0", "1", "2", "3"]  # ls opens fd 3 itself.
     _, out, _ = await run_inside(spawner, inside("env"))
     assert out == f"PATH={PATH}\n"
 
 
-async def test_its_rights_are_as_limited_as_the_jobs(spawner: Spawner, job: Spawned, tmp_path: Path) -> None:
+async def test_exec_has_same_restrictions_as_job(spawner: Spawner, job: Spawned, tmp_path: Path) -> None:
     seccomp = str(SeccompCache(tmp_path / "seccomp").path_for(CAPABILITIES))
     request = inside("cat", "/proc/self/status", "/proc/self/limits", seccomp_path=seccomp, rlimits={"NOFILE": 123})
     _, out, _ = await run_inside(spawner, request)
-    facts = dict(line.split(":\t", 1) for line in out.splitlines() if ":\t" in line)
+    probes = dict(line.split(":\t", 1) for line in out.splitlines() if ":\t" in line)
     allowed = f"{1 << 0 | 1 << 5 | 1 << 6 | 1 << 7:016x}"
-    assert [facts[name] for name in ("CapPrm", "CapEff", "CapBnd")] == [allowed] * 3
-    assert (facts["NoNewPrivs"], facts["Seccomp"]) == ("1", "2")
-    assert facts["SigIgn"] == facts["SigBlk"] == "0" * 16
+    assert [probes[name] for name in ("CapPrm", "CapEff", "CapBnd")] == [allowed] * 3
+    assert (probes["NoNewPrivs"], probes["Seccomp"]) == ("1", "2")
+    assert probes["SigIgn"] == probes["SigBlk"] == "0" * 16
     assert [line.split()[3:5] for line in out.splitlines() if line.startswith("Max open files")] == [["123", "123"]]
     _, out, _ = await run_inside(spawner, inside("id", uid=12, gid=34))
     assert out == "uid=12 gid=34 groups=34\n"
 
 
-async def test_it_may_have_a_terminal_and_stdin(spawner: Spawner, job: Spawned) -> None:
+async def test_exec_supports_terminal_and_stdin(spawner: Spawner, job: Spawned) -> None:
     fds = await spawner.exec(inside("sh", "-c", "tty; stty size; read x; echo got $x", has_tty=True, rows=7, columns=9))
-    first = await line_of(fds.pty_fd)
+    first = await read_line(fds.pty_fd)
     os.write(fds.pty_fd, b"word\n")
     out = first + await read_all(fds.pty_fd)
     assert "/dev/pts/0" in out
@@ -102,14 +102,14 @@ async def test_it_may_have_a_terminal_and_stdin(spawner: Spawner, job: Spawned) 
     await spawner.ack("job.exec-1")
     fds = await spawner.exec(inside("cat", has_stdin=True))
     os.write(fds.stdin_fd, b"through\n")
-    assert await line_of(fds.stdout_fd) == "through\n"
+    assert await read_line(fds.stdout_fd) == "through\n"
     await spawner.close_stdin("job.exec-1")
     os.close(fds.stdin_fd)
     assert (await exit_of(spawner, "job.exec-1")).status == 0
     Spawned(0, fds.stdout_fd, fds.stderr_fd).close()
 
 
-async def test_it_ends_by_itself_by_a_signal_or_with_the_job(spawner: Spawner, job: Spawned) -> None:
+async def test_exec_ends_on_exit_signal_or_job_exit(spawner: Spawner, job: Spawned) -> None:
     assert (await run_inside(spawner, inside("sh", "-c", "exit 3")))[0] == 3
     first = await spawner.exec(inside("sleep", "600"))
     await spawner.signal("job.exec-1", signal.SIGTERM)
@@ -123,7 +123,7 @@ async def test_it_ends_by_itself_by_a_signal_or_with_the_job(spawner: Spawner, j
     second.close()
 
 
-async def test_it_is_counted_in_the_cgroup_that_it_is_given(spawner: Spawner, job: Spawned) -> None:
+async def test_exec_joins_given_cgroup(spawner: Spawner, job: Spawned) -> None:
     root = Path("/sys/fs/cgroup/pids")
     group = (root if root.is_dir() else root.parent) / f"hostd-test-exec-{os.getpid()}"
     group.mkdir()
@@ -133,10 +133,10 @@ async def test_it_is_counted_in_the_cgroup_that_it_is_given(spawner: Spawner, jo
         await spawner.kill("job.exec-1")
         fds.close()
     finally:
-        await removed(group)
+        await remove_cgroup(group)
 
 
-async def test_what_cannot_be_is_refused(spawner: Spawner, job: Spawned, isolation: Isolation) -> None:
+async def test_invalid_exec_is_rejected(spawner: Spawner, job: Spawned, isolation: Isolation) -> None:
     with pytest.raises(JobNotFound):
         await spawner.exec(inside("true", job_id="nobody"))
     with pytest.raises(JobExists):
@@ -144,27 +144,27 @@ async def test_what_cannot_be_is_refused(spawner: Spawner, job: Spawned, isolati
     with pytest.raises(LaunchFailed) as caught:
         await spawner.exec(inside("no-such-thing"))
     assert caught.value.message == 'exec: "no-such-thing": executable file not found in $PATH'
-    held = await spawner.spawn(isolation.request("held", "true", waits=True))
+    paused = await spawner.spawn(isolation.request("held", "true", waits=True))
     with pytest.raises(Conflict):
         await spawner.exec(inside("true", job_id="held"))
     await spawner.kill("held")
     with pytest.raises(Conflict):
         await spawner.exec(inside("true", job_id="held"))
-    held.close()
-    # and the spawner is where it was
+    paused.close()
+    # The spawner is unaffected.
     assert os.readlink(f"/proc/{spawner.pid}/ns/pid_for_children") == os.readlink("/proc/self/ns/pid")
     assert (await run(spawner, plain("after", "echo $$")))[1].strip() != "2"
 
 
-async def test_a_jobs_root_cannot_look_into_what_enters(spawner: Spawner, job: Spawned) -> None:
-    """The one that enters is a copy of the spawner until its program runs: here it is held back at that point."""
-    held = await spawner.exec(inside("true", waits=True))
-    pids = f"/proc/{held.pid}/status"
+async def test_job_cannot_inspect_exec_process_before_execve(spawner: Spawner, job: Spawned) -> None:
+    """The process has the spawner's privileges until just before execve. This test pauses it at that point."""
+    paused = await spawner.exec(inside("true", waits=True))
+    pids = f"/proc/{paused.pid}/status"
     inner = next(line for line in Path(pids).read_text().splitlines() if line.startswith("NSpid")).split()[-1]
     script = """
 import ctypes, os, sys
 pid = int(sys.argv[1])
-os.kill(pid, 0)  # it is there
+os.kill(pid, 0)  # The process exists.
 def attempt(name, act):
     try:
         act()
@@ -195,14 +195,14 @@ attempt("pidfd_getfd", pidfd_getfd)
     assert len(found) >= 18
     assert [name for name, result in found if result == "OK"] == []
     await spawner.kill("job.exec-1")
-    held.close()
+    paused.close()
 
 
-async def test_what_a_job_may_not_open_it_does_not_get_as_stdin_either(spawner: Spawner, isolation: Isolation) -> None:
-    """Whoever opens the kernel's log has to be allowed to, whoever reads it has not."""
+async def test_job_cannot_redirect_stdin_to_privileged_file(spawner: Spawner, isolation: Isolation) -> None:
+    """The kernel log checks permission on open, not on read."""
     script = "rm /dev/null; ln -s /proc/kmsg /dev/null; echo on; exec sleep 600"
     job = await spawner.spawn(isolation.request("job", "sh", "-c", script))
-    assert await line_of(job.stdout_fd) == "on\n"
+    assert await read_line(job.stdout_fd) == "on\n"
     with pytest.raises(LaunchFailed, match="/dev/null"):
         await run_inside(spawner, inside("readlink", "/proc/self/fd/0"))
     job.close()

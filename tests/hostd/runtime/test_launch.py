@@ -1,4 +1,4 @@
-"""The list of steps: what each is told, what is undone when one fails, and the real ones together."""
+"""The launch steps: their inputs, rollback on failure, and the real steps together."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ from hostd.runtime.storage.manager import FilesState, FilesStep
 from hostd.types import BindMount, JobSpec, Layer, Port, Resources
 from netns.errors import KernelError
 from rootfs.oci.store import Store
-from tests.hostd.runtime.isolation import DEADLINE_S, exit_of, gone, read_all, spawner_in
+from tests.hostd.runtime.isolation import DEADLINE_S, exit_of, read_all, spawner_in, wait_for_exit
 from tests.netns import topology
 from tests.rootfs import tars
 
 
 class Recorder:
-    """All four steps in one fake: notes what it is told, fails where a test wants it to."""
+    """Records the calls of all fake steps and injects failures."""
 
     def __init__(self) -> None:
-        self.told: list[str] = []
+        self.calls: list[str] = []
         self.requests: list[SpawnRequest] = []
         self.failures: dict[str, BaseException] = {}
 
-    def note(self, text: str) -> None:
-        self.told.append(text)
+    def record(self, text: str) -> None:
+        self.calls.append(text)
         if text in self.failures:
             raise self.failures[text]
 
@@ -52,10 +52,10 @@ class FakeStep:
         self._recorder, self._name = recorder, name
 
     async def undo(self, job_id: str) -> None:
-        self._recorder.note(f"undo {self._name}")
+        self._recorder.record(f"undo {self._name}")
 
     async def discard(self, job_id: str) -> None:
-        self._recorder.note(f"discard {self._name}")
+        self._recorder.record(f"discard {self._name}")
 
 
 class FakeCgroups(FakeStep):
@@ -63,11 +63,11 @@ class FakeCgroups(FakeStep):
         return (f"/cg/{job_id}/cgroup.procs",)
 
     async def apply(self, job_id: str, resources: Resources) -> CgroupState:
-        self._recorder.note("cgroup")
+        self._recorder.record("cgroup")
         return CgroupState(procs=("/cg/cgroup.procs",))
 
     def limit_disk(self, job_id: str, resources: Resources, device: str) -> None:
-        self._recorder.note("disk limits")
+        self._recorder.record("disk limits")
 
     def pids(self, job_id: str) -> tuple[int, ...]:
         return ()
@@ -75,7 +75,7 @@ class FakeCgroups(FakeStep):
 
 class FakeNetwork(FakeStep):
     async def apply(self, job_id: str, ports: tuple[Port, ...], has_host_network: bool, **_: object) -> NetworkState:
-        self._recorder.note("network")
+        self._recorder.record("network")
         numbers = tuple(55000 + index for index in range(len(ports)))
         return NetworkState(netns_name=None if has_host_network else "n1", ip="100.100.0.5", host_ports=numbers)
 
@@ -84,12 +84,12 @@ class FakeFiles(FakeStep):
     async def apply(
         self, spec: JobSpec, *, hostname: str, nameserver: str, ip: str, uid_base: int, cgroups: Mapping[str, str]
     ) -> FilesState:
-        self._recorder.note("files")
+        self._recorder.record("files")
         assert (hostname, nameserver, ip) == ("job", "100.100.0.1", "100.100.0.5")
         return FilesState(root="/jobs/job/root", plan=(("mkdir", "/x", 0o755),))
 
     def write_record(self, job_id: str, content: bytes) -> str:
-        self._recorder.note("note")
+        self._recorder.record("note")
         return "/jobs/job/launch.json"
 
     def read_record(self, job_id: str) -> bytes:
@@ -99,7 +99,7 @@ class FakeFiles(FakeStep):
 class FakeProcess(FakeStep):
     async def apply(self, request: SpawnRequest, pipes: Sequence[int]) -> Spawned:
         self._recorder.requests.append(request)
-        self._recorder.note("process")
+        self._recorder.record("process")
         return Spawned(pid=4711)
 
 
@@ -132,13 +132,13 @@ def spec(**fields: Any) -> JobSpec:
 UNDO_ALL = ["undo process", "undo cgroup", "undo files", "undo network"]
 
 
-async def test_every_step_in_order(launcher: Launcher, recorder: Recorder) -> None:
+async def test_steps_run_in_order(launcher: Launcher, recorder: Recorder) -> None:
     launched = await launcher.launch(spec(ports=(Port(), Port())))
-    assert recorder.told == ["cgroup", "network", "files", "note", "process"]
+    assert recorder.calls == ["cgroup", "network", "files", "note", "process"]
     assert (launched.fds.pid, launched.is_waiting, launched.network.host_ports) == (4711, False, (55000, 55001))
 
 
-async def test_what_the_spawner_is_told(launcher: Launcher, recorder: Recorder) -> None:
+async def test_spawn_request_reflects_spec(launcher: Launcher, recorder: Recorder) -> None:
     resources = Resources(open_files_max=77, pids_max=20)
     await launcher.launch(spec(user="12:34", has_tty=True, rows=9, columns=8, resources=resources, ports=(Port(),)))
     (request,) = recorder.requests
@@ -153,7 +153,7 @@ async def test_what_the_spawner_is_told(launcher: Launcher, recorder: Recorder) 
     assert (request.waits, request.rows, request.columns) == (True, 9, 8)
 
 
-async def test_the_hosts_network_is_no_namespace(launcher: Launcher, recorder: Recorder) -> None:
+async def test_host_network_uses_no_namespace(launcher: Launcher, recorder: Recorder) -> None:
     await launcher.launch(spec(has_host_network=True))
     assert recorder.requests[0].netns == ""
     assert "net" not in recorder.requests[0].namespaces
@@ -168,7 +168,7 @@ async def test_the_hosts_network_is_no_namespace(launcher: Launcher, recorder: R
         ("process", ["discard process", "undo files", "undo network", "undo cgroup"]),
     ],
 )
-async def test_a_failed_step_undoes_itself_and_all_before_it(
+async def test_failed_step_undoes_itself_and_earlier_steps(
     launcher: Launcher, recorder: Recorder, failing: str, undone: list[str]
 ) -> None:
     recorder.failures[failing] = KernelError(28, "mkdir", "/somewhere")
@@ -177,17 +177,17 @@ async def test_a_failed_step_undoes_itself_and_all_before_it(
     assert (caught.value.detail["step"], caught.value.detail["errno"]) == (failing, 28)
     assert "mkdir(/somewhere): No space left" in caught.value.message
     assert isinstance(caught.value.__cause__, KernelError)
-    assert recorder.told[-len(undone) :] == undone
+    assert recorder.calls[-len(undone) :] == undone
 
 
-async def test_a_refusal_of_the_spec_comes_up_unchanged(launcher: Launcher, recorder: Recorder) -> None:
+async def test_spec_error_is_raised_unchanged(launcher: Launcher, recorder: Recorder) -> None:
     recorder.failures["network"] = PortTaken("55000 is taken")
     with pytest.raises(PortTaken):
         await launcher.launch(spec())
-    assert recorder.told[-2:] == ["undo network", "undo cgroup"]
+    assert recorder.calls[-2:] == ["undo network", "undo cgroup"]
 
 
-async def test_a_child_that_failed_keeps_its_own_words(launcher: Launcher, recorder: Recorder) -> None:
+async def test_child_failure_keeps_its_message(launcher: Launcher, recorder: Recorder) -> None:
     recorder.failures["process"] = LaunchFailed('exec: "x": nope', step="exec", errno=2, target="x")
     with pytest.raises(LaunchFailed) as caught:
         await launcher.launch(spec())
@@ -199,7 +199,7 @@ async def test_a_cancelled_launch_is_undone(launcher: Launcher, recorder: Record
     recorder.failures["process"] = asyncio.CancelledError()
     with pytest.raises(asyncio.CancelledError):
         await launcher.launch(spec())
-    assert recorder.told[-4:] == ["discard process", "undo files", "undo network", "undo cgroup"]
+    assert recorder.calls[-4:] == ["discard process", "undo files", "undo network", "undo cgroup"]
 
 
 async def test_one_failing_undo_does_not_stop_the_others(launcher: Launcher, recorder: Recorder) -> None:
@@ -207,21 +207,21 @@ async def test_one_failing_undo_does_not_stop_the_others(launcher: Launcher, rec
     recorder.failures["undo files"] = Unavailable("later")
     with pytest.raises(SpawnerUnavailable):
         await launcher.undo("job")
-    assert recorder.told == UNDO_ALL
+    assert recorder.calls == UNDO_ALL
     recorder.failures.clear()
-    recorder.told.clear()
+    recorder.calls.clear()
     await launcher.undo("job")
-    assert recorder.told == UNDO_ALL
+    assert recorder.calls == UNDO_ALL
 
 
-async def test_what_cannot_be_read_is_refused_before_anything_is_done(launcher: Launcher, recorder: Recorder) -> None:
+async def test_invalid_spec_is_rejected_before_any_step(launcher: Launcher, recorder: Recorder) -> None:
     for bad in ({"user": "root"}, {"user": "1:2:3"}, {"user": "-1"}, {"user": ""}, {"capabilities_add": ("ALL",)}):
         with pytest.raises(InvalidSpec):
             await launcher.launch(spec(**bad))
-    assert recorder.told == []
+    assert recorder.calls == []
 
 
-def test_the_environment_is_closed_and_ports_win() -> None:
+def test_environment_is_not_inherited_and_ports_take_precedence() -> None:
     found = environment(spec(env={"PORT": "1", "A": "b"}, ports=(Port(), Port())), (55000, 55001), {"http_proxy": "p"})
     assert found == {
         "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
@@ -236,25 +236,25 @@ def test_the_environment_is_closed_and_ports_win() -> None:
     assert (found["PORT"], found["http_proxy"], found["TERM"], found["HOME"]) == ("1", "p", "xterm", "/")
 
 
-def test_the_default_capabilities_are_those_of_containers_common() -> None:
-    # Debian 13 shows them as a comment: they are built in.
+def test_default_capabilities_match_containers_common() -> None:
+    # Debian 13 lists the built-in defaults as a comment.
     text = Path("/usr/share/containers/containers.conf").read_text()
     shipped = re.search(r"^#?default_capabilities = \[([^]]*)\]", text, re.MULTILINE)
     assert shipped is not None
     assert sorted(re.findall(r'"(\w+)"', shipped[1])) == sorted(DEFAULT_CAPABILITIES)
 
 
-def picture() -> str:
-    """Return what a node could leave behind in the test's own network."""
+def network_snapshot() -> str:
+    """Return the network state that a node could leak in the test's namespace."""
     rules = subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True, check=True).stdout
     links = [
         line.split()[0] for line in topology.ip("-br", "link").splitlines()
-    ]  # their states take a moment to settle
+    ]  # Link states take a moment to settle.
     return rules + str(links)
 
 
-class Real:
-    """A launcher of real steps, in a network and a cgroup subtree of its own."""
+class RealLauncher:
+    """A launcher with real steps, in its own network namespace and cgroup subtree."""
 
     def __init__(self, directory: Path, spawner: Spawner) -> None:
         self.spawner = spawner
@@ -269,8 +269,8 @@ class Real:
             seccomp=SeccompCache(directory / "state" / "seccomp"),
         )
         links = [tars.link(name, f"usr/{name}") for name in ("bin", "sbin", "lib", "lib64")]
-        folders = [tars.folder(name) for name in ("proc", "sys", "dev", "etc", "tmp", "usr")]
-        self.blob = tars.tar_of(*links, *folders)
+        directories = [tars.folder(name) for name in ("proc", "sys", "dev", "etc", "tmp", "usr")]
+        self.blob = tars.tar_of(*links, *directories)
 
     async def open(self) -> None:
         await self.files.open()
@@ -295,10 +295,10 @@ def outside() -> Iterator[topology.Outside]:
 
 
 @pytest.fixture
-async def real(tmp_path: Path, outside: topology.Outside) -> AsyncIterator[Real]:
-    before = picture()
+async def real(tmp_path: Path, outside: topology.Outside) -> AsyncIterator[RealLauncher]:
+    before = network_snapshot()
     async with spawner_in(tmp_path / "run") as spawner:
-        real = Real(tmp_path, spawner)
+        real = RealLauncher(tmp_path, spawner)
         await real.open()
         yield real
         await real.close()
@@ -306,11 +306,11 @@ async def real(tmp_path: Path, outside: topology.Outside) -> AsyncIterator[Real]
         assert real.files.orphans(()) == ()
         assert (await spawner.listing()).netns == ()
     assert str(tmp_path) not in Path("/proc/self/mountinfo").read_text()
-    assert picture() == before
+    assert network_snapshot() == before
 
 
 @pytest.mark.needs_root
-async def test_a_real_job_serves_on_its_published_port_and_leaves_nothing(real: Real) -> None:
+async def test_a_real_job_serves_on_its_published_port_and_leaves_nothing(real: RealLauncher) -> None:
     server = (
         "import os, socket; s = socket.create_server(('', int(os.environ['PORT']))); print('up', flush=True)\n"
         "c, _ = s.accept(); c.sendall(os.uname().nodename.encode()); c.close()"
@@ -329,7 +329,7 @@ async def test_a_real_job_serves_on_its_published_port_and_leaves_nothing(real: 
 
 
 @pytest.mark.needs_root
-async def test_undo_of_a_running_job_ends_all_of_it(real: Real) -> None:
+async def test_undo_kills_all_processes_of_running_job(real: RealLauncher) -> None:
     script = "setsid sh -c 'trap \"\" TERM; exec sleep 60' & echo ready; wait"
     launched = await real.launcher.launch(real.spec("job", "sh", "-c", script))
     assert await asyncio.to_thread(os.read, launched.fds.stdout_fd, 100) == b"ready\n"
@@ -337,18 +337,18 @@ async def test_undo_of_a_running_job_ends_all_of_it(real: Real) -> None:
     assert len(pids) >= 3
     await real.launcher.undo("job")
     for pid in pids:
-        await gone(pid)
-    assert (await exit_of(real.spawner, "job")).status == 137  # still told: nobody has acked it
+        await wait_for_exit(pid)
+    assert (await exit_of(real.spawner, "job")).status == 137  # Still reported, because it has not been acknowledged.
     await real.spawner.ack("job")
     launched.fds.close()
 
 
 @pytest.mark.needs_root
-async def test_a_job_that_ends_before_its_start_is_answered_keeps_its_output(
-    real: Real, monkeypatch: pytest.MonkeyPatch
+async def test_job_that_exits_before_spawn_reply_keeps_its_output(
+    real: RealLauncher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def unanswered(*arguments: Any) -> Spawned:
-        """Leave what a spawner would that is killed before it answers: nothing that it held."""
+        """Simulate a spawner that is killed before it replies and loses all its state."""
         (await real.spawner.spawn(*arguments)).close()
         await exit_of(real.spawner, "job")
         await real.spawner.ack("job")
@@ -362,7 +362,7 @@ async def test_a_job_that_ends_before_its_start_is_answered_keeps_its_output(
 
 
 @pytest.mark.needs_root
-async def test_a_real_failure_leaves_nothing(real: Real) -> None:
+async def test_a_real_failure_leaves_nothing(real: RealLauncher) -> None:
     with pytest.raises(LaunchFailed) as caught:
         await real.launcher.launch(real.spec("job", "no-such-command", ports=(Port(),)))
     assert caught.value.message == 'exec: "no-such-command": executable file not found in $PATH'

@@ -1,4 +1,4 @@
-"""Processes that outlive their spawner: a new one takes them over, with all they said and how they ended."""
+"""Processes outlive their spawner, and a new spawner adopts them with their output and exit status."""
 
 from __future__ import annotations
 
@@ -27,17 +27,18 @@ from tests.hostd.runtime.isolation import (
     PATH,
     Isolation,
     exit_of,
-    gone,
     read_all,
     spawner_in,
+    wait_for_exit,
 )
+from tests.support.waiting import async_wait_until
 
 pytestmark = pytest.mark.needs_root
 
 
-def is_told(status: int | None, wanted: int) -> bool:
-    """Tell whether that is how a process ended that the spawner had adopted; before Linux 6.15 it may not know."""
-    return status == wanted or (not HAS_EXIT_INFO and status is None)
+def is_expected_status(status: int | None, expected: int) -> bool:
+    """Check an adopted process's exit status, which may be unknown before Linux 6.15."""
+    return status == expected or (not HAS_EXIT_INFO and status is None)
 
 
 @pytest.fixture
@@ -59,13 +60,11 @@ def plain(job_id: str, command: str, **fields: object) -> SpawnRequest:
 
 
 async def kill_spawner(spawner: Spawner) -> int:
-    """Kill -9; return when the client has noticed."""
+    """Kill the spawner, wait until the client has noticed, and return its PID."""
     old = spawner.pid
     os.kill(old, signal.SIGKILL)
-    await gone(old)
-    async with asyncio.timeout(DEADLINE_S):
-        while spawner.is_connected:
-            await asyncio.sleep(0.001)
+    await wait_for_exit(old)
+    await async_wait_until("the client is disconnected", lambda: not spawner.is_connected, DEADLINE_S)
     return old
 
 
@@ -79,7 +78,7 @@ async def lines_of(fd: int, count: int) -> list[str]:
     return (await asyncio.wait_for(asyncio.to_thread(read), DEADLINE_S)).decode().splitlines()
 
 
-async def test_a_new_spawner_goes_on_where_the_old_one_was_killed(spawner: Spawner, isolation: Isolation) -> None:
+async def test_new_spawner_adopts_running_jobs(spawner: Spawner, isolation: Isolation) -> None:
     script = "echo one; read word; echo $word; echo oops >&2; exit 7"
     for fd in await spawner.create_netns("net-1"):
         os.close(fd)
@@ -89,8 +88,8 @@ async def test_a_new_spawner_goes_on_where_the_old_one_was_killed(spawner: Spawn
     old = await kill_spawner(spawner)
     assert spawner.is_alive("job")
     assert spawner.is_alive("plain")
-    held = fds.by_name()
-    await spawner.reopen(lambda id: AdoptionInfo("net-1", 0, 5.0, held) if id == "job" else AdoptionInfo())
+    child_handle = fds.by_name()
+    await spawner.reopen(lambda id: AdoptionInfo("net-1", 0, 5.0, child_handle) if id == "job" else AdoptionInfo())
     assert spawner.pid != old
     listing = await spawner.listing()
     assert {child.id: (child.pid, child.state) for child in listing.children} == {
@@ -99,43 +98,43 @@ async def test_a_new_spawner_goes_on_where_the_old_one_was_killed(spawner: Spawn
     }
     assert listing.netns == ("net-1",)
     await spawner.drop_netns("net-1")
-    # another hostd finds it there, stdin and all
-    second = await Spawner.open(Path(held_dir(spawner)), may_start=False)
+    # A second client finds the job, including its stdin.
+    second = await Spawner.open(Path(run_dir_of(spawner)), may_start=False)
     taken = await second.take("job")
     fds.close()
     os.write(taken.stdin_fd, b"two\n")
     assert await read_all(taken.stdout_fd) == "two\n"
     assert await read_all(taken.stderr_fd) == "oops\n"
     os.close(taken.stdin_fd)
-    assert is_told((await exit_of(spawner, "job")).status, 7)
+    assert is_expected_status((await exit_of(spawner, "job")).status, 7)
     await second.close()
-    assert is_told((await spawner.kill("plain")).status, 137)
+    assert is_expected_status((await spawner.kill("plain")).status, 137)
     for job_id in ("job", "plain"):
         await spawner.ack(job_id)
     assert (await spawner.listing()).children == ()
     silent.close()
 
 
-def held_dir(spawner: Spawner) -> str:
+def run_dir_of(spawner: Spawner) -> str:
     return (Path(f"/proc/{spawner.pid}/cmdline").read_bytes().split(b"\0")[-2]).decode()
 
 
 @pytest.mark.parametrize(("command", "status"), [("exit 3", 3), ("kill -9 $$", 137)])
-async def test_what_ends_while_there_is_no_spawner(spawner: Spawner, command: str, status: int) -> None:
-    here, there = os.pipe()
+async def test_exit_while_no_spawner_is_running(spawner: Spawner, command: str, status: int) -> None:
+    parent_end, child_end = os.pipe()
     fds = await spawner.spawn(plain("job", f"read word; {command}", has_stdin=True))
     await kill_spawner(spawner)
     os.write(fds.stdin_fd, b"go\n")
-    await gone(fds.pid)
+    await wait_for_exit(fds.pid)
     await spawner.reopen(lambda id: AdoptionInfo("", 0, 0, fds.by_name()))
     exited = await exit_of(spawner, "job")
-    assert is_told(exited.status, status)
+    assert is_expected_status(exited.status, status)
     fds.close()
-    os.close(here)
-    os.close(there)
+    os.close(parent_end)
+    os.close(child_end)
 
 
-async def test_calls_under_way_wait_for_the_new_one_but_nothing_starts_twice(spawner: Spawner) -> None:
+async def test_pending_calls_are_retried_but_spawn_is_not(spawner: Spawner) -> None:
     fds = await spawner.spawn(plain("job", "trap 'exit 4' USR1; echo on; while :; do sleep 0.05; done"))
     assert await lines_of(fds.stdout_fd, 1) == ["on"]
     os.kill(spawner.pid, signal.SIGSTOP)
@@ -152,12 +151,12 @@ async def test_calls_under_way_wait_for_the_new_one_but_nothing_starts_twice(spa
         assert isinstance(await spawned, SpawnerUnavailable)
         assert [child.id for child in (await late).children] == ["job"]
         await signalled
-    assert is_told((await exit_of(spawner, "job")).status, 4)
+    assert is_expected_status((await exit_of(spawner, "job")).status, 4)
     fds.close()
 
 
-async def test_who_watches_for_ends_hears_at_once_that_the_spawner_died_before(spawner: Spawner) -> None:
-    """It is hostd's keeper that watches: if it waited for another spawner, nobody would start one."""
+async def test_watch_fails_at_once_if_spawner_is_dead(spawner: Spawner) -> None:
+    """The watcher is the task that restarts the spawner, so it would deadlock if it waited for a new one."""
     await kill_spawner(spawner)
     async with asyncio.timeout(DEADLINE_S):
         with pytest.raises(SpawnerUnavailable):
@@ -172,7 +171,7 @@ async def outcome(call: Awaitable[object]) -> object:
         return error
 
 
-async def test_who_watches_already_hears_of_one_that_is_adopted_after_its_end(spawner: Spawner) -> None:
+async def test_watcher_gets_exit_of_process_adopted_after_exiting(spawner: Spawner) -> None:
     exits = spawner.exits()
     async with asyncio.timeout(DEADLINE_S):
         for job_id in ("before-the-watch", "after"):
@@ -180,7 +179,7 @@ async def test_who_watches_already_hears_of_one_that_is_adopted_after_its_end(sp
             assert (await anext(exits)).id == job_id
 
 
-async def test_a_held_back_child_does_not_outlive_the_spawner(spawner: Spawner) -> None:
+async def test_paused_child_dies_with_spawner(spawner: Spawner) -> None:
     fds = await spawner.spawn(plain("held", "exec sleep 60", waits=True))
     await kill_spawner(spawner)
     assert not spawner.is_alive("held")
@@ -189,31 +188,31 @@ async def test_a_held_back_child_does_not_outlive_the_spawner(spawner: Spawner) 
     fds.close()
 
 
-async def test_what_has_not_become_its_program_is_known_as_such(spawner: Spawner, isolation: Isolation) -> None:
-    run_dir = Path(held_dir(spawner))
-    held = await spawner.spawn(isolation.request("held", "sleep", "60", waits=True))
+async def test_child_before_execve_is_identified_as_straggler(spawner: Spawner, isolation: Isolation) -> None:
+    run_dir = Path(run_dir_of(spawner))
+    child_handle = await spawner.spawn(isolation.request("held", "sleep", "60", waits=True))
     job = await spawner.spawn(isolation.request("job", "sleep", "60"))
     spawner.is_supervised = False
     adoption.kill_stragglers(Path(f"{run_dir}-of-another-node"))
     assert spawner.is_alive("held")
-    os.kill(spawner.pid, signal.SIGSTOP)  # nobody tells the child that it is not needed
+    os.kill(spawner.pid, signal.SIGSTOP)  # Keep the channel open so that the child does not exit.
     adoption.kill_stragglers(run_dir)
     assert not spawner.is_alive("held")
     assert spawner.is_alive("job")
-    await gone(spawner.pid)
+    await wait_for_exit(spawner.pid)
     await spawner.close()
     new = await Spawner.open(run_dir)
     os.kill(job.pid, signal.SIGKILL)
-    for fds in (held, job):
+    for fds in (child_handle, job):
         fds.close()
     await new.close()
 
 
-async def test_a_job_is_not_disturbed_while_nobody_reads(spawner: Spawner, isolation: Isolation) -> None:
-    """Both are gone: what the job prints waits in its pipes, and whoever comes next finds them."""
+async def test_job_keeps_running_while_output_is_unread(spawner: Spawner, isolation: Isolation) -> None:
+    """While hostd and the spawner are both down, output stays in the pipes for their successors."""
     script = "read x; for i in 1 2 3; do echo line $i; echo err $i >&2; done; sleep 0.05; echo last; read y; exit 6"
     fds = await spawner.spawn(isolation.request("job", "sh", "-c", script, has_stdin=True))
-    run_dir = Path(held_dir(spawner))
+    run_dir = Path(run_dir_of(spawner))
     os.write(fds.stdin_fd, b"x\n")
     os.kill(spawner.pid, signal.SIGKILL)
     await spawner.close()
@@ -233,14 +232,14 @@ async def test_a_job_is_not_disturbed_while_nobody_reads(spawner: Spawner, isola
     os.close(keeps_stdin_open)
     os.write(taken.stdin_fd, b"y\n")
     status = (await exit_of(new, "job")).status
-    assert is_told(status, 6)
+    assert is_expected_status(status, 6)
     taken.close()
     for fd in streams.values():
         os.close(fd)
     await new.close()
 
 
-async def test_a_terminal_keeps_its_job_when_the_spawner_is_killed(spawner: Spawner, isolation: Isolation) -> None:
+async def test_tty_job_survives_killed_spawner(spawner: Spawner, isolation: Isolation) -> None:
     script = "trap 'echo hangup' HUP; echo ready; read word; echo got $word; exit 5"
     fds = await spawner.spawn(isolation.request("job", "sh", "-c", script, has_tty=True))
     assert "ready" in (await lines_of(fds.pty_fd, 1))[0]
@@ -249,18 +248,18 @@ async def test_a_terminal_keeps_its_job_when_the_spawner_is_killed(spawner: Spaw
     taken = await spawner.take("job")
     fds.close()
     os.write(taken.pty_fd, b"on\n")
-    said = await read_all(taken.pty_fd)
-    assert "got on" in said
-    assert "hangup" not in said
-    assert is_told((await exit_of(spawner, "job")).status, 5)
+    output = await read_all(taken.pty_fd)
+    assert "got on" in output
+    assert "hangup" not in output
+    assert is_expected_status((await exit_of(spawner, "job")).status, 5)
 
 
-async def test_a_spawner_of_another_version_hands_everything_over(
+async def test_spawner_of_another_version_is_replaced(
     tmp_path: Path, isolation: Isolation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = tmp_path / "other"
-    for folder in ("hostd/runtime", "netns"):
-        shutil.copytree(SCRIPT.parents[3] / folder, other / folder, ignore=shutil.ignore_patterns("__pycache__"))
+    for directory in ("hostd/runtime", "netns"):
+        shutil.copytree(SCRIPT.parents[3] / directory, other / directory, ignore=shutil.ignore_patterns("__pycache__"))
     (other / "hostd" / "__init__.py").touch()
     script = other / "hostd" / "runtime" / "spawner" / "daemon.py"
     connection = script.with_name("connection.py")
@@ -272,14 +271,14 @@ async def test_a_spawner_of_another_version_hands_everything_over(
         patch.setattr(process, "PROTOCOL", 97)
         old = await Spawner.open(tmp_path / "run")
         ended = await old.spawn(isolation.request("ended", "sh", "-c", "echo last words; exit 3"))
-        asks = await old.spawn(isolation.request("asks", "sh", "-c", "read x; echo $x; exit 4", has_stdin=True))
+        calls = await old.spawn(isolation.request("asks", "sh", "-c", "read x; echo $x; exit 4", has_stdin=True))
         assert (await exit_of(old, "ended")).status == 3
         await old.close()
-    for fds in (ended, asks):
+    for fds in (ended, calls):
         fds.close()
     async with spawner_in(tmp_path / "run") as new:
         assert new.pid != old.pid
-        await gone(old.pid)
+        await wait_for_exit(old.pid)
         assert {child.id: child.state for child in (await new.listing()).children} == {
             "ended": "exited",
             "asks": "running",
@@ -293,14 +292,14 @@ async def test_a_spawner_of_another_version_hands_everything_over(
         os.write(taken.stdin_fd, b"still here\n")
         assert await read_all(taken.stdout_fd) == "still here\n"
         status = (await exit_of(new, "asks")).status
-        assert is_told(status, 4)
+        assert is_expected_status(status, 4)
         for fd in (taken.stdin_fd, taken.stderr_fd):
             os.close(fd)
 
 
-def test_only_the_first_process_of_a_namespace_is_a_job() -> None:
+def test_only_namespace_init_is_found_as_job() -> None:
     assert adoption.find_job([os.getpid(), 1, 2**30]) is None
-    args = ["cat", "-", f"/dev/fd/{os.getpid()}"]  # nobody else's: tests run side by side
+    args = ["cat", "-", f"/dev/fd/{os.getpid()}"]  # Unique, because tests run in parallel.
     with subprocess.Popen(args, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL) as child:
         assert child.stdin is not None
         for beginning in (args, args[:-1]):
@@ -314,8 +313,8 @@ def test_only_the_first_process_of_a_namespace_is_a_job() -> None:
 
 
 @pytest.mark.parametrize("disguise", ["unshare --pid --fork", "setpriv --reuid 65534 --clear-groups"])
-def test_a_command_line_makes_nobody_a_part_of_the_node(disguise: str) -> None:
-    """A job, or somebody else on the machine, may call itself what the node looks for."""
+def test_forged_command_line_is_not_matched(disguise: str) -> None:
+    """A job or another user can forge the command line that the node searches for."""
     args = [f"the-node-of-{os.getpid()}"]
     program = [*disguise.split(), sys.executable, "-c", "import os, sys; os.execv('/bin/cat', sys.argv[1:])"]
     for command, is_found in ((program, False), (program[-3:], True)):
@@ -324,7 +323,7 @@ def test_a_command_line_makes_nobody_a_part_of_the_node(disguise: str) -> None:
             assert named.stdout is not None
             named.stdin.write(b"x")
             named.stdin.flush()
-            assert named.stdout.read(1) == b"x"  # it has its new name
+            assert named.stdout.read(1) == b"x"  # The command line has changed.
             found = adoption.find_command(args)
             assert (found is not None) == is_found
             if found is not None:

@@ -1,4 +1,4 @@
-"""The last look before a program runs: is its directory one of the job's?"""
+"""The check that a child's working directory is inside the job's root."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ import pytest
 
 from hostd.runtime.spawner import child
 from hostd.runtime.spawner.syscall_program import SyscallProgram, describe_failure, find_failure
-from tests.hostd.runtime.walking import walk
+from tests.hostd.runtime.interpreter import interpret
 
 pytestmark = pytest.mark.needs_root
 
 
 @pytest.mark.parametrize(("place", "is_inside"), [("root", True), ("root/app", True), ("", False), ("other", False)])
-def test_a_directory_that_is_not_below_the_root_is_refused(tmp_path: Path, place: str, *, is_inside: bool) -> None:
+def test_working_directory_outside_root_is_rejected(tmp_path: Path, place: str, *, is_inside: bool) -> None:
     for name in ("root/app", "other"):
         (tmp_path / name).mkdir(parents=True)
-    table = SyscallProgram()
-    child._check_cwd_inside_root(table, "/proc/self/fd/7")
-    table.call("exit_group", 0)
-    fd = table.write()
+    program = SyscallProgram()
+    child._check_cwd_inside_root(program, "/proc/self/fd/7")
+    program.call("exit_group", 0)
+    fd = program.write()
     if (pid := os.fork()) == 0:
         try:
             os.chdir(tmp_path / place)
             os.chroot(tmp_path / "root")
-            walk(fd)
+            interpret(fd)
         finally:
             os._exit(99)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == (0 if is_inside else 127)
-    failed = find_failure(fd, table.contexts)
+    failed = find_failure(fd, program.contexts)
     os.close(fd)
     assert (failed is None) == is_inside
     if failed is not None:

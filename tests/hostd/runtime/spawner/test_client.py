@@ -1,4 +1,4 @@
-"""The spawner's client: many calls at once, deadlines, lost connections, fds that nobody takes."""
+"""The spawner client: concurrent calls, deadlines, lost connections and unclaimed fds."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from hostd.runtime.spawner.client import ProcessStep, Spawner
 from hostd.runtime.spawner.messages import Exited, SpawnRequest
 from tests.hostd.runtime.isolation import DEADLINE_S, PATH, exit_of, read_all, run, spawner_in
 
-NOBODY = 2**30
-"""A pid that no process has."""
+UNUSED_PID = 2**30
+"""A PID that does not exist."""
 
 needs_root = pytest.mark.needs_root
 
@@ -40,7 +40,7 @@ def open_fds() -> int:
 
 
 class FakeSpawner:
-    """The other end of a client's socket, played by the test."""
+    """The server end of a client's socket, driven by the test."""
 
     def __init__(self) -> None:
         near, self.far = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -71,31 +71,31 @@ async def fake() -> AsyncIterator[FakeSpawner]:
     await fake.close()
 
 
-async def test_an_answer_that_does_not_come_in_time(fake: FakeSpawner) -> None:
+async def test_late_reply_raises_deadline_exceeded(fake: FakeSpawner) -> None:
     with pytest.raises(DeadlineExceeded, match=r"spawn within 0.05 s"):
         await fake.client.spawn(plain("job", "true"), timeout_s=0.05)
 
 
-async def test_fds_that_nobody_waits_for_any_more_are_closed(fake: FakeSpawner) -> None:
+async def test_unclaimed_fds_are_closed(fake: FakeSpawner) -> None:
     with pytest.raises(DeadlineExceeded):
         await fake.client.spawn(plain("late", "true"), timeout_s=0.05)
     request = await fake.receive()
     before = open_fds()
-    here, there = os.pipe()
-    fake.send({"n": request["n"], "pid": NOBODY, "streams": ["stdout"], "fds": 1}, [here])
-    os.close(here)
-    os.close(there)
-    async with asyncio.TaskGroup() as group:  # a later call still gets its own answer and fds
-        asked = group.create_task(fake.client.take("other"))
+    client_end, server_end = os.pipe()
+    fake.send({"n": request["n"], "pid": UNUSED_PID, "streams": ["stdout"], "fds": 1}, [client_end])
+    os.close(client_end)
+    os.close(server_end)
+    async with asyncio.TaskGroup() as group:  # A later call still gets its own reply and fds.
+        received = group.create_task(fake.client.take("other"))
         request = await fake.receive()
-        here, there = os.pipe()
-        fake.send({"n": request["n"], "pid": NOBODY, "streams": ["stderr"], "fds": 1}, [there])
-        os.close(there)
-    fds = asked.result()
-    assert fds.pid == NOBODY
+        client_end, server_end = os.pipe()
+        fake.send({"n": request["n"], "pid": UNUSED_PID, "streams": ["stderr"], "fds": 1}, [server_end])
+        os.close(server_end)
+    fds = received.result()
+    assert fds.pid == UNUSED_PID
     os.write(fds.stderr_fd, b"x")
-    assert os.read(here, 1) == b"x"
-    os.close(here)
+    assert os.read(client_end, 1) == b"x"
+    os.close(client_end)
     fds.close()
     assert open_fds() == before
 
@@ -106,10 +106,10 @@ async def test_a_cancelled_call_leaks_nothing(fake: FakeSpawner) -> None:
     async with asyncio.TaskGroup() as group:
         task = group.create_task(fake.client.take("job"))
         request = await fake.receive()
-        here, there = os.pipe()
-        fake.send({"n": request["n"], "pid": NOBODY, "streams": ["stdout"], "fds": 1}, [here])
-        os.close(here)
-        os.close(there)
+        client_end, server_end = os.pipe()
+        fake.send({"n": request["n"], "pid": UNUSED_PID, "streams": ["stdout"], "fds": 1}, [client_end])
+        os.close(client_end)
+        os.close(server_end)
         asyncio.get_running_loop().call_soon(task.cancel)
     assert task.cancelled() or task.done()
     if not task.cancelled():
@@ -117,7 +117,7 @@ async def test_a_cancelled_call_leaks_nothing(fake: FakeSpawner) -> None:
     assert open_fds() == before
 
 
-async def test_answers_in_pieces_and_out_of_order(fake: FakeSpawner) -> None:
+async def test_fragmented_and_reordered_replies(fake: FakeSpawner) -> None:
     async with asyncio.TaskGroup() as group:
         first = group.create_task(fake.client.kill("a"))
         one = await fake.receive()
@@ -133,23 +133,23 @@ async def test_answers_in_pieces_and_out_of_order(fake: FakeSpawner) -> None:
     assert (first.result().id, second.result().id) == ("a", "b")
 
 
-async def test_a_lost_spawner_ends_every_call_and_watch(fake: FakeSpawner) -> None:
+async def test_lost_connection_fails_all_calls_and_watches(fake: FakeSpawner) -> None:
     async def watch() -> None:
         async for _ in fake.client.exits():
             pass
 
     async with asyncio.TaskGroup() as group:
-        call = group.create_task(asyncio.wait_for(_refused(fake.client.listing()), DEADLINE_S))
-        watching = group.create_task(asyncio.wait_for(_refused(watch()), DEADLINE_S))
+        call = group.create_task(asyncio.wait_for(_error_of(fake.client.listing()), DEADLINE_S))
+        watching = group.create_task(asyncio.wait_for(_error_of(watch()), DEADLINE_S))
         await fake.receive()
         await fake.receive()
         fake.far.close()
     assert call.result() == watching.result() == "SpawnerUnavailable"
     assert not fake.client.is_connected
-    assert await _refused(fake.client.ack("x")) == "SpawnerUnavailable"
+    assert await _error_of(fake.client.ack("x")) == "SpawnerUnavailable"
 
 
-async def _refused(call: object) -> str:
+async def _error_of(call: object) -> str:
     try:
         await call  # type: ignore[misc]
     except SpawnerUnavailable as error:
@@ -157,7 +157,7 @@ async def _refused(call: object) -> str:
     return "nothing"
 
 
-async def test_refusals_become_our_errors(fake: FakeSpawner) -> None:
+async def test_error_replies_become_exceptions(fake: FakeSpawner) -> None:
     cases: list[tuple[dict[str, object], type[Exception]]] = [
         ({"code": "not_found", "message": "m"}, JobNotFound),
         ({"code": "exists", "message": "m"}, JobExists),
@@ -173,20 +173,20 @@ async def test_refusals_become_our_errors(fake: FakeSpawner) -> None:
             await asyncio.wait_for(call, DEADLINE_S)
 
 
-async def test_no_spawner_and_no_leave_to_start_one(tmp_path: Path) -> None:
+async def test_open_fails_without_spawner_if_start_is_disabled(tmp_path: Path) -> None:
     with pytest.raises(SpawnerUnavailable):
         await Spawner.open(tmp_path, may_start=False)
 
 
 @needs_root
-async def test_a_spawner_that_cannot_start_says_why(tmp_path: Path) -> None:
+async def test_spawner_start_failure_reports_reason(tmp_path: Path) -> None:
     (tmp_path / "spawner.log").mkdir()
     with pytest.raises(SpawnerUnavailable, match=r"did not start[\s\S]*spawner\.log"):
         await Spawner.open(tmp_path)
 
 
 @needs_root
-async def test_a_spawner_of_before_jobs_outlived_it_is_refused(
+async def test_protocol_mismatch_is_rejected_if_start_is_disabled(
     spawner: Spawner, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr("hostd.runtime.spawner.client.PROTOCOL", 99)
@@ -195,7 +195,7 @@ async def test_a_spawner_of_before_jobs_outlived_it_is_refused(
 
 
 @needs_root
-async def test_it_is_not_our_child_and_not_of_our_session(spawner: Spawner) -> None:
+async def test_spawner_is_detached_from_client(spawner: Spawner) -> None:
     stat = Path(f"/proc/{spawner.pid}/stat").read_text().rsplit(")", 1)[1].split()
     parent, session = int(stat[1]), int(stat[3])
     assert parent != os.getpid()
@@ -204,7 +204,7 @@ async def test_it_is_not_our_child_and_not_of_our_session(spawner: Spawner) -> N
 
 
 @needs_root
-async def test_many_at_once_each_get_their_own_answer(spawner: Spawner) -> None:
+async def test_concurrent_calls_get_their_own_replies(spawner: Spawner) -> None:
     async def one(number: int) -> None:
         fds = await spawner.spawn(plain(f"job{number}", "sh", "-c", f"echo {number}; exit {number}"))
         assert await read_all(fds.stdout_fd) == f"{number}\n"
@@ -219,14 +219,14 @@ async def test_many_at_once_each_get_their_own_answer(spawner: Spawner) -> None:
 
 
 @needs_root
-async def test_a_large_request_gets_through(spawner: Spawner) -> None:
+async def test_large_request_is_delivered(spawner: Spawner) -> None:
     env = {"PATH": PATH} | {f"V{number}": "x" * 100_000 for number in range(15)}
     status, out, _ = await run(spawner, plain("big", "sh", "-c", "echo ${#V14}", env=env))
     assert (status, out) == (0, "100000\n")
 
 
 @needs_root
-async def test_ends_are_told_until_they_are_acked_and_once_to_each_watcher(spawner: Spawner) -> None:
+async def test_exits_are_reported_once_per_watcher_until_acked(spawner: Spawner) -> None:
     async def collect(count: int) -> list[str]:
         found: list[Exited] = []
         async for exited in spawner.exits():
@@ -247,7 +247,7 @@ async def test_ends_are_told_until_they_are_acked_and_once_to_each_watcher(spawn
 
 
 @needs_root
-async def test_an_id_is_taken_until_it_is_acked(spawner: Spawner) -> None:
+async def test_id_is_reserved_until_acked(spawner: Spawner) -> None:
     (await spawner.spawn(plain("job", "true"))).close()
     await exit_of(spawner, "job")
     with pytest.raises(JobExists):
@@ -260,7 +260,7 @@ async def test_an_id_is_taken_until_it_is_acked(spawner: Spawner) -> None:
 
 
 @needs_root
-async def test_a_client_that_does_not_read_does_not_stop_the_others(spawner: Spawner, tmp_path: Path) -> None:
+async def test_stalled_client_does_not_block_others(spawner: Spawner, tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as lazy:
         lazy.connect(str(tmp_path / "run" / "spawner.sock"))
         body = b'{"n":1,"op":"list"}'
@@ -272,7 +272,7 @@ async def test_a_client_that_does_not_read_does_not_stop_the_others(spawner: Spa
 
 
 @needs_root
-async def test_the_step_undone_twice_or_never_done(spawner: Spawner) -> None:
+async def test_undo_is_idempotent_and_works_without_apply(spawner: Spawner) -> None:
     step = ProcessStep(spawner)
     await step.undo("never")
     await step.discard("never")
@@ -286,7 +286,7 @@ async def test_the_step_undone_twice_or_never_done(spawner: Spawner) -> None:
 
 
 @needs_root
-async def test_an_end_that_was_told_is_known_until_it_is_acked(spawner: Spawner) -> None:
+async def test_reported_exit_is_remembered_until_acked(spawner: Spawner) -> None:
     (await spawner.spawn(plain("job", "true"))).close()
     assert (await exit_of(spawner, "job")).status == 0
     (await spawner.spawn(plain("other", "sleep", "60"))).close()
@@ -301,6 +301,6 @@ async def test_an_end_that_was_told_is_known_until_it_is_acked(spawner: Spawner)
     assert not spawner.has_ended("other")
     again = await spawner.spawn(plain("other", "sleep", "60"))
     assert not spawner.has_ended("other")
-    await step.discard("other")  # a new process of the same id is killed, not taken for the old one
+    await step.discard("other")  # A new process with the same ID must be killed, not mistaken for the old one.
     assert [child.id for child in (await spawner.listing()).children] == ["job"]
     again.close()

@@ -1,4 +1,4 @@
-"""The spawner and its child, for real: what a job can see, what it cannot, and what outlives whom."""
+"""Tests of a real spawner: isolation, errors, streams and process lifetime."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.connect import SCRIPT
 from hostd.runtime.spawner.messages import Spawned, SpawnRequest
 from rootfs.mounts import Bind
-from tests.hostd.runtime.isolation import DEADLINE_S, PATH, Isolation, exit_of, gone, read_all, run, spawner_in
+from tests.hostd.runtime.isolation import DEADLINE_S, PATH, Isolation, exit_of, read_all, run, spawner_in, wait_for_exit
+from tests.support.waiting import async_wait_until
 
 pytestmark = pytest.mark.needs_root
 
@@ -49,20 +50,23 @@ def plain(job_id: str, command: str, **fields: object) -> SpawnRequest:
     return SpawnRequest(id=job_id, args=("sh", "-c", command), **settings)  # type: ignore[arg-type]
 
 
-async def removed(cgroup: Path) -> None:
-    """Remove a cgroup: the kernel may let go of its last process a moment after that was seen to be dead."""
-    async with asyncio.timeout(DEADLINE_S):
-        while True:
-            try:
-                return cgroup.rmdir()
-            except OSError as error:
-                if error.errno != errno.EBUSY:
-                    raise
-            await asyncio.sleep(0.01)
+async def remove_cgroup(cgroup: Path) -> None:
+    """Remove a cgroup, retrying because it can stay busy briefly after its last process has exited."""
+
+    def try_remove() -> bool:
+        try:
+            cgroup.rmdir()
+        except OSError as error:
+            if error.errno != errno.EBUSY:
+                raise
+            return False
+        return True
+
+    await async_wait_until(f"{cgroup} is removed", try_remove, DEADLINE_S)
 
 
-async def line_of(fd: int) -> str:
-    """Read until a line is there, or the end."""
+async def read_line(fd: int) -> str:
+    """Read until a newline or end of file."""
 
     def read() -> bytes:
         found = b""
@@ -78,43 +82,43 @@ class TestIsolation:
         script = "echo $$; hostname; ls /sys/class/net; ps -e -o comm=; ls /proc/1/fd; env"
         status, out, err = await run(spawner, isolation.request("alone", "sh", "-c", script))
         assert (status, err) == (0, "")
-        words = out.split("\n")
-        assert words[1:3] == ["alone", "lo"]
-        assert int(words[0]) < 5
-        assert words[3:6] == [".hostd-init", "sh", "ps"]
-        assert words[6:9] == ["0", "1", "2"]
-        assert set(words[9:]) == {f"PATH={PATH}", "PWD=/", ""}
+        fields = out.split("\n")
+        assert fields[1:3] == ["alone", "lo"]
+        assert int(fields[0]) < 5
+        assert fields[3:6] == [".hostd-init", "sh", "ps"]
+        assert fields[6:9] == ["0", "1", "2"]
+        assert set(fields[9:]) == {f"PATH={PATH}", "PWD=/", ""}
 
-    async def test_every_namespace_is_its_own(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_job_has_its_own_namespaces(self, spawner: Spawner, isolation: Isolation) -> None:
         names = ("mnt", "pid", "net", "uts", "ipc", "cgroup")
         paths = [f"/proc/self/ns/{name}" for name in names]
         _, out, _ = await run(spawner, isolation.request("ns", "readlink", *paths))
         assert len(out.split()) == len(names)
         assert not set(out.split()) & {os.readlink(path) for path in paths}
 
-    async def test_rights_are_gone_for_good(self, spawner: Spawner, isolation: Isolation, tmp_path: Path) -> None:
+    async def test_privileges_are_dropped_permanently(
+        self, spawner: Spawner, isolation: Isolation, tmp_path: Path
+    ) -> None:
         seccomp = str(SeccompCache(tmp_path / "seccomp").path_for(("CHOWN", "KILL", "SETUID", "SETGID")))
         request = isolation.request("rights", "cat", "/proc/self/status", seccomp_path=seccomp)
         _, out, _ = await run(spawner, request)
-        facts = dict(line.split(":\t", 1) for line in out.splitlines())
+        probes = dict(line.split(":\t", 1) for line in out.splitlines())
         allowed = f"{1 << 0 | 1 << 5 | 1 << 6 | 1 << 7:016x}"
-        assert [facts[name] for name in ("CapPrm", "CapEff", "CapBnd")] == [allowed] * 3
-        assert [facts[name] for name in ("CapInh", "CapAmb")] == ["0" * 16] * 2
-        assert (facts["NoNewPrivs"], facts["Seccomp"]) == ("1", "2")
-        assert facts["SigIgn"] == facts["SigBlk"] == "0" * 16
+        assert [probes[name] for name in ("CapPrm", "CapEff", "CapBnd")] == [allowed] * 3
+        assert [probes[name] for name in ("CapInh", "CapAmb")] == ["0" * 16] * 2
+        assert (probes["NoNewPrivs"], probes["Seccomp"]) == ("1", "2")
+        assert probes["SigIgn"] == probes["SigBlk"] == "0" * 16
 
-    async def test_the_kernel_refuses_what_the_profile_does(
-        self, spawner: Spawner, isolation: Isolation, tmp_path: Path
-    ) -> None:
+    async def test_seccomp_profile_is_enforced(self, spawner: Spawner, isolation: Isolation, tmp_path: Path) -> None:
         seccomp = str(SeccompCache(tmp_path / "seccomp").path_for(()))
         script = "import ctypes; libc = ctypes.CDLL(None, use_errno=True); print(libc.syscall(246), ctypes.get_errno())"
         machine = os.uname().machine
         script = script.replace("246", {"x86_64": "246", "aarch64": "104"}[machine])  # kexec_load
         request = isolation.request("kexec", "/usr/bin/python3", "-Ic", script, seccomp_path=seccomp)
         _, out, err = await run(spawner, request)
-        assert out.split() == ["-1", "1"], err  # EPERM, by the profile's own rule
+        assert out.split() == ["-1", "1"], err  # EPERM from the seccomp profile
 
-    async def test_keys_of_the_host_are_not_at_hand(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_host_keyring_is_inaccessible(self, spawner: Spawner, isolation: Isolation) -> None:
         script = "import ctypes; print(ctypes.CDLL(None).syscall(NUMBER, 0, -3, 0))"  # the session keyring's id
         script = script.replace("NUMBER", {"x86_64": "250", "aarch64": "219"}[os.uname().machine])
         found = set()
@@ -131,13 +135,13 @@ class TestIsolation:
         assert status != 0
         assert err.count("Read-only file system") == 3
 
-    async def test_the_users_process_has_no_capability(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_non_root_user_has_no_capabilities(self, spawner: Spawner, isolation: Isolation) -> None:
         request = isolation.request("user", "sh", "-c", "id; grep CapEff /proc/self/status", uid=1234, gid=55)
         _, out, _ = await run(spawner, request)
         assert out.startswith("uid=1234 gid=55 groups=55\n")
         assert out.split()[-1] == "0" * 16
 
-    async def test_a_symlink_of_the_image_cannot_lead_a_mount_to_the_host(
+    async def test_image_symlink_cannot_redirect_mount_to_host(
         self, spawner: Spawner, isolation: Isolation, tmp_path: Path
     ) -> None:
         outside = tmp_path / "outside"
@@ -155,7 +159,7 @@ class TestIsolation:
         assert (status, out, err) == (0, "mounted\n", "")
         assert list(outside.iterdir()) == []
 
-    async def test_mount_points_are_made_with_their_parents(
+    async def test_mount_points_are_created_with_parents(
         self, spawner: Spawner, isolation: Isolation, tmp_path: Path
     ) -> None:
         (tmp_path / "volume").mkdir()
@@ -170,7 +174,7 @@ class TestIsolation:
         assert "Read-only" in err
         assert (tmp_path / "volume" / "x").read_text() == "kept\n"
 
-    async def test_a_dangling_link_gives_way_to_a_file_to_bind_on(
+    async def test_dangling_symlink_is_replaced_by_bind_target(
         self, spawner: Spawner, isolation: Isolation, tmp_path: Path
     ) -> None:
         (tmp_path / "resolv").write_text("nameserver 192.0.2.1\n")
@@ -179,17 +183,15 @@ class TestIsolation:
         (isolation.directory / "lower" / "etc" / "resolv.conf").symlink_to("../run/nobody/resolv.conf")
         assert await run(spawner, request) == (0, "nameserver 192.0.2.1\n", "")
 
-    async def test_the_open_files_limit_is_cut_to_what_we_may_give(
-        self, spawner: Spawner, isolation: Isolation
-    ) -> None:
+    async def test_open_files_limit_is_capped_at_hard_limit(self, spawner: Spawner, isolation: Isolation) -> None:
         request = isolation.request("limit", "sh", "-c", "ulimit -n; ulimit -Hn", rlimits={"NOFILE": 321})
         assert (await run(spawner, request))[1].split() == ["321", "321"]
         request = isolation.request("limit2", "sh", "-c", "ulimit -n", rlimits={"NOFILE": 1 << 40})
         assert 1024 <= int((await run(spawner, request))[1]) < 1 << 40
 
-    async def test_it_starts_inside_its_cgroup(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_job_starts_in_its_cgroup(self, spawner: Spawner, isolation: Isolation) -> None:
         name = f"hostd-test-{os.getpid()}"
-        roots = [Path("/sys/fs/cgroup") / each for each in ("pids", "memory")]
+        roots = [Path("/sys/fs/cgroup") / item for item in ("pids", "memory")]
         if not all((root / "cgroup.procs").exists() for root in roots):
             roots = [Path("/sys/fs/cgroup")]
         for root in roots:
@@ -198,18 +200,18 @@ class TestIsolation:
             procs = tuple(str(root / name / "cgroup.procs") for root in roots)
             request = isolation.request("group", "sh", "-c", "cat /proc/self/cgroup; sleep 60", cgroup_procs=procs)
             fds = await spawner.spawn(request)
-            for each in procs:
-                assert str(fds.pid) in Path(each).read_text().split()
+            for item in procs:
+                assert str(fds.pid) in Path(item).read_text().split()
             await spawner.kill("group")
-            seen = await read_all(fds.stdout_fd)
+            cgroup_view = await read_all(fds.stdout_fd)
             os.close(fds.stderr_fd)
-            assert name not in seen  # its cgroup namespace begins there
+            assert name not in cgroup_view  # Its cgroup namespace is rooted there.
             await spawner.ack("group")
         finally:
             for root in roots:
-                await removed(root / name)
+                await remove_cgroup(root / name)
 
-    async def test_its_network_is_the_one_made_for_it(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_job_joins_named_network_namespace(self, spawner: Spawner, isolation: Isolation) -> None:
         netns = await spawner.create_netns("n1")
         request = isolation.request(
             "net", "readlink", "/proc/self/ns/net", netns="n1", namespaces=("mount", "pid", "uts", "ipc", "cgroup")
@@ -222,11 +224,11 @@ class TestIsolation:
 
 
 class TestNetns:
-    async def test_the_netlink_socket_works_inside_it(self, spawner: Spawner) -> None:
+    async def test_netlink_socket_belongs_to_namespace(self, spawner: Spawner) -> None:
         netns = await spawner.create_netns("inside")
         with socket.socket(fileno=netns.netlink_fd) as netlink:
             assert (netlink.family, netlink.type) == (socket.AF_NETLINK, socket.SOCK_DGRAM)
-            # RTM_GETLINK dump, as rtnetlink(7): a new namespace has lo and nothing of ours
+            # An RTM_GETLINK dump, see rtnetlink(7). A new namespace has lo and none of the host's links.
             netlink.send(struct.pack("=IHHII", 17, 18, 0x301, 1, 0) + b"\0")
             answer = netlink.recv(65536)
             assert b"lo\0" in answer
@@ -251,7 +253,7 @@ class TestNetns:
         assert os.readlink(f"/proc/{spawner.pid}/ns/net") == before
 
 
-class TestRefusals:
+class TestErrors:
     @pytest.mark.parametrize(
         ("args", "message"),
         [
@@ -260,7 +262,7 @@ class TestRefusals:
             (("/etc",), 'exec: "/etc": permission denied'),
         ],
     )
-    async def test_a_command_that_is_not_there(
+    async def test_missing_command(
         self, spawner: Spawner, isolation: Isolation, args: tuple[str, ...], message: str
     ) -> None:
         with pytest.raises(LaunchFailed) as caught:
@@ -269,7 +271,7 @@ class TestRefusals:
         assert caught.value.detail["step"] == "exec"
         assert (await spawner.listing()).children == ()
 
-    async def test_what_failed_is_named(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_failure_names_step_and_target(self, spawner: Spawner, isolation: Isolation) -> None:
         bind = Bind(source="/no/such/source", target="/data", is_read_only=False)
         with pytest.raises(LaunchFailed) as caught:
             await spawner.spawn(isolation.request("job", "true", binds=[bind], uid_base=0))
@@ -282,7 +284,7 @@ class TestRefusals:
         assert caught.value.detail["step"] == "cgroup"
         assert (await spawner.listing()).children == ()
 
-    async def test_options_that_the_kernel_would_cut_are_refused(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_oversized_mount_options_are_rejected(self, spawner: Spawner, isolation: Isolation) -> None:
         request = isolation.request("long", "true")
         assert request.mounts is not None
         steps = [("mount", "overlay", "/", "overlay", 0, "lowerdir=" + ":".join(["/usr"] * 1000)), *request.mounts[1:]]
@@ -297,7 +299,7 @@ class TestRefusals:
         with pytest.raises(Invalid):
             await spawner.spawn(SpawnRequest(id="", args=("true",)))
 
-    async def test_a_peer_that_is_not_root_is_turned_away(self, spawner: Spawner, tmp_path: Path) -> None:
+    async def test_non_root_peer_is_rejected(self, spawner: Spawner, tmp_path: Path) -> None:
         path = tmp_path / "run" / "spawner.sock"
         opened = [parent for parent in path.parents if parent.stat().st_mode & 0o007 == 0]
         for parent in opened:
@@ -307,7 +309,7 @@ class TestRefusals:
             "import socket, sys; s = socket.socket(socket.AF_UNIX); s.connect(sys.argv[1]); "
             's.send(b\'\\0\\0\\0\\x13{"n":1,"op":"list"}\'); print(s.recv(100))'
         )
-        done = await asyncio.to_thread(
+        result = await asyncio.to_thread(
             subprocess.run,
             ["/usr/bin/python3", "-Ic", script, str(path)],
             cwd="/",
@@ -318,26 +320,26 @@ class TestRefusals:
             timeout=DEADLINE_S,
             check=False,
         )
-        assert done.stdout.strip() != "" or "ConnectionResetError" in done.stderr or "BrokenPipe" in done.stderr
-        assert done.stdout.strip() in ("", "b''"), done
+        assert result.stdout.strip() != "" or "ConnectionResetError" in result.stderr or "BrokenPipe" in result.stderr
+        assert result.stdout.strip() in ("", "b''"), result
         log = tmp_path / "run" / "spawner.log"
         assert log.read_text() == "rejected a connection from uid 65534\n"
         log.write_text("")
         for parent in opened:
             parent.chmod(parent.stat().st_mode & ~0o007)
 
-    async def test_nonsense_ends_that_connection_only(self, spawner: Spawner, tmp_path: Path) -> None:
+    async def test_malformed_message_closes_only_its_connection(self, spawner: Spawner, tmp_path: Path) -> None:
         path = str(tmp_path / "run" / "spawner.sock")
-        for nonsense in (b"\0\0\0\x04what", b"\xff\xff\xff\xff", b"\0\0\0\x01[", b"\0\0\0\x021x", b"\0\0\0\x0211"):
+        for malformed in (b"\0\0\0\x04what", b"\xff\xff\xff\xff", b"\0\0\0\x01[", b"\0\0\0\x021x", b"\0\0\0\x0211"):
             with socket.socket(socket.AF_UNIX) as bad:
                 bad.settimeout(DEADLINE_S)
                 bad.connect(path)
-                bad.sendall(nonsense)
+                bad.sendall(malformed)
                 assert bad.recv(100) == b""
         assert (await spawner.listing()).children == ()
         (tmp_path / "run" / "spawner.log").write_text("")
 
-    async def test_a_second_spawner_in_the_same_place_is_refused(self, spawner: Spawner, tmp_path: Path) -> None:
+    async def test_second_spawner_in_same_directory_is_rejected(self, spawner: Spawner, tmp_path: Path) -> None:
         command = [sys.executable, "-SIE", str(SCRIPT), "--run-dir", str(tmp_path / "run")]
         second = await asyncio.to_thread(
             subprocess.run, command, capture_output=True, text=True, timeout=DEADLINE_S, check=False
@@ -348,7 +350,7 @@ class TestRefusals:
 
 
 class TestStreams:
-    async def test_stdin_ends_when_both_ends_are_dropped(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_stdin_gets_eof_when_both_copies_are_closed(self, spawner: Spawner, isolation: Isolation) -> None:
         fds = await spawner.spawn(isolation.request("cat", "cat", has_stdin=True))
         os.write(fds.stdin_fd, b"hello")
         await spawner.close_stdin("cat")
@@ -357,22 +359,20 @@ class TestStreams:
         assert (await exit_of(spawner, "cat")).status == 0
         os.close(fds.stderr_fd)
 
-    async def test_a_held_back_job_does_not_keep_anothers_stdin_open(
-        self, spawner: Spawner, isolation: Isolation
-    ) -> None:
+    async def test_paused_job_does_not_keep_other_stdin_open(self, spawner: Spawner, isolation: Isolation) -> None:
         cat = await spawner.spawn(isolation.request("cat", "cat", has_stdin=True))
-        held = await spawner.spawn(isolation.request("held", "true", waits=True))
+        paused = await spawner.spawn(isolation.request("held", "true", waits=True))
         await spawner.close_stdin("cat")
         os.close(cat.stdin_fd)
         assert (await exit_of(spawner, "cat")).status == 0
         await spawner.kill("held")
         Spawned(0, cat.stdout_fd, cat.stderr_fd).close()
-        held.close()
+        paused.close()
 
-    async def test_without_stdin_it_reads_the_end_at_once(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_job_without_stdin_reads_eof(self, spawner: Spawner, isolation: Isolation) -> None:
         assert await run(spawner, isolation.request("null", "cat")) == (0, "", "")
 
-    async def test_output_may_go_to_a_file(self, spawner: Spawner, tmp_path: Path) -> None:
+    async def test_output_can_go_to_file(self, spawner: Spawner, tmp_path: Path) -> None:
         path = tmp_path / "daemon.log"
         path.write_text("before\n")
         fds = await spawner.spawn(plain("daemon", "echo out; echo err >&2", log_path=str(path)))
@@ -380,13 +380,13 @@ class TestStreams:
         assert (await exit_of(spawner, "daemon")).status == 0
         assert path.read_text() == "before\nout\nerr\n"
 
-    async def test_a_terminal_is_the_jobs_own(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_job_gets_its_own_terminal(self, spawner: Spawner, isolation: Isolation) -> None:
         request = isolation.request(
             "tty", "sh", "-c", "tty; stty size; read x; stty size", has_tty=True, rows=40, columns=99
         )
         fds = await spawner.spawn(request)
         assert fds[1:4] == (-1, -1, -1)
-        assert "/dev/pts/0" in await line_of(fds.pty_fd)
+        assert "/dev/pts/0" in await read_line(fds.pty_fd)
         fcntl.ioctl(fds.pty_fd, termios.TIOCSWINSZ, struct.pack("HHHH", 11, 22, 0, 0))
         os.write(fds.pty_fd, b"\n")
         out = await read_all(fds.pty_fd)
@@ -395,12 +395,12 @@ class TestStreams:
 
     async def test_control_c_interrupts_the_program(self, spawner: Spawner, isolation: Isolation) -> None:
         fds = await spawner.spawn(isolation.request("int", "sh", "-c", "echo ready; exec sleep 60", has_tty=True))
-        assert "ready" in await line_of(fds.pty_fd)
+        assert "ready" in await read_line(fds.pty_fd)
         os.write(fds.pty_fd, b"\x03")
         assert (await exit_of(spawner, "int")).status == 128 + signal.SIGINT
         os.close(fds.pty_fd)
 
-    async def test_another_user_owns_their_terminal(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_non_root_user_owns_terminal(self, spawner: Spawner, isolation: Isolation) -> None:
         request = isolation.request(
             "tty", "sh", "-c", "stat -c %u $(tty); echo x > $(tty)", has_tty=True, uid=77, gid=77
         )
@@ -408,22 +408,22 @@ class TestStreams:
         assert (await read_all(fds.pty_fd)).split() == ["77", "x"]
 
 
-class TestLife:
+class TestLifecycle:
     async def test_a_signal_reaches_the_program_through_its_init(self, spawner: Spawner, isolation: Isolation) -> None:
         script = "trap 'echo caught; exit 5' USR1; echo ready; while :; do sleep 0.1; done"
         fds = await spawner.spawn(isolation.request("sig", "sh", "-c", script))
-        assert await line_of(fds.stdout_fd) == "ready\n"
+        assert await read_line(fds.stdout_fd) == "ready\n"
         await spawner.signal("sig", signal.SIGUSR1)
         assert await read_all(fds.stdout_fd) == "caught\n"
         assert (await exit_of(spawner, "sig")).status == 5
         os.close(fds.stderr_fd)
 
-    async def test_kill_takes_everything_inside_with_it(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_kill_terminates_all_processes_of_job(self, spawner: Spawner, isolation: Isolation) -> None:
         script = "setsid sh -c 'trap \"\" TERM; sleep 60' & echo ready; wait"
         fds = await spawner.spawn(isolation.request("tree", "sh", "-c", script))
-        assert await line_of(fds.stdout_fd) == "ready\n"
+        assert await read_line(fds.stdout_fd) == "ready\n"
         assert (await spawner.kill("tree")).status == 128 + signal.SIGKILL
-        assert await read_all(fds.stdout_fd) == ""  # nobody holds the write end
+        assert await read_all(fds.stdout_fd) == ""  # The write end is closed.
         os.close(fds.stderr_fd)
 
     async def test_a_process_killed_from_outside_is_noticed(self, spawner: Spawner, isolation: Isolation) -> None:
@@ -432,7 +432,7 @@ class TestLife:
         assert (await exit_of(spawner, "victim")).status == 137
         fds.close()
 
-    async def test_a_held_back_program_runs_when_released(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_paused_command_runs_after_start(self, spawner: Spawner, isolation: Isolation) -> None:
         fds = await spawner.spawn(isolation.request("held", "echo", "now", waits=True))
         assert [child.state for child in (await spawner.listing()).children] == ["waiting"]
         await spawner.start("held")
@@ -441,14 +441,14 @@ class TestLife:
         os.close(fds.stderr_fd)
         assert (await exit_of(spawner, "held")).status == 0
 
-    async def test_jobs_and_all_they_said_outlive_hostd(self, tmp_path: Path, isolation: Isolation) -> None:
+    async def test_jobs_and_output_outlive_hostd(self, tmp_path: Path, isolation: Isolation) -> None:
         async with spawner_in(tmp_path / "run") as first:
             ended = await first.spawn(isolation.request("ended", "sh", "-c", "echo last words; exit 3"))
             running = await first.spawn(isolation.request("running", "sh", "-c", "echo on; exec sleep 60"))
-            held = await first.spawn(isolation.request("held", "echo", "hi", waits=True))
+            paused = await first.spawn(isolation.request("held", "echo", "hi", waits=True))
             for fd in await first.create_netns("kept"):
                 os.close(fd)
-            for fds in (ended, running, held):
+            for fds in (ended, running, paused):
                 fds.close()
             await first.close()
 
@@ -467,13 +467,13 @@ class TestLife:
             os.close(taken.stderr_fd)
             await second.ack("ended")
             taken = await second.take("running")
-            assert await line_of(taken.stdout_fd) == "on\n"
+            assert await read_line(taken.stdout_fd) == "on\n"
             taken.close()
             await second.start("held")
             assert (await exit_of(second, "held")).status == 0
             await second.close()
 
-    async def test_quit_refuses_while_something_runs(self, spawner: Spawner) -> None:
+    async def test_quit_fails_while_processes_run(self, spawner: Spawner) -> None:
         fds = await spawner.spawn(plain("job", "exec sleep 60"))
         with pytest.raises(Conflict):
             await spawner.quit()
@@ -482,13 +482,13 @@ class TestLife:
         assert (await spawner.kill("job")).status == 137
         fds.close()
 
-    async def test_it_ignores_the_signals_of_a_terminal_and_of_a_service_manager(self, spawner: Spawner) -> None:
+    async def test_spawner_ignores_sighup_sigint_and_sigterm(self, spawner: Spawner) -> None:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             os.kill(spawner.pid, number)
         status, out, _ = await run(spawner, plain("job", "grep SigIgn /proc/self/status"))
         assert (status, out.split()[1]) == (0, "0" * 16)
 
-    async def test_nothing_is_left_open_after_many_jobs(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_no_fds_leak_after_many_jobs(self, spawner: Spawner, isolation: Isolation) -> None:
         def open_files() -> int:
             return len(os.listdir(f"/proc/{spawner.pid}/fd"))
 
@@ -501,14 +501,15 @@ class TestLife:
         assert open_files() == before
 
 
-async def test_a_spawner_that_can_have_no_seed_says_why(tmp_path: Path) -> None:
+async def test_zygote_start_failure_reports_reason(tmp_path: Path) -> None:
     command = [sys.executable, "-SIE", str(SCRIPT), "--run-dir", str(tmp_path / "run")]
     started = await asyncio.to_thread(subprocess.run, command, env={}, capture_output=True, timeout=DEADLINE_S)
     assert started.returncode == 1
     assert b"GLIBC_TUNABLES" in started.stderr
 
 
-async def test_a_fence_kills_its_processes_unless_it_is_put_off(tmp_path: Path) -> None:
+@pytest.mark.timing
+async def test_fence_kills_processes_unless_renewed(tmp_path: Path) -> None:
     async with spawner_in(tmp_path / "run") as spawner:
         for job_id in ("fenced", "free"):
             (await spawner.spawn(plain(job_id, "exec sleep 600"))).close()
@@ -524,32 +525,32 @@ async def test_a_fence_kills_its_processes_unless_it_is_put_off(tmp_path: Path) 
     assert (tmp_path / "run" / "spawner.log").read_text().count("\n") == 1
 
 
-class TestSeed:
+class TestZygote:
     @pytest.fixture
     async def spawner(self, tmp_path: Path) -> AsyncIterator[Spawner]:
         async with spawner_in(tmp_path / "run") as spawner:
             yield spawner
         assert (tmp_path / "run" / "spawner.log").read_text() == ""
 
-    def seed_of(self, spawner: Spawner) -> int:
+    def zygote_pid(self, spawner: Spawner) -> int:
         children = Path(f"/proc/{spawner.pid}/task/{spawner.pid}/children").read_text().split()
-        (seed,) = [int(pid) for pid in children if Path(f"/proc/{pid}/comm").read_text() == "hostd-zygote\n"]
-        return seed
+        (zygote,) = [int(pid) for pid in children if Path(f"/proc/{pid}/comm").read_text() == "hostd-zygote\n"]
+        return zygote
 
-    async def test_it_has_nothing_of_the_spawners_memory_and_no_program_of_the_host(self, spawner: Spawner) -> None:
-        seed = self.seed_of(spawner)
-        names = {line.split(maxsplit=5)[-1].strip() for line in Path(f"/proc/{seed}/maps").read_text().splitlines()}
+    async def test_zygote_has_no_spawner_memory_or_host_executable(self, spawner: Spawner) -> None:
+        zygote = self.zygote_pid(spawner)
+        names = {line.split(maxsplit=5)[-1].strip() for line in Path(f"/proc/{zygote}/maps").read_text().splitlines()}
         assert names <= {"/memfd:hostd-interpreter (deleted)", "/memfd:hostd-syscall-program (deleted)", "[vsyscall]"}
-        held = await spawner.spawn(plain("held", "true", waits=True))
-        for pid in (seed, held.pid):
+        paused = await spawner.spawn(plain("held", "true", waits=True))
+        for pid in (zygote, paused.pid):
             assert os.readlink(f"/proc/{pid}/exe").startswith("/memfd:hostd-child:")
             assert Path(f"/proc/{pid}/exe").read_bytes() == b""
             with pytest.raises(OSError, match=r"busy|permitted"):
                 Path(f"/proc/{pid}/exe").write_bytes(b"#!")
         await spawner.kill("held")
-        held.close()
+        paused.close()
 
-    async def test_a_script_that_names_its_own_interpreter_runs_nothing_of_the_host(
+    async def test_proc_self_exe_interpreter_cannot_run_host_binary(
         self, spawner: Spawner, isolation: Isolation
     ) -> None:
         request = isolation.request("self", "/self", has_init=False)
@@ -560,35 +561,33 @@ class TestSeed:
             await spawner.spawn(request)
         assert caught.value.detail["step"] == "exec"
 
-    async def test_the_next_child_comes_from_a_new_one(self, spawner: Spawner, isolation: Isolation) -> None:
+    async def test_killed_zygote_is_restarted(self, spawner: Spawner, isolation: Isolation) -> None:
         await run(spawner, isolation.request("first", "true"))
         open_files = len(os.listdir(f"/proc/{spawner.pid}/fd"))
-        seed = self.seed_of(spawner)
-        os.kill(seed, signal.SIGTERM)  # it has no ear for that
+        zygote = self.zygote_pid(spawner)
+        os.kill(zygote, signal.SIGTERM)  # The zygote blocks this signal.
         running = await spawner.spawn(isolation.request("running", "sleep", "60"))
-        assert self.seed_of(spawner) == seed
-        os.kill(seed, signal.SIGKILL)
+        assert self.zygote_pid(spawner) == zygote
+        os.kill(zygote, signal.SIGKILL)
         assert await run(spawner, isolation.request("next", "echo", "on")) == (0, "on\n", "")
-        assert self.seed_of(spawner) != seed
+        assert self.zygote_pid(spawner) != zygote
         await spawner.kill("running")
         running.close()
         await spawner.ack("running")
         assert len(os.listdir(f"/proc/{spawner.pid}/fd")) == open_files
 
-    async def test_it_ends_with_the_spawner(self, tmp_path: Path) -> None:
+    async def test_zygote_exits_with_spawner(self, tmp_path: Path) -> None:
         spawner = await Spawner.open(tmp_path / "other")
-        seed = self.seed_of(spawner)
+        zygote = self.zygote_pid(spawner)
         os.kill(spawner.pid, signal.SIGKILL)
-        await gone(seed)
+        await wait_for_exit(zygote)
         await spawner.close()
 
-    async def test_memory_that_ends_in_the_child_costs_that_job_only(
-        self, spawner: Spawner, isolation: Isolation
-    ) -> None:
+    async def test_oom_during_setup_kills_only_that_job(self, spawner: Spawner, isolation: Isolation) -> None:
         top = Path("/sys/fs/cgroup/memory")
         file = "memory.limit_in_bytes" if top.is_dir() else "memory.max"
         group = (top if top.is_dir() else top.parent) / f"hostd-test-memory-{os.getpid()}"
-        seed = self.seed_of(spawner)
+        zygote = self.zygote_pid(spawner)
         group.mkdir()
         try:
             (group / file).write_text("65536")
@@ -600,6 +599,6 @@ class TestSeed:
             except LaunchFailed:
                 pass
         finally:
-            await removed(group)
-        assert self.seed_of(spawner) == seed
+            await remove_cgroup(group)
+        assert self.zygote_pid(spawner) == zygote
         assert await run(spawner, isolation.request("rich", "echo", "on")) == (0, "on\n", "")

@@ -1,4 +1,4 @@
-"""The init of jobs: it ends as its program ends, passes signals on, reaps, and finds a program as a shell would."""
+"""The job init: exit status, signal forwarding, reaping and command lookup."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from hostd.runtime.spawner import init
-from tests.hostd.runtime.compiling import compiled
+from tests.hostd.runtime.compile_init import compile_init
 
-IS_KNOWN = os.uname().machine in init.IMAGES
+IS_SUPPORTED = os.uname().machine in init.IMAGES
 
 
 def compiler_version() -> str:
@@ -26,10 +26,10 @@ def compiler_version() -> str:
 
 @pytest.fixture(params=["kept", "compiled"])
 def program(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    if request.param == "compiled" and not (IS_KNOWN and compiler_version()):
-        pytest.skip("needs gcc, on a machine that has an init of ours")
+    if request.param == "compiled" and not (IS_SUPPORTED and compiler_version()):
+        pytest.skip("needs gcc, on an architecture that init.c supports")
     path = tmp_path / "init"
-    path.write_bytes(init.program() if request.param == "kept" else compiled())
+    path.write_bytes(init.program() if request.param == "kept" else compile_init())
     path.chmod(0o755)
     return path
 
@@ -46,43 +46,43 @@ def run(program: Path, *args: str, env: dict[str, str] | None = None) -> subproc
 
 
 @pytest.mark.skipif(compiler_version() != "12.2.0", reason="needs Debian 12's gcc")
-@pytest.mark.skipif(not IS_KNOWN, reason="there is no init of ours for this machine")
-def test_what_is_kept_is_what_gcc_makes_of_the_source() -> None:
-    assert init.program() == compiled()
+@pytest.mark.skipif(not IS_SUPPORTED, reason="init.c does not support this architecture")
+def test_embedded_binary_matches_source() -> None:
+    assert init.program() == compile_init()
 
 
-def test_it_maps_nothing_that_can_be_written(program: Path) -> None:
-    done = run(program, "/bin/sh", "-c", "cat /proc/$PPID/maps")
-    parts = [line.split() for line in done.stdout.splitlines()]
+def test_binary_has_no_writable_segment(program: Path) -> None:
+    result = run(program, "/bin/sh", "-c", "cat /proc/$PPID/maps")
+    parts = [line.split() for line in result.stdout.splitlines()]
     assert [part[1] for part in parts if part[-1] == str(program)] in (["r-xp"], [])
     assert not any(part[1].startswith("rwx") for part in parts)
 
 
 @pytest.mark.parametrize("status", [0, 1, 7, 127, 255])
-def test_it_ends_with_the_programs_status(program: Path, status: int) -> None:
+def test_exits_with_command_status(program: Path, status: int) -> None:
     assert run(program, "sh", "-c", f"exit {status}").returncode == status
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGSEGV])
-def test_a_programs_death_by_a_signal_is_128_and_its_number(program: Path, number: int) -> None:
+def test_death_by_signal_exits_with_128_plus_signal(program: Path, number: int) -> None:
     assert run(program, "sh", "-c", f"kill -{int(number)} $$").returncode == 128 + number
 
 
-def test_it_passes_arguments_and_environment_on(program: Path) -> None:
-    done = run(program, "sh", "-c", 'echo "$0:$1:$X"', "a b", "", env={"PATH": "/bin", "X": "y z"})
-    assert done.stdout == "a b::y z\n"
+def test_passes_arguments_and_environment(program: Path) -> None:
+    result = run(program, "sh", "-c", 'echo "$0:$1:$X"', "a b", "", env={"PATH": "/bin", "X": "y z"})
+    assert result.stdout == "a b::y z\n"
 
 
-def test_it_finds_the_first_program_of_the_path_that_may_be_executed(program: Path, tmp_path: Path) -> None:
-    for folder, mode, text in (("none", 0o644, "no"), ("first", 0o755, "first"), ("second", 0o755, "second")):
-        (tmp_path / folder).mkdir()
-        (tmp_path / folder / "tool").write_text(f"#!/bin/sh\necho {text}\n")
-        (tmp_path / folder / "tool").chmod(mode)
-    path = ":".join(["/nosuch", "x" * 5000, *(str(tmp_path / each) for each in ("none", "first", "second"))])
+def test_finds_first_executable_in_path(program: Path, tmp_path: Path) -> None:
+    for directory, mode, text in (("none", 0o644, "no"), ("first", 0o755, "first"), ("second", 0o755, "second")):
+        (tmp_path / directory).mkdir()
+        (tmp_path / directory / "tool").write_text(f"#!/bin/sh\necho {text}\n")
+        (tmp_path / directory / "tool").chmod(mode)
+    path = ":".join(["/nosuch", "x" * 5000, *(str(tmp_path / item) for item in ("none", "first", "second"))])
     assert run(program, "tool", env={"PATH": path}).stdout == "first\n"
 
 
-def test_a_script_without_an_interpreter_is_the_shells(program: Path, tmp_path: Path) -> None:
+def test_script_without_shebang_runs_in_shell(program: Path, tmp_path: Path) -> None:
     script = tmp_path / "script"
     script.write_text('echo "$0:$1"\n')
     script.chmod(0o755)
@@ -90,7 +90,7 @@ def test_a_script_without_an_interpreter_is_the_shells(program: Path, tmp_path: 
     assert run(program, "script", "two", env={"PATH": f"/nosuch:{tmp_path}"}).stdout == f"{script}:two\n"
 
 
-def test_what_cannot_be_executed_is_said(program: Path, tmp_path: Path) -> None:
+def test_exec_failure_is_reported(program: Path, tmp_path: Path) -> None:
     (tmp_path / "plain").write_text("no program")
     (tmp_path / "broken").write_bytes(b"\x7fELF" + bytes(60))
     (tmp_path / "broken").chmod(0o755)
@@ -98,17 +98,17 @@ def test_what_cannot_be_executed_is_said(program: Path, tmp_path: Path) -> None:
     assert (missing.returncode, missing.stderr[:15]) == (127, 'exec: "nosuch":')
     denied = run(program, str(tmp_path / "plain"))
     assert (denied.returncode, "permission denied" in denied.stderr) == (126, True)
-    assert run(program, str(tmp_path / "broken")).returncode in (126, 127, 2)  # the shell may be asked
+    assert run(program, str(tmp_path / "broken")).returncode in (126, 127, 2)  # It may be run as a shell script.
     assert run(program, "tool", env={}).returncode == 127
 
 
-def test_without_a_program_it_ends(program: Path) -> None:
+def test_exits_without_command(program: Path) -> None:
     assert subprocess.run([program], timeout=60, check=False).returncode == 0
     assert subprocess.run([program, "--version"], timeout=60, check=False).returncode == 0
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGRTMIN + 3])
-def test_it_passes_signals_on(program: Path, number: int) -> None:
+def test_forwards_signals(program: Path, number: int) -> None:
     code = (
         f"import signal; signal.sigwait([{int(number)}]) if signal.pthread_sigmask(0, [{int(number)}]) is None else 0"
     )
@@ -125,7 +125,7 @@ def test_it_passes_signals_on(program: Path, number: int) -> None:
 
 _SERVER = """
 import signal, sys, time
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # a handler and pause() miss one that comes just before
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # A handler with pause() could miss an early signal.
 print("on", flush=True)
 if signal.sigtimedwait([signal.SIGTERM], 60):
     time.sleep(0.5)
@@ -136,7 +136,7 @@ if signal.sigtimedwait([signal.SIGTERM], 60):
 @pytest.mark.parametrize(
     "script", ['"$0" -c "$1"; echo', '"$0" -c "$1" | cat', 'sh -c \'"$0" -c "$1" & wait\' "$0" "$1"']
 )
-def test_a_server_behind_a_shell_has_the_time_to_finish(program: Path, script: str) -> None:
+def test_server_behind_shell_has_time_to_finish(program: Path, script: str) -> None:
     command = [str(program), "--", "sh", "-c", script, sys.executable, _SERVER]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -147,7 +147,7 @@ def test_a_server_behind_a_shell_has_the_time_to_finish(program: Path, script: s
         assert process.wait(60) in (0, 143)
 
 
-def test_a_group_of_its_own_is_its_makers(program: Path) -> None:
+def test_separate_process_group_is_left_to_its_creator(program: Path) -> None:
     code = (
         "import subprocess; p = subprocess.Popen(['sleep', '600'], start_new_session=True); print(p.pid, flush=True); "
     )
@@ -161,7 +161,7 @@ def test_a_group_of_its_own_is_its_makers(program: Path) -> None:
             os.kill(own, signal.SIGKILL)
 
 
-def test_without_a_sigterm_it_ends_with_the_program(program: Path) -> None:
+def test_exits_with_command_if_no_sigterm_was_sent(program: Path) -> None:
     with subprocess.Popen([program, "--", "sh", "-c", "sleep 600 & echo $!"], stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         left = int(process.stdout.readline())
@@ -169,21 +169,21 @@ def test_without_a_sigterm_it_ends_with_the_program(program: Path) -> None:
         os.kill(left, signal.SIGKILL)
 
 
-def test_the_programs_signals_are_as_they_were(program: Path) -> None:
-    done = run(program, "grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status")
+def test_command_inherits_original_signal_state(program: Path) -> None:
+    result = run(program, "grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status")
     bare = subprocess.run(
         ["grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status"], capture_output=True, text=True, check=True
     )
-    assert done.stdout == bare.stdout
+    assert result.stdout == bare.stdout
 
 
-def test_it_hears_of_the_end_also_if_its_parent_ignored_its_childrens(program: Path) -> None:
+def test_detects_exit_if_sigchld_was_ignored(program: Path) -> None:
     command = ["sh", "-c", "trap '' CHLD; exec \"$0\" -- sh -c 'exit 5'", str(program)]
     assert subprocess.run(command, timeout=60, check=False).returncode == 5
 
 
 @pytest.mark.needs_root
-def test_as_the_first_process_it_reaps_what_others_leave(program: Path) -> None:
+def test_reaps_orphans_as_pid_1(program: Path) -> None:
     script = (
         'for i in 1 2 3 4 5; do sh -c \'sh -c "exit 3" & sh -c "sleep 0.05" &\'; done; '
         "while grep -qs sleep /proc/[0-9]*/comm; do :; done; "
@@ -193,7 +193,7 @@ def test_as_the_first_process_it_reaps_what_others_leave(program: Path) -> None:
     assert subprocess.run(command, timeout=120, check=False).returncode == 9
 
 
-def test_the_program_has_the_terminal(program: Path) -> None:
+def test_command_is_in_terminal_foreground(program: Path) -> None:
     code = (
         "import os; print(os.tcgetpgrp(0) == os.getpgrp(), os.getpgrp() == os.getpid(), os.getppid() != os.getsid(0))"
     )
@@ -201,10 +201,10 @@ def test_the_program_has_the_terminal(program: Path) -> None:
     if pid == 0:
         os.execv(program, [str(program), "--", sys.executable, "-c", code])
     try:
-        said = b""
-        while not said.endswith(b"\n"):
-            said += os.read(master, 1000)
-        assert said.split()[:2] == [b"True", b"True"]
+        output = b""
+        while not output.endswith(b"\n"):
+            output += os.read(master, 1000)
+        assert output.split()[:2] == [b"True", b"True"]
         assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
     finally:
         os.close(master)

@@ -1,4 +1,4 @@
-"""A table of system calls, walked by the machine code and by Python: both do the same."""
+"""Syscall programs behave the same in the machine code interpreter and in the Python reference interpreter."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from hostd.runtime.spawner.syscall_program import (
 from netns import syscalls
 from netns.errors import KernelError
 from rootfs.mounts import Bind, KernelPaths, plan
-from tests.hostd.runtime.walking import walk
+from tests.hostd.runtime.interpreter import interpret
 
 RUN = mmap.PROT_READ | mmap.PROT_EXEC
 CHANGE = mmap.PROT_READ | mmap.PROT_WRITE
 
 
-def by_code(fd: int) -> None:
+def run_machine_code(fd: int) -> None:
     code_fd = os.memfd_create("code")
     os.write(code_fd, zygote.CODE[os.uname().machine])
     syscalls.map_at(zygote.CODE_ADDRESS, 4096, RUN, mmap.MAP_SHARED, code_fd)
@@ -41,15 +41,15 @@ def by_code(fd: int) -> None:
     syscalls.run_at(zygote.CODE_ADDRESS, BASE + ENTRY_BYTES)
 
 
-Walked = Callable[[SyscallProgram], tuple[int, int]]
+ProgramRunner = Callable[[SyscallProgram], tuple[int, int]]
 
 
-@pytest.fixture(params=[by_code, walk], ids=["code", "python"])
-def walked(request: pytest.FixtureRequest) -> Walked:
-    """Walk a table in a process of its own and return (its exit status, the table's memfd)."""
+@pytest.fixture(params=[run_machine_code, interpret], ids=["code", "python"])
+def run_program(request: pytest.FixtureRequest) -> ProgramRunner:
+    """Run a program in a new process and return its exit status and memfd."""
 
-    def run(table: SyscallProgram) -> tuple[int, int]:
-        fd = table.write()
+    def run(program: SyscallProgram) -> tuple[int, int]:
+        fd = program.write()
         pid = os.fork()
         if pid == 0:
             try:
@@ -65,30 +65,30 @@ def result(fd: int, index: int) -> int:
     return int(struct.unpack("q", os.pread(fd, 8, index * ENTRY_BYTES + RESULT * 8))[0])
 
 
-def test_calls_are_made_one_after_another_and_their_results_kept(walked: Walked, tmp_path: Path) -> None:
-    table = SyscallProgram()
+def test_calls_run_in_order_and_store_results(run_program: ProgramRunner, tmp_path: Path) -> None:
+    program = SyscallProgram()
     path = str(tmp_path / "made")
-    opened = table.call("openat", -100, path, os.O_CREAT | os.O_WRONLY, 0o600, store=table.next_argument(0))
-    written = table.call("write", -1, b"hello", 5)
-    table.call("exit_group", 5)
-    status, fd = walked(table)
+    opened = program.call("openat", -100, path, os.O_CREAT | os.O_WRONLY, 0o600, store=program.next_argument(0))
+    written = program.call("write", -1, b"hello", 5)
+    program.call("exit_group", 5)
+    status, fd = run_program(program)
     assert status == 5
     assert (tmp_path / "made").read_text() == "hello"
     assert result(fd, opened) >= 3
     assert result(fd, written) == 5
-    assert find_failure(fd, table.contexts) is None
+    assert find_failure(fd, program.contexts) is None
     os.close(fd)
 
 
-def test_what_fails_ends_it_and_is_told(walked: Walked, tmp_path: Path) -> None:
-    table = SyscallProgram()
-    table.step = "mount"
-    table.call("mkdirat", -100, str(tmp_path), 0o755, target="/there", accept=-errno.EEXIST)
-    table.call("mkdirat", -100, str(tmp_path / "no" / "no"), 0o755, target="/not there")
-    table.call("mkdirat", -100, str(tmp_path / "never"), 0o755)
-    status, fd = walked(table)
+def test_failing_call_exits_and_is_reported(run_program: ProgramRunner, tmp_path: Path) -> None:
+    program = SyscallProgram()
+    program.step = "mount"
+    program.call("mkdirat", -100, str(tmp_path), 0o755, target="/there", accept=-errno.EEXIST)
+    program.call("mkdirat", -100, str(tmp_path / "no" / "no"), 0o755, target="/not there")
+    program.call("mkdirat", -100, str(tmp_path / "never"), 0o755)
+    status, fd = run_program(program)
     assert status == 127
-    failed = find_failure(fd, table.contexts)
+    failed = find_failure(fd, program.contexts)
     assert failed is not None
     assert describe_failure(*failed) == {
         "step": "mount",
@@ -101,46 +101,46 @@ def test_what_fails_ends_it_and_is_told(walked: Walked, tmp_path: Path) -> None:
     os.close(fd)
 
 
-def test_ways_part_by_result(walked: Walked, tmp_path: Path) -> None:
-    table = SyscallProgram()
+def test_branches_depend_on_result(run_program: ProgramRunner, tmp_path: Path) -> None:
+    program = SyscallProgram()
     calls: list[tuple[str, str | None, int]] = [("chdir", "/", 0), ("chdir", "/no", 0), ("chdir", "/no", -errno.ENOENT)]
     for place, (name, argument, accept) in enumerate([*calls, ("setsid", None, 0)]):
-        ways, done = (Label(), Label(), Label()), Label()
+        branches, done = (Label(), Label(), Label()), Label()
         arguments = () if argument is None else (argument,)
-        table.call(name, *arguments, accept=accept, error=ways[0], zero=ways[1], positive=ways[2])
-        for digit, label in enumerate(ways, 1):
-            table.place(label)
-            table.call("mkdirat", -100, str(tmp_path / f"{place}-{digit}"), 0o755)
-            table.jump(done)
-        table.place(done)
-    table.call("exit_group", 0)
-    status, fd = walked(table)
+        program.call(name, *arguments, accept=accept, error=branches[0], zero=branches[1], positive=branches[2])
+        for digit, label in enumerate(branches, 1):
+            program.place(label)
+            program.call("mkdirat", -100, str(tmp_path / f"{place}-{digit}"), 0o755)
+            program.jump(done)
+        program.place(done)
+    program.call("exit_group", 0)
+    status, fd = run_program(program)
     assert status == 0
     assert sorted(path.name for path in tmp_path.iterdir()) == ["0-2", "1-1", "2-2", "3-3"]
     os.close(fd)
 
 
-def test_a_label_may_lie_behind_and_a_word_be_set(walked: Walked, tmp_path: Path) -> None:
-    table = SyscallProgram()
+def test_backward_jump_and_set_word(run_program: ProgramRunner, tmp_path: Path) -> None:
+    program = SyscallProgram()
     again, after = Label(), Label()
-    table.jump(after)
-    table.place(again)
-    end = table.call("exit_group", 1)
-    table.call("mkdirat", -100, str(tmp_path / "never"), 0o755)
-    table.place(after)
-    table.set_word(42, table.word_address(end, 1))
-    table.jump(again)
-    status, fd = walked(table)
+    program.jump(after)
+    program.place(again)
+    end = program.call("exit_group", 1)
+    program.call("mkdirat", -100, str(tmp_path / "never"), 0o755)
+    program.place(after)
+    program.set_word(42, program.word_address(end, 1))
+    program.jump(again)
+    status, fd = run_program(program)
     assert status == 42
     assert list(tmp_path.iterdir()) == []
     os.close(fd)
 
 
-def test_a_failure_without_a_call(walked: Walked) -> None:
-    table = SyscallProgram()
-    table.fail(errno.EACCES, target="x", message="denied")
-    status, fd = walked(table)
-    failed = find_failure(fd, table.contexts)
+def test_a_failure_without_a_call(run_program: ProgramRunner) -> None:
+    program = SyscallProgram()
+    program.fail(errno.EACCES, target="x", message="denied")
+    status, fd = run_program(program)
+    failed = find_failure(fd, program.contexts)
     assert (status, failed and describe_failure(*failed)["message"], failed and failed[1]) == (
         127,
         "denied",
@@ -149,73 +149,74 @@ def test_a_failure_without_a_call(walked: Walked) -> None:
     os.close(fd)
 
 
-def test_large_results_are_no_errors(walked: Walked) -> None:
-    table = SyscallProgram()
+def test_large_results_are_not_errors(run_program: ProgramRunner) -> None:
+    program = SyscallProgram()
     at = 0x10_8000_0000
-    mapped = table.call("mmap", at, 4096, mmap.PROT_READ, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x100000, -1, 0)
-    table.call("exit_group", 0)
-    status, fd = walked(table)
+    mapped = program.call("mmap", at, 4096, mmap.PROT_READ, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x100000, -1, 0)
+    program.call("exit_group", 0)
+    status, fd = run_program(program)
     assert (status, result(fd, mapped)) == (0, at)
     os.close(fd)
 
 
-def test_equal_data_is_kept_once_unless_calls_may_change_it() -> None:
-    table = SyscallProgram()
-    assert table.intern("/dev/null") == table.intern("/dev/null")
-    assert table.allocate(b"x") != table.allocate(b"x")
-    assert table.intern(b"") % 8 == 0
+def test_equal_data_is_shared_unless_mutable() -> None:
+    program = SyscallProgram()
+    assert program.intern("/dev/null") == program.intern("/dev/null")
+    assert program.allocate(b"x") != program.allocate(b"x")
+    assert program.intern(b"") % 8 == 0
 
 
-def described(table: SyscallProgram) -> list[list[int | bytes]]:
-    """Say what each entry does, whatever lies where in the data."""
+def describe_entries(program: SyscallProgram) -> list[list[int | bytes]]:
+    """Describe each entry independently of the data layout."""
 
     def word(value: int) -> int | bytes:
         at = value - BASE - DATA_OFFSET
-        if not 0 <= at < len(table._data):
+        if not 0 <= at < len(program._data):
             return value
-        end = table._data.find(b"\0", at)
-        return bytes(table._data[at : end if end > at else at + 24])  # a text, or a structure that begins with a zero
+        end = program._data.find(b"\0", at)
+        # A string, or a structure that starts with a zero.
+        return bytes(program._data[at : end if end > at else at + 24])
 
-    words = [word(value) for value in table._words]
+    words = [word(value) for value in program._words]
     return [words[at : at + WORDS] for at in range(0, len(words), WORDS)]
 
 
-def test_what_jobs_have_in_common_is_as_if_worked_out_for_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    def table_of(job: str) -> SyscallProgram:
+def test_cached_fragments_match_fresh_compilation(monkeypatch: pytest.MonkeyPatch) -> None:
+    def compile_job(job: str) -> SyscallProgram:
         job_dir, binds = Path("/jobs", job), [Bind(source=f"/vol/{job}", target="/data/x", is_read_only=True)]
         masked, read_only = ("/proc/keys", "/proc/kcore"), ("/proc/bus", "/proc/sys")
         files = KernelPaths(masked_files=masked, masked_dirs=("/proc/acpi",), read_only=read_only, has_mqueue=True)
         cgroups = {name: f"/sys/fs/cgroup/{name}/{job}" for name in ("cpu", "memory")}
         upper, work = job_dir / "upper", job_dir / "work"
         steps = plan(lower=[Path("/l")], upper=upper, work=work, kernel=files, binds=binds, cgroups=cgroups)
-        table = SyscallProgram()
-        table.call("setsid")
-        RootBuilder(table, f"/jobs/{job}/root", ReservedFds(20, 21, 22, 23, 24)).add_steps(
+        program = SyscallProgram()
+        program.call("setsid")
+        RootBuilder(program, f"/jobs/{job}/root", ReservedFds(20, 21, 22, 23, 24)).add_steps(
             [*steps, ("file", "/etc/motd")]
         )
-        return table
+        return program
 
     monkeypatch.setattr(root, "_SEEN_MAX", 0)
-    apart = [table_of(job) for job in ("a", "bb")]
+    uncached = [compile_job(job) for job in ("a", "bb")]
     monkeypatch.undo()
     monkeypatch.setattr(root, "_SEEN", set())
     monkeypatch.setattr(root, "_PASSAGES", {})
-    together = [table_of(job) for job in ("other", "a", "bb", "a")][1:]
+    cached = [compile_job(job) for job in ("other", "a", "bb", "a")][1:]
     assert root._FRAGMENTS
-    for one, other in zip([*apart, apart[0]], together, strict=True):
-        assert described(one) == described(other)
+    for one, other in zip([*uncached, uncached[0]], cached, strict=True):
+        assert describe_entries(one) == describe_entries(other)
         assert one.contexts == other.contexts
 
 
-def test_a_table_that_is_too_long_is_refused() -> None:
-    table = SyscallProgram()
+def test_oversized_program_is_rejected() -> None:
+    program = SyscallProgram()
     for _ in range(DATA_OFFSET // ENTRY_BYTES):
-        table.call("setsid")
+        program.call("setsid")
     with pytest.raises(KernelError) as caught:
-        table.write()
+        program.write()
     assert caught.value.errno == errno.E2BIG
 
 
-def test_the_two_machine_codes_agree_with_the_tables_words() -> None:
+def test_machine_code_matches_entry_layout() -> None:
     assert (len(zygote.CODE["x86_64"]), len(zygote.CODE["aarch64"])) == (89, 100)
     assert ENTRY_BYTES == WORDS * 8 == 104

@@ -1,4 +1,4 @@
-"""The files step: what a job finds in its root, and that nothing is left of it afterwards."""
+"""The files step: the content of a job's root, and cleanup afterwards."""
 
 import asyncio
 import hashlib
@@ -24,7 +24,7 @@ from hostd.runtime.storage.manager import FilesState, FilesStep
 from hostd.types import MIB, BindMount, JobSpec, Layer, VolumeMount
 from rootfs.types import ImageConfig
 from rootfs.types import Layer as ImageLayer
-from tests.hostd.runtime.storage.test_temp_disks import loops_of
+from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
 from tests.rootfs.tars import file, folder, link, tar_of
 from tests.rootfs.test_artifacts import CONTENT, DIGEST, Server
 from tests.support import web
@@ -38,7 +38,7 @@ import contextlib, json, os, sys
 from pathlib import Path
 from hostd.runtime.spawner.root import ReservedFds, RootBuilder
 from hostd.runtime.spawner.syscall_program import WORDS, ZERO, SyscallProgram
-from tests.hostd.runtime.walking import walk
+from tests.hostd.runtime.interpreter import interpret
 state = json.load(sys.stdin)
 os.umask(0)
 program, reserved = SyscallProgram(), ReservedFds(20, 21, 22, 23, 24)
@@ -52,7 +52,7 @@ last = program.length
 program.set_word(0, 0)
 program._words[last * WORDS + ZERO] = 1 << 40  # Jump out of the program, which returns here.
 with contextlib.suppress(IndexError):
-    walk(program.write())
+    interpret(program.write())
 def can_write(path):
     try:
         with open(path, "w") as file:
@@ -73,9 +73,7 @@ print(json.dumps(eval(state["look"])))
 async def step(tmp_path: Path) -> AsyncIterator[FilesStep]:
     found = FilesStep(tmp_path / "state")
     await found.open()
-    found.disks.unavailable_reason = (
-        "these tests look twice into the same files, which a disk of the job's own allows once"
-    )
+    found.disks.unavailable_reason = "these tests mount the same files twice, which a temp disk does not allow"
     yield found
     await found.close()
 
@@ -93,82 +91,98 @@ def job(*layers: Layer, **fields: Any) -> JobSpec:
     return JobSpec(id="web-1", layers=layers, args=("true",), **fields)
 
 
-def look(state: FilesState, what: str) -> Any:
-    # A volatile overlay is mounted once in its life; a test may look twice at what lies in the same one.
+def evaluate_in_root(state: FilesState, expression: str) -> Any:
+    # A volatile overlay can be mounted only once, but a test may inspect the same one twice.
     shutil.rmtree(Path(state.writable) / "work/work", ignore_errors=True)
     command = ["unshare", "--mount", "--pid", "--fork", "--ipc", "--uts", "--net", "--propagation", "private"]
-    said = subprocess.run(
+    output = subprocess.run(
         [*command, sys.executable, "-c", INSIDE],
-        input=json.dumps({"root": state.root, "plan": state.plan, "look": what}),
+        input=json.dumps({"root": state.root, "plan": state.plan, "look": expression}),
         capture_output=True,
         text=True,
         check=False,
         cwd=Path(__file__).parents[4],
     )
-    assert said.returncode == 0, said.stderr
-    return json.loads(said.stdout)
+    assert output.returncode == 0, output.stderr
+    return json.loads(output.stdout)
 
 
 def tree(path: Path) -> list[str]:
-    return sorted(str(each.relative_to(path)) for each in path.rglob("*"))
+    return sorted(str(item.relative_to(path)) for item in path.rglob("*"))
 
 
-async def test_upper_layers_win_and_the_job_has_its_own_names(step: FilesStep) -> None:
+async def test_upper_layers_win_and_job_has_own_hostname(step: FilesStep) -> None:
     top = layer(step, file("app/run", b"new"), file("etc/.wh.passwd"))
     spec = job(base(step), layer(step, file("app/run", b"old")), top, working_dir="/srv/app")
     state = await step.apply(spec, hostname="web-1", nameserver="100.100.0.1", ip="100.100.0.7")
-    what = "[content('/app/run'), os.path.exists('/etc/passwd'), os.path.isdir('/srv/app')]"
-    assert look(state, what) == ["new", False, True]
+    expression = "[content('/app/run'), os.path.exists('/etc/passwd'), os.path.isdir('/srv/app')]"
+    assert evaluate_in_root(state, expression) == ["new", False, True]
     etc = "[content('/etc/' + name) for name in ('hostname', 'resolv.conf', 'hosts')]"
-    hostname, resolv_conf, hosts = look(state, etc)
+    hostname, resolv_conf, hosts = evaluate_in_root(state, etc)
     assert (hostname, resolv_conf) == ("web-1\n", "nameserver 100.100.0.1\n")
     assert hosts.splitlines()[-1] == "100.100.0.7\tweb-1"
 
 
-async def test_an_image_may_have_127_layers_and_name_one_twice(step: FilesStep) -> None:
+async def test_image_can_have_127_layers_and_duplicates(step: FilesStep) -> None:
     layers = [layer(step, file(f"{number}"), file("newest", b"%d" % number)) for number in range(126)]
     state = await step.apply(job(layers[3], *layers), hostname="web-1")
-    assert look(state, "[content('/newest'), sum(name.isdigit() for name in os.listdir('/'))]") == ["125", 126]
+    assert evaluate_in_root(state, "[content('/newest'), sum(name.isdigit() for name in os.listdir('/'))]") == [
+        "125",
+        126,
+    ]
     await step.undo("web-1")
     state = await step.apply(job(layers[0], layers[3], layers[1], layers[3]), hostname="web-1")
-    assert look(state, "[content('/newest'), os.path.exists('/0')]") == ["3", True]
+    assert evaluate_in_root(state, "[content('/newest'), os.path.exists('/0')]") == ["3", True]
 
 
-async def test_a_layer_may_remove_all_that_was_there(step: FilesStep) -> None:
+async def test_layer_can_remove_all_lower_content(step: FilesStep) -> None:
     state = await step.apply(job(base(step), layer(step, file(".wh..wh..opq"), file("new"))), hostname="web-1")
-    assert look(state, "[os.path.exists(path) for path in ('/data', '/etc/passwd', '/new')]") == [False, False, True]
+    assert evaluate_in_root(state, "[os.path.exists(path) for path in ('/data', '/etc/passwd', '/new')]") == [
+        False,
+        False,
+        True,
+    ]
 
 
-async def test_host_network_job_asks_the_hosts_nameservers(step: FilesStep) -> None:
+async def test_host_network_job_uses_host_nameservers(step: FilesStep) -> None:
     state = await step.apply(job(base(step)), hostname="web-1")
-    assert look(state, "content('/etc/resolv.conf')") == Path("/etc/resolv.conf").read_text()
+    assert evaluate_in_root(state, "content('/etc/resolv.conf')") == Path("/etc/resolv.conf").read_text()
 
 
-async def test_root_is_minimal_and_closed(step: FilesStep) -> None:
+async def test_root_is_minimal_and_restricted(step: FilesStep) -> None:
     state = await step.apply(job(base(step)), hostname="web-1", nameserver="100.100.0.1")
-    devices = look(state, "sorted(os.listdir('/dev'))")
+    devices = evaluate_in_root(state, "sorted(os.listdir('/dev'))")
     assert set(devices) - {"mqueue"} == {
         ".hostd-init", "fd", "full", "null", "ptmx", "pts", "random", "shm", "stderr", "stdin", "stdout", "tty",
         "urandom", "zero",
     }  # fmt: skip
-    assert look(state, "[can_write('/dev/null'), can_write('/dev/shm/x'), can_write('/x')]") == [True, True, True]
+    assert evaluate_in_root(state, "[can_write('/dev/null'), can_write('/dev/shm/x'), can_write('/x')]") == [
+        True,
+        True,
+        True,
+    ]
     closed = [
         "/proc/sys/kernel/hostname",
         "/proc/sysrq-trigger",
         "/sys/kernel/mm/ksm/run",
         "/proc/irq/default_smp_affinity",
     ]
-    assert look(state, f"[can_write(path) for path in {closed}]") == [False] * len(closed)
-    assert look(state, "[len(content('/proc/kcore') or ''), content('/proc/timer_list') or '']") == [0, ""]
-    assert look(state, "[os.listdir('/sys/firmware'), os.path.exists('/sys/fs/cgroup/memory')]") == [[], False]
-    assert look(state, "oct(os.stat('/dev/null').st_mode)") == oct(0o20666)
-    assert look(state, "os.stat('/').st_mode & 0o777") == 0o755
+    assert evaluate_in_root(state, f"[can_write(path) for path in {closed}]") == [False] * len(closed)
+    assert evaluate_in_root(state, "[len(content('/proc/kcore') or ''), content('/proc/timer_list') or '']") == [0, ""]
+    assert evaluate_in_root(state, "[os.listdir('/sys/firmware'), os.path.exists('/sys/fs/cgroup/memory')]") == [
+        [],
+        False,
+    ]
+    assert evaluate_in_root(state, "oct(os.stat('/dev/null').st_mode)") == oct(0o20666)
+    assert evaluate_in_root(state, "os.stat('/').st_mode & 0o777") == 0o755
 
 
-async def test_init_and_certificates_of_the_host_are_there(step: FilesStep) -> None:
+async def test_root_contains_init_and_host_certificates(step: FilesStep) -> None:
     state = await step.apply(job(base(step)), hostname="web-1")
-    said = look(state, "[os.access('/dev/.hostd-init', os.X_OK), content('/etc/ssl/certs/ca-certificates.crt')[:9999]]")
-    assert said == [True, Path("/etc/ssl/certs/ca-certificates.crt").read_text()[:9999]]
+    output = evaluate_in_root(
+        state, "[os.access('/dev/.hostd-init', os.X_OK), content('/etc/ssl/certs/ca-certificates.crt')[:9999]]"
+    )
+    assert output == [True, Path("/etc/ssl/certs/ca-certificates.crt").read_text()[:9999]]
 
 
 def certificate(text: str) -> str:
@@ -180,7 +194,7 @@ def certificate(text: str) -> str:
     [
         ([], ["/etc/ssl/certs/ca-certificates.crt"]),
         ([link("etc/ssl/cert.pem", "certs/ca-certificates.crt")], ["/etc/ssl/cert.pem"]),
-        # as Fedora has them
+        # Fedora's layout
         (
             [
                 folder("etc/pki/tls/certs"),
@@ -197,11 +211,11 @@ async def test_an_image_keeps_its_own_certificates(step: FilesStep, members: lis
     spec = job(base(step), found, layer(step, file("app")))
     state = await step.apply(spec, hostname="web-1")
     host = Path("/etc/ssl/certs/ca-certificates.crt").read_text()
-    assert look(state, f"[content(place) for place in {places}]") == [host + "\n" + certificate("company")] * len(
-        places
-    )
+    assert evaluate_in_root(state, f"[content(place) for place in {places}]") == [
+        host + "\n" + certificate("company")
+    ] * len(places)
     if len(members) > 1:
-        assert look(state, "os.readlink('/etc/ssl/certs')") == "../pki/tls/certs"
+        assert evaluate_in_root(state, "os.readlink('/etc/ssl/certs')") == "../pki/tls/certs"
     await step.undo("web-1")
     await step.collect([layer.digest for layer in spec.layers])
     host_layers = step.layers.path.parent / "host"
@@ -210,28 +224,31 @@ async def test_an_image_keeps_its_own_certificates(step: FilesStep, members: lis
     assert len(list(host_layers.iterdir())) == 1
 
 
-async def test_what_a_job_writes_stays_its_own_and_goes_with_it(step: FilesStep, tmp_path: Path) -> None:
+async def test_job_writes_are_private_and_removed_with_job(step: FilesStep, tmp_path: Path) -> None:
     lower = base(step)
     state = await step.apply(job(lower), hostname="web-1")
-    assert look(state, "[can_write('/etc/passwd'), can_write('/etc/ssl/certs/ca-certificates.crt')]") == [True, True]
+    assert evaluate_in_root(state, "[can_write('/etc/passwd'), can_write('/etc/ssl/certs/ca-certificates.crt')]") == [
+        True,
+        True,
+    ]
     assert (step.layers.path_of(lower.digest) / "etc/passwd").read_text() == "root"
     await step.undo("web-1")
     await step.close()
     assert tree(tmp_path / "state/jobs") == []
 
 
-async def test_volumes_are_kept_and_read_only_is_read_only(step: FilesStep, tmp_path: Path) -> None:
+async def test_volumes_persist_and_read_only_is_enforced(step: FilesStep, tmp_path: Path) -> None:
     volumes = (VolumeMount(name="data", path="/data"), VolumeMount(name="ro", path="/data/ro", is_read_only=True))
     spec = job(base(step), volumes=volumes)
     state = await step.apply(spec, hostname="web-1")
-    assert look(state, "[can_write('/data/x'), can_write('/data/ro/x')]") == [True, False]
+    assert evaluate_in_root(state, "[can_write('/data/x'), can_write('/data/ro/x')]") == [True, False]
     await step.undo("web-1")
     assert step.volumes.names() == ("data", "ro")
     assert (tmp_path / "state/volumes/data/x").read_text() == "x"
     assert step.volumes.users("data") == ()
 
 
-async def test_a_volume_with_a_size_is_as_large_as_that(step: FilesStep, tmp_path: Path) -> None:
+async def test_volume_size_is_enforced(step: FilesStep, tmp_path: Path) -> None:
     step.disks.unavailable_reason = ""
     volumes = (
         VolumeMount(name="data", path="/data", size_bytes=64 * MIB),
@@ -239,40 +256,49 @@ async def test_a_volume_with_a_size_is_as_large_as_that(step: FilesStep, tmp_pat
     )
     state = await step.apply(job(base(step), volumes=volumes), hostname="web-1")
     assert len(state.volume_devices) == 2
-    what = "[can_write('/data/x'), can_write('/data/ro/x'), os.statvfs('/data').f_blocks * 4096, os.listdir('/data')]"
-    written, written_read_only, size_bytes, names = look(state, what)
+    expression = (
+        "[can_write('/data/x'), can_write('/data/ro/x'), os.statvfs('/data').f_blocks * 4096, os.listdir('/data')]"
+    )
+    written, written_read_only, size_bytes, names = evaluate_in_root(state, expression)
     assert (written, written_read_only, sorted(names)) == (True, False, ["ro", "x"])
     assert 32 * MIB < size_bytes <= 64 * MIB
     await step.undo("web-1")
     await step.close()
-    assert loops_of(tmp_path / "state/volumes") == []
+    assert loop_devices_in(tmp_path / "state/volumes") == []
 
 
 @pytest.mark.parametrize("size_bytes", [0, 64 * MIB])
-async def test_a_new_volume_begins_as_the_images_folder(step: FilesStep, size_bytes: int) -> None:
+async def test_new_volume_is_initialized_from_image(step: FilesStep, size_bytes: int) -> None:
     step.disks.unavailable_reason = ""
     data = folder("srv/data", mode=0o750, uid=1000)
     members = [data, file("srv/data/old"), file("srv/data/own", b"own", uid=1001), file("srv/data/.hidden")]
-    links = [link("data", "/srv/data"), link("out", "/usr/share")]  # the host's has files
+    links = [link("data", "/srv/data"), link("out", "/usr/share")]  # /usr/share is not empty on the host.
     low = layer(step, *members, *links, folder("usr/share"), folder("empty", uid=7))
     top = layer(step, data, file("srv/data/.wh.old"), link("srv/data/link", "/etc/passwd"))
     volumes = tuple(
         VolumeMount(name=name, path=f"/{name}", size_bytes=size_bytes) for name in ("data", "out", "empty", "new")
     )
     state = await step.apply(job(low, top, volumes=volumes), hostname="web-1")
-    what = (
+    expression = (
         "[sorted(os.listdir('/data')), os.readlink('/data/link'), os.stat('/data/own').st_uid, "
         "oct(os.stat('/data').st_mode), os.listdir('/out'), "
         "[os.stat(path).st_uid for path in ('/data', '/empty', '/new')]]"
     )
-    assert look(state, what) == [[".hidden", "link", "own"], "/etc/passwd", 1001, "0o40750", [], [1000, 7, 0]]
+    assert evaluate_in_root(state, expression) == [
+        [".hidden", "link", "own"],
+        "/etc/passwd",
+        1001,
+        "0o40750",
+        [],
+        [1000, 7, 0],
+    ]
     await step.undo("web-1")
-    changed = layer(step, file("data/newer"))  # of an image that comes later it takes nothing
+    changed = layer(step, file("data/newer"))  # A later image does not change the volume.
     state = await step.apply(job(changed, volumes=volumes[:1]), hostname="web-1")
-    assert look(state, "sorted(os.listdir('/data'))") == [".hidden", "link", "own"]
+    assert evaluate_in_root(state, "sorted(os.listdir('/data'))") == [".hidden", "link", "own"]
 
 
-async def test_a_volume_that_is_too_small_for_what_the_image_has_is_not_made(step: FilesStep) -> None:
+async def test_volume_too_small_for_image_content_is_not_created(step: FilesStep) -> None:
     step.disks.unavailable_reason = ""
     big = layer(step, file("data/big", os.urandom(20 * MIB)))
     with pytest.raises(HostFull):
@@ -280,7 +306,7 @@ async def test_a_volume_that_is_too_small_for_what_the_image_has_is_not_made(ste
     assert step.volumes.names() == ()
 
 
-async def test_binds_of_files_and_folders(step: FilesStep, tmp_path: Path) -> None:
+async def test_binds_of_files_and_directories(step: FilesStep, tmp_path: Path) -> None:
     (tmp_path / "run").mkdir()
     (tmp_path / "run/file").write_text("hello")
     mounts = (
@@ -288,18 +314,18 @@ async def test_binds_of_files_and_folders(step: FilesStep, tmp_path: Path) -> No
         BindMount(source=str(tmp_path / "run/file"), path="/opt/deep/file", is_read_only=False),
     )
     state = await step.apply(job(base(step), mounts=mounts), hostname="web-1")
-    assert look(state, "[content('/run/hostd/file'), content('/opt/deep/file')]") == ["hello", "hello"]
-    assert look(state, "[can_write('/run/hostd/x'), can_write('/opt/deep/file')]") == [False, True]
+    assert evaluate_in_root(state, "[content('/run/hostd/file'), content('/opt/deep/file')]") == ["hello", "hello"]
+    assert evaluate_in_root(state, "[can_write('/run/hostd/x'), can_write('/opt/deep/file')]") == [False, True]
 
 
-async def test_link_in_an_image_cannot_lead_a_mount_out(step: FilesStep, tmp_path: Path) -> None:
+async def test_image_symlink_cannot_redirect_mount(step: FilesStep, tmp_path: Path) -> None:
     outside = tmp_path / "outside"
     outside.mkdir()
     up = "../../../../../../../.." + str(outside)
     evil = layer(step, folder("./"), folder(str(outside)[1:]), link("data", str(outside)), link("up", up))
     volumes = (VolumeMount(name="a", path="/data/x"), VolumeMount(name="b", path="/up/y"))
     state = await step.apply(job(evil, volumes=volumes), hostname="web-1")
-    assert look(state, "[can_write('/data/x/f'), can_write('/up/y/f')]") == [True, True]
+    assert evaluate_in_root(state, "[can_write('/data/x/f'), can_write('/up/y/f')]") == [True, True]
     assert tree(outside) == []
 
 
@@ -322,7 +348,7 @@ async def test_orphans_are_found_by_name_and_apply_replaces_one(step: FilesStep,
     assert not (Path(state.root).parent / "upper/old").exists()
 
 
-async def test_restart_cleans_what_a_crash_left_and_finds_its_layers(step: FilesStep, tmp_path: Path) -> None:
+async def test_restart_cleans_up_after_crash_and_keeps_layers(step: FilesStep, tmp_path: Path) -> None:
     lower = base(step)
     await step.apply(job(lower), hostname="web-1")
     (tmp_path / "state/jobs/.gone-abc/upper").mkdir(parents=True)
@@ -336,62 +362,62 @@ async def test_restart_cleans_what_a_crash_left_and_finds_its_layers(step: Files
     await again.close()
 
 
-async def test_layer_that_is_nowhere_is_told(step: FilesStep, tmp_path: Path) -> None:
+async def test_missing_layer_is_reported(step: FilesStep, tmp_path: Path) -> None:
     with pytest.raises(ImageNotFound, match="no reachable host has it"):
         await step.apply(job(Layer(digest="sha256:" + "0" * 64, size_bytes=1)), hostname="web-1")
     assert tree(tmp_path / "state/jobs") == []
 
 
-async def test_layer_that_leads_out_does_not_start(step: FilesStep, tmp_path: Path) -> None:
+async def test_layer_with_path_traversal_is_rejected(step: FilesStep, tmp_path: Path) -> None:
     with pytest.raises(LaunchFailed) as caught:
         await step.apply(job(layer(step, file("../x"))), hostname="web-1")
     assert caught.value.detail["step"] == "files"
     assert tree(tmp_path / "state/jobs") == []
 
 
-async def test_a_slug_that_unpacks_to_too_much_leaves_nothing_and_says_so(step: FilesStep, tmp_path: Path) -> None:
+async def test_oversized_slug_is_rejected_and_cleaned_up(step: FilesStep, tmp_path: Path) -> None:
     bomb = layer(step, folder("./"), file("app/zeros", bytes(3_000_000)))
     many = layer(step, folder("./"), *(file(f"app/{number}") for number in range(100)))
-    for slug, why in ((bomb, "unpacks to more than 1000000 bytes"), (many, "more than 61 entries")):
-        with pytest.raises(LaunchFailed, match=why):
+    for slug, reason in ((bomb, "unpacks to more than 1000000 bytes"), (many, "more than 61 entries")):
+        with pytest.raises(LaunchFailed, match=reason):
             await step.apply(job(msgspec.structs.replace(slug, unpacked_bytes_max=1_000_000)), hostname="web-1")
         assert tree(tmp_path / "state/layers") == []
-        await step.apply(job(slug), hostname="web-1")  # as an image of the operator's
+        await step.apply(job(slug), hostname="web-1")  # An operator's image has no such limit.
         await step.undo("web-1")
         await step.collect(())
 
 
 @asynccontextmanager
 async def serving(raw: bytes) -> AsyncIterator[tuple[str, list[None]]]:
-    """Answer every request with these bytes; yield the address, and a list with one item for each request."""
-    asked: list[None] = []
+    """Serve `raw` for every request. Yield the address and a list that gets one item per request."""
+    requests: list[None] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
-        asked.append(None)
+        requests.append(None)
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\nConnection: close\r\n\r\n" % len(raw) + raw)
         await writer.drain()
         writer.close()
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
-        yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", asked
+        yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", requests
 
 
-async def test_layer_is_fetched_once_and_its_download_thrown_away(step: FilesStep, tmp_path: Path) -> None:
+async def test_layer_is_fetched_once_and_download_is_deleted(step: FilesStep, tmp_path: Path) -> None:
     raw = tar_of(folder("./"), file("app", b"x"))
     digest = "sha256:" + hashlib.sha256(raw).hexdigest()
-    async with serving(raw) as (address, asked):
+    async with serving(raw) as (address, requests):
         remote = Layer(digest=digest, size_bytes=len(raw), url=f"{address}/x")
         for number in range(3):
             await step.apply(JobSpec(id=f"web-{number}", layers=(remote,), args=("true",)), hostname="web")
-    assert len(asked) == 1
+    assert len(requests) == 1
     assert list((tmp_path / "state/downloads/blobs/sha256").iterdir()) == []
     gone = Layer(digest="sha256:" + "0" * 64, size_bytes=1, url=f"{address}/x")
     with pytest.raises(Unavailable):
         await step.apply(job(gone), hostname="web-1")
 
 
-async def test_a_layer_that_another_host_gave_can_be_given_to_a_third(tmp_path: Path) -> None:
+async def test_layer_from_peer_can_be_served_to_third_host(tmp_path: Path) -> None:
     raw = tar_of(folder("./"), file("app", b"x"))
     digest = "sha256:" + hashlib.sha256(raw).hexdigest()
     async with serving(raw) as (address, _):
@@ -402,7 +428,7 @@ async def test_a_layer_that_another_host_gave_can_be_given_to_a_third(tmp_path: 
     assert step.images.blob(digest).read_bytes() == raw
 
 
-async def test_layers_are_in_use_from_the_first_step_of_a_start_to_its_undo(step: FilesStep) -> None:
+async def test_layers_are_in_use_from_apply_until_undo(step: FilesStep) -> None:
     digests = []
     for number in range(4):
         one = layer(step, file(f"f{number}"))
@@ -426,11 +452,11 @@ async def test_concurrent_starts_do_not_disturb_each_other(step: FilesStep) -> N
 
 async def test_nothing_is_mounted_on_the_host(step: FilesStep, tmp_path: Path) -> None:
     state = await step.apply(job(base(step)), hostname="web-1")
-    look(state, "1")
+    evaluate_in_root(state, "1")
     assert str(tmp_path) not in Path("/proc/self/mountinfo").read_text()
 
 
-async def test_daemon_with_a_strict_umask_makes_roots_that_others_can_read(tmp_path: Path) -> None:
+async def test_root_is_readable_despite_strict_umask(tmp_path: Path) -> None:
     before = os.umask(0o077)
     try:
         step = FilesStep(tmp_path / "state")
@@ -440,11 +466,13 @@ async def test_daemon_with_a_strict_umask_makes_roots_that_others_can_read(tmp_p
     finally:
         os.umask(before)
     paths = ["/", "/etc", "/etc/ssl/certs", "/a", "/data", "/.hostd/init", "/etc/hosts"]
-    assert look(state, f"[os.stat(path).st_mode & 0o777 for path in {paths}]") == [0o755] * (len(paths) - 1) + [0o644]
+    assert evaluate_in_root(state, f"[os.stat(path).st_mode & 0o777 for path in {paths}]") == [0o755] * (
+        len(paths) - 1
+    ) + [0o644]
     await step.close()
 
 
-async def test_missing_init_says_what_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_init_error_names_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(init, "IMAGES", {})
     monkeypatch.setattr(init, "TINI", tmp_path / "nosuch")
     step = FilesStep(tmp_path / "state")
@@ -475,12 +503,12 @@ ZERO = Layer(digest="sha256:" + "0" * 64, size_bytes=1)
         {"id": "../x"},
     ],
 )
-def test_names_that_lead_out_are_refused(fields: dict[str, Any]) -> None:
+def test_names_with_path_traversal_are_rejected(fields: dict[str, Any]) -> None:
     with pytest.raises(Invalid):
         check_files(JobSpec(**{"id": "web-1", "layers": (ZERO,), "args": ("true",), **fields}))
 
 
-async def test_mount_of_what_is_not_there_is_refused_and_leaves_nothing(step: FilesStep, tmp_path: Path) -> None:
+async def test_missing_mount_source_is_rejected_and_cleaned_up(step: FilesStep, tmp_path: Path) -> None:
     spec = job(base(step), mounts=(BindMount(source=str(tmp_path / "nosuch"), path="/x"),))
     with pytest.raises(InvalidSpec, match="nosuch"):
         await step.apply(spec, hostname="web-1")
@@ -489,14 +517,14 @@ async def test_mount_of_what_is_not_there_is_refused_and_leaves_nothing(step: Fi
     assert tree(tmp_path / "state/jobs") == []
 
 
-async def test_a_path_in_a_volume_is_not_mounted_for_another_job(step: FilesStep, tmp_path: Path) -> None:
+async def test_mount_source_inside_volume_is_rejected(step: FilesStep, tmp_path: Path) -> None:
     (step.volumes.ensure("shared") / "public").symlink_to(tmp_path)
     spec = job(base(step), mounts=(BindMount(source=str(step.volumes.path / "shared/public"), path="/x"),))
     with pytest.raises(InvalidSpec, match="is inside a volume"):
         await step.apply(spec, hostname="web-1")
 
 
-async def test_layers_unpacked_by_a_killed_process_do_not_count(tmp_path: Path) -> None:
+async def test_partially_unpacked_layers_are_ignored(tmp_path: Path) -> None:
     script = (
         "import asyncio, os, sys; from pathlib import Path; from hostd.runtime.storage.manager import FilesStep\n"
         "from hostd.types import JobSpec, Layer\n"
@@ -528,7 +556,7 @@ async def test_layers_unpacked_by_a_killed_process_do_not_count(tmp_path: Path) 
     shutil.rmtree(tmp_path / "state")
 
 
-async def test_warming_unpacks_what_stored_images_have(step: FilesStep) -> None:
+async def test_unpack_images_unpacks_stored_layers(step: FilesStep) -> None:
     kept = base(step)
     stored = ImageLayer(digest=kept.digest, size_bytes=kept.size_bytes, media_type=kept.media_type, diff_id=kept.digest)
     step.images.set_image("base", [stored], ImageConfig())
@@ -537,8 +565,8 @@ async def test_warming_unpacks_what_stored_images_have(step: FilesStep) -> None:
     await step.unpack_images()
 
 
-async def test_a_disk_that_refuses_only_ends_the_warming(step: FilesStep, caplog: pytest.LogCaptureFixture) -> None:
-    """It is a task of the daemon: what it raised had all parts closed and opened again, for ever."""
+async def test_disk_error_in_unpack_images_is_only_logged(step: FilesStep, caplog: pytest.LogCaptureFixture) -> None:
+    """Regression test: an exception in this daemon task made the daemon restart all its components in a loop."""
     kept = base(step)
     stored = ImageLayer(digest=kept.digest, size_bytes=kept.size_bytes, media_type=kept.media_type, diff_id=kept.digest)
     step.images.set_image("base", [stored], ImageConfig())
@@ -548,7 +576,7 @@ async def test_a_disk_that_refuses_only_ends_the_warming(step: FilesStep, caplog
     assert "failed to unpack images in advance" in caplog.text
 
 
-async def test_a_layer_that_two_want_at_a_time_is_fetched_once(tmp_path: Path) -> None:
+async def test_concurrent_requests_fetch_layer_once(tmp_path: Path) -> None:
     other = Server()
     async with web.serving(other.answer) as other.port:
         step = FilesStep(tmp_path / "state", peer_addresses=lambda: [f"http://127.0.0.1:{other.port}"])
@@ -570,7 +598,7 @@ async def test_layer_fetch_skips_a_host_that_stalls(
 
     async with await asyncio.start_server(stall, "127.0.0.1") as frozen, web.serving(Server().answer) as port:
         ports = frozen.sockets[0].getsockname()[1], port
-        step = FilesStep(tmp_path / "state", peer_addresses=lambda: [f"http://127.0.0.1:{each}" for each in ports])
+        step = FilesStep(tmp_path / "state", peer_addresses=lambda: [f"http://127.0.0.1:{item}" for item in ports])
         async with asyncio.timeout(5 * SLOWNESS):
             path = await step.fetch(Layer(digest=DIGEST, size_bytes=len(CONTENT)), step.images)
     assert path.read_bytes() == CONTENT

@@ -1,4 +1,4 @@
-"""Volumes with a size: what fits, who shares one, and that nothing is lost or left behind."""
+"""Size-limited volumes: capacity, sharing, durability and cleanup."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def volumes(tmp_path: Path) -> Iterator[VolumeStore]:
     found.open()
     yield found
     bound = [path.read_text() for path in Path("/sys/block").glob("loop*/loop/backing_file")]
-    assert [text for text in bound if str(tmp_path) in text] == [], "a loop device is left"
+    assert [text for text in bound if str(tmp_path) in text] == [], "a loop device was leaked"
 
 
 def mounted(volumes: VolumeStore, name: str = "data", size_bytes: int = SIZE_BYTES) -> VolumeDisk:
@@ -43,13 +43,13 @@ def inside(disk: VolumeDisk) -> Path:
 
 
 def fill(file: Path) -> int:
-    """Write until there is no room; return how much went in."""
-    said = subprocess.run(["cp", "/dev/zero", str(file)], capture_output=True, text=True, check=False).stderr
-    assert "No space left" in said
+    """Write until the volume is full and return the number of bytes written."""
+    output = subprocess.run(["cp", "/dev/zero", str(file)], capture_output=True, text=True, check=False).stderr
+    assert "No space left" in output
     return file.stat().st_size
 
 
-def test_a_full_volume_is_its_jobs_own_trouble_and_deleting_gives_the_space_back(tmp_path: Path) -> None:
+def test_full_volume_affects_only_its_job_and_deleting_frees_space(tmp_path: Path) -> None:
     host = tmp_path / "host"
     host.mkdir()
     with on_real_disk(host, 256 * MIB):
@@ -71,17 +71,17 @@ def test_a_full_volume_is_its_jobs_own_trouble_and_deleting_gives_the_space_back
         volumes.remove("other")
 
 
-def test_files_without_number_end_at_the_volumes_own(volumes: VolumeStore) -> None:
+def test_inode_count_is_limited_per_volume(volumes: VolumeStore) -> None:
     disk = mounted(volumes, size_bytes=16 * MIB)
-    made = subprocess.run(["sh", "-c", "seq 10000 | xargs touch"], cwd=inside(disk), capture_output=True, text=True)
-    assert "No space left" in made.stderr
-    # Not by the host's count of free inodes, which other tests change meanwhile.
+    created = subprocess.run(["sh", "-c", "seq 10000 | xargs touch"], cwd=inside(disk), capture_output=True, text=True)
+    assert "No space left" in created.stderr
+    # The host's count of free inodes is unusable here, because other tests change it.
     assert inside(disk).stat().st_dev != volumes.path.stat().st_dev
     assert len(list(volumes.path.rglob("*"))) < 10
     disk.close()
 
 
-def test_all_who_mount_it_see_the_same_files(volumes: VolumeStore) -> None:
+def test_all_mounts_see_same_files(volumes: VolumeStore) -> None:
     first, second = mounted(volumes), mounted(volumes)
     (inside(first) / "file").write_text("one")
     assert (inside(second) / "file").read_text() == "one"
@@ -91,12 +91,12 @@ def test_all_who_mount_it_see_the_same_files(volumes: VolumeStore) -> None:
     after_a_restart.open()
     third = mounted(after_a_restart)
     assert (inside(third) / "file").read_text() == "two"
-    assert third.device == second.device, "two file systems on one file destroy each other"
+    assert third.device == second.device, "two loop devices on one file would corrupt it"
     second.close()
     third.close()
 
 
-def test_it_grows_when_nobody_has_it_and_never_shrinks(volumes: VolumeStore) -> None:
+def test_volume_grows_when_unmounted_and_never_shrinks(volumes: VolumeStore) -> None:
     disk = mounted(volumes)
     (inside(disk) / "file").write_text("kept")
     same = mounted(volumes, size_bytes=2 * SIZE_BYTES)
@@ -111,7 +111,7 @@ def test_it_grows_when_nobody_has_it_and_never_shrinks(volumes: VolumeStore) -> 
         disk.close()
 
 
-def test_growing_that_was_cut_short_is_done_again(volumes: VolumeStore) -> None:
+def test_interrupted_resize_is_retried(volumes: VolumeStore) -> None:
     mounted(volumes).close()
     os.truncate(volumes.path_of("data"), 2 * SIZE_BYTES)
     assert volumes.size_bytes("data") == SIZE_BYTES
@@ -119,27 +119,27 @@ def test_growing_that_was_cut_short_is_done_again(volumes: VolumeStore) -> None:
     assert volumes.size_bytes("data") == 2 * SIZE_BYTES
 
 
-def test_what_was_synced_survives_a_power_cut(volumes: VolumeStore) -> None:
+def test_synced_data_survives_power_failure(volumes: VolumeStore) -> None:
     disk = mounted(volumes)
     with (inside(disk) / "file").open("w") as file:
         file.write("synced")
         file.flush()
         os.fsync(file.fileno())
-    shutil.copy(volumes.path_of("data"), volumes.path / "after")  # as the disk is at this moment
+    shutil.copy(volumes.path_of("data"), volumes.path / "after")  # Capture the current on-disk state.
     disk.close()
     again = mounted(volumes, "after")
     assert (inside(again) / "file").read_text() == "synced"
     again.close()
 
 
-def test_a_directory_from_before_stays_one(volumes: VolumeStore) -> None:
+def test_existing_directory_volume_stays_a_directory(volumes: VolumeStore) -> None:
     (volumes.ensure("data") / "file").write_text("old")
     assert volumes.mount("data", SIZE_BYTES) is None
     assert (volumes.path_of("data") / "file").read_text() == "old"
     assert volumes.size_bytes("data") == 0
 
 
-def test_one_without_a_bound_gets_one_with_all_that_it_holds(volumes: VolumeStore) -> None:
+def test_resize_converts_directory_volume_and_keeps_content(volumes: VolumeStore) -> None:
     path = volumes.ensure("data")
     (path / "deep").mkdir(mode=0o750)
     (path / "deep/file").write_text("old")
@@ -151,17 +151,17 @@ def test_one_without_a_bound_gets_one_with_all_that_it_holds(volumes: VolumeStor
     (path / "big").write_bytes(b"x" * 20 * MIB)
     with pytest.raises(HostFull, match="more than 16 MiB"):
         volumes.resize("data", 16 * MIB)
-    assert sorted(each.name for each in volumes.path_of("data").iterdir()) == ["big", "deep"]
+    assert sorted(item.name for item in volumes.path_of("data").iterdir()) == ["big", "deep"]
     assert volumes.resize("data", SIZE_BYTES) == volumes.size_bytes("data") == SIZE_BYTES
     disk = mounted(volumes)
     assert (inside(disk) / "deep/file").read_text() == "old"
-    assert [oct(each.stat().st_mode & 0o777) for each in (inside(disk), inside(disk) / "deep")] == ["0o700", "0o750"]
+    assert [oct(item.stat().st_mode & 0o777) for item in (inside(disk), inside(disk) / "deep")] == ["0o700", "0o750"]
     disk.close()
     assert volumes.resize("data", 2 * SIZE_BYTES) == 2 * SIZE_BYTES
-    assert [each.name for each in volumes.path.iterdir()] == ["data"]
+    assert [item.name for item in volumes.path.iterdir()] == ["data"]
 
 
-def test_snapshot_and_restore_also_while_it_is_mounted(volumes: VolumeStore) -> None:
+def test_snapshot_and_restore_of_mounted_volume(volumes: VolumeStore) -> None:
     disk = mounted(volumes)
     (inside(disk) / "file").write_text("one")
     volumes.snapshot("data", "first")
@@ -174,7 +174,7 @@ def test_snapshot_and_restore_also_while_it_is_mounted(volumes: VolumeStore) -> 
     disk.close()
 
 
-def test_who_is_killed_while_copying_leaves_no_volume_frozen(volumes: VolumeStore) -> None:
+def test_crash_during_snapshot_leaves_no_volume_frozen(volumes: VolumeStore) -> None:
     disk = mounted(volumes)
     program = (
         "import signal, os; from pathlib import Path; from hostd.runtime.storage import volumes as volumes\n"
@@ -184,7 +184,7 @@ def test_who_is_killed_while_copying_leaves_no_volume_frozen(volumes: VolumeStor
     killed = subprocess.run([sys.executable, "-c", program], cwd=Path(__file__).parents[4], check=False)
     assert killed.returncode == -signal.SIGKILL
     writer = subprocess.Popen(["touch", str(inside(disk) / "file")])
-    with pytest.raises(subprocess.TimeoutExpired):  # it is frozen: else this test shows nothing
+    with pytest.raises(subprocess.TimeoutExpired):  # Check that the volume really is frozen.
         writer.wait(0.3)
     again = VolumeStore(volumes.path.parent)
     again.open()
@@ -193,7 +193,7 @@ def test_who_is_killed_while_copying_leaves_no_volume_frozen(volumes: VolumeStor
     assert again.snapshots() == ()
 
 
-def test_a_damaged_volume_is_told_and_not_mounted(volumes: VolumeStore) -> None:
+def test_damaged_volume_is_reported_and_not_mounted(volumes: VolumeStore) -> None:
     mounted(volumes).close()
     with volumes.path_of("data").open("r+b") as file:
         file.write(b"\xff" * 8 * MIB)
@@ -202,9 +202,7 @@ def test_a_damaged_volume_is_told_and_not_mounted(volumes: VolumeStore) -> None:
 
 
 @pytest.mark.parametrize("program", ["exit 1", "kill -9 $$"])
-def test_one_that_cannot_be_made_leaves_nothing(
-    volumes: VolumeStore, monkeypatch: pytest.MonkeyPatch, program: str
-) -> None:
+def test_failed_creation_leaves_nothing(volumes: VolumeStore, monkeypatch: pytest.MonkeyPatch, program: str) -> None:
     monkeypatch.setattr(volume_disks, "_MKFS", ("sh", "-c", program))
     with pytest.raises(OSError, match="sh:"):
         volumes.mount("data", SIZE_BYTES)

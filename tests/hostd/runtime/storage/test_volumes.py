@@ -1,4 +1,4 @@
-"""Volumes: who may have one, and snapshots that are whole or not there."""
+"""Volumes: shared and exclusive use, and atomic snapshots."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def volumes(tmp_path: Path) -> VolumeStore:
 
 
 def content(path: Path) -> dict[str, str]:
-    return {str(each.relative_to(path)): each.read_text() for each in path.rglob("*") if each.is_file()}
+    return {str(item.relative_to(path)): item.read_text() for item in path.rglob("*") if item.is_file()}
 
 
 def mount(name: str = "data", *, is_exclusive: bool = False) -> VolumeMount:
@@ -45,13 +45,13 @@ def test_shared_by_default_and_exclusive_when_asked(volumes: VolumeStore) -> Non
     volumes.release("b")
     volumes.release("b")
     volumes.acquire("c", [mount(is_exclusive=True)])
-    volumes.acquire("c", [mount(is_exclusive=True)])  # a second attempt of the same job
+    volumes.acquire("c", [mount(is_exclusive=True)])  # A retry by the same job.
     with pytest.raises(VolumeInUse, match="in use by c"):
         volumes.acquire("d", [mount("other"), mount()])
     assert volumes.users("other") == ()
 
 
-def test_a_snapshot_keeps_everything_and_a_restore_brings_it_back(volumes: VolumeStore) -> None:
+def test_snapshot_and_restore_preserve_everything(volumes: VolumeStore) -> None:
     path = volumes.ensure("data")
     (path / "deep").mkdir(mode=0o750)
     (path / "deep/file").write_text("one")
@@ -60,7 +60,7 @@ def test_a_snapshot_keeps_everything_and_a_restore_brings_it_back(volumes: Volum
     with (path / "sparse").open("wb") as file:
         file.truncate(1 << 30)
     os.setxattr(path / "hard", "user.mark", b"x")
-    made = volumes.snapshot("data", "first")
+    created = volumes.snapshot("data", "first")
     (path / "deep/file").write_text("two")
     (path / "new").write_text("new")
     volumes.restore("data", "first")
@@ -72,20 +72,24 @@ def test_a_snapshot_keeps_everything_and_a_restore_brings_it_back(volumes: Volum
     assert (restored / "sparse").stat().st_blocks < 100
     assert os.getxattr(restored / "deep/file", "user.mark") == b"x"
     assert (restored / "deep").stat().st_mode & 0o777 == 0o750
-    assert volumes.snapshots("data") == (made,)
+    assert volumes.snapshots("data") == (created,)
     volumes.remove("data")
     assert volumes.names() == ()
-    volumes.restore("data", "first")  # also of a volume that is gone
+    volumes.restore("data", "first")  # A removed volume can be restored too.
     assert volumes.names() == ("data",)
     volumes.remove_snapshot("data", "first")
     assert volumes.snapshots() == ()
     assert [path.name for path in volumes.path_of("data").parent.parent.rglob(".*")] == []
 
 
-def test_refusals(volumes: VolumeStore) -> None:
-    for act in (lambda: volumes.snapshot("no", "x"), lambda: volumes.restore("no", "x"), lambda: volumes.remove("no")):
+def test_invalid_operations_are_rejected(volumes: VolumeStore) -> None:
+    for operation in (
+        lambda: volumes.snapshot("no", "x"),
+        lambda: volumes.restore("no", "x"),
+        lambda: volumes.remove("no"),
+    ):
         with pytest.raises(NotFound):
-            act()
+            operation()
     volumes.ensure("data")
     volumes.snapshot("data", "x")
     with pytest.raises(AlreadyExists):
@@ -94,12 +98,12 @@ def test_refusals(volumes: VolumeStore) -> None:
         with pytest.raises(InvalidSpec):
             volumes.snapshot("data", name)
     volumes.acquire("job", [mount()])
-    for act in (lambda: volumes.restore("data", "x"), lambda: volumes.remove("data")):
+    for operation in (lambda: volumes.restore("data", "x"), lambda: volumes.remove("data")):
         with pytest.raises(VolumeInUse, match="job"):
-            act()
+            operation()
 
 
-def test_no_job_comes_in_while_a_volume_is_copied(volumes: VolumeStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_cannot_acquire_volume_during_copy(volumes: VolumeStore, monkeypatch: pytest.MonkeyPatch) -> None:
     volumes.ensure("data")
     began, may_end = threading.Event(), threading.Event()
 
@@ -120,7 +124,7 @@ def test_no_job_comes_in_while_a_volume_is_copied(volumes: VolumeStore, monkeypa
 
 
 @pytest.mark.needs_root
-def test_a_full_disk_leaves_no_snapshot_and_the_volume_as_it_was(tmp_path: Path) -> None:
+def test_full_disk_leaves_no_snapshot_and_volume_unchanged(tmp_path: Path) -> None:
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=3m", "none", str(tmp_path)], check=True)
     try:
         volumes = VolumeStore(tmp_path)
@@ -136,7 +140,7 @@ def test_a_full_disk_leaves_no_snapshot_and_the_volume_as_it_was(tmp_path: Path)
 
 
 @pytest.mark.parametrize("act", ["snapshot", "restore"])
-def test_kill_9_in_the_middle_is_as_if_it_never_was(tmp_path: Path, act: str) -> None:
+def test_operations_are_atomic_under_kill_9(tmp_path: Path, operation: str) -> None:
     volumes = VolumeStore(tmp_path)
     volumes.open()
     path = volumes.ensure("data")
@@ -148,7 +152,7 @@ def test_kill_9_in_the_middle_is_as_if_it_never_was(tmp_path: Path, act: str) ->
     program = (
         "import sys; from pathlib import Path; from hostd.runtime.storage.volumes import Volumes\n"
         f"v = Volumes(Path({str(tmp_path)!r})); print('go', flush=True)\n"
-        + ("v.snapshot('data', 'second')" if act == "snapshot" else "v.restore('data', 'old')")
+        + ("v.snapshot('data', 'second')" if operation == "snapshot" else "v.restore('data', 'old')")
     )
     for delay_s in (0.0, 0.02, 0.05):
         running = subprocess.Popen(
@@ -156,15 +160,15 @@ def test_kill_9_in_the_middle_is_as_if_it_never_was(tmp_path: Path, act: str) ->
         )
         assert running.stdout is not None
         assert running.stdout.readline() == "go\n"
-        time.sleep(delay_s)  # where it is hit does not matter: every place has to be fine
+        time.sleep(delay_s)  # The kill must be safe at any point.
         running.send_signal(signal.SIGKILL)
         running.wait()
         running.stdout.close()
         again = VolumeStore(tmp_path)
         again.open()
-        assert [each.name for each in (*tmp_path.glob("*/.*"), *tmp_path.glob("snapshots/*/.*"))] == []
+        assert [item.name for item in (*tmp_path.glob("*/.*"), *tmp_path.glob("snapshots/*/.*"))] == []
         now = content(again.path_of("data"))
-        if act == "snapshot":
+        if operation == "snapshot":
             assert now == before
             for snapshot in again.snapshots("data"):
                 if snapshot.name == "second":
@@ -174,7 +178,7 @@ def test_kill_9_in_the_middle_is_as_if_it_never_was(tmp_path: Path, act: str) ->
             assert now in (before, content(again.path_of("data", "old")))
 
 
-def test_open_puts_back_what_a_restore_had_set_aside(volumes: VolumeStore) -> None:
+def test_open_rolls_back_interrupted_restore(volumes: VolumeStore) -> None:
     (volumes.ensure("data") / "file").write_text("old")
     volumes.path_of("data").rename(volumes.path / ".old-data")
     (volumes.path / ".new-abc").mkdir()

@@ -1,4 +1,4 @@
-"""Walks a table of system calls in Python, as the seed's machine code does: what that is compared with."""
+"""A Python reference interpreter for syscall programs, to compare with the zygote's machine code."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from hostd.runtime.spawner.syscall_program import ACCEPT, BASE, ERROR, NO_CALL, 
 from netns import syscalls
 
 
-def walk(table_fd: int) -> None:
-    """Make the calls of a table, as `hostd.runtime.spawner.zygote.CODE` does; returns only if told to go nowhere."""
-    length = os.fstat(table_fd).st_size
-    syscalls.map_at(BASE, length, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, table_fd)
-    words = memoryview(mmap.mmap(table_fd, length)).cast("q")
+def interpret(program_fd: int) -> None:
+    """Run a program as `hostd.runtime.spawner.zygote.CODE` does. A jump out of the image raises `IndexError`."""
+    length = os.fstat(program_fd).st_size
+    syscalls.map_at(BASE, length, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, program_fd)
+    words = memoryview(mmap.mmap(program_fd, length)).cast("q")
     at = WORDS
     while True:
         number, first = words[at], words[at + 1]

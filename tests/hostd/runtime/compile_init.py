@@ -1,5 +1,4 @@
-"""Compiles the init of jobs: `python -m tests.hostd.runtime.compiling` prints what `hostd/runtime/spawner/init.py`
-keeps."""
+"""Compile `init.c`. Run as a module, this prints the base64 text for `hostd/runtime/spawner/init.py`."""
 
 from __future__ import annotations
 
@@ -13,21 +12,21 @@ from pathlib import Path
 from hostd.runtime.spawner import init
 
 SOURCE = Path(init.__file__).with_suffix(".c")
-COMPILER: tuple[str, ...] = (
-    *("gcc", "-Os", "-static", "-nostdlib", "-ffreestanding", "-fno-stack-protector", "-fno-pic", "-no-pie"),
-    *("-fno-asynchronous-unwind-tables", "-fcf-protection=none", "-fno-ident"),
-    *("-Wl,--build-id=none,-z,noseparate-code,-z,noexecstack,-s", "-x", "c", "-"),
-)
+COMPILER = (
+    "gcc", "-Os", "-static", "-nostdlib", "-ffreestanding", "-fno-stack-protector", "-fno-pic", "-no-pie",
+    "-fno-asynchronous-unwind-tables", "-fcf-protection=none", "-fno-ident",
+    "-Wl,--build-id=none,-z,noseparate-code,-z,noexecstack,-s", "-x", "c", "-",
+)  # fmt: skip
 _SECTIONS_AT, _PROGRAM_HEADERS_AT = 0x28, 0x20
 
 
-def compiled() -> bytes:
-    """Return what the compiler of this machine makes of `SOURCE`, without all that the kernel does not read.
+def compile_init() -> bytes:
+    """Compile `SOURCE` and return the ELF file, stripped of everything that the kernel does not read.
 
-    Raises `FileNotFoundError`, `CalledProcessError`: there is no compiler, or it refuses.
+    Raises `FileNotFoundError` if gcc is missing and `CalledProcessError` if it fails.
     """
-    with tempfile.TemporaryDirectory(prefix="hostd-init-") as folder:
-        path = Path(folder) / "init"
+    with tempfile.TemporaryDirectory(prefix="hostd-init-") as directory:
+        path = Path(directory) / "init"
         subprocess.run([*COMPILER, "-o", str(path)], input=SOURCE.read_bytes(), check=True)
         elf = bytearray(path.read_bytes())
     (headers_at,) = struct.unpack_from("=Q", elf, _PROGRAM_HEADERS_AT)
@@ -40,4 +39,4 @@ def compiled() -> bytes:
 
 
 if __name__ == "__main__":
-    print(textwrap.fill(base64.b64encode(compiled()).decode(), 110))
+    print(textwrap.fill(base64.b64encode(compile_init()).decode(), 110))
