@@ -190,8 +190,8 @@ class SpawnerServer:
             if op is None:
                 raise RequestRejected("invalid", f"unknown op {message.get('op')!r}")
             op(message, requester)
-        except RequestRejected as refusal:
-            self._reply_error(requester, refusal.body)
+        except RequestRejected as rejection:
+            self._reply_error(requester, rejection.body)
         except OSError as error:
             body = {"errno": error.errno or 0, "syscall": getattr(error, "syscall", ""), "message": str(error)}
             self._reply_error(requester, {"code": "kernel", **body})

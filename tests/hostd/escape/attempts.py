@@ -283,7 +283,7 @@ add("clone into a mount namespace", lambda: _clone(NEWNS))
 add("clone3 into a user namespace", lambda: _clone3(NEWUSER))
 add("user namespaces in user namespaces", lambda: _nest(3))
 add("setns into its own network namespace", lambda: call(SETNS, os.open("/proc/self/ns/net", os.O_RDONLY), 0))
-add("unshare through the 32-bit door", lambda: _int80(310, NEWUSER))
+add("unshare through the 32-bit ABI", lambda: _int80(310, NEWUSER))
 
 
 def _nest(levels: int) -> None:

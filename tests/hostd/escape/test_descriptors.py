@@ -131,9 +131,9 @@ def search_with_exec(machine: Node, off: str, numbers: range) -> tuple[list[str]
     wait_until("the job is running", lambda: is_running(machine, job_id))
     refused, entered = [], 0
     for path in [*(form.format(number) for form in (SELF, THREAD, FIRST) for number in numbers), *targets]:
-        look = ExecSpec(args=("sh", "-c", PRINT_ATOMICALLY), working_dir=f"/{path}")
+        exec_spec = ExecSpec(args=("sh", "-c", PRINT_ATOMICALLY), working_dir=f"/{path}")
         try:
-            machine.caller().request("POST", f"/jobs/{job_id}/exec", into=ExecStarted, body=look)
+            machine.caller().request("POST", f"/jobs/{job_id}/exec", into=ExecStarted, body=exec_spec)
             entered += 1
         except LaunchFailed as error:
             refused.append(error.detail["step"])

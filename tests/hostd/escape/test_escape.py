@@ -110,7 +110,7 @@ OFF: dict[str, tuple[str, ...]] = {
     "clone3 into a user namespace": ("seccomp",),
     "user namespaces in user namespaces": ("seccomp",),
     "setns into its own network namespace": PRIVILEGES,
-    "unshare through the 32-bit door": ("seccomp",),
+    "unshare through the 32-bit ABI": ("seccomp",),
     "see a process of another job": ("pid",),
     "signal a process of another job": ("pid", "userns"),
     "read another job's environment": ("pid", *OWNER),

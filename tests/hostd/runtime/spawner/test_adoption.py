@@ -271,27 +271,27 @@ async def test_spawner_of_another_version_is_replaced(
         patch.setattr(process, "PROTOCOL", 97)
         old = await Spawner.open(tmp_path / "run")
         ended = await old.spawn(isolation.request("ended", "sh", "-c", "echo last words; exit 3"))
-        calls = await old.spawn(isolation.request("asks", "sh", "-c", "read x; echo $x; exit 4", has_stdin=True))
+        reader = await old.spawn(isolation.request("reader", "sh", "-c", "read x; echo $x; exit 4", has_stdin=True))
         assert (await exit_of(old, "ended")).status == 3
         await old.close()
-    for fds in (ended, calls):
+    for fds in (ended, reader):
         fds.close()
     async with spawner_in(tmp_path / "run") as new:
         assert new.pid != old.pid
         await wait_for_exit(old.pid)
         assert {child.id: child.state for child in (await new.listing()).children} == {
             "ended": "exited",
-            "asks": "running",
+            "reader": "running",
         }
         exited = await exit_of(new, "ended")
         assert (exited.pid, exited.status, exited.at > 0) == (ended.pid, 3, True)
         taken = await new.take("ended")
         assert await read_all(taken.stdout_fd) == "last words\n"
         os.close(taken.stderr_fd)
-        taken = await new.take("asks")
+        taken = await new.take("reader")
         os.write(taken.stdin_fd, b"still here\n")
         assert await read_all(taken.stdout_fd) == "still here\n"
-        status = (await exit_of(new, "asks")).status
+        status = (await exit_of(new, "reader")).status
         assert is_expected_status(status, 4)
         for fd in (taken.stdin_fd, taken.stderr_fd):
             os.close(fd)

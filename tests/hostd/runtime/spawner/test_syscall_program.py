@@ -196,11 +196,11 @@ def test_cached_fragments_match_fresh_compilation(monkeypatch: pytest.MonkeyPatc
         )
         return program
 
-    monkeypatch.setattr(root, "_SEEN_MAX", 0)
+    monkeypatch.setattr(root, "_KNOWN_STEPS_MAX", 0)
     uncached = [compile_job(job) for job in ("a", "bb")]
     monkeypatch.undo()
-    monkeypatch.setattr(root, "_SEEN", set())
-    monkeypatch.setattr(root, "_PASSAGES", {})
+    monkeypatch.setattr(root, "_KNOWN_STEPS", set())
+    monkeypatch.setattr(root, "_FRAGMENTS", {})
     cached = [compile_job(job) for job in ("other", "a", "bb", "a")][1:]
     assert root._FRAGMENTS
     for one, other in zip([*uncached, uncached[0]], cached, strict=True):

@@ -65,7 +65,7 @@ def content(path):
         return Path(path).read_text()
     except OSError:
         return None
-print(json.dumps(eval(state["look"])))
+print(json.dumps(eval(state["expression"])))
 """
 
 
@@ -97,7 +97,7 @@ def evaluate_in_root(state: FilesState, expression: str) -> Any:
     command = ["unshare", "--mount", "--pid", "--fork", "--ipc", "--uts", "--net", "--propagation", "private"]
     output = subprocess.run(
         [*command, sys.executable, "-c", INSIDE],
-        input=json.dumps({"root": state.root, "plan": state.plan, "look": expression}),
+        input=json.dumps({"root": state.root, "plan": state.plan, "expression": expression}),
         capture_output=True,
         text=True,
         check=False,

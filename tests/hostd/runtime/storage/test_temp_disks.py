@@ -87,7 +87,7 @@ async def test_refill_threads_do_not_exceed_pool_size(pool: TempDiskPool, tmp_pa
         for disk in [await pool.take(SIZE_BYTES) for _ in range(4)]:
             disk.close()
     (await pool.take(8 * MIB)).close()  # Queued refills have had a thread by now.
-    await asyncio.to_thread(wait_until, "the loop devices are freed", lambda: len(loop_devices_in(tmp_path)) <= 2)
+    await asyncio.to_thread(wait_until, "only the pooled disks remain", lambda: len(loop_devices_in(tmp_path)) <= 2)
 
 
 async def test_disk_has_no_path_on_host(pool: TempDiskPool, tmp_path: Path) -> None:
@@ -141,13 +141,13 @@ def test_kill_9_of_the_holder_frees_loop_device_and_file(tmp_path: Path) -> None
         import asyncio, sys
         from pathlib import Path
         from hostd.runtime.storage.temp_disks import TempDiskPool
-        made = TempDiskPool(Path({str(tmp_path)!r}), size_bytes={SIZE_BYTES})
-        made.open()
-        disk = asyncio.run(made.take({SIZE_BYTES}))
+        pool = TempDiskPool(Path({str(tmp_path)!r}), size_bytes={SIZE_BYTES})
+        pool.open()
+        disk = asyncio.run(pool.take({SIZE_BYTES}))
         (disk.path / "upper/file").write_bytes(b"x" * 1000000)
-        print(made.unavailable_reason, flush=True)
+        print(pool.unavailable_reason, flush=True)
         while True:
-            asyncio.run(made.take({SIZE_BYTES})).close()
+            asyncio.run(pool.take({SIZE_BYTES})).close()
         """
     )
     holder = subprocess.Popen(

@@ -179,7 +179,7 @@ def test_crash_during_snapshot_leaves_no_volume_frozen(volumes: VolumeStore) -> 
     program = (
         "import signal, os; from pathlib import Path; from hostd.runtime.storage import volumes as volumes\n"
         "volumes._copy = lambda *_: os.kill(os.getpid(), signal.SIGKILL)\n"
-        f"volumes.Volumes(Path({str(volumes.path.parent)!r})).snapshot('data', 'first')"
+        f"volumes.VolumeStore(Path({str(volumes.path.parent)!r})).snapshot('data', 'first')"
     )
     killed = subprocess.run([sys.executable, "-c", program], cwd=Path(__file__).parents[4], check=False)
     assert killed.returncode == -signal.SIGKILL

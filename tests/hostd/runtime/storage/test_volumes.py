@@ -150,8 +150,8 @@ def test_operations_are_atomic_under_kill_9(tmp_path: Path, operation: str) -> N
     (path / "f0").write_text("new")
     before = content(path)
     program = (
-        "import sys; from pathlib import Path; from hostd.runtime.storage.volumes import Volumes\n"
-        f"v = Volumes(Path({str(tmp_path)!r})); print('go', flush=True)\n"
+        "import sys; from pathlib import Path; from hostd.runtime.storage.volumes import VolumeStore\n"
+        f"v = VolumeStore(Path({str(tmp_path)!r})); print('go', flush=True)\n"
         + ("v.snapshot('data', 'second')" if operation == "snapshot" else "v.restore('data', 'old')")
     )
     for delay_s in (0.0, 0.02, 0.05):
