@@ -15,8 +15,7 @@ import pytest
 
 from discovery.wire.errors import ServiceError
 from hostd.errors import JobNotFound, SpawnerUnavailable
-from hostd.runtime.spawner import adoption, connect
-from hostd.runtime.spawner import client as process
+from hostd.runtime.spawner import adoption, client, connect
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.connect import SCRIPT
 from hostd.runtime.spawner.connection import PROTOCOL
@@ -268,7 +267,7 @@ async def test_spawner_of_another_version_is_replaced(
     connection.write_text(text.replace(f"\nPROTOCOL = {PROTOCOL}\n", "\nPROTOCOL = 97\n"))
     with monkeypatch.context() as patch:
         patch.setattr(connect, "SCRIPT", script)
-        patch.setattr(process, "PROTOCOL", 97)
+        patch.setattr(client, "PROTOCOL", 97)
         old = await Spawner.open(tmp_path / "run")
         ended = await old.spawn(isolation.request("ended", "sh", "-c", "echo last words; exit 3"))
         reader = await old.spawn(isolation.request("reader", "sh", "-c", "read x; echo $x; exit 4", has_stdin=True))

@@ -177,7 +177,7 @@ def test_snapshot_and_restore_of_mounted_volume(volumes: VolumeStore) -> None:
 def test_crash_during_snapshot_leaves_no_volume_frozen(volumes: VolumeStore) -> None:
     disk = mounted(volumes)
     program = (
-        "import signal, os; from pathlib import Path; from hostd.runtime.storage import volumes as volumes\n"
+        "import signal, os; from pathlib import Path; from hostd.runtime.storage import volumes\n"
         "volumes._copy = lambda *_: os.kill(os.getpid(), signal.SIGKILL)\n"
         f"volumes.VolumeStore(Path({str(volumes.path.parent)!r})).snapshot('data', 'first')"
     )

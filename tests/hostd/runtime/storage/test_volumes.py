@@ -139,7 +139,7 @@ def test_full_disk_leaves_no_snapshot_and_volume_unchanged(tmp_path: Path) -> No
         subprocess.run(["umount", "-l", str(tmp_path)], check=True)
 
 
-@pytest.mark.parametrize("act", ["snapshot", "restore"])
+@pytest.mark.parametrize("operation", ["snapshot", "restore"])
 def test_operations_are_atomic_under_kill_9(tmp_path: Path, operation: str) -> None:
     volumes = VolumeStore(tmp_path)
     volumes.open()
