@@ -46,8 +46,12 @@ LayerFile = tuple[str, bytes | str, int]
 
 
 def code_files(root: Path) -> list[LayerFile]:
-    """Return `OF_JOBS` under `/opt/hostd/code`, without byte code. Raises `BuildFailed`: some of it is missing."""
-    found: list[LayerFile] = []
+    """Return `OF_JOBS` under `/opt/hostd/code`, and `packaging` under `/opt/hostd/deps`, without byte code.
+
+    `packaging` is the only library that the builder imports, and the `build` image has no `deps` layer.
+    Raises `BuildFailed` if a part of the code is missing.
+    """
+    found = deps_files([metadata.distribution("packaging")])
     for name in OF_JOBS:
         if not (root / name).exists():
             raise BuildFailed(f"{root} has no {name}", hint="give the repository or a site-packages folder")

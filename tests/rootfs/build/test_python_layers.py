@@ -2,6 +2,7 @@
 
 import hashlib
 import marshal
+import sys
 import zipfile
 from pathlib import Path
 
@@ -25,6 +26,15 @@ def test_code_is_what_jobs_import_without_byte_code() -> None:
     assert "opt/hostd/code/controller/admin/bootstrap/manifest.json" in names
     assert not any("__pycache__" in name or "/tests/" in name for name in names)
     assert "opt/hostd/code/hostd/daemon.py" not in names
+
+
+def test_code_layer_has_every_library_that_the_builder_imports() -> None:
+    packages = ("netns", "rootfs", "discovery", "hostd", "controller", "router", "buildpack")
+    graph = grimp.build_graph(*packages, include_external_packages=True)
+    imported = {module.split(".")[0] for module in graph.find_upstream_modules("buildpack.builder", as_package=True)}
+    assert imported - {*packages, *sys.stdlib_module_names} == {"packaging"}
+    names = {name for name, _, _ in python_layers.code_files(REPOSITORY)}
+    assert "opt/hostd/deps/packaging/specifiers.py" in names
 
 
 def test_folder_without_our_packages_is_refused(tmp_path: Path) -> None:

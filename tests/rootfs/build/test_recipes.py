@@ -26,7 +26,7 @@ def test_choosing_takes_what_lies_below() -> None:
 def test_environment_is_inherited_and_overridden() -> None:
     env = recipes.config_of(recipes.load(), "build").env
     assert env["LANG"] == "C.UTF-8"
-    assert env["PYTHONPATH"] == "/opt/hostd/code"
+    assert env["PYTHONPATH"] == "/opt/hostd/code:/opt/hostd/deps"
     assert env["NODE_EXTRA_CA_CERTS"].startswith("/etc/ssl")
 
 
