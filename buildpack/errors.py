@@ -1,4 +1,4 @@
-"""What git-receive, the builder and the blob store can refuse."""
+"""Errors that git-receive reports to git clients."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from discovery.wire.errors import Conflict, Forbidden, Invalid, Unauthorized, Un
 
 
 class PushRefused(Invalid):
-    """The push itself is not one that deploys."""
+    """The push is invalid or cannot be deployed."""
 
     code = "push_refused"
 
@@ -23,14 +23,14 @@ class PushOvertaken(Conflict):
     code = "push_overtaken"
 
 
-class BuildFailed(Invalid):
-    """The build job did not make a slug; what it printed says why."""
+class AppBuildFailed(Invalid):
+    """The build job did not produce a slug. Its output gives the reason."""
 
     code = "build_failed"
 
 
 class DeploymentFailed(Conflict):
-    """The new release did not come up; the old one serves on."""
+    """The new release failed to start. The previous release keeps serving."""
 
     code = "deployment_failed"
 
@@ -42,12 +42,12 @@ class KeyNotAllowed(Forbidden):
 
 
 class HeaderRefused(Unauthorized):
-    """A header with the client's address did not come from our router."""
+    """A PROXY protocol header is malformed or was not signed by the router."""
 
     code = "header_refused"
 
 
 class RepositoryMissing(Unavailable):
-    """No blob store instance that answers has one of a repository's bundles."""
+    """A bundle of the repository is not on any reachable blob store instance."""
 
     code = "repository_missing"

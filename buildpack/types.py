@@ -1,4 +1,4 @@
-"""The nouns of a build: blobs in the store, and what a build job hands back."""
+"""Records that describe a stored repository and the result of a build."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from hostd.types import ImageConfig
 
 
 class Bundle(msgspec.Struct, frozen=True, kw_only=True):
-    """A git bundle in the blob store; `state` is the digest of a repository's branches and tags after it."""
+    """A git bundle in the blob store. `state` is the digest of the repository's refs after the bundle is applied."""
 
     digest: str
     size_bytes: int
     state: str
 
 
-class Recorded(msgspec.Struct, frozen=True, kw_only=True):
-    """A repository as the cluster knows it: a complete bundle, then what was pushed since; `head` is a branch's ref.
+class BundleChain(msgspec.Struct, frozen=True, kw_only=True):
+    """A repository as stored in the cluster: one complete bundle, followed by incremental ones.
 
-    `files` are the digests of what Git LFS keeps of the deployed commit.
+    `head` is the ref of the deployed branch. `files` are the digests of the deployed commit's Git LFS objects.
     """
 
     bundles: tuple[Bundle, ...]
@@ -27,11 +27,11 @@ class Recorded(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BuildResult(msgspec.Struct, frozen=True, kw_only=True):
-    """What `compile` made: which buildpack took the app, the command of each process type, and the slug.
+    """The result of a build job: the buildpack used, the command of each process type, and the slug.
 
-    `files` are the digests of what the source has in Git LFS. `paths` are git's pathspecs for what of
-    the repository matters to an app that is one folder of it.
-    `image`: the slug is not for the stack, but an image of its own; an empty command is the one that this says.
+    `files` are the digests of the source's Git LFS objects. For an app in a subdirectory, `paths` are git pathspecs for
+    the files that affect its build. `image` is set if the slug is a complete image that does not need the stack. An
+    empty command then means the image's default command.
     """
 
     buildpack: str

@@ -1,13 +1,17 @@
-"""Runs inside the build job: source in, slug out.
+"""Entry point of the build job: compile an app's source into a slug.
 
-Fetches the source, runs the buildpack, packs the slug, and sends it with a description to the blob store. Of the
-cluster it knows only the blob store. What cannot be built ends with exit status 1 and a message for the pusher.
-Started by `build` as `python3 -P -m buildpack.builder.compile` with its task in the environment; standard library only.
+The job fetches the source, runs the buildpack, packs the slug, and uploads it with a `BuildResult`. It talks to no
+cluster service except the blob store. If the app cannot be built, it prints the reason and exits with status 1. Code in
+this package can import only the standard library and `packaging`.
 
-Environment: `APP_NAME`, `SOURCE_URL`, `SLUG_URL`, `RESULT_URL`, `APP_ENV` (JSON, the app's own environment),
-`SOURCE_VERSION` (the commit), `SUBMODULES` (of the commit, in lines of `git ls-tree`), `BLOBSTORES` (where Git LFS's
-files are), `LFS_TICKET` (permits reading them), `BLOBSTORE_CA` (see `buildpack.builder.transfer`),
-`SLUG_UNPACKED_BYTES_MAX`, `BUILD_DIR` (/app), `CACHE_DIR` (/cache), `WORK_DIR` (/tmp).
+Environment:
+    APP_NAME, APP_ENV: the app's name, and its environment as JSON.
+    SOURCE_URL, SLUG_URL, RESULT_URL: one-time blob store URLs.
+    SOURCE_VERSION, SUBMODULES: the commit, and its submodules as `git ls-tree` lines.
+    BLOBSTORES, LFS_TICKET: the instances to fetch Git LFS objects from, and the ticket that authorizes it.
+    BLOBSTORE_CA: see `buildpack.builder.transfer`.
+    SLUG_UNPACKED_BYTES_MAX: the size limit of the unpacked slug.
+    BUILD_DIR, CACHE_DIR, WORK_DIR: default to /app, /cache and /tmp.
 """
 
 from __future__ import annotations
@@ -24,25 +28,24 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from buildpack.builder import context as contract
-from buildpack.builder import debian, detect, launcher, output, procfile, slug, source, transfer
-from buildpack.builder.errors import BuildRefused
+from buildpack.builder import context, debian, detect, launcher, output, procfile, slug, source, transfer
+from buildpack.builder.errors import BuildError
 
 CACHE_BYTES_MAX = 2 * 1024**3
 SLUG_BYTES_MAX = 1024**3
 STACK = "heroku-24"
-"""Heroku's buildpacks choose their downloads by it: the newest of their stacks that is not newer than ours."""
+"""Heroku's buildpacks select downloads by this name. It is the newest Heroku stack that is not newer than ours."""
 CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
-_PASSED_ON = ("PATH", "LANG", "TZ")
+_INHERITED_VARIABLES = ("PATH", "LANG", "TZ")
 _PROXY = re.compile(r"(?:https?|no|all|ftp)_proxy", re.IGNORECASE)
-_NOT_FOR_BUILDPACKS = re.compile(r"PATH|HOME|SHELL|IFS|GIT_DIR|CPATH|CPPATH|(?:LD|PYTHON|BASH|DYLD)_?.*")
+_RESERVED_VARIABLES = re.compile(r"PATH|HOME|SHELL|IFS|GIT_DIR|CPATH|CPPATH|(?:LD|PYTHON|BASH|DYLD)_?.*")
 _CRONTAB = re.compile(r"([\d*/,-]+\s+){3}")
 _ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
 @dataclass(frozen=True)
-class Task:
-    """What to build and where to; the app's environment is the app's, not the builder's."""
+class BuildTask:
+    """The inputs and outputs of one build."""
 
     app_name: str
     source_url: str
@@ -54,19 +57,19 @@ class Task:
     blobstores: tuple[str, ...]
     lfs_ticket: str
     root: Path
-    folder: str
+    subdirectory: str
     cache: Path
     work: Path
     unpacked_bytes_max: int
 
     @property
-    def build(self) -> Path:
-        """The app's own folder of the repository."""
-        return self.root / self.folder
+    def app_dir(self) -> Path:
+        """The app's directory within the repository."""
+        return self.root / self.subdirectory
 
     @classmethod
-    def read(cls, environment: Mapping[str, str]) -> Task:
-        """Read the task from the job's environment. A missing entry is a mistake of ours: `KeyError`."""
+    def read(cls, environment: Mapping[str, str]) -> BuildTask:
+        """Read the task from the job's environment. Raises `KeyError` if a required variable is missing."""
         app_environment = json.loads(environment.get("APP_ENV", "{}"))
         return cls(
             app_name=environment["APP_NAME"],
@@ -79,142 +82,148 @@ class Task:
             blobstores=tuple(environment.get("BLOBSTORES", "").split()),
             lfs_ticket=environment.get("LFS_TICKET", ""),
             root=Path(environment.get("BUILD_DIR", "/app")),
-            folder=source.app_folder(app_environment),
+            subdirectory=source.app_subdirectory(app_environment),
             cache=Path(environment.get("CACHE_DIR", "/cache")),
             work=Path(tempfile.mkdtemp(prefix="build-", dir=environment.get("WORK_DIR", "/tmp"))),
             unpacked_bytes_max=int(environment["SLUG_UNPACKED_BYTES_MAX"]),
         )
 
 
-def tool_environment(task: Task, outer: Mapping[str, str]) -> dict[str, str]:
-    """Return what programs of the build see: a few names of ours, the host's proxies, and its CA bundle."""
-    kept = {name: value for name, value in outer.items() if name in _PASSED_ON or _PROXY.fullmatch(name)}
-    kept |= {
-        "HOME": str(task.work / "home"),  # what tools leave at home stays out of the slug
-        "LANG": outer.get("LANG", "C.UTF-8"),
-        "APP_DIR": str(task.build),
+def tool_environment(task: BuildTask, job_environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment for build tools: build settings, the host's proxy variables and its CA bundle."""
+    environment = {
+        name: value for name, value in job_environment.items() if name in _INHERITED_VARIABLES or _PROXY.fullmatch(name)
+    }
+    environment |= {
+        "HOME": str(task.work / "home"),  # keeps the dotfiles that tools write out of the slug
+        "LANG": job_environment.get("LANG", "C.UTF-8"),
+        "APP_DIR": str(task.app_dir),
         "STACK": STACK,
         "SOURCE_VERSION": task.version,
         "REQUEST_ID": task.version,
         "TMPDIR": str(task.work),
-        # Without one, git complains that it cannot ask, with the token that a URL has as its user.
+        # Without an askpass program, git's error message prints the URL's user name, which may be a token.
         "GIT_ASKPASS": task.app_environment.get("GIT_ASKPASS", "true"),
     }
     if CA_BUNDLE.exists():
         names = ("SSL_CERT_FILE", "NODE_EXTRA_CA_CERTS", "GIT_SSL_CAINFO", "CURL_CA_BUNDLE", "REQUESTS_CA_BUNDLE")
-        kept |= dict.fromkeys((*names, "PIP_CERT", "npm_config_cafile"), str(CA_BUNDLE))
-    return kept
+        environment |= dict.fromkeys((*names, "PIP_CERT", "npm_config_cafile"), str(CA_BUNDLE))
+    return environment
 
 
-def build(task: Task, outer: Mapping[str, str]) -> None:
-    """Carry the task out, from source to stored slug. Raises `BuildRefused`, or `OSError` if the disk is full."""
-    environment = tool_environment(task, outer)
+def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
+    """Build the slug and upload it. Raises `BuildError`, or `OSError` if the disk is full."""
+    environment = tool_environment(task, job_environment)
     Path(environment["HOME"]).mkdir(exist_ok=True)
-    clear_foreign_cache(task.cache, platform.freedesktop_os_release()["VERSION_CODENAME"])
-    bound_cache(task.cache)  # first: a build that filled it may have failed
-    used = bring_source(task, environment)
-    detected = detect.choose(task.build, task.work, task.app_environment.get("BUILDPACK_URL", ""), environment)
-    output.step(f"{detected.shown} app detected")
-    declared = procfile.read(task.build)  # before the long part, so that a mistake is reported at once
-    if detected.pack.name != "dockerfile" and (packages := debian.read_aptfile(task.build)):
-        debian.install(packages, contract.Workshop(task.build, task.cache, {}, environment), is_for_running=True)
-    compile_with(detected.pack, task, environment)
+    clear_cache_of_other_stack(task.cache, platform.freedesktop_os_release()["VERSION_CODENAME"])
+    limit_cache_size(task.cache)  # before the build, because a full cache may have made the last one fail
+    source_fields = fetch_source(task, environment)
+    detected = detect.choose(task.app_dir, task.work, task.app_environment.get("BUILDPACK_URL", ""), environment)
+    output.step(f"{detected.display_name} app detected")
+    declared = procfile.read(task.app_dir)  # before compiling, so that a syntax error is reported immediately
+    if detected.pack.name != "dockerfile" and (packages := debian.read_aptfile(task.app_dir)):
+        debian.install(packages, context.BuildContext(task.app_dir, task.cache, {}, environment), is_for_runtime=True)
+    run_buildpack(detected.pack, task, environment)
     processes = process_types(detected, declared, task, environment)
-    image = task.build / contract.IMAGE
+    image = task.app_dir / context.IMAGE
     if image.is_dir():
-        packed = slug.packed(image / "layer")
+        packed = slug.from_file(image / "layer")
     else:
-        launcher.install(task.root, processes, task.folder)
+        launcher.install(task.root, processes, task.subdirectory)
         packed = slug.pack(task.root, task.work / "slug.tar.zst", task.unpacked_bytes_max)
     if packed.size_bytes > SLUG_BYTES_MAX:
-        raise BuildRefused(
-            f"the slug is {slug.human_size(packed.size_bytes)}, at most {slug.human_size(SLUG_BYTES_MAX)} are allowed",
-            "name what the running app does not need in .slugignore",
+        raise BuildError(
+            f"Compiled slug size is {slug.human_size(packed.size_bytes)}; "
+            f"the limit is {slug.human_size(SLUG_BYTES_MAX)}",
+            slug.TOO_LARGE_HINT,
         )
     output.step(f"Compiled slug size is {slug.human_size(packed.size_bytes)}")
     config = json.loads((image / "config.json").read_bytes()) if image.is_dir() else None
-    send(task, packed, detected.shown, processes, {**used, "image": config})
+    upload(task, packed, detected.display_name, processes, {**source_fields, "image": config})
 
 
-def bring_source(task: Task, environment: Mapping[str, str]) -> dict[str, list[str]]:
-    """Fill the build folder, but for what `.slugignore` names; return `BuildResult`'s `files` and `paths`."""
+def fetch_source(task: BuildTask, environment: Mapping[str, str]) -> dict[str, list[str]]:
+    """Fetch the source and apply `.slugignore`. Return the `files` and `paths` fields of the `BuildResult`."""
     source.unpack(task.source_url, task.root)
-    source.add_submodules(task.submodules, contract.Workshop(task.root, task.cache, task.app_environment, environment))
-    pointers = source.large_files(task.root)
-    source.drop_ignored(task.root)
+    source.fetch_submodules(
+        task.submodules, context.BuildContext(task.root, task.cache, task.app_environment, environment)
+    )
+    pointers = source.find_lfs_pointers(task.root)
+    source.apply_slugignore(task.root)
     paths: list[str] = []
-    if task.folder:
-        paths = source.choose_folder(task.root, task.folder)
-        source.drop_ignored(task.build)
-    source.add_large_files(pointers, task.blobstores, task.lfs_ticket)
+    if task.subdirectory:
+        paths = source.select_subdirectory(task.root, task.subdirectory)
+        source.apply_slugignore(task.app_dir)
+    source.fetch_lfs_objects(pointers, task.blobstores, task.lfs_ticket)
     return {"files": sorted({f"sha256:{sha256}" for sha256, _ in pointers.values()}), "paths": paths}
 
 
-def compile_with(pack: detect.Pack, task: Task, environment: Mapping[str, str]) -> None:
+def run_buildpack(pack: detect.Buildpack, task: BuildTask, environment: Mapping[str, str]) -> None:
     """Run the buildpack's `bin/compile`."""
-    folder = task.work / "env"
-    write_env_dir(folder, task.app_environment)
+    env_dir = task.work / "env"
+    write_env_dir(env_dir, task.app_environment)
     cache = task.cache / pack.name
     cache.mkdir(parents=True, exist_ok=True)
-    if pack.folder is None:
-        pack.module().compile(contract.Workshop(task.build, cache, contract.read_env_dir(folder), environment))
+    if pack.directory is None:
+        pack.module().compile(context.BuildContext(task.app_dir, cache, context.read_env_dir(env_dir), environment))
         return
-    status = output.follow(
-        pack.command("compile", task.build, cache, folder),
-        cwd=pack.folder,  # as on Heroku, whose own buildpack for nginx counts on it
+    status = output.run(
+        pack.command("compile", task.app_dir, cache, env_dir),
+        cwd=pack.directory,  # as on Heroku, whose nginx buildpack depends on it
         environment=environment,
         prefix="",
     )
     if status != 0:
-        raise BuildRefused("the buildpack could not compile the app", "its output is above")
+        raise BuildError("The buildpack failed to compile the app", "See its output above.")
 
 
-def write_env_dir(folder: Path, environment: Mapping[str, str]) -> None:
-    """Write the app's environment as one file a variable, without what would change the build's own tools."""
-    folder.mkdir(parents=True, exist_ok=True)
+def write_env_dir(directory: Path, environment: Mapping[str, str]) -> None:
+    """Write the app's environment as one file per variable, omitting variables that would affect build tools."""
+    directory.mkdir(parents=True, exist_ok=True)
     for name, value in environment.items():
-        if _ENV_NAME.fullmatch(name) and not _NOT_FOR_BUILDPACKS.fullmatch(name):
-            (folder / name).write_text(value, encoding="utf-8")
+        if _ENV_NAME.fullmatch(name) and not _RESERVED_VARIABLES.fullmatch(name):
+            (directory / name).write_text(value, encoding="utf-8")
 
 
 def process_types(
-    detected: detect.Detected, declared: Mapping[str, str], task: Task, environment: Mapping[str, str]
+    detected: detect.Detection, declared: Mapping[str, str], task: BuildTask, environment: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return all process types: the Procfile's, then the buildpack's defaults that it does not redefine."""
+    """Return the Procfile's process types, plus the buildpack's defaults that it does not override."""
     output.step("Discovering process types")
     if declared:
         output.detail(f"Procfile declares types -> {', '.join(declared)}")
     for name in [name for name, command in declared.items() if _CRONTAB.match(command)]:
         output.warn(
-            f"{name} begins with times, which a Procfile cannot set: flynn cron add {name} 'SCHEDULE' -- COMMAND"
+            f"The command of {name} starts with a cron schedule, which a Procfile does not support.\n"
+            f"Use: flynn cron add {name} 'SCHEDULE' -- COMMAND"
         )
-    defaults = release_defaults(detected.pack, task.build, environment)
+    defaults = release_defaults(detected.pack, task.app_dir, environment)
     added = {name: command for name, command in defaults.items() if name not in declared}
     if added:
-        output.detail(f"Default types for {detected.shown} -> {', '.join(added)}")
+        output.detail(f"Default types for {detected.display_name} -> {', '.join(added)}")
     if not declared and not added:
         output.warn("No process types: add a Procfile with a line such as `web: COMMAND`")
     return {**declared, **added}
 
 
-def release_defaults(pack: detect.Pack, app: Path, environment: Mapping[str, str]) -> dict[str, str]:
-    """Ask `bin/release` for the default process types; a buildpack without one has none."""
-    if pack.folder is None:
+def release_defaults(pack: detect.Buildpack, app: Path, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the buildpack's default process types, or none if it has no `bin/release`."""
+    if pack.directory is None:
         return dict(pack.module().release(app))
     if not pack.has("release"):
         return {}
-    answer = pack.ask("release", app, environment)
-    if answer.returncode != 0:
-        raise BuildRefused(
-            f"the buildpack's bin/release failed (exit status {answer.returncode})",
-            answer.stderr.strip()[-300:],
+    result = pack.capture("release", app, environment)
+    if result.returncode != 0:
+        raise BuildError(
+            f"The buildpack's bin/release failed (exit status {result.returncode})",
+            result.stderr.strip()[-300:],
         )
-    lines = default_types(answer.stdout)
-    return procfile.parse("\n".join(f"{name}: {command}" for name, command in lines.items()).encode())
+    types = default_types(result.stdout)
+    return procfile.parse("\n".join(f"{name}: {command}" for name, command in types.items()).encode())
 
 
 def default_types(text: str) -> dict[str, str]:
-    """Read `default_process_types` from the YAML that `bin/release` prints, which the standard library cannot parse."""
+    """Extract `default_process_types` from the YAML output of `bin/release`. The build job has no YAML library."""
     types: dict[str, str] = {}
     is_inside = False
     for line in text.splitlines():
@@ -238,50 +247,53 @@ def _unquote(text: str) -> str:
     return text
 
 
-def send(task: Task, packed: slug.Slug, shown: str, processes: Mapping[str, str], more: Mapping[str, object]) -> None:
-    """Store the slug, then the description that `build` waits for."""
+def upload(
+    task: BuildTask, packed: slug.Slug, buildpack_name: str, processes: Mapping[str, str], fields: Mapping[str, object]
+) -> None:
+    """Upload the slug, then the `BuildResult` that describes it."""
     with packed.path.open("rb") as file:
-        transfer.store(task.slug_url, "the slug", file, packed.size_bytes)
+        transfer.upload(task.slug_url, "Failed to upload the slug", file, packed.size_bytes)
     result = {
-        "buildpack": shown,
+        "buildpack": buildpack_name,
         "processes": dict(processes),
         "digest": packed.digest,
         "size_bytes": packed.size_bytes,
         "media_type": slug.MEDIA_TYPE,
-        **more,
+        **fields,
     }
     raw = json.dumps(result).encode()
-    transfer.store(task.result_url, "the build's result", io.BytesIO(raw), len(raw))
+    transfer.upload(task.result_url, "Failed to upload the build result", io.BytesIO(raw), len(raw))
 
 
-def bound_cache(cache: Path) -> None:
-    """Empty a cache that has grown too large, or takes half of its volume."""
+def limit_cache_size(cache: Path) -> None:
+    """Clear the cache if it exceeds `CACHE_BYTES_MAX` or half of its volume."""
     if not cache.is_dir():
         return
     disk = os.statvfs(cache)
-    most = min(CACHE_BYTES_MAX, disk.f_blocks * disk.f_frsize // 2)
-    if (disk.f_blocks - disk.f_bfree) * disk.f_frsize <= most:  # a volume of its own need not be counted
+    limit_bytes = min(CACHE_BYTES_MAX, disk.f_blocks * disk.f_frsize // 2)
+    # the whole volume is below the limit, so skip the directory walk
+    if (disk.f_blocks - disk.f_bfree) * disk.f_frsize <= limit_bytes:
         return
-    total = slug.disk_use(cache)
-    if total > most:
-        output.detail(f"The build cache has grown to {slug.human_size(total)}: emptied")
-        _empty(cache)
+    total = slug.disk_usage(cache)
+    if total > limit_bytes:
+        output.detail(f"Clearing the build cache, which has grown to {slug.human_size(total)}")
+        _clear(cache)
 
 
-def clear_foreign_cache(cache: Path, stack: str) -> None:
-    """Empty a cache from another stack, whose libraries are others; the first stack (Debian 12) left no mark."""
-    mark = cache / ".stack"
+def clear_cache_of_other_stack(cache: Path, stack: str) -> None:
+    """Clear the cache unless it was written on this stack, because another stack has different libraries."""
+    marker = cache / ".stack"
     cache.mkdir(parents=True, exist_ok=True)
-    if mark.is_file() and mark.read_text() == stack:
+    if marker.is_file() and marker.read_text() == stack:
         return
     if any(path.name != "lost+found" for path in cache.iterdir()):
-        output.detail("The build cache is from another stack: emptied")
-        _empty(cache)
-    mark.write_text(stack)
+        output.detail("Stack has changed, clearing the build cache")
+        _clear(cache)
+    marker.write_text(stack)
 
 
-def _empty(folder: Path) -> None:
-    for path in folder.iterdir():
+def _clear(directory: Path) -> None:
+    for path in directory.iterdir():
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path, ignore_errors=True)
         else:
@@ -289,20 +301,20 @@ def _empty(folder: Path) -> None:
 
 
 def main() -> int:
-    """Build; return the exit status."""
+    """Run the build and return the exit status."""
     try:
-        task = Task.read(os.environ)
+        task = BuildTask.read(os.environ)
         build(task, os.environ)
-    except BuildRefused as error:
-        output.refuse(error)
+    except BuildError as error:
+        output.print_error(error)
         return 1
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
-        output.refuse(BuildRefused("the builder's disk is full", "free space on the host, then push again"))
+        output.print_error(BuildError("The builder's disk is full", "Free space on the host, then push again."))
         return 1
     return 0
 
 
 if __name__ == "__main__":
-    os._exit(main())  # all output is flushed, and the pusher would wait while Python tidies up
+    os._exit(main())  # output is already flushed; skip interpreter shutdown, which would delay the push

@@ -1,7 +1,7 @@
-"""What our own buildpacks work with, and how a build runs programs.
+"""The build context and helpers shared by the built-in buildpacks.
 
-Each is a module of `packs` with `detect(app)`, `compile(workshop)` and `release(app)`, after Heroku's API.
-Standard library only.
+A built-in buildpack is a module in `packs` with `detect(app)`, `compile(ctx)` and `release(app)`, modelled on Heroku's
+buildpack API.
 """
 
 from __future__ import annotations
@@ -13,68 +13,71 @@ from pathlib import Path
 from typing import Any
 
 from buildpack.builder import output
-from buildpack.builder.errors import BuildRefused
+from buildpack.builder.errors import BuildError
 
 IMAGE = Path(".hostd/image")
-"""Where a buildpack leaves `layer` and `config.json` (an `ImageConfig`) if the app is an image of its own."""
-GIT_ASKS_NOTHING = {"GIT_TERMINAL_PROMPT": "0", "GIT_SSH_COMMAND": "ssh -oBatchMode=yes"}
-NGINX_OWN_FOLDERS = """\
+"""Where a buildpack writes `layer` and `config.json` (an `ImageConfig`) if it builds a complete image."""
+GIT_NO_PROMPT = {"GIT_TERMINAL_PROMPT": "0", "GIT_SSH_COMMAND": "ssh -oBatchMode=yes"}
+NGINX_TEMP_PATHS = """\
 client_body_temp_path @RUN@/body;
     proxy_temp_path @RUN@/proxy;
     fastcgi_temp_path @RUN@/fastcgi;
     uwsgi_temp_path @RUN@/uwsgi;
     scgi_temp_path @RUN@/scgi;"""
-"""Has nginx write where the process of an app may."""
+"""Points nginx's temporary files at a directory that the app can write to."""
 
 
 @dataclass(frozen=True)
-class Workshop:
-    """What a buildpack works with: the app, its cache, the app's environment, and the environment of programs."""
+class BuildContext:
+    """The app and cache directories of a build, the app's variables, and the environment for subprocesses."""
 
     app: Path
     cache: Path
     app_environment: Mapping[str, str]
     environment: Mapping[str, str]
 
-    def for_tools(self, **variables: str) -> Workshop:
-        """Return the workshop of the app's own tools: they see its variables, then ours, then these."""
+    def with_app_env(self, **variables: str) -> BuildContext:
+        """Return a context whose subprocesses also see the app's variables.
+
+        The build's environment overrides the app's, and `variables` override both.
+        """
         return replace(self, environment={**self.app_environment, **self.environment, **variables})
 
-    def adding(self, **variables: str) -> Workshop:
-        """Return the same workshop, with more variables for its programs."""
+    def with_env(self, **variables: str) -> BuildContext:
+        """Return a copy of the context with additional environment variables."""
         return replace(self, environment={**self.environment, **variables})
 
     def run(
-        self, command: Sequence[str], otherwise: str, hint: str = "", *, cwd: Path | None = None, silent: bool = False
+        self, command: Sequence[str], message: str, hint: str = "", *, cwd: Path | None = None, silent: bool = False
     ) -> None:
-        """Run a program, by default in the app. Raises `BuildRefused` with `otherwise` and `hint` if it fails."""
-        status = output.follow(command, cwd=cwd or self.app, environment=self.environment, silent=silent)
+        """Run a program, by default in the app directory. Raises `BuildError` with `message` and `hint` on failure."""
+        status = output.run(command, cwd=cwd or self.app, environment=self.environment, silent=silent)
         if status != 0:
-            raise BuildRefused(f"{otherwise} (exit status {status})", hint)
+            raise BuildError(f"{message} (exit status {status})", hint)
 
-    def ask(self, *command: str, cwd: Path | None = None, **more: Any) -> subprocess.CompletedProcess[str]:
-        """Run a program that only answers, by default in the cache, where no settings of the app lie."""
+    def capture(self, *command: str, cwd: Path | None = None, **options: Any) -> subprocess.CompletedProcess[str]:
+        """Run a program and capture its output. It runs in the cache by default, away from the app's config files."""
         return subprocess.run(
-            command, cwd=cwd or self.cache, env=self.environment, capture_output=True, text=True, check=False, **more
+            command, cwd=cwd or self.cache, env=self.environment, capture_output=True, text=True, check=False, **options
         )
 
-    def copy(self, source: Path, target: Path, otherwise: str) -> None:
-        """Copy what is in one folder into another, with owners and hard links. Raises `BuildRefused`."""
+    def copy(self, source: Path, target: Path, message: str) -> None:
+        """Copy a directory's contents, preserving owners and hard links. Raises `BuildError` with `message`."""
         target.mkdir(parents=True, exist_ok=True)
-        self.run(["cp", "-a", f"{source}/.", str(target)], otherwise, cwd=source)
+        self.run(["cp", "-a", f"{source}/.", str(target)], message, cwd=source)
 
     def write_profile(self, name: str, text: str) -> None:
-        """Leave a script that every process of the app reads before it starts."""
+        """Write a `.profile.d` script, which is sourced before each process of the app starts."""
         write(self.app / ".profile.d" / f"{name}.sh", text)
 
 
-def text_of(file: Path) -> str:
-    """Return what a file of the app says; nothing if there is no such file."""
+def read_optional(file: Path) -> str:
+    """Return the text of a file, or an empty string if it does not exist."""
     return file.read_text("utf-8", "replace") if file.is_file() else ""
 
 
 def write(file: Path, text: str) -> None:
-    """Write a file, with its folders; a script can be run."""
+    """Write a file, creating its parent directories. Make it executable if it starts with `#!`."""
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(text, encoding="utf-8")
     if text.startswith("#!"):
@@ -82,24 +85,24 @@ def write(file: Path, text: str) -> None:
 
 
 def section(table: Mapping[str, Any], name: str) -> dict[str, Any]:
-    """Return a table inside another; empty if it is none."""
-    found = table.get(name)
-    return found if isinstance(found, dict) else {}
+    """Return a nested table, or an empty one if the key is missing or is not a table."""
+    value = table.get(name)
+    return value if isinstance(value, dict) else {}
 
 
 def first_line(file: Path) -> str:
-    """Return the first line that is more than a comment."""
-    lines = (line.split("#")[0].strip() for line in text_of(file).splitlines())
+    """Return the first line that is not blank or a comment, without any trailing comment."""
+    lines = (line.split("#")[0].strip() for line in read_optional(file).splitlines())
     return next(filter(None, lines), "")
 
 
-def only_program(folder: Path) -> dict[str, str]:
-    """Return the web process of an app that has one program."""
-    programs = sorted(path.name for path in folder.iterdir()) if folder.is_dir() else []
-    return {"web": f"{folder.name}/{programs[0]}"} if len(programs) == 1 else {}
+def single_program_process(directory: Path) -> dict[str, str]:
+    """Return a `web` process type if the directory contains exactly one program."""
+    programs = sorted(path.name for path in directory.iterdir()) if directory.is_dir() else []
+    return {"web": f"{directory.name}/{programs[0]}"} if len(programs) == 1 else {}
 
 
-def read_env_dir(folder: Path) -> dict[str, str]:
-    """Return the app's environment from one file a variable; its port is no matter of the build's."""
-    files = (path for path in folder.iterdir() if path.is_file() and path.name != "PORT")
+def read_env_dir(directory: Path) -> dict[str, str]:
+    """Read the app's environment from one file per variable. `PORT` is omitted because it applies only at run time."""
+    files = (path for path in directory.iterdir() if path.is_file() and path.name != "PORT")
     return {path.name: path.read_text("utf-8", "replace") for path in files}

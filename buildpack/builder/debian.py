@@ -1,8 +1,9 @@
-"""Installs Debian packages for one app: a language that the stack does not have, and what its `Aptfile` names.
+"""Install Debian packages for one app: a language runtime that the stack lacks, or the entries of its `Aptfile`.
 
-They are installed in the build job. What the running app needs of them goes along in the slug, below `SYSTEM`, and is
-back at its place when that is unpacked. The build cache keeps the files for a week. Called by `compile` and `packs`;
-standard library, apt, find and tar only. Source of `Aptfile`: Heroku's apt buildpack.
+Packages are installed in the build job. Those needed at run time are also copied to `SYSTEM`, and return to their
+original paths when the slug is unpacked. The installed files are cached for a week.
+
+Source of the `Aptfile` format: Heroku's apt buildpack.
 """
 
 from __future__ import annotations
@@ -15,72 +16,71 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from buildpack.builder import context as contract
-from buildpack.builder import output
-from buildpack.builder.errors import BuildRefused
+from buildpack.builder import context, output
+from buildpack.builder.errors import BuildError
 
 SYSTEM = Path(".hostd/system")
-"""The folder of an app whose content a slug has at the root."""
-KEPT_S = 7 * 86400.0
+"""The app subdirectory whose contents are placed at the root of the slug."""
+CACHE_TTL_S = 7 * 86400.0
 _PACKAGE = re.compile(r"[a-z0-9][a-z0-9+.-]+(:[a-z0-9]+)?(=[\w.+:~-]+)?")
-_NOT_COPIED = "the packages cannot be copied"
+_COPY_FAILED = "Failed to copy the Debian packages"
 _APT = """
 set -e
-began=$(date +%s.%N) cache=$1 fresh=$2
+started=$(date +%s.%N) cache=$1 staging=$2
 shift 2
 options="-o Dir::State::Lists=$cache/lists -o Dir::Cache::Archives=$cache -o APT::Sandbox::User=root"
-options="$options -o Dpkg::Options::=--force-unsafe-io" # a build that the power cut ends begins anew
+options="$options -o Dpkg::Options::=--force-unsafe-io" # a build restarts from scratch after a power failure
 mkdir -p "$cache/lists/partial" "$cache/partial"
 apt-get -qq $options update
 apt-get -qq $options install -y --no-install-recommends "$@"
-mkdir "$fresh"
-find /usr /etc /var/lib -newerct "@$began" ! -path '/usr/share/doc/*' ! -path '/usr/share/man/*' \\
+mkdir "$staging"
+find /usr /etc /var/lib -newerct "@$started" ! -path '/usr/share/doc/*' ! -path '/usr/share/man/*' \\
     ! -path '/var/lib/dpkg*' ! -path '/var/lib/apt*' -print0 |
-    tar --null --no-recursion --one-file-system -T - -cPf - | tar -x -C "$fresh"
+    tar --null --no-recursion --one-file-system -T - -cPf - | tar -x -C "$staging"
 """
 
 
 def read_aptfile(app: Path) -> list[str]:
-    """Return the packages that an app's `Aptfile` names. Raises `BuildRefused`."""
-    lines = [line.split("#")[0].strip() for line in contract.text_of(app / "Aptfile").splitlines()]
+    """Return the packages listed in the app's `Aptfile`. Raises `BuildError`."""
+    lines = [line.split("#")[0].strip() for line in context.read_optional(app / "Aptfile").splitlines()]
     names = [name for name in lines if name]
     for name in names:
         if not _PACKAGE.fullmatch(name):
-            raise BuildRefused(f"Aptfile: {name[:80]!r} is not a package of Debian", "one name in each line")
+            raise BuildError(f"Aptfile: {name[:80]!r} is not a Debian package name", "List one package per line.")
     return names
 
 
-def is_recent(kept: Path) -> bool:
-    """Return whether the build cache has something that is new enough to be taken again."""
-    return kept.is_dir() and 0 <= time.time() - kept.stat().st_mtime < KEPT_S  # noqa: TID251 — the file system's time
+def is_recent(cached: Path) -> bool:
+    """Return whether a cache directory exists and is younger than `CACHE_TTL_S`."""
+    return cached.is_dir() and 0 <= time.time() - cached.stat().st_mtime < CACHE_TTL_S  # noqa: TID251 — compared with an mtime
 
 
-def install(packages: Sequence[str], shop: contract.Workshop, *, is_for_running: bool = False) -> None:
-    """Install packages here, and if asked for the running app as well. Raises `BuildRefused`."""
-    shown = " ".join(packages)
-    record = shop.app / ".hostd" / "packages"  # what was installed before is missing in what this adds
+def install(packages: Sequence[str], ctx: context.BuildContext, *, is_for_runtime: bool = False) -> None:
+    """Install packages in the build job, and also in the slug if `is_for_runtime`. Raises `BuildError`."""
+    names = " ".join(packages)
+    record = ctx.app / ".hostd" / "packages"  # part of the cache key: an entry omits earlier packages' files
     record.parent.mkdir(exist_ok=True)
     with record.open("a+") as file:
-        file.write(f"{shown}\n")
+        file.write(f"{names}\n")
         file.seek(0)
-        kept = shop.cache / "debian" / hashlib.sha256(file.read().encode()).hexdigest()
-    if is_recent(kept):
-        output.step(f"Using Debian's {shown} from the build cache")
-        shop.copy(kept, Path("/"), _NOT_COPIED)
+        cached = ctx.cache / "debian" / hashlib.sha256(file.read().encode()).hexdigest()
+    if is_recent(cached):
+        output.step(f"Restoring Debian packages from the build cache: {names}")
+        ctx.copy(cached, Path("/"), _COPY_FAILED)
     else:
-        output.step(f"Installing Debian's {shown}")
-        shutil.rmtree(kept, ignore_errors=True)
-        fresh = kept.with_name("new")
-        shutil.rmtree(fresh, ignore_errors=True)
-        kept.parent.mkdir(parents=True, exist_ok=True)
-        shop.adding(DEBIAN_FRONTEND="noninteractive").run(
-            ["/bin/sh", "-c", _APT, "apt", str(shop.cache / "apt"), str(fresh), *packages],
-            f"Debian has no {shown}, or cannot be reached",
-            "apt's output is above",
-            cwd=shop.cache,
+        output.step(f"Installing Debian packages: {names}")
+        shutil.rmtree(cached, ignore_errors=True)
+        staging = cached.with_name("new")
+        shutil.rmtree(staging, ignore_errors=True)
+        cached.parent.mkdir(parents=True, exist_ok=True)
+        ctx.with_env(DEBIAN_FRONTEND="noninteractive").run(
+            ["/bin/sh", "-c", _APT, "apt", str(ctx.cache / "apt"), str(staging), *packages],
+            f"Failed to install Debian packages: {names}",
+            "Check the package names and the network connection. See apt's output above.",
+            cwd=ctx.cache,
             silent=True,
         )
-        os.utime(fresh)
-        fresh.rename(kept)
-    if is_for_running:
-        shop.copy(kept, shop.app / SYSTEM, _NOT_COPIED)
+        os.utime(staging)
+        staging.rename(cached)
+    if is_for_runtime:
+        ctx.copy(cached, ctx.app / SYSTEM, _COPY_FAILED)

@@ -1,10 +1,10 @@
-"""The one error of the code inside the build job (`compile`, `detect`, `slug`, `packs`); standard library only."""
+"""The error raised inside the build job."""
 
 from __future__ import annotations
 
 
-class BuildRefused(Exception):
-    """The source cannot be built; `message` says what is wrong, `hint` what to do, both shown to the pusher."""
+class BuildError(Exception):
+    """The app cannot be built. The user sees `message` (what failed) and `hint` (what to do)."""
 
     def __init__(self, message: str, hint: str = "") -> None:
         super().__init__(message)

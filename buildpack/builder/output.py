@@ -1,6 +1,6 @@
-"""Prints for the pusher from inside the build job, as Heroku's buildpacks do; standard library only.
+"""Print build output in the format of Heroku's buildpacks.
 
-A step begins with an arrow, its details are indented by seven spaces, an exclamation mark stands before errors.
+Steps start with an arrow, details are indented by seven spaces, and warnings and errors start with `!`.
 """
 
 from __future__ import annotations
@@ -10,55 +10,56 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from buildpack.builder.errors import BuildRefused
+from buildpack.builder.errors import BuildError
 
 ARROW = "-----> "
 INDENT = "       "
 MARK = " !     "
 
 
-def _say(prefix: str, text: str) -> None:
+def _print(prefix: str, text: str) -> None:
     for line in text.splitlines() or [""]:
         sys.stdout.write(f"{prefix}{line}".rstrip() + "\n")
     sys.stdout.flush()
 
 
 def step(text: str) -> None:
-    _say(ARROW, text)
+    """Print the heading of a build step."""
+    _print(ARROW, text)
 
 
 def detail(text: str) -> None:
-    """Add to the current step."""
-    _say(INDENT, text)
+    """Print a detail of the current step."""
+    _print(INDENT, text)
 
 
 def warn(text: str) -> None:
-    """Warn of a likely problem."""
-    _say(MARK, text)
+    """Print a warning."""
+    _print(MARK, text)
 
 
-def refuse(error: BuildRefused) -> None:
-    """Show why there will be no slug."""
-    _say(MARK, error.message)
+def print_error(error: BuildError) -> None:
+    """Print the error that ended the build, and its hint."""
+    _print(MARK, error.message)
     if error.hint:
-        _say(MARK, error.hint)
+        _print(MARK, error.hint)
 
 
-def follow(
+def run(
     command: Sequence[str],
     *,
     cwd: Path,
     environment: Mapping[str, str],
     prefix: str = INDENT,
     silent: bool = False,
-    heard: list[str] | None = None,
+    captured: list[str] | None = None,
 ) -> int:
-    """Run a program, show both its streams line by line behind `prefix`, and return its exit status.
+    """Run a program, print its stdout and stderr with `prefix` on each line, and return its exit status.
 
-    With `silent` the output is shown only if the program fails; `heard` gets it in any case. Raises `BuildRefused` if
-    it cannot be started.
+    With `silent`, the output is printed only if the program fails. Every line is also appended to `captured`, if given.
+    Raises `BuildError` if the program cannot be started.
     """
-    kept: list[str] = []
+    buffered: list[str] = []
     try:
         process = subprocess.Popen(
             command,
@@ -72,17 +73,17 @@ def follow(
             errors="replace",
         )
     except OSError as error:
-        raise BuildRefused(f"{command[0]} cannot be started: {error.strerror}") from error
+        raise BuildError(f"Failed to start {command[0]}: {error.strerror}") from error
     with process:
         assert process.stdout is not None
         for line in process.stdout:
-            if heard is not None:
-                heard.append(line)
+            if captured is not None:
+                captured.append(line)
             if silent:
-                kept.append(line)
+                buffered.append(line)
             else:
-                _say(prefix, line.rstrip("\r\n"))
+                _print(prefix, line.rstrip("\r\n"))
     if process.returncode != 0:
-        for line in kept:
-            _say(prefix, line.rstrip("\r\n"))
+        for line in buffered:
+            _print(prefix, line.rstrip("\r\n"))
     return process.returncode

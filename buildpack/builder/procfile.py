@@ -1,7 +1,6 @@
-"""Reads a Procfile: one `type: command` a line, blank lines and lines that begin with `#` aside.
+"""Parse a Procfile: one `type: command` per line. Blank lines and lines that start with `#` are ignored.
 
-Anything else is an error, because a Procfile that was half understood would run half an app. Called by `compile` and
-`packs`; standard library only.
+Any other line is an error, because skipping it would silently deploy only part of the app.
 """
 
 from __future__ import annotations
@@ -9,55 +8,55 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from buildpack.builder.errors import BuildRefused
+from buildpack.builder.errors import BuildError
 
-_TYPE = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,30}[a-z0-9])?", re.IGNORECASE)  # as controller.types parses it
-_HINT = "each line is `type: command`, for example `web: node server.js`"
+_TYPE = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,30}[a-z0-9])?", re.IGNORECASE)  # must match controller.types
+_HINT = "Each line must be `type: command`, for example `web: node server.js`."
 
 
 def read(app: Path) -> dict[str, str]:
-    """Return the types of an app's Procfile, none if it has no Procfile. Raises `BuildRefused`."""
+    """Return the process types in the app's Procfile, or none if there is no Procfile. Raises `BuildError`."""
     try:
         return parse((app / "Procfile").read_bytes())
     except FileNotFoundError:
         return {}
     except OSError as error:
-        raise BuildRefused(f"Procfile cannot be read: {error.strerror}", "it must be a text file") from error
+        raise BuildError(f"Failed to read Procfile: {error.strerror}", "It must be a text file.") from error
 
 
 def parse(raw: bytes) -> dict[str, str]:
-    """Return the command of each process type, in the file's order. Raises `BuildRefused`, naming the line."""
+    """Return the command of each process type, in file order. Raises `BuildError` with the line number."""
     try:
         text = raw.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         number = raw[: error.start].count(b"\n") + 1
-        raise BuildRefused(f"Procfile line {number}: not UTF-8 text", _HINT) from error
+        raise BuildError(f"Procfile line {number}: not UTF-8 text", _HINT) from error
     types: dict[str, str] = {}
     for number, line in enumerate(text.splitlines(), 1):
         if line.strip() and not line.lstrip().startswith("#"):
-            name, command = _entry(number, line)
+            name, command = _parse_line(number, line)
             if name in types:
-                raise BuildRefused(f"Procfile line {number}: process type {name!r} is declared twice", _HINT)
+                raise BuildError(f"Procfile line {number}: process type {name!r} is declared twice", _HINT)
             types[name] = command
     return types
 
 
-def _entry(number: int, line: str) -> tuple[str, str]:
+def _parse_line(number: int, line: str) -> tuple[str, str]:
     name, colon, command = line.partition(":")
     name, command = name.strip(), command.strip()
     if not colon:
-        raise BuildRefused(f"Procfile line {number}: no colon in {_short(line)}", _HINT)
+        raise BuildError(f"Procfile line {number}: no colon in {_abbreviate(line)}", _HINT)
     if not _TYPE.fullmatch(name):
-        raise BuildRefused(
-            f"Procfile line {number}: {_short(name)} is not a process type",
-            "a process type is 1 to 32 letters, digits, dashes and underscores",
+        raise BuildError(
+            f"Procfile line {number}: {_abbreviate(name)} is not a process type",
+            "A process type is 1 to 32 letters, digits, dashes and underscores.",
         )
     if not command:
-        raise BuildRefused(f"Procfile line {number}: no command after {name!r}", _HINT)
+        raise BuildError(f"Procfile line {number}: no command after {name!r}", _HINT)
     if "\0" in command:
-        raise BuildRefused(f"Procfile line {number}: a zero byte in the command", _HINT)
+        raise BuildError(f"Procfile line {number}: NUL byte in the command", _HINT)
     return name, command
 
 
-def _short(text: str) -> str:
+def _abbreviate(text: str) -> str:
     return repr(text.strip() if len(text.strip()) <= 60 else text.strip()[:57] + "...")

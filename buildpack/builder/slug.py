@@ -1,8 +1,8 @@
-"""Packs a built app as one image layer, compressed by zstd, named by its SHA-256.
+"""Pack a built app into a slug: one zstd-compressed image layer, identified by its SHA-256.
 
-It is a tar of `app/…`, and of the Debian packages that `debian` has installed for it. Everything in it belongs to root
-and is readable by all; sockets and devices stay out. Times are the commit's, because web servers derive ETags from
-them. Called by `compile`; standard library, tar and zstd only.
+The layer contains `app/` and the app's run-time Debian packages. All entries are owned by root and world-readable.
+Sockets, pipes and devices are omitted. Modification times are preserved from the commit, because web servers derive
+ETags from them.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from buildpack.builder.debian import SYSTEM
-from buildpack.builder.errors import BuildRefused
+from buildpack.builder.errors import BuildError
 
 MEDIA_TYPE = "application/vnd.oci.image.layer.v1.tar+zstd"
 BYTES_PER_ENTRY = 16 * 1024
-"""Hosts unpack a file or folder for each so many of the bytes that a slug may have:
-`rootfs.layers.stream.Limits.of`."""
+"""Hosts allow one tar entry per this many bytes of the size limit. Must match `rootfs.layers.stream.Limits`."""
+TOO_LARGE_HINT = "List files that the app does not need at run time in .slugignore."
 _SUFFIXES = "BKMGT"
 _TAR = ["tar", "-c", "--null", "--no-recursion", "--files-from=-", "--format=gnu", "--numeric-owner", "--owner=0"]
 _TAR += ["--group=0", "--mode=u=rwX,go=rX", rf"--transform=flags=rhS;s,^\./\?,app/,;s,^app/{re.escape(str(SYSTEM))}/,,"]
@@ -30,7 +30,7 @@ _TAR += ["--group=0", "--mode=u=rwX,go=rX", rf"--transform=flags=rhS;s,^\./\?,ap
 
 @dataclass(frozen=True)
 class Slug:
-    """A packed slug; `digest` is `sha256:HEX` of the compressed file."""
+    """A packed slug. `digest` is `sha256:HEX` of the compressed file."""
 
     path: Path
     digest: str
@@ -38,7 +38,7 @@ class Slug:
 
 
 def pack(app: Path, destination: Path, unpacked_bytes_max: int) -> Slug:
-    """Write the layer to `destination`. Raises `BuildRefused` if hosts would not unpack it, or `OSError`."""
+    """Write the layer to `destination`. Raises `BuildError` if it exceeds the hosts' limits, or `OSError`."""
     names = b"".join(os.fsencode(f"./{name}") + b"\0" for name in _members(app, unpacked_bytes_max))
     with destination.open("wb") as file:
         with (
@@ -47,29 +47,29 @@ def pack(app: Path, destination: Path, unpacked_bytes_max: int) -> Slug:
         ):
             assert tar.stdin is not None
             assert tar.stdout is not None
-            tar.stdout.close()  # or tar would not hear that its reader has ended
+            tar.stdout.close()  # so that tar gets SIGPIPE if zstd exits
             with suppress(BrokenPipeError):
                 tar.stdin.write(names)
                 tar.stdin.close()
         if tar.returncode or compressor.returncode:
-            raise BuildRefused("the slug cannot be written: is the builder's disk full?")
-    return packed(destination)
+            raise BuildError("Failed to write the slug", "The builder's disk may be full.")
+    return from_file(destination)
 
 
-def packed(layer: Path) -> Slug:
-    """Return a layer that is written already."""
+def from_file(layer: Path) -> Slug:
+    """Return the `Slug` for an existing layer file."""
     with layer.open("rb") as file:
         digest = hashlib.file_digest(file, "sha256").hexdigest()
     return Slug(layer, f"sha256:{digest}", layer.stat().st_size)
 
 
 def _members(app: Path, unpacked_bytes_max: int) -> Iterator[str]:
-    """Yield what goes into the layer, folders before their files. Raises `BuildRefused` if it is too much."""
+    """Yield the layer's paths, each directory before its contents. Raises `BuildError` if a limit is exceeded."""
     yield ""
     size_bytes = 512
-    for count, (name, entry) in enumerate(_below(str(app), ""), 2):
+    for count, (name, entry) in enumerate(_walk(str(app), ""), 2):
         if count > unpacked_bytes_max // BYTES_PER_ENTRY:
-            raise _too_large(f"has more than {count - 1} files and folders")
+            raise _too_large(f"has more than {count - 1} files and directories")
         size_bytes += 512
         if entry.is_file(follow_symlinks=False):
             size_bytes += entry.stat(follow_symlinks=False).st_size
@@ -79,22 +79,22 @@ def _members(app: Path, unpacked_bytes_max: int) -> Iterator[str]:
             yield name
 
 
-def _too_large(how: str) -> BuildRefused:
-    return BuildRefused(f"the slug {how}", "name what the running app does not need in .slugignore")
+def _too_large(problem: str) -> BuildError:
+    return BuildError(f"The slug {problem}", TOO_LARGE_HINT)
 
 
-def _below(folder: str, place: str) -> Iterator[tuple[str, os.DirEntry[str]]]:
-    for entry in sorted(os.scandir(folder), key=lambda entry: entry.name):
-        is_folder = entry.is_dir(follow_symlinks=False)
-        if is_folder or entry.is_symlink() or entry.is_file():  # no pipes, sockets and devices
-            yield place + entry.name, entry
-        if is_folder:
-            yield from _below(entry.path, f"{place}{entry.name}/")
+def _walk(directory: str, prefix: str) -> Iterator[tuple[str, os.DirEntry[str]]]:
+    for entry in sorted(os.scandir(directory), key=lambda entry: entry.name):
+        is_directory = entry.is_dir(follow_symlinks=False)
+        if is_directory or entry.is_symlink() or entry.is_file():  # skip pipes, sockets and devices
+            yield prefix + entry.name, entry
+        if is_directory:
+            yield from _walk(entry.path, f"{prefix}{entry.name}/")
 
 
-def disk_use(folder: Path) -> int:
-    """Return how many bytes of the disk a folder takes; a file with several names counts once."""
-    return sum({entry.st_ino: entry.st_blocks * 512 for entry in map(os.lstat, folder.rglob("*"))}.values())
+def disk_usage(directory: Path) -> int:
+    """Return a directory's disk usage in bytes. Hard-linked files count once."""
+    return sum({entry.st_ino: entry.st_blocks * 512 for entry in map(os.lstat, directory.rglob("*"))}.values())
 
 
 def human_size(size_bytes: int) -> str:

@@ -1,7 +1,4 @@
-"""Brings an app's source into the build folder: the commit, its submodules, and what Git LFS keeps of it.
-
-Called by `compile`; standard library, tar and git only.
-"""
+"""Fetch an app's source into the build directory: the commit, its submodules and its Git LFS objects."""
 
 from __future__ import annotations
 
@@ -14,17 +11,16 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from buildpack.builder import context as contract
-from buildpack.builder import output, transfer
-from buildpack.builder.errors import BuildRefused
+from buildpack.builder import context, output, transfer
+from buildpack.builder.errors import BuildError
 from buildpack.builder.packs.node import workspace
 
 _POINTER = re.compile(
     rb"version https://git-lfs\.github\.com/spec/v1\n(?:ext-.*\n)*oid sha256:([0-9a-f]{64})\nsize ([0-9]+)\n"
 )
 _POINTER_BYTES_MAX = 1024
-_SHARED = (".gitattributes", ".gitmodules")
-"""What the root of a repository says of all its folders."""
+_ROOT_FILES = (".gitattributes", ".gitmodules")
+"""Files in the repository root that affect every subdirectory."""
 _SUBMODULES = """
 set -e
 git init --quiet
@@ -35,9 +31,9 @@ find . -name .git -prune -exec rm -rf {} +
 
 
 def unpack(url: str, app: Path) -> None:
-    """Fetch the commit's files."""
+    """Extract the commit's files from `url` into `app`. Raises `BuildError`, or `OSError` if the disk is full."""
     app.mkdir(parents=True, exist_ok=True)
-    with transfer.opened(url, "the source") as source:
+    with transfer.open_url(url, "Failed to download the source") as source:
         command = ["tar", "-x", "-C", str(app), "--no-same-owner", "-f", "-"]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE) as tar:
             assert tar.stdin is not None
@@ -46,114 +42,116 @@ def unpack(url: str, app: Path) -> None:
                 shutil.copyfileobj(source, tar.stdin, transfer.CHUNK_BYTES)
                 tar.stdin.close()
             except BrokenPipeError:
-                pass  # tar says why
-            complaint = tar.stderr.read().decode("utf-8", "replace").strip()
+                pass  # tar's stderr has the reason
+            stderr = tar.stderr.read().decode("utf-8", "replace").strip()
     if tar.returncode != 0:
-        if "No space left" in complaint or "Wrote only" in complaint:
+        if "No space left" in stderr or "Wrote only" in stderr:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        raise BuildRefused(f"the source cannot be unpacked: {complaint[-300:]}")
+        raise BuildError(f"Failed to unpack the source: {stderr[-300:]}")
     if os.path.lexists(app / ".hostd"):
-        raise BuildRefused("the repository has .hostd, a name that the platform uses in slugs", "rename it")
+        raise BuildError("The repository contains .hostd, which is a reserved name", "Rename or remove it.")
 
 
-def add_submodules(submodules: str, shop: contract.Workshop) -> None:
-    """Fetch `submodules`, lines of `git ls-tree`. The app's `GIT_CONFIG_*` may say how private ones are reached."""
+def fetch_submodules(submodules: str, ctx: context.BuildContext) -> None:
+    """Fetch `submodules`, given as `git ls-tree` lines. The app's `GIT_CONFIG_*` variables can supply credentials."""
     if not submodules:
         return
-    if not (shop.app / ".gitmodules").is_file():
+    if not (ctx.app / ".gitmodules").is_file():
         paths = ", ".join(line.partition("\t")[2] for line in submodules.splitlines())
-        output.warn(f"Empty, because it is a repository of its own and no submodule: {paths}")
+        output.warn(f"Nested repositories that are not submodules will be empty: {paths}")
         return
     output.step("Fetching submodules")
-    settings = {name: value for name, value in shop.app_environment.items() if name.startswith("GIT_CONFIG_")}
-    shop.adding(**settings, **contract.GIT_ASKS_NOTHING, SUBMODULES=submodules).run(
+    settings = {name: value for name, value in ctx.app_environment.items() if name.startswith("GIT_CONFIG_")}
+    ctx.with_env(**settings, **context.GIT_NO_PROMPT, SUBMODULES=submodules).run(
         ["sh", "-c", _SUBMODULES],
-        "a submodule cannot be fetched",
-        "the build reaches what anybody may clone; for others see docs/apps.md",
+        "Failed to fetch a submodule",
+        "Private submodules need credentials. See docs/apps.md.",
     )
 
 
-def large_files(app: Path) -> dict[Path, tuple[str, int]]:
-    """Return the files of which the commit has only Git LFS's pointer: SHA-256 and size in bytes."""
-    attributes = [Path(folder, ".gitattributes") for folder, _, names in os.walk(app) if ".gitattributes" in names]
+def find_lfs_pointers(app: Path) -> dict[Path, tuple[str, int]]:
+    """Find the Git LFS pointer files, and return each object's SHA-256 and size in bytes by path."""
+    attributes = [
+        Path(directory, ".gitattributes") for directory, _, names in os.walk(app) if ".gitattributes" in names
+    ]
     if not any(b"filter=lfs" in file.read_bytes() for file in attributes if file.is_file()):
         return {}
-    found = {}
-    for folder, _, names in os.walk(app):
-        for path in (Path(folder, name) for name in names):
+    pointers = {}
+    for directory, _, names in os.walk(app):
+        for path in (Path(directory, name) for name in names):
             if path.is_file() and not path.is_symlink() and path.stat().st_size < _POINTER_BYTES_MAX:
                 if pointer := _POINTER.fullmatch(path.read_bytes()):
-                    found[path] = pointer[1].decode(), int(pointer[2])
-    return found
+                    pointers[path] = pointer[1].decode(), int(pointer[2])
+    return pointers
 
 
-def add_large_files(pointers: Mapping[Path, tuple[str, int]], blobstores: Sequence[str], ticket: str) -> None:
-    """Put the content in the place of the pointers that are still there. Raises `BuildRefused`."""
-    wanted = {path: pointer for path, pointer in pointers.items() if path.exists()}
-    if wanted:
-        output.step(f"Fetching {len(wanted)} files from Git LFS")
-    missing = [path.name for path, pointer in wanted.items() if not _fetch(path, *pointer, blobstores, ticket)]
+def fetch_lfs_objects(pointers: Mapping[Path, tuple[str, int]], blobstores: Sequence[str], ticket: str) -> None:
+    """Replace each pointer file that still exists with its content. Raises `BuildError`."""
+    remaining = {path: pointer for path, pointer in pointers.items() if path.exists()}
+    if remaining:
+        output.step(f"Fetching {len(remaining)} files from Git LFS")
+    missing = [path.name for path, pointer in remaining.items() if not _fetch(path, *pointer, blobstores, ticket)]
     if missing:
         more = f" and {len(missing) - 3} more" if len(missing) > 3 else ""
-        raise BuildRefused(
-            f"Git LFS has not brought the content of {', '.join(missing[:3])}{more}",
-            "git lfs push --all flynn main, then push again",
+        raise BuildError(
+            f"Git LFS objects are missing for {', '.join(missing[:3])}{more}",
+            "Run `git lfs push --all flynn main`, then push again.",
         )
 
 
 def _fetch(path: Path, sha256: str, size_bytes: int, blobstores: Sequence[str], ticket: str) -> bool:
-    """Write a file's content from the first blob store that has it; return whether one did."""
-    for place in blobstores:
-        url = f"{place}/sha256/{sha256}?ticket={ticket}"
+    """Download an object from the first blob store instance that has it. Return whether one did."""
+    for instance in blobstores:
+        url = f"{instance}/sha256/{sha256}?ticket={ticket}"
         try:
-            with transfer.opened(url, path.name) as content, path.open("wb") as file:
+            with transfer.open_url(url, path.name) as content, path.open("wb") as file:
                 shutil.copyfileobj(content, file, transfer.CHUNK_BYTES)
-        except BuildRefused:
+        except BuildError:
             continue
         if path.stat().st_size == size_bytes:
             return True
     return False
 
 
-def app_folder(app_environment: Mapping[str, str]) -> str:
-    """Return the folder of its repository that an app is in, as its variable `APP_BASE` says; empty for the root."""
-    folder = posixpath.normpath(app_environment.get("APP_BASE", "").strip("/") or ".")
-    return "" if folder == "." else folder
+def app_subdirectory(app_environment: Mapping[str, str]) -> str:
+    """Return the app's subdirectory from `APP_BASE`, or an empty string for the repository root."""
+    subdirectory = posixpath.normpath(app_environment.get("APP_BASE", "").strip("/") or ".")
+    return "" if subdirectory == "." else subdirectory
 
 
-def choose_folder(root: Path, folder: str) -> list[str]:
-    """Leave only the app's own folder, unless that is part of a workspace. `.hostd` stays at the root.
+def select_subdirectory(root: Path, subdirectory: str) -> list[str]:
+    """Remove everything outside the app's subdirectory, unless it belongs to a workspace.
 
-    Return which files of the repository matter to the app, as git's pathspecs.
+    `.hostd` stays at the root. Return git pathspecs for the files that affect the build. Raises `BuildError`.
     """
-    app = root / folder
-    if not app.is_dir() or app.resolve() != root.resolve() / folder or os.path.lexists(app / ".hostd"):
-        raise BuildRefused(
-            f"APP_BASE: {folder!r} is not a folder of this repository that can be built",
-            "for example: flynn env set APP_BASE=backend",
+    app = root / subdirectory
+    if not app.is_dir() or app.resolve() != root.resolve() / subdirectory or os.path.lexists(app / ".hostd"):
+        raise BuildError(
+            f"APP_BASE: {subdirectory!r} is not a buildable directory in this repository",
+            "Example: flynn env set APP_BASE=backend",
         )
-    output.step(f"Building the folder {folder}")
+    output.step(f"Building subdirectory {subdirectory}")
     if workspace.root_of(app):
         others = [f":(exclude,literal){other.relative_to(root)}" for other in workspace.unrelated(root, app)]
-        kept, matters = root, [".", *others]
+        retained, pathspecs = root, [".", *others]
     else:
-        kept, matters = app, [f":(literal){name}" for name in (folder, *_SHARED)]
-    while kept != root:
-        for other in set(kept.parent.iterdir()) - {kept}:
+        retained, pathspecs = app, [f":(literal){name}" for name in (subdirectory, *_ROOT_FILES)]
+    while retained != root:
+        for other in set(retained.parent.iterdir()) - {retained}:
             _remove(other)
-        kept = kept.parent
+        retained = retained.parent
     (root / ".hostd").mkdir()
     (app / ".hostd").symlink_to(os.path.relpath(root / ".hostd", app))
-    return matters
+    return pathspecs
 
 
-def drop_ignored(app: Path) -> None:
-    """Remove what `.slugignore` names."""
-    for pattern in contract.text_of(app / ".slugignore").splitlines():
-        wanted = pattern.strip().strip("/")
-        if not wanted or wanted.startswith("#") or ".." in wanted.split("/"):
+def apply_slugignore(app: Path) -> None:
+    """Remove the files that match `.slugignore`."""
+    for pattern in context.read_optional(app / ".slugignore").splitlines():
+        glob = pattern.strip().strip("/")
+        if not glob or glob.startswith("#") or ".." in glob.split("/"):
             continue
-        for path in list(app.glob(wanted if pattern.strip().startswith("/") else f"**/{wanted}")):
+        for path in list(app.glob(glob if pattern.strip().startswith("/") else f"**/{glob}")):
             _remove(path)
 
 

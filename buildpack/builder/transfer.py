@@ -1,6 +1,6 @@
-"""Moves files between the build job and the blob store, by one-time URLs; standard library only.
+"""Transfer files between the build job and the blob store through one-time URLs.
 
-For `https` URLs the server's certificate must name the blob store and come from a CA in `BLOBSTORE_CA` (PEM).
+For `https` URLs, the server's certificate must be valid for `SERVER_NAME` and signed by a CA in `BLOBSTORE_CA` (PEM).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from typing import IO
 from urllib.parse import urlsplit
 
-from buildpack.builder.errors import BuildRefused
+from buildpack.builder.errors import BuildError
 
 TIMEOUT_S = 60.0
 CHUNK_BYTES = 256 * 1024
@@ -22,7 +22,7 @@ SERVER_NAME = "blobstore.discoverd"
 
 
 class _TlsConnection(http.client.HTTPConnection):
-    """HTTPS to an address whose certificate must have the blob store's name."""
+    """An HTTPS connection that verifies the certificate against `SERVER_NAME` instead of the address."""
 
     def connect(self) -> None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -31,43 +31,43 @@ class _TlsConnection(http.client.HTTPConnection):
         self.sock = context.wrap_socket(self.sock, server_hostname=SERVER_NAME)
 
 
-def store(url: str, what: str, content: IO[bytes], size_bytes: int) -> None:
-    """Send `content` to `url`. Raises `BuildRefused`."""
+def upload(url: str, error_prefix: str, content: IO[bytes], size_bytes: int) -> None:
+    """Upload `content` to `url`. Raises `BuildError`, whose message starts with `error_prefix`."""
     headers = {"Content-Length": str(size_bytes), "Content-Type": "application/octet-stream"}
-    with opened(url, what, "PUT", content, headers) as response:
+    with open_url(url, error_prefix, "PUT", content, headers) as response:
         response.read()
 
 
 @contextmanager
-def opened(
-    url: str, what: str, method: str = "GET", content: IO[bytes] | None = None, headers: Mapping[str, str] = {}
+def open_url(
+    url: str, error_prefix: str, method: str = "GET", content: IO[bytes] | None = None, headers: Mapping[str, str] = {}
 ) -> Iterator[http.client.HTTPResponse]:
-    """Yield what `url` answers, as a stream. Raises `BuildRefused`; `what` names the thing for the pusher."""
+    """Send a request and yield the response as a stream. Raises `BuildError`, prefixed with `error_prefix`."""
     parts = urlsplit(url)
-    kind = _TlsConnection if parts.scheme == "https" else http.client.HTTPConnection
-    connection = kind(parts.hostname or "", parts.port or 80, timeout=TIMEOUT_S)
+    connection_class = _TlsConnection if parts.scheme == "https" else http.client.HTTPConnection
+    connection = connection_class(parts.hostname or "", parts.port or 80, timeout=TIMEOUT_S)
     connection.blocksize = CHUNK_BYTES
     try:
         connection.connect()
         try:
             connection.request(method, f"{parts.path}?{parts.query}", content, headers)
         except (BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
-            pass  # a server that refuses an upload answers before it disconnects
+            pass  # a server that rejects an upload sends its response before it disconnects
         response = connection.getresponse()
         if response.status >= 400:
-            raise _refusal(what, response.status, response.read(64 * 1024))
+            raise _response_error(error_prefix, response.status, response.read(64 * 1024))
         yield response
     except (OSError, http.client.HTTPException) as error:
-        raise BuildRefused(
-            f"{what}: the blob store cannot be reached: {str(error) or type(error).__name__}", "push again"
+        raise BuildError(
+            f"{error_prefix}: the blob store is unreachable: {str(error) or type(error).__name__}", "Push again."
         ) from error
     finally:
         connection.close()
 
 
-def _refusal(what: str, status: int, raw: bytes) -> BuildRefused:
+def _response_error(error_prefix: str, status: int, raw: bytes) -> BuildError:
     try:
         body = json.loads(raw)
-        return BuildRefused(f"{what}: {body['message']}", str(body.get("hint", "")))
+        return BuildError(f"{error_prefix}: {body['message']}", str(body.get("hint", "")))
     except (ValueError, KeyError, TypeError):
-        return BuildRefused(f"{what}: the blob store answered {status}")
+        return BuildError(f"{error_prefix}: the blob store returned HTTP {status}")

@@ -1,13 +1,12 @@
-"""Holds git-receive's port, and runs git-receive only when there is work for it, as inetd does for a `wait` service.
+"""Socket activator: hold git-receive's port and run the daemon only on demand, like an inetd(8) `wait` service.
 
-Most nodes see no push for days, and git-receive is the largest of the platform's daemons. It is started for the first
-client and for its tidying, gets the listening socket, and ends by itself (`buildpack.receive.daemon`). In between this
-process
-answers hostd's health check. A running git-receive answers it itself, so one that hangs is noticed. If git-receive
-fails, we end with its status. Started as `python3 -m buildpack.receive.activator`, with `PORT`; imports as little as it
-can.
+Most nodes receive no push for days, and git-receive is the platform's largest daemon. The activator starts it when a
+client connects or a cleanup is due, and passes it the listening socket. The daemon exits when it is idle.
 
-Source: inetd(8).
+The activator answers hostd's health check only while the daemon is not running, so a hung daemon is detected. If the
+daemon fails, the activator exits with the same status.
+
+Usage: `python3 -m buildpack.receive.activator`, with `PORT` set. Imports are kept minimal to save memory.
 """
 
 from __future__ import annotations
@@ -20,15 +19,15 @@ import sys
 import time
 
 BACKLOG = 256
-TIDY_EVERY_S = 600.0
+CLEANUP_INTERVAL_S = 600.0
 PING = b"GET /ping "
 PONG = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
-"""hostd's health check: a process that hangs still accepts connections, but does not answer."""
-_FIRST_BYTES_S = 0.5
+"""hostd's health check needs a response, because a hung process still accepts connections."""
+_FIRST_BYTES_TIMEOUT_S = 0.5
 
 
 def listen(host: str = "", port: int | None = None) -> socket.socket:
-    """Return a listening socket that does not block, by default at `PORT`. Raises `OSError`: the port is taken."""
+    """Return a non-blocking listening socket, by default on `PORT`. Raises `OSError` if the port is in use."""
     listening = socket.create_server((host, int(os.environ["PORT"]) if port is None else port), backlog=BACKLOG)
     listening.setblocking(False)
     listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -36,28 +35,28 @@ def listen(host: str = "", port: int | None = None) -> socket.socket:
 
 
 def wait_for_client(listening: socket.socket, timeout_s: float) -> list[socket.socket]:
-    """Answer health checks until somebody else connects, and return that connection, unread; none after the timeout."""
+    """Answer health checks until a client connects. Return its unread connection, or an empty list on timeout."""
     deadline_s = time.monotonic() + timeout_s
-    while (left_s := deadline_s - time.monotonic()) > 0 and select.select([listening], [], [], left_s)[0]:
+    while (remaining_s := deadline_s - time.monotonic()) > 0 and select.select([listening], [], [], remaining_s)[0]:
         try:
             client, _ = listening.accept()
-        except (BlockingIOError, ConnectionError):  # it has left again
+        except (BlockingIOError, ConnectionError):  # the client has already disconnected
             continue
-        if _wants_git(client):
+        if _is_git_client(client):
             return [client]
         client.close()
     return []
 
 
-def _wants_git(client: socket.socket) -> bool:
-    """Tell a client from a health check, which is answered, and from one that has left."""
-    if not select.select([client], [], [], _FIRST_BYTES_S)[0]:
-        return True  # it waits for the server's greeting
+def _is_git_client(client: socket.socket) -> bool:
+    """Return whether the peer is a git client. Answer it if it is a health check."""
+    if not select.select([client], [], [], _FIRST_BYTES_TIMEOUT_S)[0]:
+        return True  # the client is waiting for the SSH banner
     try:
         first = client.recv(len(PING), socket.MSG_PEEK)
         if first != PING:
             return bool(first)
-        client.recv(4096)  # closing with bytes unread would reset the connection
+        client.recv(4096)  # closing with unread data would reset the connection
         client.send(PONG)
     except OSError:
         pass
@@ -65,16 +64,16 @@ def _wants_git(client: socket.socket) -> bool:
 
 
 def run_daemon(listening: socket.socket, clients: list[socket.socket]) -> int:
-    """Run git-receive to its end, and return its exit status as a shell does. The clients are its own from then on."""
-    for each in (listening, *clients):
-        each.set_inheritable(True)
-    descriptors = [str(each.fileno()) for each in (listening, *clients)]
+    """Run git-receive, handing over `clients`. Return its exit status, or 128 + N if signal N killed it."""
+    for sock in (listening, *clients):
+        sock.set_inheritable(True)
+    descriptors = [str(sock.fileno()) for sock in (listening, *clients)]
     pid = os.posix_spawn(sys.executable, [sys.executable, "-m", "buildpack.receive.daemon", *descriptors], os.environ)
     try:
         for client in clients:
             client.close()
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    except SystemExit:  # SIGTERM: tini sends it to us alone, and kills the job when we end
+    except SystemExit:  # forward SIGTERM and wait, because the job is killed when this process exits
         os.kill(pid, signal.SIGTERM)
         os.waitpid(pid, 0)
         raise
@@ -82,15 +81,15 @@ def run_daemon(listening: socket.socket, clients: list[socket.socket]) -> int:
 
 
 def main() -> int:
-    """Run git-receive at once, so that one that cannot start shows in its deployment; then whenever it is wanted."""
+    """Run git-receive once at startup, so that a broken one fails its deployment, and afterwards on demand."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     with listen() as listening:
         clients: list[socket.socket] = []
-        tidy_at_s = 0.0
+        cleanup_at_s = 0.0
         while not (status := run_daemon(listening, clients)):
-            if not clients:  # it has tidied; however often clients come, it does so again in time
-                tidy_at_s = time.monotonic() + TIDY_EVERY_S
-            clients = wait_for_client(listening, tidy_at_s - time.monotonic())
+            if not clients:  # only a run without clients cleans up, so clients cannot postpone the cleanup
+                cleanup_at_s = time.monotonic() + CLEANUP_INTERVAL_S
+            clients = wait_for_client(listening, cleanup_at_s - time.monotonic())
     return status
 
 

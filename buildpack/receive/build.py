@@ -1,7 +1,7 @@
-"""Turns a commit into a running release: a build job, the release, its deployment; the pusher sees every step.
+"""Turn a commit into a running release: run a build job, create the release and deploy it, reporting each step.
 
-Keeps no state. A push that is cut off before the release exists leaves neither job nor blob; afterwards the controller
-continues alone. Called by `push`; raises the controller's own errors, `BuildFailed` and `DeploymentFailed`.
+This module keeps no state. If a push is interrupted before the release exists, its job and blobs are removed. After the
+deployment starts, the controller completes it without the client.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import TypeVar
 
 import msgspec
 
-from buildpack.errors import BuildFailed, DeploymentFailed
+from buildpack.errors import AppBuildFailed, DeploymentFailed
 from buildpack.types import BuildResult
 from controller.blobstore.client import Shelf
 from controller.blobstore.errors import BlobNotFound
@@ -48,29 +48,26 @@ from hostd.types import MIB, ImageConfig, Layer, Port, Resources, VolumeMount
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-Say = Callable[[str], Awaitable[None]]
+Report = Callable[[str], Awaitable[None]]
 
-COMPILE = BUILD_COMMAND
 SHELL = ("/bin/sh", "-c")
-RUNNER = ("/bin/sh", "/app/.hostd/start")
+LAUNCHER = ("/bin/sh", "/app/.hostd/start")
 SLUG_BYTES_MAX = 1024**3
 RESULT_BYTES_MAX = 1024**2
-ENVIRONMENT_BYTES_MAX = 100 * 1024  # one variable of a process may have 128 KiB
-PATHS_LETTERS_MAX = 4096  # what the controller takes as a value of meta
-PATIENCE_S = 60.0
-RETRY_S = 0.5
-SILENCE_S = 2.0
-TIDY_S = 10.0
-PREPARING = RELEASE_PROCESS
-"""The process type that is a command to run once, before a release serves."""
+ENVIRONMENT_BYTES_MAX = 100 * 1024  # Linux limits one environment variable to 128 KiB
+PATHS_CHARS_MAX = 4096  # the controller's limit for a meta value
+RECONNECT_TIMEOUT_S = 60.0
+RETRY_DELAY_S = 0.5
+SLOW_START_NOTICE_S = 2.0
+CLEANUP_TIMEOUT_S = 10.0
 _ENV, _PATHS = "build.env", "build.paths"
-"""In a release's meta: a digest of the variables and images of its build, and what mattered to it; nothing is all."""
+"""Release meta keys: a digest of the build's variables and images, and its pathspecs (empty means all files)."""
 _ENDED = frozenset({"down", "crashed", "failed"})
 
 
 @dataclass(frozen=True, kw_only=True)
 class BuildSettings:
-    """The limits of a build job, and the ids of the artifacts of images `build` and `stack`."""
+    """The resource limits of a build job, and the artifact IDs of the `build` and `stack` images."""
 
     build_artifact: str
     stack_artifact: str
@@ -84,13 +81,13 @@ class BuildSettings:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Source:
-    """What is to be built; `content` is a tar of the commit's files, `pusher` the SSH key that it came with.
+class BuildSource:
+    """The input of a build.
 
-    `submodules` are those of the commit, as `Repositories.submodules` says them.
-    Only a build of one that `has_dockerfile` may make mounts.
-    `repository_id` is the app whose repository has the commit; for a review app that is its parent.
-    `lfs_objects` are the digests of that repository's Git LFS objects, the only stored blobs that the build may read.
+    `content` is a tar of the commit's files, and `pusher` names the SSH key that pushed it. `submodules` is the output
+    of `Repositories.submodules`. The build may create mounts only if `has_dockerfile` is set. `repository_id` is the
+    app whose repository has the commit, which for a review app is its parent. `lfs_objects` are the digests of that
+    repository's Git LFS objects, the only stored blobs that the build may read.
     """
 
     app: App
@@ -105,23 +102,23 @@ class Source:
 
 
 @dataclass(frozen=True)
-class _Blobs:
-    """The temporary blobs of one build, on one instance of the blob store.
+class _TemporaryBlobs:
+    """The temporary blobs of one build, on one blob store instance.
 
-    `lfs` names the build's ticket for Git LFS objects, which is registered at each of `lfs_places`.
+    `lfs` names the build's ticket for Git LFS objects, which is registered at each of `lfs_instances`.
     """
 
-    place: str
+    instance: str
     source: str
     slug: str
     result: str
     lfs: str
-    lfs_places: Sequence[str]
+    lfs_instances: Sequence[str]
 
 
 @dataclass(frozen=True)
-class Built:
-    """A slug, what the build says of it, and the variables that it had."""
+class BuildOutput:
+    """A build's result, its slug artifact, and the app environment that it was built with."""
 
     result: BuildResult
     slug: Artifact
@@ -129,33 +126,38 @@ class Built:
 
 
 class Builder:
-    """Builds and deploys; safe for many pushes at once."""
+    """Builds and deploys commits. One instance can serve concurrent pushes."""
 
-    def __init__(self, controller: ControllerClient, shelf: Shelf, settings: BuildSettings) -> None:
+    def __init__(self, controller: ControllerClient, blobstore: Shelf, settings: BuildSettings) -> None:
         self._controller = controller
-        self._shelf = shelf
+        self._blobstore = blobstore
         self._settings = settings
 
-    async def build(self, source: Source, say: Say) -> Built:
-        """Make a slug of the source. Raises `BuildFailed`."""
-        await say(f"-----> Building {source.app.name}...")
+    async def build(self, source: BuildSource, report: Report) -> BuildOutput:
+        """Build a slug from the source. Raises `AppBuildFailed`."""
+        await report(f"-----> Building {source.app.name}...")
         current = await self._current(source.app)
         env = current.env if current else {}
         stem = secrets.token_hex(16)
-        place, lfs_places = await self._shelf.place(), await self._shelf.places() if source.lfs_objects else []
-        blobs = _Blobs(place, f"{stem}-source", f"{stem}-slug", f"{stem}-result", f"{stem}-lfs", lfs_places)
+        instance, lfs_instances = (
+            await self._blobstore.place(),
+            await self._blobstore.places() if source.lfs_objects else [],
+        )
+        blobs = _TemporaryBlobs(
+            instance, f"{stem}-source", f"{stem}-slug", f"{stem}-result", f"{stem}-lfs", lfs_instances
+        )
         try:
-            await self._shelf.put(blobs.place, blobs.source, source.content)
+            await self._blobstore.put(blobs.instance, blobs.source, source.content)
             await self._stop_orphans(source.app)
-            _judge(await self._watched(source.app, await self._job(source, env, blobs), say))
-            return Built(*await self._take_result(source, blobs), env)
+            _check_build_job(await self._run_job(source.app, await self._job_request(source, env, blobs), report))
+            return BuildOutput(*await self._collect_result(source, blobs), env)
         finally:
-            await self._tidy(blobs)
+            await self._clean_up(blobs)
 
     async def built_from(self, app: App) -> tuple[str, list[str]]:
-        """Return the commit of an app's release, and what of it matters, as `BuildResult.paths`; nothing is everything.
+        """Return the commit of the app's current release, and its `BuildResult.paths` (empty means all files).
 
-        The commit is empty if a variable or the platform's images have changed since, which can change what is built.
+        The commit is empty if the app's environment or the platform's images have changed since that build.
         """
         current = await self._current(app)
         if current is None or current.meta.get(_ENV) != self._digest(current.env):
@@ -163,33 +165,34 @@ class Builder:
         return current.meta["git.commit"], current.meta[_PATHS].splitlines()
 
     def _digest(self, env: Mapping[str, str]) -> str:
-        known = [env, self._settings.build_artifact, self._settings.stack_artifact]
-        return hashlib.sha256(json.dumps(known, sort_keys=True).encode()).hexdigest()
+        inputs = [env, self._settings.build_artifact, self._settings.stack_artifact]
+        return hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()
 
-    async def deploy(self, source: Source, built: Built, say: Say) -> Release:
-        """Make a release of the slug, and return it once it serves; an app's first one starts a web process.
+    async def deploy(self, source: BuildSource, built: BuildOutput, report: Report) -> Release:
+        """Create a release from the slug, deploy it, and return it once it is serving.
 
-        Raises `DeploymentFailed`.
+        An app's first release is scaled to one web process. Raises `DeploymentFailed`.
         """
-        await say("-----> Creating release...")
-        current = await self._current(source.app)  # settings may have changed while it was built
-        release = await self._release(source, current, built)
-        kinds = release.processes.keys() - {PREPARING}
-        if PREPARING in release.processes:
-            await self._prepare(source.app, release, built.result, say)
-        while (deployment := await self._begin(release, current)) is None:  # settings have changed again, or do so now
-            await asyncio.sleep(RETRY_S)
+        await report("-----> Creating release...")
+        current = await self._current(source.app)  # the configuration may have changed during the build
+        release = await self._create_release(source, current, built)
+        kinds = release.processes.keys() - {RELEASE_PROCESS}
+        if RELEASE_PROCESS in release.processes:
+            await self._run_release_command(source.app, release, built.result, report)
+        # a concurrent change; rebase on it and retry
+        while (deployment := await self._start_deployment(release, current)) is None:
+            await asyncio.sleep(RETRY_DELAY_S)
             if (latest := await self._current(source.app)) != current:
-                current, release = latest, await self._release(source, latest, built)
-        await self._follow_deployment(deployment, say, has_old=bool(current and current.artifact_ids))
-        await say("=====> Application deployed")
+                current, release = latest, await self._create_release(source, latest, built)
+        await self._follow_deployment(deployment, report, has_old=bool(current and current.artifact_ids))
+        await report("=====> Application deployed")
         if kinds and not any(deployment.processes.values()):
             kind = "web" if "web" in kinds else min(kinds)
-            await say(f"       No process of it runs yet; start one: flynn scale {kind}=1")
+            await report(f"       No processes are running yet. To start one: flynn scale {kind}=1")
         return release
 
-    async def _begin(self, release: Release, base: Release | None) -> Deployment | None:
-        """Begin to deploy a release; `None` if another deployment is under way, or has replaced its base."""
+    async def _start_deployment(self, release: Release, base: Release | None) -> Deployment | None:
+        """Start a deployment. Return `None` if another one is in progress or has replaced the base release."""
         start = {"web": 1} if "web" in release.processes and not (base and base.artifact_ids) else {}
         new = NewDeployment(release_id=release.id, base_id=base.id if base else "", processes=start)
         try:
@@ -197,23 +200,23 @@ class Builder:
         except (DeploymentInProgress, ReleaseOutdated):
             return None
 
-    async def _prepare(self, app: App, release: Release, result: BuildResult, say: Say) -> None:
-        """Run what the Procfile calls `release`, such as a database's migration. Raises `DeploymentFailed`."""
-        await say("-----> Running the release command...")
-        process = release.processes[PREPARING]
+    async def _run_release_command(self, app: App, release: Release, result: BuildResult, report: Report) -> None:
+        """Run the Procfile's `release` command, such as a database migration. Raises `DeploymentFailed`."""
+        await report("-----> Running release command...")
+        process = release.processes[RELEASE_PROCESS]
         new = NewJob(
-            args=(*SHELL, result.processes[PREPARING]) if result.image else RELEASE_COMMAND,
+            args=(*SHELL, result.processes[RELEASE_PROCESS]) if result.image else RELEASE_COMMAND,
             release_id=release.id,
             is_detached=True,
             env=process.env,
             resources=process.resources,
-            labels={"purpose": PREPARING},
+            labels={"purpose": RELEASE_PROCESS},
         )
-        job = await self._watched(app, new, say)
+        job = await self._run_job(app, new, report)
         if job.exit_status != 0:
-            how = f"ended with status {job.exit_status}" if job.exit_status else f"could not start: {job.error}"
+            outcome = f"exited with status {job.exit_status}" if job.exit_status else f"could not start: {job.error}"
             raise DeploymentFailed(
-                f"the release command {how}", hint="the lines above say why; nothing of the app was changed"
+                f"the release command {outcome}", hint="see its output above; the new release was not deployed"
             )
 
     async def _current(self, app: App) -> Release | None:
@@ -222,53 +225,53 @@ class Builder:
         except NoRelease:
             return None
 
-    # the build job
+    # The build job
 
-    async def _tidy(self, blobs: _Blobs) -> None:
-        """Remove the temporary blobs and revoke the tickets; if that fails, they end by themselves."""
+    async def _clean_up(self, blobs: _TemporaryBlobs) -> None:
+        """Delete the temporary blobs and revoke the tickets. They expire anyway, so errors are ignored."""
         with contextlib.suppress(ServiceError, TimeoutError):
-            async with asyncio.timeout(TIDY_S):
+            async with asyncio.timeout(CLEANUP_TIMEOUT_S):
                 await asyncio.gather(
-                    *(self._shelf.drop(blobs.place, name) for name in (blobs.source, blobs.slug, blobs.result)),
-                    *(self._shelf.drop(place, blobs.lfs) for place in blobs.lfs_places),
+                    *(self._blobstore.drop(blobs.instance, name) for name in (blobs.source, blobs.slug, blobs.result)),
+                    *(self._blobstore.drop(instance, blobs.lfs) for instance in blobs.lfs_instances),
                     return_exceptions=True,
                 )
 
-    async def _watched(self, app: App, new: NewJob, say: Say) -> AppJob:
-        """Run a job, say what it prints, and return it once it has ended. Raises `BuildFailed`: it took too long."""
+    async def _run_job(self, app: App, new: NewJob, report: Report) -> AppJob:
+        """Run a job, relay its output, and return it once it has ended. Raises `AppBuildFailed` on timeout."""
         job = await self._controller.run_job(app.id, new)
         ended: AppJob | None = None
         try:
             async with asyncio.timeout(self._settings.timeout_s):
-                ended = await self._follow_job(app, job, say)
+                ended = await self._follow_job(app, job, report)
         except TimeoutError as error:
-            raise BuildFailed(f"this took longer than {self._settings.timeout_s:g} s and was stopped") from error
+            raise AppBuildFailed(f"the job timed out after {self._settings.timeout_s:g} s and was stopped") from error
         finally:
             if ended is None:
                 await self._stop(app, job)
         return ended
 
     async def _stop_orphans(self, app: App) -> None:
-        """Stop build jobs of the app that a crashed git-receive left: two builds must not share one cache."""
+        """Stop build jobs left by a crashed git-receive, because two builds must not share the app's cache."""
         for job in await self._controller.jobs(app.id):
-            if job.args == COMPILE and job.state not in _ENDED:
-                log.warning("stopping the build job %s that nobody waits for", job.id)
+            if job.args == BUILD_COMMAND and job.state not in _ENDED:
+                log.warning("stopping orphaned build job %s", job.id)
                 await self._stop(app, job)
 
-    async def _job(self, source: Source, env: Mapping[str, str], blobs: _Blobs) -> NewJob:
-        settings, shelf = self._settings, self._shelf
+    async def _job_request(self, source: BuildSource, env: Mapping[str, str], blobs: _TemporaryBlobs) -> NewJob:
+        settings, blobstore = self._settings, self._blobstore
         app_environment = json.dumps(env)
         if len(app_environment.encode()) > ENVIRONMENT_BYTES_MAX:
-            raise BuildFailed(
-                f"the app's environment is too large to build with (above {ENVIRONMENT_BYTES_MAX} bytes)",
-                hint="unset what is not needed: flynn env unset NAME",
+            raise AppBuildFailed(
+                f"the app's environment is too large for a build (over {ENVIRONMENT_BYTES_MAX} bytes)",
+                hint="remove unused variables: flynn env unset NAME",
             )
         if len(source.submodules) > ENVIRONMENT_BYTES_MAX:
-            raise BuildFailed("the commit has too many submodules")
-        lasts_s = settings.timeout_s + TIDY_S
-        ticket = shelf.ticket
+            raise AppBuildFailed("the commit has too many submodules")
+        ttl_s = settings.timeout_s + CLEANUP_TIMEOUT_S
+        ticket = blobstore.ticket
         return NewJob(
-            args=COMPILE,
+            args=BUILD_COMMAND,
             artifact_ids=(settings.build_artifact,),
             inherits_env=False,
             is_detached=True,
@@ -277,13 +280,17 @@ class Builder:
                 "APP_ENV": app_environment,
                 "SOURCE_VERSION": source.commit,
                 "SUBMODULES": source.submodules,
-                "BLOBSTORE_CA": shelf.ca_pem(),
-                "BLOBSTORES": " ".join(blobs.lfs_places),
-                "LFS_TICKET": await shelf.read_ticket(blobs.lfs_places, blobs.lfs, source.lfs_objects, for_s=lasts_s),
+                "BLOBSTORE_CA": blobstore.ca_pem(),
+                "BLOBSTORES": " ".join(blobs.lfs_instances),
+                "LFS_TICKET": await blobstore.read_ticket(
+                    blobs.lfs_instances, blobs.lfs, source.lfs_objects, for_s=ttl_s
+                ),
                 "SLUG_UNPACKED_BYTES_MAX": str(settings.slug_unpacked_bytes_max),
-                "SOURCE_URL": await ticket(blobs.place, "GET", blobs.source, for_s=lasts_s),
-                "SLUG_URL": await ticket(blobs.place, "PUT", blobs.slug, for_s=lasts_s, bytes_max=SLUG_BYTES_MAX),
-                "RESULT_URL": await ticket(blobs.place, "PUT", blobs.result, for_s=lasts_s, bytes_max=RESULT_BYTES_MAX),
+                "SOURCE_URL": await ticket(blobs.instance, "GET", blobs.source, for_s=ttl_s),
+                "SLUG_URL": await ticket(blobs.instance, "PUT", blobs.slug, for_s=ttl_s, bytes_max=SLUG_BYTES_MAX),
+                "RESULT_URL": await ticket(
+                    blobs.instance, "PUT", blobs.result, for_s=ttl_s, bytes_max=RESULT_BYTES_MAX
+                ),
             },
             volumes=(VolumeMount(name="build-cache", path="/cache", size_bytes=settings.cache_bytes),),
             resources=Resources(
@@ -298,70 +305,72 @@ class Builder:
             labels={"purpose": "build"},
         )
 
-    async def _follow_job(self, app: App, job: AppJob, say: Say) -> AppJob:
-        """Relay the job's log until it has ended, every line once and none left out."""
-        seen = -1
+    async def _follow_job(self, app: App, job: AppJob, report: Report) -> AppJob:
+        """Relay each line of the job's log exactly once, and return the job when it has ended."""
+        last_sequence = -1
 
         async def relay(*, is_follow: bool) -> None:
-            nonlocal seen
+            nonlocal last_sequence
             async for line in self._controller.job_log(app.id, job.id, is_following=is_follow):
-                if line.sequence > seen:
-                    seen = line.sequence
-                    await say(line.text)
+                if line.sequence > last_sequence:
+                    last_sequence = line.sequence
+                    await report(line.text)
 
         async def relay_live() -> None:
             while True:
                 with contextlib.suppress(Unavailable, NotFound):  # the controller may be restarting
                     await relay(is_follow=True)
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(RETRY_DELAY_S)
 
-        async def reassure() -> None:
-            await asyncio.sleep(SILENCE_S)
-            if seen < 0:
-                await say("-----> Waiting for the job to start; the first on a host takes longer...")
+        async def report_slow_start() -> None:
+            await asyncio.sleep(SLOW_START_NOTICE_S)
+            if last_sequence < 0:
+                await report("-----> Waiting for the job to start (the first one on a host takes longer)...")
 
         try:
             async with asyncio.TaskGroup() as tasks:
-                live = [tasks.create_task(relay_live()), tasks.create_task(reassure())]
+                live = [tasks.create_task(relay_live()), tasks.create_task(report_slow_start())]
                 ended = await self._wait(app, job)
                 for task in live:
                     task.cancel()
-        except ExceptionGroup as group:  # not `except*`: Python before 3.11.4 wraps what is raised there
+        except ExceptionGroup as group:  # not `except*`, which before Python 3.11.4 wraps the exception raised in it
             raise group.exceptions[0] from None
         await relay(is_follow=False)
         return ended
 
     async def _wait(self, app: App, job: AppJob) -> AppJob:
-        """Return the job once it has ended, also if the controller is away for a while."""
+        """Return the job once it has ended. Tolerates a brief controller outage."""
         try:
-            changes = _followed(lambda: self._controller.wait_job(app.id, job.id))
-            return await anext(seen async for seen in changes if seen.state in _ENDED)
+            changes = _reconnecting(lambda: self._controller.wait_job(app.id, job.id))
+            return await anext(update async for update in changes if update.state in _ENDED)
         except NotFound as error:
-            raise BuildFailed("the build job is gone", hint="did its host stop? push again") from error
+            raise AppBuildFailed(
+                "the build job no longer exists", hint="its host may have stopped; push again"
+            ) from error
 
     async def _stop(self, app: App, job: AppJob) -> None:
         try:
-            async with asyncio.timeout(TIDY_S):
+            async with asyncio.timeout(CLEANUP_TIMEOUT_S):
                 await self._controller.stop_job(app.id, job.id)
         except (ServiceError, TimeoutError) as error:
-            log.warning("build job %s cannot be stopped: %s", job.id, error)
+            log.warning("failed to stop build job %s: %s", job.id, error)
 
-    async def _take_result(self, source: Source, blobs: _Blobs) -> tuple[BuildResult, Artifact]:
+    async def _collect_result(self, source: BuildSource, blobs: _TemporaryBlobs) -> tuple[BuildResult, Artifact]:
         try:
-            result: BuildResult = await self._shelf.read(blobs.place, blobs.result, BuildResult)
-            blob = await self._shelf.keep(blobs.place, blobs.slug, app_id=source.repository_id or source.app.id)
+            result: BuildResult = await self._blobstore.read(blobs.instance, blobs.result, BuildResult)
+            blob = await self._blobstore.keep(blobs.instance, blobs.slug, app_id=source.repository_id or source.app.id)
         except BlobNotFound as error:
-            raise BuildFailed("the build ended without a slug", hint="push again") from error
+            raise AppBuildFailed("the build ended without a slug", hint="push again") from error
         except msgspec.MsgspecError as error:  # the job ran the app's code, so its result is untrusted
-            raise BuildFailed(f"the build's result does not parse: {error}") from error
+            raise AppBuildFailed(f"failed to parse the build result: {error}") from error
         if blob.digest != result.digest:
-            raise BuildFailed("the slug is not the one that the build made", hint="push again")
+            raise AppBuildFailed("the uploaded slug does not match the digest in the build result", hint="push again")
         layer = Layer(
             digest=blob.digest,
             size_bytes=blob.size_bytes,
             media_type=result.media_type,
-            url=self._shelf.layer_url(blob.digest),
-            unpacked_bytes_max=self._settings.slug_unpacked_bytes_max,  # hosts check it: the job ran the app's code
+            url=self._blobstore.layer_url(blob.digest),
+            unpacked_bytes_max=self._settings.slug_unpacked_bytes_max,  # enforced by hosts; the job is untrusted
         )
         artifact = await self._controller.create_artifact(
             NewArtifact(
@@ -371,17 +380,19 @@ class Builder:
                 meta={"git.commit": source.commit, "buildpack": result.buildpack[:100]},
             )
         )
-        files = tuple(sorted(source.lfs_objects.intersection(result.files)))  # or it could claim another app's objects
+        files = tuple(sorted(source.lfs_objects.intersection(result.files)))  # never another app's objects
         return msgspec.structs.replace(result, files=files), artifact
 
-    # the release
+    # The release
 
-    async def _release(self, source: Source, current: Release | None, built: Built) -> Release:
+    async def _create_release(self, source: BuildSource, current: Release | None, built: BuildOutput) -> Release:
         paths = "\n".join(built.result.paths)
-        kept = current.processes if current else {}
+        previous = current.processes if current else {}
         result = built.result
-        new = ProcessType(volumes=_common_volumes(kept.values()))
-        processes = {type: _process(source.app, type, kept.get(type, new), result) for type in sorted(result.processes)}
+        new = ProcessType(volumes=_common_volumes(previous.values()))
+        processes = {
+            type: _process(source.app, type, previous.get(type, new), result) for type in sorted(result.processes)
+        }
         return await self._controller.create_release(
             source.app.id,
             NewRelease(
@@ -394,52 +405,55 @@ class Builder:
                     "git.branch": source.branch,
                     "git.pusher": source.pusher,
                     _ENV: self._digest(built.env),
-                    _PATHS: paths if len(paths) <= PATHS_LETTERS_MAX else "",
+                    _PATHS: paths if len(paths) <= PATHS_CHARS_MAX else "",
                 },
             ),
         )
 
-    async def _follow_deployment(self, deployment: Deployment, say: Say, *, has_old: bool) -> None:
-        said: set[tuple[str, str]] = set()
-        async for event in _followed(lambda: self._controller.deployment_events(deployment.id)):
-            if event.job_id and (event.job_id, event.job_state) not in said:
-                said.add((event.job_id, event.job_state))
-                await say(f"       {event.job_type} {event.job_id} is {event.job_state}")
+    async def _follow_deployment(self, deployment: Deployment, report: Report, *, has_old: bool) -> None:
+        reported: set[tuple[str, str]] = set()
+        async for event in _reconnecting(lambda: self._controller.deployment_events(deployment.id)):
+            if event.job_id and (event.job_id, event.job_state) not in reported:
+                reported.add((event.job_id, event.job_state))
+                await report(f"       {event.job_type} {event.job_id} is {event.job_state}")
             if event.status == "complete":
                 return
             if event.status == "failed":
                 raise DeploymentFailed(
-                    f"the new release did not come up: {event.error}",
-                    hint="the old release keeps serving" if has_old else "mend it and push again",
+                    f"the new release failed to start: {event.error}",
+                    hint="the old release keeps serving" if has_old else "fix the error and push again",
                 )
 
 
-async def _followed(follow: Callable[[], AsyncIterator[T]]) -> AsyncIterator[T]:
-    """Yield what the controller says, and ask again whenever that ends. Raises `Unavailable` after `PATIENCE_S`."""
-    heard_s = clock.monotonic_s()
+async def _reconnecting(follow: Callable[[], AsyncIterator[T]]) -> AsyncIterator[T]:
+    """Yield from a controller stream, and reconnect whenever it ends.
+
+    Raises `Unavailable` if a reconnect fails and nothing was received for `RECONNECT_TIMEOUT_S`.
+    """
+    last_item_s = clock.monotonic_s()
     while True:
         try:
             async for item in follow():
-                heard_s = clock.monotonic_s()
+                last_item_s = clock.monotonic_s()
                 yield item
         except Unavailable:
-            if clock.monotonic_s() - heard_s > PATIENCE_S:
+            if clock.monotonic_s() - last_item_s > RECONNECT_TIMEOUT_S:
                 raise
-        await asyncio.sleep(RETRY_S)
+        await asyncio.sleep(RETRY_DELAY_S)
 
 
 def _common_volumes(processes: Iterable[ProcessType]) -> tuple[VolumeMount, ...]:
-    """Return the volumes that a new process type gets: those that all types have, other than the global ones."""
+    """Return the volumes for a new process type: those that all existing non-global types mount."""
     first, *others = [process.volumes for process in processes if not process.is_global] or [()]
     return tuple(volume for volume in first if all(volume in volumes for volumes in others))
 
 
 def _process(app: App, type: str, before: ProcessType, result: BuildResult) -> ProcessType:
-    """Return how a process type runs: as in the release before, but through the slug's runner.
+    """Return a process type with its previous settings, and arguments that start it through the slug's launcher.
 
-    In an image it is what the image says, or a command of the Procfile after its entrypoint, as `docker run` has it.
+    For an image, run its default command, or pass the Procfile's command to its entrypoint as `docker run` does.
     """
-    args: tuple[str, ...] = (*RUNNER, type)
+    args: tuple[str, ...] = (*LAUNCHER, type)
     if result.image:
         command = result.processes[type]
         args = (*result.image.entrypoint, *SHELL, command) if command else ()
@@ -447,12 +461,12 @@ def _process(app: App, type: str, before: ProcessType, result: BuildResult) -> P
     return msgspec.structs.replace(before, args=args, ports=ports)
 
 
-def _judge(job: AppJob) -> None:
+def _check_build_job(job: AppJob) -> None:
     if job.state == "failed":
-        raise BuildFailed(f"the build job could not be started: {job.error}", hint="push again")
+        raise AppBuildFailed(f"the build job could not be started: {job.error}", hint="push again")
     if job.exit_status == 137:
-        raise BuildFailed(
-            "the build was killed", hint="most likely it took more memory than a build may have; its log is above"
+        raise AppBuildFailed(
+            "the build was killed", hint="it probably exceeded the build memory limit; see its output above"
         )
     if job.exit_status != 0:
-        raise BuildFailed("the build failed", hint="the lines above say why; nothing was released")
+        raise AppBuildFailed("the build failed", hint="see the output above; nothing was released")

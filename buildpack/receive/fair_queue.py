@@ -1,7 +1,6 @@
-"""Shares a number of places fairly: SSH keys take turns, and no key can hold all places.
+"""A semaphore that is fair between SSH keys: keys take turns, and each key's share of the slots is limited.
 
-A key's first request belongs to the current round, its second to the next, and so on; rounds are served in order.
-Called by `push` for builds and by `receive` for git commands.
+A key's first request belongs to the current round, its second to the next, and so on. Rounds are served in order.
 """
 
 from __future__ import annotations
@@ -15,57 +14,57 @@ from dataclasses import dataclass, field
 
 @dataclass(eq=False)
 class _Waiter:
-    """A request in the queue; `position` 1 is next, 0 has a place."""
+    """A queued request. `position` is 1 for the next in line, and 0 once it has a slot."""
 
-    who: str
+    key: str
     round: int
     position: int = -1
     moved: asyncio.Event = field(default_factory=asyncio.Event)
 
 
-class Places:
-    """`count` places, of which one SSH key holds `each_max` at most."""
+class FairSemaphore:
+    """A semaphore with `count` slots, of which one key holds at most `per_key_max`."""
 
-    def __init__(self, count: int, each_max: int) -> None:
+    def __init__(self, count: int, per_key_max: int) -> None:
         self._count = count
-        self._each_max = each_max
+        self._per_key_max = per_key_max
         self._held: Counter[str] = Counter()
         self._queue: list[_Waiter] = []
         self._round = 0
         self._rounds: dict[str, int] = {}
-        """The round of each key's latest wish."""
+        """The round of each key's latest request."""
 
-    def wishes(self, who: str) -> int:
-        """Return how many places a key holds and waits for."""
-        return self._held[who] + sum(waiter.who == who for waiter in self._queue)
+    def request_count(self, key: str) -> int:
+        """Return the number of slots that a key holds or waits for."""
+        return self._held[key] + sum(waiter.key == key for waiter in self._queue)
 
     @asynccontextmanager
-    async def held(self, who: str, say: Callable[[int], Awaitable[None]]) -> AsyncIterator[None]:
-        """Wait for a place and hold it. While waiting, `say` is told the position in the queue whenever it changes."""
-        self._rounds[who] = max(self._round, self._rounds.get(who, -1) + 1)
-        waiter = _Waiter(who, self._rounds[who])
+    async def slot(self, key: str, notify: Callable[[int], Awaitable[None]]) -> AsyncIterator[None]:
+        """Wait for a slot and hold it. `notify` is called with the queue position whenever that changes."""
+        self._rounds[key] = max(self._round, self._rounds.get(key, -1) + 1)
+        waiter = _Waiter(key, self._rounds[key])
         self._queue.append(waiter)
-        self._move()
+        self._advance()
         try:
             while waiter.position:
                 waiter.moved.clear()
-                await say(waiter.position)
+                await notify(waiter.position)
                 await waiter.moved.wait()
             yield
         finally:
             if waiter.position:
                 self._queue.remove(waiter)
             else:
-                self._held[who] -= 1
-            self._move()
+                self._held[key] -= 1
+            self._advance()
 
-    def _move(self) -> None:
-        """Give free places to whoever is next, and tell the others where they are now."""
+    def _advance(self) -> None:
+        """Assign free slots in queue order, and update the positions of the remaining waiters."""
         position = 0
         for waiter in sorted(self._queue, key=lambda waiter: waiter.round):
-            if self._held.total() < self._count and self._held[waiter.who] < self._each_max:
+            if self._held.total() < self._count and self._held[waiter.key] < self._per_key_max:
                 self._queue.remove(waiter)
-                self._held[waiter.who] += 1
+                self._held[waiter.key] += 1
                 self._round = max(self._round, waiter.round)
                 waiter.position = 0
                 waiter.moved.set()

@@ -1,9 +1,11 @@
-"""The pre-receive hook: hands git's list of changed refs to the daemon and shows what it says.
+"""The pre-receive hook: send git's ref updates to the daemon and print its output.
 
-Started by path by `git receive-pack`. Each push waits for it, so it does without `json` and `socket`, whose imports
-take longer than all the rest. To `HOSTD_PUSH_SOCKET` it sends its environment (`NAME=VALUE`) and then git's list, with
-zero bytes between, then `END` (`push.HookRequest`). It gets lines to show, and at last a zero byte and its exit
-status. Without these the daemon is gone, and the push is refused.
+`git receive-pack` runs this file by path. Every push waits for it, so it avoids importing `json` and `socket`, which
+would take most of its run time.
+
+The request, sent to `HOSTD_PUSH_SOCKET`, is the environment (`NAME=VALUE`) and then the ref updates, separated by NUL
+bytes and followed by `END`. The response is lines to print, then a NUL byte and the exit status. If the status is
+missing, the daemon has died and the push is refused.
 """
 
 import _socket
@@ -14,7 +16,7 @@ END = b"\0\0\n"
 
 
 def main() -> int:
-    """Ask the daemon; return the exit status."""
+    """Forward the request to the daemon and return the exit status that it sends."""
     parts = [*(b"=".join(pair) for pair in os.environb.items()), sys.stdin.buffer.read()]
     connection = _socket.socket(_socket.AF_UNIX)
     try:

@@ -35,7 +35,7 @@ class LfsQuota:
 
     @asynccontextmanager
     async def reserved(self, digest: str, size_bytes: int) -> AsyncIterator[None]:
-        """Reserve room during an upload, and record the object if it succeeds. Raises `BlobTooLarge`."""
+        """Reserve quota during an upload, and record the object if it succeeds. Raises `BlobTooLarge`."""
         sizes = [*(size for other, size in self.uploaded.items() if other != digest), *self._in_progress, size_bytes]
         if len(sizes) > APP_OBJECTS_MAX or sum(sizes) > APP_BYTES_MAX:
             raise BlobTooLarge(

@@ -1,9 +1,11 @@
-"""Reads the header with which a proxy passes the client's address on (PROXY protocol, version 2); pure.
+"""Parse the PROXY protocol version 2 header, in which the router passes on the client's address.
 
-Anybody who reaches our port could send one, and a router on another host has the same address as that host's jobs. So
-the router signs the client's address with a token, and other headers are refused. The signature is the header's unique
-id. The header is sent in clear, so it never has the token itself; an observer can claim only that one address.
-Source: HAProxy's doc/proxy-protocol.txt, section 2.2. Called by `doorkeeper`.
+Any peer could send such a header, and a router on another host has the same source address as that host's jobs. The
+router therefore signs the client's address with a token and puts the signature in the unique ID field. Unsigned headers
+are refused. The header travels in cleartext, so it never contains the token. An eavesdropper can replay only the
+address that was signed.
+
+Source: HAProxy's doc/proxy-protocol.txt, section 2.2.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ def signature_of(address: bytes, token: str) -> bytes:
 
 
 def read(data: bytes, tokens: str) -> tuple[str, bytes] | None:
-    """Return the client's address and what followed the header; `None` while it is incomplete.
+    """Return the client's address and the data after the header, or `None` if the header is incomplete.
 
     `tokens` is a comma-separated list. Raises `HeaderRefused`.
     """
@@ -43,9 +45,9 @@ def read(data: bytes, tokens: str) -> tuple[str, bytes] | None:
     fields_at = 2 * address_bytes + _PORTS_BYTES
     end = _FIXED.size + size
     if signature != SIGNATURE or command != _VERSION_2_PROXY or not address_bytes:
-        raise HeaderRefused("this is not a version 2 header of a TCP connection")
+        raise HeaderRefused("not a PROXY version 2 header for a TCP connection")
     if size < fields_at or end > HEADER_BYTES_MAX:
-        raise HeaderRefused(f"the header has {end} bytes")
+        raise HeaderRefused(f"invalid header length: {end} bytes")
     if len(data) < end:
         return None
     body = data[_FIXED.size : end]
@@ -59,7 +61,7 @@ def read(data: bytes, tokens: str) -> tuple[str, bytes] | None:
 def _fields(data: bytes) -> Iterator[tuple[int, bytes]]:
     while data:
         if len(data) < 3 or len(data) < 3 + int.from_bytes(data[1:3]):
-            raise HeaderRefused("a field of the header is cut off")
+            raise HeaderRefused("a field of the header is truncated")
         end = 3 + int.from_bytes(data[1:3])
         yield data[0], data[3:end]
         data = data[end:]

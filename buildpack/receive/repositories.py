@@ -1,8 +1,7 @@
-"""Keeps a bare git repository for each app on this node, and makes the command lines for git.
+"""Manage this node's bare git repositories, one per app, and run git on them.
 
-Git reads only our configuration and runs only our hook. What a crash has left in a repository (locks, half-received
-objects) is removed at start, when no git is running. What the cluster knows of a repository is in `history`, which
-calls this, as do `receive` and `push`.
+git reads only the configuration given here and runs only the pre-receive hook. Lock files and quarantine directories
+left by a crash are removed at startup, when no git is running.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import aclosing, suppress
 from pathlib import Path
 
-from buildpack.errors import BuildFailed, PushRefused
+from buildpack.errors import AppBuildFailed, PushRefused
 from controller.blobstore.errors import DiskFull
 from discovery.wire.errors import Internal, Invalid, ServiceError
 
@@ -36,14 +35,14 @@ OUTPUT_BYTES_MAX = 16 * 1024**2
 GIT_MEMORY_BYTES_MAX = 384 * 1024**2
 REFS_MAX = 5000
 RESERVED_INODES = 10_000
-SILENCE_S = 300
+UPLOAD_IDLE_TIMEOUT_S = 300
 CHUNK_BYTES = 256 * 1024
 END_OF_OPTIONS = "--end-of-options"
 """Precedes every revision on a command line, so that git never reads one as an option (gitcli(7))."""
 HOOK = Path(__file__).with_name("hook.py")
-_SMALLER = "remove generated files and dependencies from the commit, then push again"
+_TOO_LARGE_HINT = "remove generated files and dependencies from the commit, then push again"
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
-HARMLESS = (
+IGNORED_FSCK_ERRORS = (
     "badDate",
     "badDateOverflow",
     "badEmail",
@@ -57,9 +56,9 @@ HARMLESS = (
     "zeroPaddedDate",
     "zeroPaddedFilemode",
 )
-"""Mistakes in the history of old projects (git-fsck(1), FSCK MESSAGES) that only a new history could repair."""
+"""Errors common in old projects that only rewriting history could fix (git-fsck(1), FSCK MESSAGES)."""
 QUARANTINE = ("GIT_DIR", "GIT_OBJECT_DIRECTORY", "GIT_ALTERNATE_OBJECT_DIRECTORIES", "GIT_SHALLOW_FILE")
-"""What shows git the objects of a push that is not accepted yet."""
+"""The variables that let git read the objects of a push that is not yet accepted."""
 _LOW_MEMORY = {
     "core.bigFileThreshold": "32m",
     "core.deltaBaseCacheLimit": "32m",
@@ -71,7 +70,7 @@ _LOW_MEMORY = {
 
 
 def git_environment() -> dict[str, str]:
-    """Return the environment of every git that we start."""
+    """Return the environment for git subprocesses."""
     return {
         "PATH": os.environ.get("PATH", "/usr/local/bin:/usr/bin:/bin"),
         "HOME": "/nonexistent",
@@ -92,9 +91,9 @@ def limit_memory(pid: int) -> None:
         resource.prlimit(pid, resource.RLIMIT_DATA, (GIT_MEMORY_BYTES_MAX, GIT_MEMORY_BYTES_MAX))
 
 
-def _size_bytes(folder: Path) -> int:
+def _size_bytes(directory: Path) -> int:
     total = 0
-    for parent, _, names in os.walk(folder):
+    for parent, _, names in os.walk(directory):
         for name in names:
             with suppress(FileNotFoundError):  # git gc may run in the background
                 total += Path(parent, name).stat().st_size
@@ -102,23 +101,23 @@ def _size_bytes(folder: Path) -> int:
 
 
 class Repositories:
-    """The folder of repositories, and the folder with our hook."""
+    """The directory of repositories, and the directory that holds the pre-receive hook."""
 
-    def __init__(self, folder: Path, hooks: Path, *, reserve_bytes: int) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, hooks: Path, *, reserve_bytes: int) -> None:
+        self.directory = directory
         self.hooks = hooks
         self._reserve_bytes = reserve_bytes
 
     def open(self, *, may_have_crashed: bool = True) -> None:
-        """Make the folders, write the hook, and clean up after a crash."""
-        self.folder.mkdir(parents=True, exist_ok=True)
+        """Create the directories and write the hook. If `may_have_crashed`, remove what a crash could have left."""
+        self.directory.mkdir(parents=True, exist_ok=True)
         self.hooks.mkdir(parents=True, exist_ok=True)
         hook = self.hooks / "pre-receive"
         hook.write_text(f'#!/bin/sh\nexec "{sys.executable}" -SIE "{HOOK}"\n', encoding="utf-8")
         hook.chmod(0o755)
         if not may_have_crashed:
             return
-        for repository in self.folder.iterdir():
+        for repository in self.directory.iterdir():
             if not repository.name.endswith(".git"):
                 shutil.rmtree(repository, ignore_errors=True)
                 continue
@@ -127,21 +126,21 @@ class Repositories:
 
     def check_space(self) -> None:
         """Raise `DiskFull` when another push might not fit."""
-        status = os.statvfs(self.folder)
+        status = os.statvfs(self.directory)
         free = status.f_bavail * status.f_frsize
         if free < self._reserve_bytes:
             raise DiskFull(
                 f"the disk of the git server is full ({free // 1024**2} MiB left)",
                 hint="free space on the host, then push again",
             )
-        if status.f_files and status.f_favail < RESERVED_INODES:  # btrfs counts none
+        if status.f_files and status.f_favail < RESERVED_INODES:  # btrfs reports no inode count
             raise DiskFull(
-                f"the disk of the git server can take few more files ({status.f_favail} inodes left)",
+                f"the disk of the git server is almost out of inodes ({status.f_favail} left)",
                 hint="remove files on the host, then push again",
             )
 
     async def refs(self, repository: Path) -> dict[str, str]:
-        """Return what each branch and tag points to, and the branch that a clone checks out as `HEAD`."""
+        """Return the object ID of each branch and tag. The `HEAD` entry is the ref that a clone checks out."""
         lines = (await self._git("for-each-ref", "--format=%(refname) %(objectname)", cwd=repository)).splitlines()
         head = (repository / "HEAD").read_text("utf-8").removeprefix("ref:").strip()  # gitrepository-layout(5)
         return {"HEAD": head} | dict(line.split(" ", 1) for line in lines)
@@ -149,9 +148,9 @@ class Repositories:
     async def refs_after(
         self, repository: Path, updates: Sequence[str], quarantine: Mapping[str, str]
     ) -> dict[str, str]:
-        """Return what `refs` will be after a push (lines of `OLD NEW REF`).
+        """Return what `refs` will return after `updates`, which are `OLD NEW REF` lines.
 
-        Raises `PushRefused`: there would be too many, and not fewer than before; or git could not set them all.
+        Raises `PushRefused` if the push would grow the number of refs beyond the limit, or if git cannot apply it.
         """
         before = await self.refs(repository)
         after = dict(before)
@@ -161,37 +160,37 @@ class Repositories:
                 after[ref] = new
         if len(after) > max(REFS_MAX + 1, len(before)):
             raise PushRefused(
-                f"the repository would have {len(after) - 1} branches and tags, {REFS_MAX} are allowed",
-                hint="to deploy, one is enough: git push flynn main; to remove another with it: main :refs/tags/OLD",
+                f"the repository would have {len(after) - 1} branches and tags; the limit is {REFS_MAX}",
+                hint="push only main, or delete old refs with it: git push flynn main :refs/tags/OLD",
             )
         steps = [f"update {ref} {new} {old}" for old, new, ref in (update.split(" ", 2) for update in updates)]
-        rehearsal = "\n".join(["start", *steps, "prepare", "abort", ""])
+        dry_run = "\n".join(["start", *steps, "prepare", "abort", ""])
         try:
-            await self._git("update-ref", "--stdin", cwd=repository, given=rehearsal, more=quarantine)
+            await self._git("update-ref", "--stdin", cwd=repository, stdin=dry_run, env=quarantine)
         except Internal as error:
-            raise PushRefused(f"git cannot set these branches and tags: {error.message}") from error
+            raise PushRefused(f"git cannot update these branches and tags: {error.message}") from error
         return after
 
     async def check_commit(
         self, repository: Path, commit: str, updates: Sequence[str], quarantine: Mapping[str, str]
     ) -> None:
-        """Raise `PushRefused` if the object to deploy is no commit, or the push comes from a clone without history."""
-        kind = await self._git("cat-file", "-t", END_OF_OPTIONS, commit, cwd=repository, more=quarantine)
+        """Raise `PushRefused` if the object to deploy is not a commit, or if a shallow push lacks history."""
+        kind = await self._git("cat-file", "-t", END_OF_OPTIONS, commit, cwd=repository, env=quarantine)
         if kind.strip() == "tag":
-            tag = await self._git("cat-file", END_OF_OPTIONS, "tag", commit, cwd=repository, more=quarantine)
+            tag = await self._git("cat-file", END_OF_OPTIONS, "tag", commit, cwd=repository, env=quarantine)
             name = next(line.removeprefix("tag ") for line in tag.splitlines() if line.startswith("tag "))
             raise PushRefused(
-                f"{name} is a tag with a message, and a branch needs a commit",
-                hint=f"push the one that it stands for: git push flynn '{name}^{{commit}}:main'",
+                f"{name} is an annotated tag, but a branch must point to a commit",
+                hint=f"push the tagged commit: git push flynn '{name}^{{commit}}:main'",
             )
-        if cut := quarantine.get("GIT_SHALLOW_FILE"):
+        if shallow_file := quarantine.get("GIT_SHALLOW_FILE"):
             ids = {update.split(" ")[1] for update in updates} - {"0" * 40}
-            words = ("rev-list", "--stdin", "--not", "--all")
-            new = await self._git(*words, cwd=repository, given="".join(f"{id}\n" for id in ids), more=quarantine)
-            if set(new.split()) & set((repository / cut).read_text("ascii").split()):
+            arguments = ("rev-list", "--stdin", "--not", "--all")
+            new = await self._git(*arguments, cwd=repository, stdin="".join(f"{id}\n" for id in ids), env=quarantine)
+            if set(new.split()) & set((repository / shallow_file).read_text("ascii").split()):
                 raise PushRefused(
-                    "this clone lacks older commits (it is shallow)",
-                    hint="git fetch --unshallow, then push again; GitHub's checkout action: fetch-depth: 0",
+                    "cannot push from a shallow clone",
+                    hint="run `git fetch --unshallow` and push again; in GitHub's checkout action, set fetch-depth: 0",
                 )
 
     async def check_size(self, repository: Path) -> None:
@@ -211,75 +210,77 @@ class Repositories:
                 count, total_bytes = count + 1, total_bytes + size_bytes
                 if count > TREE_ENTRIES_MAX:
                     raise PushRefused(
-                        f"the commit has more than {TREE_ENTRIES_MAX} files and directories", hint=_SMALLER
+                        f"the commit has more than {TREE_ENTRIES_MAX} files and directories", hint=_TOO_LARGE_HINT
                     )
                 if total_bytes > SOURCE_BYTES_MAX:
-                    raise PushRefused(f"the commit's files exceed {SOURCE_BYTES_MAX // 1024**2} MiB", hint=_SMALLER)
+                    raise PushRefused(
+                        f"the commit's files exceed {SOURCE_BYTES_MAX // 1024**2} MiB", hint=_TOO_LARGE_HINT
+                    )
 
     async def _entries(
         self, repository: Path, commit: str, quarantine: Mapping[str, str]
     ) -> AsyncGenerator[tuple[bytes, int], None]:
         """Yield the path and size in bytes of each file and directory of a commit. Raises `PushRefused`."""
-        words = ("ls-tree", "-r", "-t", "-l", "-z", END_OF_OPTIONS, commit)
+        arguments = ("ls-tree", "-r", "-t", "-l", "-z", END_OF_OPTIONS, commit)
         rest = b""
         async with aclosing(
-            self._stream(*words, cwd=repository, more=quarantine, bytes_max=LISTING_BYTES_MAX)
+            self._stream(*arguments, cwd=repository, env=quarantine, bytes_max=LISTING_BYTES_MAX)
         ) as chunks:
             async for chunk in chunks:
                 *lines, rest = (rest + chunk).split(b"\0")
                 if len(rest) > CHUNK_BYTES:
-                    raise PushRefused("the commit has a path that is too long", hint=_SMALLER)
+                    raise PushRefused("the commit has a path that is too long", hint=_TOO_LARGE_HINT)
                 for line in lines:
                     details, _, path = line.partition(b"\t")
                     size = details.split()[-1]
                     yield path, int(size) if size.isdigit() else 0
 
     async def submodules(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> str:
-        """Return the commits of other repositories that a commit has as folders, in lines of `git ls-tree`."""
-        folders = await self._git("ls-tree", "-r", "-d", END_OF_OPTIONS, commit, cwd=repository, more=quarantine)
-        return "".join(line for line in folders.splitlines(keepends=True) if line.startswith("160000 "))
+        """Return the commit's submodule entries (gitlinks) as `git ls-tree` lines."""
+        listing = await self._git("ls-tree", "-r", "-d", END_OF_OPTIONS, commit, cwd=repository, env=quarantine)
+        return "".join(line for line in listing.splitlines(keepends=True) if line.startswith("160000 "))
 
     async def pack_refs(self, repository: Path) -> None:
-        """Write all branches and tags into one file, instead of a file and folders each."""
+        """Pack all refs into one file, to save inodes. A failure is only logged."""
         try:
             await self._git("pack-refs", "--all", cwd=repository)
-        except ServiceError as error:  # they stay as they are, until the next push
-            log.warning("refs of %s: %s", repository.name, error.message)
+        except ServiceError as error:  # the next push tries again
+            log.warning("failed to pack the refs of %s: %s", repository.name, error.message)
 
     def path(self, app_id: str) -> Path:
-        """Return where an app's repository is. Raises `Invalid`: the id cannot be a folder's name."""
+        """Return the path of an app's repository. Raises `Invalid` if the ID is not a safe directory name."""
         if not _ID.fullmatch(app_id):
-            raise Invalid(f"app id {app_id[:80]!r}")
-        return self.folder / f"{app_id}.git"
+            raise Invalid(f"invalid app id {app_id[:80]!r}")
+        return self.directory / f"{app_id}.git"
 
     async def prepare(self, app_id: str) -> Path:
-        """Return the app's repository, made if there is none."""
+        """Return the path of the app's repository, creating it if necessary."""
         repository = self.path(app_id)
         if not repository.is_dir():
-            fresh = self.folder / f"new-{secrets.token_hex(8)}"
-            await self._git("init", "--quiet", "--bare", "--template=", "--initial-branch=master", str(fresh))
-            fresh.rename(repository)
+            staging = self.directory / f"new-{secrets.token_hex(8)}"
+            await self._git("init", "--quiet", "--bare", "--template=", "--initial-branch=master", str(staging))
+            staging.rename(repository)
         return repository
 
     def ids(self) -> list[str]:
-        """Return the ids of the apps that have a repository."""
-        return sorted(path.name.removesuffix(".git") for path in self.folder.glob("*.git"))
+        """Return the IDs of the apps that have a local repository."""
+        return sorted(path.name.removesuffix(".git") for path in self.directory.glob("*.git"))
 
     async def remove(self, app_id: str) -> None:
         """Remove an app's repository."""
-        gone = self.folder / f"gone-{secrets.token_hex(8)}"
-        (self.folder / f"{app_id}.git").rename(gone)
-        await asyncio.to_thread(shutil.rmtree, gone)
+        trash = self.directory / f"gone-{secrets.token_hex(8)}"
+        (self.directory / f"{app_id}.git").rename(trash)
+        await asyncio.to_thread(shutil.rmtree, trash)
 
     def receive_command(self, repository: Path) -> list[str]:
-        """Return the command line that takes a push, through our hook."""
+        """Return the `git receive-pack` command line, configured to run the pre-receive hook."""
         settings = {
             "core.hooksPath": str(self.hooks),
             "receive.maxInputSize": str(PUSH_BYTES_MAX),
-            "receive.unpackLimit": "1",  # a pack, not a file for each object
+            "receive.unpackLimit": "1",  # keep the pack instead of writing a file per object
             "receive.fsckObjects": "true",
-            **{f"receive.fsck.{finding}": "ignore" for finding in HARMLESS},
-            "receive.shallowUpdate": "true",  # so that the hook sees what is cut off
+            **{f"receive.fsck.{finding}": "ignore" for finding in IGNORED_FSCK_ERRORS},
+            "receive.shallowUpdate": "true",  # lets the hook see and report a shallow push
             "receive.denyDeletes": "false",
             "receive.denyNonFastForwards": "false",
             "receive.autogc": "true",
@@ -292,33 +293,33 @@ class Repositories:
     def upload_command(self, repository: Path) -> list[str]:
         """Return the command line that serves a clone or fetch."""
         options = ["-c", f"core.hooksPath={self.hooks / 'none'}"]
-        return ["git", *options, "upload-pack", "--strict", f"--timeout={SILENCE_S}", str(repository)]
+        return ["git", *options, "upload-pack", "--strict", f"--timeout={UPLOAD_IDLE_TIMEOUT_S}", str(repository)]
 
     async def are_same(
         self, repository: Path, old: str, new: str, paths: Sequence[str], quarantine: Mapping[str, str]
     ) -> bool:
-        """Tell whether two commits have the same files at some pathspecs, or everywhere; not if the old one is gone."""
+        """Return whether two commits are identical within `paths` (everywhere if empty). False if `old` is missing."""
         with suppress(Internal):
-            words = ("diff-tree", "-r", END_OF_OPTIONS, old, new, "--", *paths)
-            return not await self._git(*words, cwd=repository, more=quarantine)
+            arguments = ("diff-tree", "-r", END_OF_OPTIONS, old, new, "--", *paths)
+            return not await self._git(*arguments, cwd=repository, env=quarantine)
         return False
 
-    async def has_same_large_files(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> bool:
-        """Tell whether a commit has the pointers of Git LFS that the last push had, wherever they are."""
-        with suppress(Internal):  # there was none
-            words = ("diff-tree", "-r", "--text", "-G^oid sha256:", END_OF_OPTIONS, "HEAD", commit)
-            return not await self._git(*words, cwd=repository, more=quarantine)
+    async def has_same_lfs_pointers(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> bool:
+        """Return whether a commit has the same Git LFS pointers as the last deployed one."""
+        with suppress(Internal):  # nothing was pushed before
+            arguments = ("diff-tree", "-r", "--text", "-G^oid sha256:", END_OF_OPTIONS, "HEAD", commit)
+            return not await self._git(*arguments, cwd=repository, env=quarantine)
         return False
 
     def archive(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> AsyncIterator[bytes]:
-        """Yield a tar of a commit's files, also of one that is not accepted yet."""
-        # `check_tree` is not enough: attributes such as export-subst make files grow. Tar headers need room too.
+        """Yield a tar of a commit's files. The commit may still be in quarantine."""
+        # `check_tree` is not enough: attributes such as export-subst make files grow. Tar headers take space too.
         bytes_max = SOURCE_BYTES_MAX + 2048 * TREE_ENTRIES_MAX
-        words = ("archive", "--format=tar", END_OF_OPTIONS, commit)
-        return self._stream(*words, cwd=repository, more=quarantine, bytes_max=bytes_max)
+        arguments = ("archive", "--format=tar", END_OF_OPTIONS, commit)
+        return self._stream(*arguments, cwd=repository, env=quarantine, bytes_max=bytes_max)
 
     async def has_dockerfile(self, repository: Path, commit: str, quarantine: Mapping[str, str]) -> bool:
-        """Tell whether a commit has a Dockerfile in any folder, also one that is not accepted yet."""
+        """Return whether a commit has a Dockerfile in any directory. The commit may still be in quarantine."""
         async with aclosing(self._entries(repository, commit, quarantine)) as entries:
             async for path, size_bytes in entries:
                 if size_bytes and path.rpartition(b"/")[2] == b"Dockerfile":
@@ -328,38 +329,38 @@ class Repositories:
     async def bundle(
         self, repository: Path, refs: Mapping[str, str], known: Mapping[str, str], quarantine: Mapping[str, str]
     ) -> AsyncIterator[bytes]:
-        """Yield a git bundle of all `refs`, without the objects of whoever has those that are `known`.
+        """Yield a git bundle of all `refs`, omitting the objects reachable from `known`.
 
-        `git bundle` would leave out refs that are known, and sees none that are not accepted yet.
+        `git bundle` cannot be used: it omits unchanged refs and cannot see the refs of a push that is not yet accepted.
         """
-        named = [f"{id} {ref}" for ref, id in refs.items() if ref != "HEAD"]
-        yield "\n".join(["# v2 git bundle", *named, "", ""]).encode()
-        wanted = {id for ref, id in refs.items() if ref != "HEAD"}
-        had = {f"^{id}" for ref, id in known.items() if ref != "HEAD"}
-        words = ("pack-objects", "--revs", "--thin", "--delta-base-offset", "--stdout", "-q")
-        given = "\n".join([*wanted, *had, ""])
-        async for chunk in self._stream(*words, cwd=repository, more=quarantine, given=given):
+        ref_lines = [f"{id} {ref}" for ref, id in refs.items() if ref != "HEAD"]
+        yield "\n".join(["# v2 git bundle", *ref_lines, "", ""]).encode()
+        included = {id for ref, id in refs.items() if ref != "HEAD"}
+        excluded = {f"^{id}" for ref, id in known.items() if ref != "HEAD"}
+        arguments = ("pack-objects", "--revs", "--thin", "--delta-base-offset", "--stdout", "-q")
+        stdin = "\n".join([*included, *excluded, ""])
+        async for chunk in self._stream(*arguments, cwd=repository, env=quarantine, stdin=stdin):
             yield chunk
 
-    async def take(self, repository: Path, bundle: Path) -> None:
-        """Make all branches and tags what a bundle says."""
-        words = ("--quiet", "--prune", "--no-write-fetch-head", END_OF_OPTIONS, str(bundle), "+refs/*:refs/*")
-        await self._git("fetch", *words, cwd=repository)
+    async def apply_bundle(self, repository: Path, bundle: Path) -> None:
+        """Fetch from a bundle, so that all branches and tags match it."""
+        arguments = ("--quiet", "--prune", "--no-write-fetch-head", END_OF_OPTIONS, str(bundle), "+refs/*:refs/*")
+        await self._git("fetch", *arguments, cwd=repository)
 
-    async def point_head(self, repository: Path, ref: str) -> None:
+    async def set_head(self, repository: Path, ref: str) -> None:
         """Make the deployed branch the one that a clone checks out."""
         await self._git("symbolic-ref", END_OF_OPTIONS, "HEAD", ref, cwd=repository)
 
     async def _stream(
-        self, *arguments: str, cwd: Path, more: Mapping[str, str], given: str = "", bytes_max: int | None = None
+        self, *arguments: str, cwd: Path, env: Mapping[str, str], stdin: str = "", bytes_max: int | None = None
     ) -> AsyncGenerator[bytes, None]:
-        """Run git with `given` as its input, and yield what it writes. Raises `PushRefused` beyond `bytes_max`."""
+        """Run git with `stdin` as input, and yield its output. Raises `PushRefused` if that exceeds `bytes_max`."""
         process = await asyncio.create_subprocess_exec(
             "git",
             *arguments,
             cwd=cwd,
-            env={**git_environment(), **more},
-            start_new_session=True,  # it ends when we say so, not when the job is asked to stop
+            env={**git_environment(), **env},
+            start_new_session=True,  # a signal to the job's process group must not interrupt git
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.DEVNULL,
@@ -369,30 +370,28 @@ class Repositories:
         limit_memory(process.pid)
         total_bytes = 0
         try:
-            process.stdin.write(given.encode())
+            process.stdin.write(stdin.encode())
             process.stdin.close()
             while chunk := await process.stdout.read(CHUNK_BYTES):
                 total_bytes += len(chunk)
                 if bytes_max is not None and total_bytes > bytes_max:
                     message = f"the commit is too large: git {arguments[0]} wrote more than {bytes_max // 1024**2} MiB"
-                    raise PushRefused(message, hint=_SMALLER)
+                    raise PushRefused(message, hint=_TOO_LARGE_HINT)
                 yield chunk
             if await process.wait() != 0:
-                raise BuildFailed(f"git {arguments[0]} failed: the commit cannot be read")
+                raise AppBuildFailed(f"git {arguments[0]} failed: the commit cannot be read")
         finally:
             if process.returncode is None:
                 process.kill()
-                await process.communicate()  # asyncio sees the end of a process only after its pipe was read
+                await process.communicate()  # asyncio reports the exit only after the pipe is drained
 
-    async def _git(
-        self, *arguments: str, cwd: Path | None = None, given: str = "", more: Mapping[str, str] = {}
-    ) -> str:
+    async def _git(self, *arguments: str, cwd: Path | None = None, stdin: str = "", env: Mapping[str, str] = {}) -> str:
         process = await asyncio.create_subprocess_exec(
             "git",
             *arguments,
             cwd=cwd,
-            env={**git_environment(), **more},
-            start_new_session=True,  # it ends when we say so, not when the job is asked to stop
+            env={**git_environment(), **env},
+            start_new_session=True,  # a signal to the job's process group must not interrupt git
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
@@ -409,13 +408,13 @@ class Repositories:
                     process.kill()
             return data
 
-        process.stdin.write(given.encode())
+        process.stdin.write(stdin.encode())
         process.stdin.close()
-        output, complaint, _ = await asyncio.gather(read(process.stdout), read(process.stderr), process.wait())
+        output, stderr, _ = await asyncio.gather(read(process.stdout), read(process.stderr), process.wait())
         if len(output) > OUTPUT_BYTES_MAX:
             raise Internal(f"git {arguments[0]} wrote more than {OUTPUT_BYTES_MAX // 1024**2} MiB")
         if process.returncode != 0:
-            text = complaint.decode("utf-8", "replace").strip()
+            text = stderr.decode("utf-8", "replace").strip()
             if "No space left" in text:
                 raise DiskFull("the disk of the git server is full", hint="free space on the host, then push again")
             raise Internal(f"git {arguments[0]} failed: {text[-300:]}")

@@ -1,16 +1,15 @@
-"""Lets clients in to git-receive: reads their addresses, and asks the controller about their SSH keys.
+"""git-receive's SSH front end: accept connections, determine client addresses and authenticate keys.
 
-A connection without a git command is idle. If there are too many, the address with the most idle ones loses its oldest
-(`discovery.wire.connlimit`), so silent clients cannot keep others out. The only user is `git`, the only login a
-registered
-key; the client shows why it was refused. Called by `receive`.
+A connection that is not running a git command is idle. At the connection limit, the address with the most idle
+connections loses its oldest (`discovery.wire.connlimit`), so silent clients cannot lock others out. The only user is
+`git`, and the only authentication method is a public key registered at the controller. The reason for a refusal is sent
+as an authentication banner.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -31,15 +30,13 @@ log = logging.getLogger(__name__)
 USER = "git"
 CONNECTIONS_MAX = 256
 LOGIN_TIMEOUT_S = 60.0
-"""From the connection to its first git command: somebody may have to type a passphrase."""
+"""The time allowed from connecting to the first git command. The user may have to type a passphrase."""
 HEADER_TIMEOUT_S = 3.0
-_OPENSSH = re.compile(rb"SSH-2\.0-OpenSSH_.*\n")
-_NEWKEYS = bytes([0, 0, 0, 12, 10, 21])  # length, length of the padding, type
 
 
 @dataclass(frozen=True)
 class Pusher:
-    """Whose key it is, and where it is used from."""
+    """An authenticated client: its SSH key and its address."""
 
     key: SshKey
     address: str
@@ -52,9 +49,9 @@ class Pusher:
         return f"{self.key.sha256} {self.key.comment}".rstrip()
 
     def check(self, name: str, app: App | None) -> None:
-        """Raise `KeyNotAllowed` unless the key may use the app; `None` means that no app has this name.
+        """Raise `KeyNotAllowed` unless the key may use the app. `app` is None if no app has this name.
 
-        A limited key gets one answer for both cases, so that it cannot find out which apps exist.
+        A restricted key gets the same error in both cases, so that it cannot discover which apps exist.
         """
         if self.key.apps and (app is None or app.id not in self.key.apps):
             raise KeyNotAllowed(
@@ -63,36 +60,36 @@ class Pusher:
             )
 
 
-class Doorkeeper:
-    """Has all connections; `router_token` authenticates the router, if it is not empty."""
+class SshFrontend:
+    """Tracks all connections and checks keys. `router_token`, if set, authenticates the router's PROXY headers."""
 
     def __init__(self, controller: ControllerClient, router_token: str, **options: Any) -> None:
         self._controller = controller
         self.router_token = router_token
         self.options = asyncssh.SSHServerConnectionOptions(
-            server_factory=lambda: Login(self), login_timeout=LOGIN_TIMEOUT_S, **options
+            server_factory=lambda: SshAuthenticator(self), login_timeout=LOGIN_TIMEOUT_S, **options
         )
         self.limit = ConnectionLimit(CONNECTIONS_MAX, LOGIN_TIMEOUT_S)
         self.limit.count = lambda: len(self.connections)
-        self.connections: set[Connection] = set()
+        self.connections: set[SshConnection] = set()
 
-    def connection(self) -> Connection:
-        return Connection(self)
+    def connection(self) -> SshConnection:
+        return SshConnection(self)
 
     def close(self) -> None:
-        """End all connections."""
+        """Abort all connections."""
         for connection in self.connections:
             connection.abort()
 
-    async def complaint(self, fingerprint: str) -> str:
-        """Return why a key may not log in, empty if it may."""
+    async def rejection_reason(self, fingerprint: str) -> str:
+        """Return the reason to reject a key, or an empty string if it may log in."""
         try:
             await self.key(fingerprint)
         except NotFound:
-            return f"The key {fingerprint} is not registered here; to add it: flynn key add"
+            return f"The key {fingerprint} is not registered. To add it: flynn key add"
         except ServiceError as error:
-            log.warning("key %s cannot be checked: %s", fingerprint, error)
-            return "Keys cannot be checked now because the controller does not answer; try again"
+            log.warning("failed to check key %s: %s", fingerprint, error)
+            return "Cannot verify your key because the controller is not responding. Try again later."
         return ""
 
     async def key(self, fingerprint: str) -> SshKey:
@@ -100,24 +97,24 @@ class Doorkeeper:
         return await self._controller.ssh_key(fingerprint)
 
 
-class Connection(asyncio.Protocol):
-    """A connection from its first byte on: reads the client's address, then gives the connection to asyncssh."""
+class SshConnection(asyncio.Protocol):
+    """Handles a new connection: reads the optional PROXY header, then hands the transport to asyncssh."""
 
-    def __init__(self, door: Doorkeeper) -> None:
-        self._door = door
+    def __init__(self, frontend: SshFrontend) -> None:
+        self._frontend = frontend
         self._received = b""
         self._commands = 0
         self.address = ""
         self.fingerprint = ""
-        """Of the key that has logged in."""
+        """The fingerprint of the authenticated key."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         peer = transport.get_extra_info("peername")
-        self.address = peer[0] if peer else ""  # it was reset already
-        self._door.connections.add(self)
-        self._door.limit.opened(self)
-        self._waiting = asyncio.get_running_loop().call_later(HEADER_TIMEOUT_S, self._stop_waiting)
+        self.address = peer[0] if peer else ""  # no peer if the connection was already reset
+        self._frontend.connections.add(self)
+        self._frontend.limit.opened(self)
+        self._header_timer = asyncio.get_running_loop().call_later(HEADER_TIMEOUT_S, self._on_header_timeout)
 
     def data_received(self, data: bytes) -> None:
         self._received += data
@@ -127,51 +124,51 @@ class Connection(asyncio.Protocol):
             return
         try:
             if proxyheader.SIGNATURE.startswith(self._received[: len(proxyheader.SIGNATURE)]):
-                header = proxyheader.read(self._received, self._door.router_token)
+                header = proxyheader.read(self._received, self._frontend.router_token)
                 if header is None:
                     return
                 self.address, self._received = header
-                self._door.limit.set_idle(self)
+                self._frontend.limit.set_idle(self)
         except HeaderRefused as error:
-            log.info("a connection from %s is refused: %s", self.address, error.message)
+            log.info("refused a connection from %s: %s", self.address, error.message)
             self.abort()
         else:
             self._serve()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._waiting.cancel()
-        self._door.connections.discard(self)
+        self._header_timer.cancel()
+        self._frontend.connections.discard(self)
 
-    def _stop_waiting(self) -> None:
-        """Greet a client that waits for our greeting; it does not come through the router."""
+    def _on_header_timeout(self) -> None:
+        """Start SSH for a direct client that waits for the server's banner. Abort if a header is incomplete."""
         self.abort() if self._received else self._serve()
 
     def _serve(self) -> None:
-        self._waiting.cancel()
-        server = _Ssh(asyncio.get_running_loop(), self._door.options)
+        self._header_timer.cancel()
+        server = asyncssh.SSHServerConnection(asyncio.get_running_loop(), self._frontend.options)
         self._transport.set_protocol(server)
         server.connection_made(self._transport)
-        cast(Login, server.get_owner()).connection = self
+        cast(SshAuthenticator, server.get_owner()).connection = self
         if self._received:
             server.data_received(self._received)
 
     async def pusher(self) -> Pusher:
-        """Return whose connection it is. Raises `SshKeyNotFound` if the key was removed since it logged in."""
-        return Pusher(await self._door.key(self.fingerprint), self.address)
+        """Return the authenticated client. Raises `SshKeyNotFound` if its key was removed after login."""
+        return Pusher(await self._frontend.key(self.fingerprint), self.address)
 
     @contextmanager
     def busy(self) -> Iterator[None]:
-        """Keep the connection from being closed as an idle one."""
+        """Mark the connection as busy, so that it is not closed as idle."""
         self._commands += 1
-        self._door.limit.set_busy(self)
+        self._frontend.limit.set_busy(self)
         try:
             yield
         finally:
             self._commands -= 1
             if not self._commands:
-                self._door.limit.set_idle(self)
+                self._frontend.limit.set_idle(self)
 
-    # what `ConnectionLimit` asks of a transport
+    # The transport interface that `ConnectionLimit` uses
 
     def get_extra_info(self, name: str) -> Any:
         return (self.address,) if name == "peername" else self._transport.get_extra_info(name)
@@ -183,34 +180,15 @@ class Connection(asyncio.Protocol):
         self._transport.abort()
 
 
-class _Ssh(asyncssh.SSHServerConnection):
-    """Answers the client's KEXINIT and NEWKEYS, which need no answer (RFC 4253, 7.1 and 7.3).
+class SshAuthenticator(asyncssh.SSHServer):
+    """The asyncssh callbacks that authenticate one connection."""
 
-    OpenSSH holds back its next message until TCP has acknowledged these, and without an answer that takes 40 ms each.
-    asyncssh sends our KEXINIT when it sees the client's version, so it is shown that only with the client's KEXINIT.
-    """
+    connection: SshConnection
 
-    _held: bytes | None = None
-
-    def data_received(self, data: bytes, datatype: int | None = None) -> None:
-        if self._held is None and _OPENSSH.fullmatch(data):
-            self._held = data
-            return
-        super().data_received((self._held or b"") + data, datatype)
-        self._held = b""
-        if data.startswith(_NEWKEYS):
-            self.send_debug("keys accepted")
-
-
-class Login(asyncssh.SSHServer):
-    """Answers asyncssh's questions about one connection."""
-
-    connection: Connection
-
-    def __init__(self, door: Doorkeeper) -> None:
-        self._door = door
+    def __init__(self, frontend: SshFrontend) -> None:
+        self._frontend = frontend
         self._ssh: asyncssh.SSHServerConnection | None = None
-        self._has_complained = False
+        self._has_sent_banner = False
         self._offered = ""
 
     def connection_made(self, conn: asyncssh.SSHServerConnection) -> None:
@@ -223,20 +201,20 @@ class Login(asyncssh.SSHServer):
         return True
 
     def auth_completed(self) -> None:
-        self.connection.fingerprint = self._offered  # the latest one, whose signature was right
+        self.connection.fingerprint = self._offered  # the key last offered is the one whose signature was verified
 
     def public_key_auth_supported(self) -> bool:
         return True
 
     async def validate_public_key(self, username: str, key: asyncssh.SSHKey) -> bool:
         fingerprint = key.get_fingerprint("sha256")
-        if username == USER and fingerprint == self._offered:  # clients offer a key first, and then sign with it
+        if username == USER and fingerprint == self._offered:  # clients offer a key first, then sign with it
             return True
         text = f"Log in as {USER}, not as {username[:40]!r}"
         if username == USER:
-            text = await self._door.complaint(fingerprint)
-        if text and self._ssh is not None and not self._has_complained:
-            self._has_complained = True  # a client may try several keys; one message is enough
+            text = await self._frontend.rejection_reason(fingerprint)
+        if text and self._ssh is not None and not self._has_sent_banner:
+            self._has_sent_banner = True  # a client may try several keys; one message is enough
             self._ssh.send_auth_banner(f"{text}\r\n")
         self._offered = "" if text else fingerprint
         return not text

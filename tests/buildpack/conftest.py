@@ -1,4 +1,4 @@
-"""A git-receive with its blob store and a fake controller, and a git client that reads nobody's configuration."""
+"""Fixtures: a git-receive with a blob store and a fake controller, and a git client with no user configuration."""
 
 from __future__ import annotations
 
@@ -13,10 +13,9 @@ import asyncssh
 import msgspec
 import pytest
 
-from buildpack.receive import activator
-from buildpack.receive import daemon as receive
+from buildpack.receive import activator, daemon
 from buildpack.receive.build import BuildSettings
-from controller.blobstore import client as shelf
+from controller.blobstore import client as blobstore_client
 from controller.blobstore import daemon as blobstore
 from controller.types import SshKey
 from discovery.wire.http.server import listen_tcp
@@ -26,7 +25,7 @@ from tests.buildpack.machine import built, machine  # noqa: F401 — fixtures
 from tests.buildpack.stores import Stores
 from tests.discovery.conftest import running as discovery_running
 
-BLOBSTORE_KEY = "shelf-key"
+BLOBSTORE_KEY = "blobstore-key"
 ROUTER_TOKEN = "0123456789abcdef0123456789abcdef"
 
 
@@ -37,14 +36,14 @@ class Result:
 
 
 class Git:
-    """Runs git in a folder with an environment of its own."""
+    """Runs git in a directory with an isolated environment."""
 
-    def __init__(self, folder: Path, key: Path | None = None) -> None:
-        self.folder = folder
-        folder.mkdir(parents=True, exist_ok=True)
+    def __init__(self, directory: Path, key: Path | None = None) -> None:
+        self.directory = directory
+        directory.mkdir(parents=True, exist_ok=True)
         self.environment = {
             "PATH": os.environ["PATH"],
-            "HOME": str(folder.parent),
+            "HOME": str(directory.parent),
             "GIT_CONFIG_NOSYSTEM": "1",
             "GIT_CONFIG_GLOBAL": "/dev/null",
             "GIT_AUTHOR_NAME": "t",
@@ -58,19 +57,19 @@ class Git:
                 "IdentitiesOnly": "yes",
                 "IdentityAgent": "none",
                 "StrictHostKeyChecking": "accept-new",
-                "UserKnownHostsFile": folder.parent / "known_hosts",
+                "UserKnownHostsFile": directory.parent / "known_hosts",
                 "GlobalKnownHostsFile": "/dev/null",
                 "BatchMode": "yes",
                 "LogLevel": "INFO",
             }
-            words = [f"-o{name}={value}" for name, value in options.items()]
-            self.environment["GIT_SSH_COMMAND"] = " ".join(["ssh", "-F", "/dev/null", "-i", str(key), *words])
+            flags = [f"-o{name}={value}" for name, value in options.items()]
+            self.environment["GIT_SSH_COMMAND"] = " ".join(["ssh", "-F", "/dev/null", "-i", str(key), *flags])
 
     async def start(self, *arguments: str) -> asyncio.subprocess.Process:
         return await asyncio.create_subprocess_exec(
             "git",
             *arguments,
-            cwd=self.folder,
+            cwd=self.directory,
             env=self.environment,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
@@ -86,10 +85,10 @@ class Git:
         return Result(process.returncode, out.decode())
 
     async def commit(self, files: dict[str, str], branch: str = "master") -> None:
-        if not (self.folder / ".git").exists():
+        if not (self.directory / ".git").exists():
             await self("init", "--quiet", f"--initial-branch={branch}")
         for name, text in files.items():
-            path = self.folder / name
+            path = self.directory / name
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(text)
             if text.startswith("#!"):
@@ -129,8 +128,8 @@ class Server:
     def fingerprint(self, name: str = "key") -> str:
         return asyncssh.read_private_key(self.key(name)).get_fingerprint("sha256")
 
-    def hold(self, name: str, *app_ids: str) -> None:
-        """Let a key use these apps alone."""
+    def restrict_key(self, name: str, *app_ids: str) -> None:
+        """Restrict a key to these apps."""
         key = self.controller.keys[self.fingerprint(name)]
         self.controller.keys[key.sha256] = msgspec.structs.replace(key, apps=app_ids)
 
@@ -148,22 +147,22 @@ def host_key() -> str:
 
 @pytest.fixture
 def work(tmp_path: Path) -> Path:
-    folder = tmp_path / "work"
-    folder.mkdir()
-    return folder
+    directory = tmp_path / "work"
+    directory.mkdir()
+    return directory
 
 
 @dataclass
 class Cluster:
-    """What a git-receive needs besides a blob store: a controller, and discovery's store."""
+    """The services that git-receive needs besides the blob store: a controller and the discovery store."""
 
     controller: FakeController
     controller_port: int
     store_url: str
     host_key: str
 
-    def settings(self, blobstore_url: str, data: Path) -> receive.Settings:
-        return receive.Settings(
+    def settings(self, blobstore_url: str, data: Path) -> daemon.ReceiveSettings:
+        return daemon.ReceiveSettings(
             idle_s=math.inf,
             host_keys=self.host_key,
             controller_url=f"http://127.0.0.1:{self.controller_port}",
@@ -193,22 +192,22 @@ async def cluster(tmp_path: Path, host_key: str) -> AsyncIterator[Cluster]:
 
 
 @pytest.fixture
-def _forgets_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(receive, "TIDY_EVERY_S", 0.1)
+def _frequent_cleanup(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(daemon, "CLEANUP_INTERVAL_S", 0.1)
 
 
 @pytest.fixture
 async def server(tmp_path: Path, cluster: Cluster) -> AsyncIterator[Server]:
-    shelf = {"BLOBSTORE_KEY": BLOBSTORE_KEY, "BLOBSTORE_DATA": str(tmp_path / "blobs"), "BLOBSTORE_RESERVE_MIB": "1"}
-    async with blobstore.running(shelf, "127.0.0.1") as blobstore_port:
+    env = {"BLOBSTORE_KEY": BLOBSTORE_KEY, "BLOBSTORE_DATA": str(tmp_path / "blobs"), "BLOBSTORE_RESERVE_MIB": "1"}
+    async with blobstore.running(env, "127.0.0.1") as blobstore_port:
         settings = cluster.settings(f"http://127.0.0.1:{blobstore_port}", tmp_path / "repos")
-        async with receive.running(settings, activator.listen("127.0.0.1", 0)) as port:
+        async with daemon.running(settings, activator.listen("127.0.0.1", 0)) as port:
             yield Server(port, cluster.controller, settings.data, tmp_path / "blobs", tmp_path, blobstore_port)
 
 
 @pytest.fixture
 async def stores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stores]:
     stores = Stores(tmp_path)
-    monkeypatch.setattr(shelf, "resolve", stores.resolve)
+    monkeypatch.setattr(blobstore_client, "resolve", stores.resolve)
     yield stores
     await stores.close()

@@ -1,4 +1,4 @@
-"""A controller for tests: the endpoints that git-receive uses, on a real socket; build jobs are real processes."""
+"""A fake controller that serves git-receive's endpoints on a real socket and runs build jobs as local processes."""
 
 from __future__ import annotations
 
@@ -34,8 +34,10 @@ from controller.types import (
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.server import Application, Endpoint, RequestContext, application, send_events
 from hostd.types import LogLine
+from tests.support.waiting import async_wait_until
 
 REPOSITORY = Path(__file__).parent.parent.parent
+SLOW_BUILD = [sys.executable, "-c", "import time; print('working', flush=True); time.sleep(99)"]
 
 
 @dataclass
@@ -52,7 +54,7 @@ class FakeJob:
 
 
 class FakeController:
-    """Holds what the real one would; tests look into it and turn its knobs."""
+    """In-memory controller state. Tests inspect its attributes, and set them to inject failures."""
 
     def __init__(self, scratch: Path) -> None:
         self.scratch = scratch
@@ -64,7 +66,7 @@ class FakeController:
         self.jobs: dict[str, FakeJob] = {}
         self.stopped: list[str] = []
         self.deployment_error = ""
-        self.is_away = False
+        self.is_unavailable = False
         self.member_count = 2
         self.command: Callable[[NewJob], list[str]] = lambda new: [sys.executable, *new.args[1:]]
         self.tasks: asyncio.TaskGroup | None = None
@@ -76,7 +78,7 @@ class FakeController:
             ("GET", "/apps/{app}", self._app, None),
             ("GET", "/apps/{app}/release", self._current, None),
             ("POST", "/apps/{app}/releases", self._new_release, NewRelease),
-            ("GET", "/apps/{app}/jobs", self._living_jobs, None),
+            ("GET", "/apps/{app}/jobs", self._running_jobs, None),
             ("POST", "/apps/{app}/jobs", self._run_job, NewJob),
             ("DELETE", "/apps/{app}/jobs/{job}", self._stop_job, None),
             ("GET", "/apps/{app}/jobs/{job}/wait", self._wait_job, None),
@@ -93,12 +95,12 @@ class FakeController:
         return application("fake", "1", endpoints)
 
     def _guarded(self, handler: Any) -> Any:
-        async def answer(call: RequestContext) -> Any:
-            if self.is_away:
-                raise Unavailable("the controller is away")
+        async def guarded(call: RequestContext) -> Any:
+            if self.is_unavailable:
+                raise Unavailable("the controller is unavailable")
             return await handler(call)
 
-        return answer
+        return guarded
 
     def add_app(self, name: str, **meta: str) -> App:
         app = App(id=f"id-{name}", name=name, meta=meta)
@@ -172,9 +174,9 @@ class FakeController:
 
         return await send_events(call, events())
 
-    # jobs
+    # Jobs
 
-    async def _living_jobs(self, call: RequestContext) -> list[AppJob]:
+    async def _running_jobs(self, call: RequestContext) -> list[AppJob]:
         return [fake.job for fake in self.jobs.values() if not fake.is_ended and fake.job.app_id == call.path["app"]]
 
     async def _run_job(self, call: RequestContext) -> AppJob:
@@ -182,18 +184,18 @@ class FakeController:
         id = f"job-{len(self.jobs)}"
         job = AppJob(id=id, app_id=call.path["app"], release_id="", type="", host_id="h", state="up", args=new.args)
         fake = self.jobs[id] = FakeJob(new, job)
-        folders = {name: self.scratch / id / name for name in ("build", "work")} | {"cache": self.scratch / "cache"}
-        for folder in folders.values():
-            folder.mkdir(parents=True, exist_ok=True)
+        directories = {name: self.scratch / id / name for name in ("build", "work")} | {"cache": self.scratch / "cache"}
+        for directory in directories.values():
+            directory.mkdir(parents=True, exist_ok=True)
         fake.process = await asyncio.create_subprocess_exec(
             *self.command(new),
             env={
                 "PATH": os.environ["PATH"],
                 "PYTHONPATH": str(REPOSITORY),
                 "PYTHONDONTWRITEBYTECODE": "1",
-                "BUILD_DIR": str(folders["build"]),
-                "CACHE_DIR": str(folders["cache"]),
-                "WORK_DIR": str(folders["work"]),
+                "BUILD_DIR": str(directories["build"]),
+                "CACHE_DIR": str(directories["cache"]),
+                "WORK_DIR": str(directories["work"]),
                 **new.env,
             },
             cwd="/",
@@ -236,7 +238,7 @@ class FakeController:
     def kill(self, id: str) -> None:
         process = self.jobs[id].process
         if process is not None and process.returncode is None:
-            with suppress(ProcessLookupError):  # it has ended, and nobody has waited for it yet
+            with suppress(ProcessLookupError):  # exited, but not yet reaped
                 os.killpg(process.pid, signal.SIGKILL)
 
     async def _wait_job(self, call: RequestContext) -> Response:
@@ -266,3 +268,10 @@ class FakeController:
                         await fake.changed.wait()
 
         return await send_events(call, lines())
+
+
+async def wait_for_build_output(controller: FakeController) -> None:
+    """Wait until the first build job has printed a line."""
+    await async_wait_until(
+        "the build has printed a line", lambda: controller.jobs and controller.jobs["job-0"].lines, timeout_s=60
+    )

@@ -1,4 +1,4 @@
-"""Builds and runs apps in the real `build` and `stack` images: chroots in mount namespaces of their own."""
+"""Build and run apps in the real `build` and `stack` images, using a chroot in a private mount namespace."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urljoin
 
+import packaging
 import pytest
 
 from controller.types import NewJob
@@ -28,10 +29,12 @@ DEADLINE_S = 400.0
 IMAGE_CACHE = Path(os.environ.get("HOSTD_IMAGE_CACHE", "/var/cache/hostd/images"))
 CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
 
-# What hostd does for a job, as little of it as these tests need. $1 lower layers, $2 scratch, $3 cache, $4 code.
+BUILD_ENV = {"PATH": "/usr/local/bin:/usr/bin:/bin", "PYTHONPATH": "/opt/hostd/code:/opt/hostd/deps"}
+
+# A minimal version of the root filesystem that hostd sets up for a job.
 _JOB = """
 set -e
-lower=$1 scratch=$2 cache=$3 code=$4; shift 4
+lower=$1 scratch=$2 cache=$3 code=$4 packaging=$5; shift 5
 mount --make-rprivate /
 mount -t tmpfs t "$scratch"
 mkdir "$scratch/upper" "$scratch/work" "$scratch/root"
@@ -39,9 +42,10 @@ mount -t overlay o -o "lowerdir=$lower,upperdir=$scratch/upper,workdir=$scratch/
 cd "$scratch/root"
 mount -t proc proc proc
 mount --bind /dev dev
-mkdir -p cache opt/hostd/code
+mkdir -p cache opt/hostd/code opt/hostd/deps/packaging
 mount --bind "$cache" cache
 mount --bind -o ro "$code" opt/hostd/code
+mount --bind -o ro "$packaging" opt/hostd/deps/packaging
 cp /etc/resolv.conf /etc/hosts etc
 [ ! -f "$CA_BUNDLE" ] || { touch "./$CA_BUNDLE"; mount --bind "$CA_BUNDLE" "./$CA_BUNDLE"; }
 unset CA_BUNDLE
@@ -51,7 +55,7 @@ exec chroot . "$@"
 
 @dataclass(frozen=True)
 class Machine:
-    """Unpacked layers, top first, and a folder for what jobs need."""
+    """Unpacked image layers, top first, and a scratch directory for jobs."""
 
     layers: tuple[Path, ...]
     scratch: Path
@@ -60,33 +64,39 @@ class Machine:
         lower = ":".join(map(str, (*([slug] if slug else []), *self.layers)))
         (self.scratch / "root").mkdir(exist_ok=True)
         (self.scratch / "cache").mkdir(exist_ok=True)
-        words = [lower, str(self.scratch / "root"), str(self.scratch / "cache"), str(REPOSITORY)]
+        script_args = [
+            lower,
+            str(self.scratch / "root"),
+            str(self.scratch / "cache"),
+            str(REPOSITORY),
+            *packaging.__path__,
+        ]
         inner = ["env", "-i", *(f"{name}={value}" for name, value in environment.items()), *arguments]
-        isolated = ["unshare", "-m", "-p", "-f", "--kill-child", "sh", "-c", _JOB, "job", *words, *inner]
+        isolated = ["unshare", "-m", "-p", "-f", "--kill-child", "sh", "-c", _JOB, "job", *script_args, *inner]
         return ["env", f"CA_BUNDLE={CA_BUNDLE}", *isolated]
 
 
 @pytest.fixture(scope="session")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Machine:
     if os.getuid() != 0:
-        pytest.skip("needs root: it mounts")
+        pytest.skip("needs root: it creates mounts")
     if not list(IMAGE_CACHE.glob("stack-*.tar.zst")):
         pytest.skip("needs the images: hostd image build")
-    folder = tmp_path_factory.mktemp("machine")
-    build_images(folder / "store", IMAGE_CACHE, REPOSITORY, names=["stack"], progress=lambda text: None)
-    store = Store(folder / "store")
+    directory = tmp_path_factory.mktemp("machine")
+    build_images(directory / "store", IMAGE_CACHE, REPOSITORY, names=["stack"], progress=lambda text: None)
+    store = Store(directory / "store")
     layers: list[Path] = []
     for number, layer in enumerate(store.image("stack").layers):
-        into = folder / f"layer-{number}"
+        into = directory / f"layer-{number}"
         into.mkdir()
         unpack(store.blob(layer.digest), into, digest=layer.digest)
         layers.insert(0, into)
-    return Machine(tuple(layers), folder)
+    return Machine(tuple(layers), directory)
 
 
 @pytest.fixture
 def built(server: Server, machine: Machine) -> Server:
-    environment = {"PATH": "/usr/local/bin:/usr/bin:/bin", "PYTHONPATH": "/opt/hostd/code", "LANG": "C.UTF-8"}
+    environment = {**BUILD_ENV, "LANG": "C.UTF-8"}
 
     def command(new: NewJob) -> list[str]:
         return machine.command(list(new.args), {**environment, **new.env})
@@ -104,10 +114,10 @@ async def push(server: Server, files: Mapping[str, str], name: str = "example") 
 
 
 def example(name: str) -> dict[str, str]:
-    folder = REPOSITORY / "examples" / name
+    directory = REPOSITORY / "examples" / name
     skipped = {"node_modules", "__pycache__"}
-    paths = [path for path in folder.rglob("*") if path.is_file() and not skipped & set(path.parts)]
-    return {str(path.relative_to(folder)): path.read_text() for path in paths}
+    paths = [path for path in directory.rglob("*") if path.is_file() and not skipped & set(path.parts)]
+    return {str(path.relative_to(directory)): path.read_text() for path in paths}
 
 
 def unpacked(server: Server, into: Path) -> Path:
@@ -126,7 +136,7 @@ def _free_port() -> int:
 
 
 async def visit(machine: Machine, slug: Path, paths: list[str], **headers: str) -> dict[str, tuple[int, str]]:
-    """Start the web process of a slug, ask it, and stop it by SIGTERM to its group."""
+    """Start a slug's web process, request each path, and kill the process. Return status and body by path."""
     port = _free_port()
     command = machine.command(
         ["/bin/sh", "/app/.hostd/start", "web"], {"PATH": "/usr/local/bin:/usr/bin:/bin", "PORT": str(port)}, slug
@@ -134,7 +144,7 @@ async def visit(machine: Machine, slug: Path, paths: list[str], **headers: str) 
     process = await asyncio.create_subprocess_exec(
         *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT, start_new_session=True
     )
-    found: dict[str, tuple[int, str]] = {}
+    responses: dict[str, tuple[int, str]] = {}
     try:
         async with asyncio.timeout(DEADLINE_S):
             while True:
@@ -142,12 +152,12 @@ async def visit(machine: Machine, slug: Path, paths: list[str], **headers: str) 
                 try:
                     for path in paths:
                         url = f"http://127.0.0.1:{port}{path}"
-                        async with Session().get(url, headers=headers) as answer:
-                            url = urljoin(url, answer.headers.get("location", ""))  # as a browser follows it
-                        async with Session().get(url, headers=headers) as answer:
-                            text = (await answer.text()).replace(str(port), "PORT")
-                            found[path] = (answer.status, text)
-                    return found
+                        async with Session().get(url, headers=headers) as response:
+                            url = urljoin(url, response.headers.get("location", ""))  # follow one redirect
+                        async with Session().get(url, headers=headers) as response:
+                            text = (await response.text()).replace(str(port), "PORT")
+                            responses[path] = (response.status, text)
+                    return responses
                 except OSError:
                     await asyncio.sleep(0.05)
     finally:

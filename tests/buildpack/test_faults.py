@@ -1,4 +1,4 @@
-"""The daemons as processes of their own: killed in the middle, on disks that become full."""
+"""git-receive and the blob store as separate processes, with crashes and full disks."""
 
 from __future__ import annotations
 
@@ -14,23 +14,22 @@ from pathlib import Path
 
 import pytest
 
-from buildpack.receive.build import COMPILE
+from controller.types import BUILD_COMMAND
 from tests.buildpack.conftest import BLOBSTORE_KEY, DEADLINE_S, Cluster, Server
-from tests.buildpack.fakes import REPOSITORY
-
-SLOW = [sys.executable, "-c", "import time; print('working', flush=True); time.sleep(99)"]
+from tests.buildpack.fakes import REPOSITORY, SLOW_BUILD, wait_for_build_output
+from tests.support.waiting import async_wait_until
 
 
 def _free_port() -> int:
     with socket.socket() as listener:
-        listener.bind(("", 0))  # as the daemons: a port may be free on one address only
+        listener.bind(("", 0))  # bind like the daemons; a port may be free on only one address
         port = listener.getsockname()[1]
         assert isinstance(port, int)
         return port
 
 
 class Daemons:
-    """Starts our daemons against one fake controller; everything ends with the test."""
+    """Starts daemons against one fake controller, and stops them when the test ends."""
 
     def __init__(self, scratch: Path, cluster: Cluster) -> None:
         self.scratch = scratch
@@ -40,8 +39,8 @@ class Daemons:
             _free_port(), cluster.controller, scratch / "repos", scratch / "blobs", scratch, blobstore_port=_free_port()
         )
 
-    async def start(self, name: str, *, disk_kib: int = 0, **more: str) -> asyncio.subprocess.Process:
-        """Start `receive` or `blobstore`; with `disk_kib` its data lies on a tmpfs in its own mount namespace."""
+    async def start(self, name: str, *, disk_kib: int = 0, **extra_env: str) -> asyncio.subprocess.Process:
+        """Start `receive` or `blobstore`. With `disk_kib`, its data is on a tmpfs in a private mount namespace."""
         server = self.server
         port, data = {
             "receive": (server.port, server.data),
@@ -59,7 +58,7 @@ class Daemons:
         environment = {
             "PATH": os.environ["PATH"],
             "PYTHONPATH": str(REPOSITORY),
-            "TMPDIR": str(self.scratch),  # one that is killed leaves its files
+            "TMPDIR": str(self.scratch),  # a killed daemon leaves its temporary files
             "PORT": str(port),
             "SSH_PRIVATE_KEYS": self._cluster.host_key,
             "CONTROLLER_URL": f"http://127.0.0.1:{self._cluster.controller_port}",
@@ -73,21 +72,23 @@ class Daemons:
             "GIT_RESERVE_MIB": "0",
             "BUILD_ARTIFACT": "build",
             "STACK_ARTIFACT": "stack",
-            **more,
+            **extra_env,
         }
         process = await asyncio.create_subprocess_exec(*command, env=environment, cwd="/", start_new_session=True)
         self._stack.push_async_callback(_stop, process)
-        async with asyncio.timeout(DEADLINE_S):
-            while not await _answers(port):
-                assert process.returncode is None, f"{name} ended with {process.returncode}"
-                await asyncio.sleep(0.05)
+
+        async def is_listening() -> bool:
+            assert process.returncode is None, f"{name} exited with status {process.returncode}"
+            return await _accepts_connections(port)
+
+        await async_wait_until(f"{name} is listening", is_listening, DEADLINE_S)
         return process
 
     async def close(self) -> None:
         await self._stack.aclose()
 
 
-async def _answers(port: int) -> bool:
+async def _accepts_connections(port: int) -> bool:
     try:
         _, writer = await asyncio.open_connection("127.0.0.1", port)
     except OSError:
@@ -116,45 +117,40 @@ def _noise(size_bytes: int) -> str:
     return random.Random(1).randbytes(size_bytes // 2).hex()
 
 
-async def test_git_receive_killed_in_the_middle_of_a_build_comes_back(daemons: Daemons) -> None:
+async def test_git_receive_recovers_after_kill_during_build(daemons: Daemons) -> None:
     server = daemons.server
     server.controller.add_app("example")
-    server.controller.command = lambda new: SLOW
+    server.controller.command = lambda new: SLOW_BUILD
     await daemons.start("blobstore")
     receive = await daemons.start("receive")
     git = server.git()
     await git.commit({"index.html": "x"})
     process = await git.start("push", server.url("example"), "master")
-    async with asyncio.timeout(DEADLINE_S):
-        while not (server.controller.jobs and server.controller.jobs["job-0"].lines):
-            await asyncio.sleep(0.02)
+    await wait_for_build_output(server.controller)
     os.killpg(receive.pid, signal.SIGKILL)
     out, _ = await asyncio.wait_for(process.communicate(), DEADLINE_S)
     assert process.returncode != 0, out.decode()
-    assert server.controller.jobs["job-0"].job.args == COMPILE
+    assert server.controller.jobs["job-0"].job.args == BUILD_COMMAND
 
     server.controller.command = lambda new: [sys.executable, *new.args[1:]]
     await daemons.start("receive")
-    async with asyncio.timeout(DEADLINE_S):  # it listens before it has cleaned up
-        while list(server.data.glob("*.git/objects/*incoming*")):
-            await asyncio.sleep(0.02)
+    # The daemon binds its port before it cleans up, but accepts no connection until afterwards.
+    await async_wait_until("the quarantine is removed", lambda: not list(server.data.glob("*.git/objects/*incoming*")))
     pushed = await git("push", server.url("example"), "master")
     assert pushed.status == 0, pushed.text
     assert server.controller.stopped == ["job-0"]
 
 
-async def test_daemons_end_at_once_when_told(daemons: Daemons) -> None:
+async def test_daemons_exit_promptly_on_sigterm(daemons: Daemons) -> None:
     server = daemons.server
     server.controller.add_app("example")
-    server.controller.command = lambda new: SLOW
+    server.controller.command = lambda new: SLOW_BUILD
     store = await daemons.start("blobstore")
     receive = await daemons.start("receive")
     git = server.git()
     await git.commit({"index.html": "x"})
     process = await git.start("push", server.url("example"), "master")
-    async with asyncio.timeout(DEADLINE_S):
-        while not (server.controller.jobs and server.controller.jobs["job-0"].lines):
-            await asyncio.sleep(0.02)
+    await wait_for_build_output(server.controller)
     receive.terminate()
     assert await asyncio.wait_for(receive.wait(), 10) == 0
     await asyncio.wait_for(process.communicate(), DEADLINE_S)
@@ -164,7 +160,7 @@ async def test_daemons_end_at_once_when_told(daemons: Daemons) -> None:
 
 
 @pytest.mark.needs_root
-async def test_a_full_blob_store_is_told_to_the_pusher_and_works_again_afterwards(daemons: Daemons) -> None:
+async def test_full_blob_store_is_reported_and_next_push_succeeds(daemons: Daemons) -> None:
     server = daemons.server
     server.controller.add_app("example")
     await daemons.start("blobstore", disk_kib=2048)
@@ -176,13 +172,13 @@ async def test_a_full_blob_store_is_told_to_the_pusher_and_works_again_afterward
     assert "the blob store's disk is full" in pushed.text
     assert "free space on the host, then push again" in pushed.text
     assert (await git("rm", "-q", "noise")).status == 0
-    assert (await git("commit", "-q", "--amend", "-m", "without it")).status == 0  # what is pushed is kept there, too
+    assert (await git("commit", "-q", "--amend", "-m", "without it")).status == 0  # bundles are stored there too
     pushed = await git("push", server.url("example"), "master")
     assert pushed.status == 0, pushed.text
 
 
 @pytest.mark.needs_root
-async def test_a_full_disk_of_the_git_server_is_told_to_the_pusher(daemons: Daemons) -> None:
+async def test_full_git_server_disk_is_reported(daemons: Daemons) -> None:
     server = daemons.server
     server.controller.add_app("example")
     await daemons.start("blobstore")

@@ -11,12 +11,12 @@ import pytest
 
 from controller.types import NewJob, Release
 from tests.buildpack.conftest import Server
-from tests.buildpack.machine import CA_BUNDLE, DEADLINE_S, Machine, example, push, run, unpacked, visit
+from tests.buildpack.machine import BUILD_ENV, CA_BUNDLE, DEADLINE_S, Machine, example, push, run, unpacked, visit
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
 
 
-async def test_the_express_example_is_built_and_says_hello(built: Server, machine: Machine, tmp_path: Path) -> None:
+async def test_express_example_builds_and_serves(built: Server, machine: Machine, tmp_path: Path) -> None:
     status, text = await push(built, example("nodejs"))
     assert status == 0, text
     for line in (
@@ -33,75 +33,69 @@ async def test_the_express_example_is_built_and_says_hello(built: Server, machin
     assert await run(machine, slug, "node", "-e", "process.exit(42)") == (42, "")
 
 
-async def test_the_flask_example_is_built_and_says_hello(built: Server, machine: Machine, tmp_path: Path) -> None:
+async def test_flask_example_builds_and_serves(built: Server, machine: Machine, tmp_path: Path) -> None:
     status, text = await push(built, example("flask"))
     assert status == 0, text
     assert "-----> Python app detected" in text
     assert "-----> Installing requirements from requirements.txt" in text
     slug = unpacked(built, tmp_path / "slug")
-    answers = await visit(machine, slug, ["/"])
-    assert answers["/"][0] == 200
-    assert "Hello from Flynn on port PORT" in answers["/"][1]
+    responses = await visit(machine, slug, ["/"])
+    assert responses["/"][0] == 200
+    assert "Hello from Flynn on port PORT" in responses["/"][1]
     script = "import os, sys, flask; print(*map(os.getenv, sys.argv[1:])); sys.exit(42)"
     names = ("WEB_CONCURRENCY", "FORWARDED_ALLOW_IPS")
     assert await run(machine, slug, "python", "-c", script, *names) == (42, "2 *\n")
 
 
 @pytest.mark.parametrize("language", ["ruby", "go", "rust", "php"])
-async def test_a_language_of_debian_is_there_for_the_apps_that_need_it(
+async def test_debian_language_example_builds_and_serves(
     built: Server, machine: Machine, tmp_path: Path, language: str
 ) -> None:
     status, text = await push(built, example(language))
     assert status == 0, text
-    assert "-----> Installing Debian's" in text
+    assert "-----> Installing Debian packages:" in text
     slug = unpacked(built, tmp_path / "slug")
     assert await visit(machine, slug, ["/"]) == {"/": (200, "Hello from Flynn on port PORT\n")}
 
 
-async def test_a_java_app_is_built_by_debians_maven_also_without_the_internets(
-    built: Server, machine: Machine, tmp_path: Path
-) -> None:
-    """Debian has Maven's own plugins, in a repository that needs no network."""
+async def test_java_example_builds_offline_with_debian_maven(built: Server, machine: Machine, tmp_path: Path) -> None:
+    """Debian packages Maven's core plugins in a local repository, so the build needs no Maven Central."""
     plugins = [f"libmaven-{name}-plugin-java" for name in ("clean", "compiler", "jar", "resources")]
-    more = {
+    extra_files = {
         "Aptfile": "\n".join([*plugins, "libsurefire-java"]),
         ".mvn/maven.config": "-o\n-Dmaven.repo.local=/usr/share/maven-repo",
         "system.properties": "java.runtime.version=21",
     }
-    status, text = await push(built, example("java") | more)
+    status, text = await push(built, example("java") | extra_files)
     assert status == 0, text
     assert "Maven and Java 21" in text
     slug = unpacked(built, tmp_path / "slug")
     assert await visit(machine, slug, ["/"]) == {"/": (200, "Hello from Flynn on port PORT\n")}
 
 
-async def test_php_knows_whether_a_visitor_came_by_https(built: Server, machine: Machine, tmp_path: Path) -> None:
+async def test_php_detects_https_from_forwarded_header(built: Server, machine: Machine, tmp_path: Path) -> None:
     status, text = await push(built, {"index.php": "<?php echo $_SERVER['HTTPS'] ?? 'plain';"})
     assert status == 0, text
     slug = unpacked(built, tmp_path / "slug")
-    for protocol, said in (("http", "plain"), ("https", "on")):
-        answers = await visit(machine, slug, ["/"], **{"X-Forwarded-Proto": protocol})
-        assert answers == {"/": (200, said)}
+    for protocol, expected in (("http", "plain"), ("https", "on")):
+        responses = await visit(machine, slug, ["/"], **{"X-Forwarded-Proto": protocol})
+        assert responses == {"/": (200, expected)}
 
 
-async def test_the_static_example_is_served_without_its_innards(
-    built: Server, machine: Machine, tmp_path: Path
-) -> None:
+async def test_static_example_hides_internal_files(built: Server, machine: Machine, tmp_path: Path) -> None:
     status, text = await push(built, example("static") | {"Procfile": "", "404.html": "lost", "sub/index.html": "s"})
     assert status == 0, text
     assert "Default types for Static -> web" in text
     slug = unpacked(built, tmp_path / "slug")
     paths = ["/", "/style.css", "/.hostd/start", "/Procfile", "/nosuch", "/sub"]
-    answers = await visit(machine, slug, paths)
-    assert "Hello from Flynn" in answers["/"][1]
-    assert "font-family" in answers["/style.css"][1]
-    assert [answers[path][0] for path in paths] == [200, 200, 404, 404, 404, 200]
-    assert answers["/nosuch"][1] == "lost"
+    responses = await visit(machine, slug, paths)
+    assert "Hello from Flynn" in responses["/"][1]
+    assert "font-family" in responses["/style.css"][1]
+    assert [responses[path][0] for path in paths] == [200, 200, 404, 404, 404, 200]
+    assert responses["/nosuch"][1] == "lost"
 
 
-async def test_another_node_comes_from_npm_and_the_second_push_takes_it_from_the_cache(
-    built: Server, machine: Machine, tmp_path: Path
-) -> None:
+async def test_other_node_version_is_downloaded_then_cached(built: Server, machine: Machine, tmp_path: Path) -> None:
     app = {
         "package.json": json.dumps({"engines": {"node": "20.x"}, "scripts": {"start": "node s.js"}}),
         "s.js": "require('http').createServer((q,r)=>r.end(process.version)).listen(process.env.PORT)",
@@ -114,38 +108,42 @@ async def test_another_node_comes_from_npm_and_the_second_push_takes_it_from_the
     assert "Default types for Node.js -> web" in text
     status, text = await push(built, app | {"changed": ""})
     assert "from the build cache" in text
-    answers = await visit(machine, unpacked(built, tmp_path / "slug"), ["/"])
-    assert answers["/"][1].startswith("v20.")
+    responses = await visit(machine, unpacked(built, tmp_path / "slug"), ["/"])
+    assert responses["/"][1].startswith("v20.")
 
 
 @pytest.mark.parametrize(
-    ("files", "words"),
+    ("files", "messages"),
     [
         (
             {"package.json": '{"engines": {"node": "999.x"}}'},
-            ["no Node.js version satisfies '999.x'", "22.20.0 (the stack's own)"],
+            ["No Node.js version satisfies '999.x'", "The default version is 22.20.0"],
         ),
         ({"package.json": '{"engines": {"node": "so new"}}'}, ["'so new' is not a version range"]),
-        ({"package.json": "{"}, ["package.json does not parse"]),
-        ({"requirements.txt": "", ".python-version": "3.99"}, ["Python 3.99 cannot be had here", "(the stack's own)"]),
+        ({"package.json": "{"}, ["Failed to parse package.json"]),
+        (
+            {"requirements.txt": "", ".python-version": "3.99"},
+            ["Python 3.99 is not available", "The default version is"],
+        ),
         ({"requirements.txt": "", "runtime.txt": "ruby-1"}, ["runtime.txt: 'ruby-1' is not a Python version"]),
-        ({"requirements.txt": "no-such-package-of-hostd==99"}, ["the requirements in requirements.txt cannot be"]),
-        ({"Pipfile": ""}, ["Pipfile.lock is missing", "run `pipenv lock` and commit it"]),
-        ({"requirements.txt": "python-ldap==3.4.4"}, ["an Aptfile has to name, one a line: libldap-dev"]),
-        ({"index.html": "", "Staticfile": "root: ../.."}, ["root '../..' is not a folder of this repository"]),
+        (
+            {"requirements.txt": "no-such-package-of-hostd==99"},
+            ["Failed to install requirements from requirements.txt"],
+        ),
+        ({"Pipfile": ""}, ["Pipfile.lock is missing", "Run `pipenv lock` and commit the result"]),
+        ({"requirements.txt": "python-ldap==3.4.4"}, ["to an Aptfile, one per line: libldap-dev"]),
+        ({"index.html": "", "Staticfile": "root: ../.."}, ["root '../..' is not a directory in this repository"]),
     ],
 )
-async def test_what_cannot_be_built_is_said_with_what_can_be_done(
-    built: Server, files: dict[str, str], words: list[str]
-) -> None:
+async def test_build_error_gives_reason_and_hint(built: Server, files: dict[str, str], messages: list[str]) -> None:
     status, text = await push(built, files)
     assert status != 0
-    for word in words:
-        assert word in text, text
+    for message in messages:
+        assert message in text, text
     assert built.controller.releases == []
 
 
-async def test_the_stacks_own_python_is_taken_whatever_the_host_has(built: Server) -> None:
+async def test_stack_python_is_used_regardless_of_host_python(built: Server) -> None:
     files = {"requirements.txt": "", ".python-version": "3.13", "Procfile": "web: true"}
     status, text = await push(built, files)
     assert status == 0, text
@@ -155,9 +153,9 @@ async def test_the_stacks_own_python_is_taken_whatever_the_host_has(built: Serve
 
 _COMPILE = """
 import os, pathlib
-from buildpack.builder import context as contract
-from buildpack.builder.packs import python as python
-python.compile(contract.Workshop(pathlib.Path("/app"), pathlib.Path("/cache"), {}, os.environ))
+from buildpack.builder import context
+from buildpack.builder.packs import python
+python.compile(context.BuildContext(pathlib.Path("/app"), pathlib.Path("/cache"), {}, os.environ))
 """
 _PROJECT = """
 [project]
@@ -185,7 +183,7 @@ iniconfig = "*"
     ],
     ids=lambda text: text if text.isalpha() else "",
 )
-async def test_a_python_lock_is_kept_to_or_refused(
+async def test_python_lock_file_is_honored_and_outdated_one_is_refused(
     machine: Machine, tool: str, project: str, text: str, lock: str
 ) -> None:
     script = f"""
@@ -194,7 +192,7 @@ async def test_a_python_lock_is_kept_to_or_refused(
         compile && ls .hostd/python/lib/python*/site-packages
         sed -i s/2.1.2/2.2.0/ {project} && compile || echo REFUSED
     """
-    environment = {"PATH": "/usr/local/bin:/usr/bin:/bin", "PYTHONPATH": "/opt/hostd/code", "UV_CACHE_DIR": "/cache/uv"}
+    environment = {**BUILD_ENV, "UV_CACHE_DIR": "/cache/uv"}
     bundle = dict.fromkeys(("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "PIP_CERT"), CA_BUNDLE)
     process = await asyncio.create_subprocess_exec(
         *machine.command(["sh", "-c", script], environment | bundle | {"HOME": "/tmp"}),
@@ -205,13 +203,11 @@ async def test_a_python_lock_is_kept_to_or_refused(
     installed, _, changed = out.decode().partition("Building runtime environment")
     assert "itsdangerous==2.1.2" in installed
     assert "iniconfig" not in out.decode()
-    assert f"{tool} lock" in changed  # what to type
+    assert f"{tool} lock" in changed  # the command that fixes it
     assert changed.endswith("REFUSED\n")
 
 
-async def test_a_python_app_that_is_no_package_starts_without_a_procfile(
-    built: Server, machine: Machine, tmp_path: Path
-) -> None:
+async def test_unpackaged_python_app_starts_without_procfile(built: Server, machine: Machine, tmp_path: Path) -> None:
     files = {
         "pyproject.toml": '[project]\nname = "x"\nversion = "1"\ndependencies = ["gunicorn"]\n',
         "main.py": "from site_of_mine import text\n\ndef serve(environment, start):\n    start('200 OK', [])\n"
@@ -226,9 +222,7 @@ async def test_a_python_app_that_is_no_package_starts_without_a_procfile(
     assert await visit(machine, unpacked(built, tmp_path / "slug"), ["/"]) == {"/": (200, "hello")}
 
 
-async def test_a_buildpack_of_the_repository_runs_by_herokus_contract(
-    built: Server, machine: Machine, tmp_path: Path
-) -> None:
+async def test_custom_buildpack_runs_with_heroku_api(built: Server, machine: Machine, tmp_path: Path) -> None:
     pack = {
         "pack/bin/detect": "#!/bin/sh\necho Custom\n",
         "pack/bin/compile": '#!/bin/bash\nset -e\necho "-----> compile $# $(cat "$3/GREETING")"\n'
@@ -254,29 +248,30 @@ async def test_a_buildpack_of_the_repository_runs_by_herokus_contract(
     assert await run(machine, unpacked(built, tmp_path / "slug"), "sh", "-c", "echo $X") == (0, "hello\n")
 
 
-async def test_the_tools_that_buildpacks_call_are_there(machine: Machine) -> None:
+async def test_stack_has_tools_that_buildpacks_need(machine: Machine) -> None:
     tools = "autoconf automake bzip2 curl envsubst file gcc git gpg jq lsb_release make patch rsync unzip wget xz zip"
     command = machine.command(["sh", "-c", f"which {tools} | wc -l"], {"PATH": "/usr/local/bin:/usr/bin:/bin"})
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     assert int((await process.communicate())[0]) == len(tools.split())
 
 
-async def test_an_app_cannot_shadow_the_builders_own_modules(built: Server) -> None:
+async def test_app_cannot_shadow_builder_modules(built: Server) -> None:
     trap = "raise SystemExit('trapped')"
-    files = {"index.html": "x", "json.py": trap, "buildpack/__init__.py": trap, "tarfile.py": trap, "platform.py": trap}
+    modules = ("json.py", "buildpack/__init__.py", "packaging/__init__.py", "tarfile.py", "platform.py")
+    files = {"index.html": "x", **dict.fromkeys(modules, trap)}
     status, text = await push(built, files)
     assert status == 0, text
     assert "trapped" not in text
 
 
-async def test_a_full_disk_of_the_builder_is_said(built: Server, machine: Machine) -> None:
+async def test_full_builder_disk_is_reported(built: Server, machine: Machine) -> None:
     def command(new: NewJob) -> list[str]:
-        words = shlex.join(list(new.args))
-        tiny = f"mount -t tmpfs -o size=64k t /app && exec {words}"
-        environment = {"PATH": "/usr/local/bin:/usr/bin:/bin", "PYTHONPATH": "/opt/hostd/code", **new.env}
+        messages = shlex.join(list(new.args))
+        tiny = f"mount -t tmpfs -o size=64k t /app && exec {messages}"
+        environment = {**BUILD_ENV, **new.env}
         return machine.command(["sh", "-c", f"mkdir -p /app && {tiny}"], environment)
 
     built.controller.command = command
     status, text = await push(built, {"index.html": "x" * 200_000})
     assert status != 0
-    assert "the builder's disk is full" in text
+    assert "The builder's disk is full" in text

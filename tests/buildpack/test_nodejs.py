@@ -15,14 +15,14 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
 
 LOCKS = Path(__file__).with_name("locks")
 SERVER = """
-const said = require('ms')(3600000) + ' ' + require('fs').readFileSync('built', 'utf8')
-require('http').createServer((_, answer) => answer.end(said)).listen(process.env.PORT)
+const body = require('ms')(3600000) + ' ' + require('fs').readFileSync('built', 'utf8')
+require('http').createServer((_, response) => response.end(body)).listen(process.env.PORT)
 """
 YARN4_SHA = "b8e0b161ae590950fbda696e6f3ca071362768e5280c5fbfdadf064b"
 
 
 def _app(manager: str, lock: str, **package: object) -> dict[str, str]:
-    """Return an app that needs `ms` to run and `semver` to be built, and calls its package manager for both."""
+    """Return an app that needs `ms` at run time and `semver` at build time, and calls its package manager in both."""
     name = {"npm": "package-lock.json", "pnpm": "pnpm-lock.yaml", "bun": "bun.lock"}.get(manager, "yarn.lock")
     scripts = {"build": f"{manager} run inner", "inner": "semver 1.2.3 > built", "start": "node server.js"}
     content = {
@@ -41,7 +41,7 @@ def _app(manager: str, lock: str, **package: object) -> dict[str, str]:
 
 
 @pytest.mark.parametrize(
-    ("manager", "lock", "named", "rc"),
+    ("manager", "lock", "manager_field", "rc"),
     [
         ("npm", "npm", "", ""),
         ("yarn", "yarn1", "", ""),
@@ -51,50 +51,55 @@ def _app(manager: str, lock: str, **package: object) -> dict[str, str]:
         ("bun", "bun", "", ""),
     ],
 )
-async def test_an_app_has_its_package_manager_when_it_is_built_and_when_it_runs(
-    built: Server, machine: Machine, tmp_path: Path, manager: str, lock: str, named: str, rc: str
+async def test_package_manager_is_available_at_build_and_run_time(
+    built: Server, machine: Machine, tmp_path: Path, manager: str, lock: str, manager_field: str, rc: str
 ) -> None:
-    app = _app(manager, lock, **({"packageManager": named} if named else {})) | ({".yarnrc.yml": rc} if rc else {})
+    app = _app(manager, lock, **({"packageManager": manager_field} if manager_field else {})) | (
+        {".yarnrc.yml": rc} if rc else {}
+    )
     status, text = await push(built, app)
     assert status == 0, text
-    assert "Using " + (named.split("+")[0].replace("@", " ") or (f"{manager} {lock[4:]}." if lock[4:] else "")) in text
+    assert (
+        "Using " + (manager_field.split("+")[0].replace("@", " ") or (f"{manager} {lock[4:]}." if lock[4:] else ""))
+        in text
+    )
     slug = unpacked(built, tmp_path / "slug")
     assert await visit(machine, slug, ["/"]) == {"/": (200, "1h 1.2.3\n")}
     assert (await run(machine, slug, "node", "-e", "require('semver')"))[0] == 1
 
 
 @pytest.mark.parametrize(("manager", "lock"), [("npm", "npm"), ("yarn", "yarn4")])
-async def test_a_lock_file_that_does_not_fit_refuses_the_push(built: Server, manager: str, lock: str) -> None:
+async def test_outdated_lock_file_fails_push(built: Server, manager: str, lock: str) -> None:
     app = _app(manager, lock, dependencies={"ms": "2.1.2"})
     status, text = await push(built, app)
     assert status != 0
-    assert f"does not fit package.json: {manager} install, then commit " in text
+    assert f"is out of date, run `{manager} install` and commit " in text
 
 
-async def test_herokus_scripts_run_at_their_times_and_a_second_push_takes_packages_from_the_cache(
+async def test_heroku_scripts_run_in_order_and_second_push_uses_cache(
     built: Server, machine: Machine, tmp_path: Path
 ) -> None:
-    there = "test -d node_modules/semver && test -d node_modules/ms"
+    has_packages = "test -d node_modules/semver && test -d node_modules/ms"
     scripts = {
         "heroku-prebuild": "test ! -d node_modules && echo prebuilt > built",
         "postinstall": "echo installed >> built",
-        "heroku-postbuild": f"{there} && echo postbuilt >> built && mkdir -p lasting && echo >> lasting/builds",
+        "heroku-postbuild": f"{has_packages} && echo postbuilt >> built && mkdir -p lasting && echo >> lasting/builds",
         "build": "exit 1",
         "heroku-cleanup": "test ! -d node_modules/semver && echo clean >> built",
         "start": "node server.js",
     }
-    for number, said in enumerate(("Installing dependencies", "Restoring node_modules from the build cache")):
+    for number, expected in enumerate(("Installing dependencies", "Restoring node_modules from the build cache")):
         app = _app("npm", "npm", scripts=scripts, cacheDirectories=["lasting"])
         status, text = await push(built, app | {"pushed": str(number)})
         assert status == 0, text
-        assert f"-----> {said}" in text
+        assert f"-----> {expected}" in text
         slug = unpacked(built, tmp_path / f"slug{number}")
         assert (slug / "app" / "built").read_text().split() == ["prebuilt", "installed", "postbuilt", "clean"]
         assert (slug / "app" / "lasting" / "builds").read_text() == "\n" * (number + 1)
     assert (await visit(machine, slug, ["/"]))["/"][0] == 200
 
 
-async def test_pages_that_a_build_has_made_are_served(built: Server, machine: Machine, tmp_path: Path) -> None:
+async def test_built_pages_are_served_as_single_page_app(built: Server, machine: Machine, tmp_path: Path) -> None:
     app = {
         "package.json": json.dumps(
             {"scripts": {"start": "vite", "build": "vite build"}, "devDependencies": {"vite": "6.3.5"}}
@@ -107,25 +112,23 @@ async def test_pages_that_a_build_has_made_are_served(built: Server, machine: Ma
     assert "-----> Serving dist/ with nginx" in text
     slug = unpacked(built, tmp_path / "slug")
     assert not (slug / "app" / "node_modules").exists()
-    answers = await visit(machine, slug, ["/", "/some/page", "/assets/nosuch.js", "/main.js"])
-    assert [status for status, _ in answers.values()] == [200, 200, 404, 404]
-    assert answers["/"] == answers["/some/page"]
-    assert "<title>App</title>" in answers["/"][1]
+    responses = await visit(machine, slug, ["/", "/some/page", "/assets/nosuch.js", "/main.js"])
+    assert [status for status, _ in responses.values()] == [200, 200, 404, 404]
+    assert responses["/"] == responses["/some/page"]
+    assert "<title>App</title>" in responses["/"][1]
 
 
-async def test_pages_with_a_404_of_their_own_are_no_single_page(
-    built: Server, machine: Machine, tmp_path: Path
-) -> None:
+async def test_custom_404_page_disables_single_page_fallback(built: Server, machine: Machine, tmp_path: Path) -> None:
     write = "mkdir -p out/shop/browser && cd out/shop/browser && echo home > index.html && echo lost > 404.html"
     app = {"package.json": json.dumps({"scripts": {"start": "ng serve", "build": write}}), "public/index.html": "draft"}
     status, text = await push(built, app)
     assert status == 0, text
     assert "-----> Serving out/shop/browser/ with nginx" in text
-    answers = await visit(machine, unpacked(built, tmp_path / "slug"), ["/", "/nosuch"])
-    assert answers == {"/": (200, "home\n"), "/nosuch": (404, "lost\n")}
+    responses = await visit(machine, unpacked(built, tmp_path / "slug"), ["/", "/nosuch"])
+    assert responses == {"/": (200, "home\n"), "/nosuch": (404, "lost\n")}
 
 
-async def test_a_folder_of_a_workspace_has_what_it_needs_of_the_others(
+async def test_workspace_member_can_use_its_workspace_dependencies(
     built: Server, machine: Machine, tmp_path: Path
 ) -> None:
     scripts = {"build": "semver 1.2.3 > built", "start": "node server.js"}

@@ -1,9 +1,10 @@
-"""What git repositories bring besides files: tags, cut-off histories, submodules, Git LFS; with the real clients."""
+"""Pushes with tags, shallow histories, submodules and Git LFS, using the real git clients."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import random
 import shutil
 import socket
 from collections.abc import AsyncIterator
@@ -14,13 +15,14 @@ import pytest
 from controller.types import Release
 from tests.buildpack.conftest import DEADLINE_S, Git, Server
 from tests.buildpack.receive.test_daemon import SITE
+from tests.support.waiting import async_wait_until
 
-BRAND = os.urandom(3000).hex()
+BRAND = random.Random(1).randbytes(3000).hex()
 SMUDGE = "git-lfs filter-process"
 
 
-async def _text_of(server: Server, name: str) -> str:
-    """Return a file of the last slug."""
+async def _slug_file(server: Server, name: str) -> str:
+    """Return the text of a file in the latest slug."""
     layer = server.controller.artifacts[server.controller.releases[-1].artifact_ids[1]].layers[0]
     blob = server.blobs / "sha256" / layer.digest[7:9] / layer.digest[7:]
     tar = await asyncio.create_subprocess_exec(
@@ -29,7 +31,7 @@ async def _text_of(server: Server, name: str) -> str:
     return (await tar.communicate())[0].decode()
 
 
-async def test_a_tag_with_a_message_is_refused_before_the_build_and_its_commit_taken(server: Server) -> None:
+async def test_annotated_tag_is_refused_but_its_commit_is_accepted(server: Server) -> None:
     server.controller.add_app("example")
     git = server.git()
     await git.commit(SITE)
@@ -43,14 +45,14 @@ async def test_a_tag_with_a_message_is_refused_before_the_build_and_its_commit_t
     assert pushed.status == 0, pushed.text
 
 
-async def test_a_clone_without_history_is_refused_before_the_build_unless_the_server_has_it(server: Server) -> None:
+async def test_shallow_push_is_refused_unless_server_has_history(server: Server) -> None:
     server.controller.add_app("example")
     git = server.git()
     for number in range(3):
         await git.commit(SITE | {"number": str(number)})
     shallow = server.git("shallow")
-    assert (await shallow("clone", "--quiet", "--depth", "1", git.folder.as_uri(), ".")).status == 0
-    await git("push", server.url("example"), "master~1:refs/heads/master")  # its parent is there: no help to git
+    assert (await shallow("clone", "--quiet", "--depth", "1", git.directory.as_uri(), ".")).status == 0
+    await git("push", server.url("example"), "master~1:refs/heads/master")  # having only the parent does not help
     count = len(server.controller.jobs)
     pushed = await shallow("push", "--force", server.url("example"), "master")
     assert pushed.status != 0
@@ -58,7 +60,7 @@ async def test_a_clone_without_history_is_refused_before_the_build_unless_the_se
     assert "git fetch --unshallow" in pushed.text
     await git("push", server.url("example"), "master")
     await shallow.commit({"number": "4"})
-    pushed = await shallow("push", server.url("example"), "master")  # it can be added to what the server has
+    pushed = await shallow("push", server.url("example"), "master")  # extends the history that the server has
     assert pushed.status == 0, pushed.text
     assert (await shallow("fetch", "--unshallow")).status == 0
     pushed = await shallow("push", server.url("example"), "master:refs/heads/other", "master:refs/heads/main")
@@ -67,18 +69,26 @@ async def test_a_clone_without_history_is_refused_before_the_build_unless_the_se
 
 @pytest.fixture
 async def library(server: Server) -> AsyncIterator[tuple[Git, str]]:
-    """A repository, and the URL at which everybody reaches it."""
+    """A repository, and its public git:// URL."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         port = listener.getsockname()[1]
     git = server.git("library")
     await git.commit({"brand.txt": BRAND})
-    words = ("--reuseaddr", "--listen=127.0.0.1", f"--port={port}", "--export-all", f"--base-path={git.folder.parent}")
-    daemon = await git.start("daemon", *words)
+    options = (
+        "--reuseaddr",
+        "--listen=127.0.0.1",
+        f"--port={port}",
+        "--export-all",
+        f"--base-path={git.directory.parent}",
+    )
+    daemon = await git.start("daemon", *options)
     url = f"git://127.0.0.1:{port}/library"
-    async with asyncio.timeout(DEADLINE_S):
-        while (await git("ls-remote", url)).status != 0:
-            await asyncio.sleep(0.05)
+
+    async def is_serving() -> bool:
+        return (await git("ls-remote", url)).status == 0
+
+    await async_wait_until("git daemon is serving", is_serving, DEADLINE_S)
     yield git, url
     os.killpg(daemon.pid, 15)
     await daemon.communicate()
@@ -95,24 +105,24 @@ async def test_submodules_are_fetched_at_their_commits(server: Server, library: 
     await other.commit({"brand.txt": "newer"})
     pushed = await git("push", server.url("example"), "master")
     assert pushed.status == 0, pushed.text
-    assert await _text_of(server, "brand/brand.txt") == BRAND
-    assert await _text_of(server, "brand/.git") == ""
-    await git.commit({".gitmodules": (git.folder / ".gitmodules").read_text().replace("/library", "/nosuch")})
+    assert await _slug_file(server, "brand/brand.txt") == BRAND
+    assert await _slug_file(server, "brand/.git") == ""
+    await git.commit({".gitmodules": (git.directory / ".gitmodules").read_text().replace("/library", "/nosuch")})
     pushed = await git("push", server.url("example"), "master")
     assert pushed.status != 0
-    assert "a submodule cannot be fetched" in pushed.text
+    assert "Failed to fetch a submodule" in pushed.text
     config = {"COUNT": "1", "KEY_0": f"url.{url}.insteadOf", "VALUE_0": url.replace("/library", "/nosuch")}
     before = server.controller.releases[-1]
     environment = {f"GIT_CONFIG_{name}": text for name, text in config.items()}
     server.controller.current[app.id] = msgspec.structs.replace(before, env=environment)
     pushed = await git("push", server.url("example"), "master")
     assert pushed.status == 0, pushed.text
-    assert await _text_of(server, "brand/brand.txt") == BRAND
+    assert await _slug_file(server, "brand/brand.txt") == BRAND
     await git("rm", "--quiet", "-f", ".gitmodules")
     await git.commit({})
     pushed = await git("push", server.url("example"), "master")
     assert pushed.status == 0, pushed.text
-    assert "it is a repository of its own and no submodule: brand" in pushed.text
+    assert "Nested repositories that are not submodules will be empty: brand" in pushed.text
 
 
 @pytest.fixture
@@ -139,25 +149,25 @@ async def _check_clone(server: Server, name: str, content: str) -> None:
     }
     cloned = await clone("clone", server.url("example"), ".")
     assert cloned.status == 0, cloned.text
-    assert (clone.folder / name).read_text() == content
+    assert (clone.directory / name).read_text() == content
 
 
-@pytest.mark.usefixtures("_forgets_soon")
-async def test_files_of_git_lfs_are_deployed_and_cloned(server: Server, large: Git) -> None:
+@pytest.mark.usefixtures("_frequent_cleanup")
+async def test_lfs_files_are_deployed_and_cloned(server: Server, large: Git) -> None:
     pushed = await large("push", server.url("example"), "master")
     assert pushed.status == 0, pushed.text
-    assert await _text_of(server, "brand.bin") == BRAND
+    assert await _slug_file(server, "brand.bin") == BRAND
     for blob in (server.blobs / "sha256").glob("*/*"):
-        os.utime(blob, (0, 0))  # long ago
-    await asyncio.sleep(0.5)  # what must not happen has this long to happen
+        os.utime(blob, (0, 0))  # old enough to be cleaned up
+    await asyncio.sleep(0.5)  # several cleanups run, and must not delete the blobs
     await large.commit({"index.html": "newer"})
     pushed = await large("push", server.url("example"), "master")
     assert pushed.status == 0, pushed.text
-    assert await _text_of(server, "brand.bin") == BRAND
+    assert await _slug_file(server, "brand.bin") == BRAND
     await _check_clone(server, "brand.bin", BRAND)
 
 
-async def test_large_files_beside_the_apps_folder_are_cloned(server: Server, large: Git) -> None:
+async def test_lfs_files_outside_app_directory_are_cloned(server: Server, large: Git) -> None:
     app = server.controller.add_app("example")
     environment = {"APP_BASE": "site"}
     server.controller.current[app.id] = Release(id="r", app_id=app.id, number=1, artifact_ids=(), env=environment)
@@ -173,10 +183,10 @@ async def test_pointer_to_another_apps_large_file_does_not_yield_its_content(ser
     server.controller.add_app("thief")
     pushed = await large("push", "--no-verify", server.url("thief"), "master")
     assert pushed.status != 0
-    assert "Git LFS has not brought the content of brand.bin" in pushed.text
+    assert "Git LFS objects are missing for brand.bin" in pushed.text
 
 
-async def test_pointers_of_git_lfs_are_never_deployed(server: Server, large: Git) -> None:
+async def test_lfs_pointers_are_never_deployed(server: Server, large: Git) -> None:
     await large.commit({".slugignore": "*.bin"})
     pushed = await large("push", "--no-verify", server.url("example"), "master")
     assert pushed.status == 0, pushed.text
@@ -184,7 +194,7 @@ async def test_pointers_of_git_lfs_are_never_deployed(server: Server, large: Git
     pushed = await large("push", "--no-verify", server.url("example"), "master")
     assert pushed.status != 0
     assert len(server.controller.releases) == 1
-    assert "Git LFS has not brought the content of brand.bin" in pushed.text
+    assert "Git LFS objects are missing for brand.bin" in pushed.text
     assert "git lfs push --all flynn main" in pushed.text
     await large("remote", "add", "flynn", server.url("example"))
     sent = await large("lfs", "push", "--all", "flynn", "master")

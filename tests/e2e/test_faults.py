@@ -482,7 +482,7 @@ def test_an_app_that_fills_its_cache_and_its_slug_fills_nothing_else(lab: Lab, f
         pushed = told(lab, "Greedy app", lambda _: faulty.push_works(), "git", "push", "flynn", "main", cwd=folder)
     assert pushed.status != 0
     assert "No space left on device" in pushed.text
-    assert "the slug is more than 4.0G unpacked" in pushed.text
+    assert "The slug is more than 4.0G unpacked" in pushed.text
     assert ".slugignore" in pushed.text
     assert sum(client.codes.values()) > 100
     assert client.codes["200"] >= 0.99 * sum(client.codes.values()), client.codes

@@ -62,7 +62,7 @@ def test_slow_builds_of_one_key_keep_no_other_key_waiting(lab: Lab, neighbour: F
     url = lab.run("git", "remote", "get-url", "flynn", cwd=neighbour.folder).out.strip()
     pushes: list[subprocess.Popen[str]] = []
     said = ""
-    while "number 1 in the queue" not in said:  # as many as this machine builds for one key, and one more
+    while "position 1 in the queue" not in said:  # as many as this machine builds for one key, and one more
         app = f"slow{len(pushes)}"
         lab.run("flynn", "create", app)
         lab.run("flynn", "-a", app, "env", "set", "BUILDPACK_URL=./pack")

@@ -115,7 +115,7 @@ def test_an_app_with_a_database_serves_at_its_first_push(lab: Lab, tmp_path: Pat
         (tmp_path / name).write_text(text)
     folder = new_app(lab, "migrated", tmp_path, "main")
     refused = lab.try_run("git", "push", "flynn", "main", cwd=folder)
-    assert (refused.status != 0, "the release command ended with status 1" in refused.text) == (True, True)
+    assert (refused.status != 0, "the release command exited with status 1" in refused.text) == (True, True)
     for words in (("env", "set", "FOLDER=/data"), ("env", "set", "FILE=pushes"), ("volume", "add", "data:/data")):
         lab.run("flynn", *words, cwd=folder)
     lab.run("git", "push", "flynn", "main", cwd=folder)

@@ -1,6 +1,6 @@
-"""Builds a Java app with Maven or Gradle, its own wrapper if it has one. Standard library, apt and these tools only.
+"""Java buildpack: build with Maven or Gradle, using the app's wrapper script if it has one.
 
-Source: Heroku's buildpacks for Java and Gradle, for the names of variables and files.
+Variable and file names follow Heroku's Java and Gradle buildpacks.
 """
 
 from __future__ import annotations
@@ -10,12 +10,11 @@ import shlex
 from collections.abc import Mapping
 from pathlib import Path
 
-from buildpack.builder import conda, debian, output
-from buildpack.builder import context as contract
+from buildpack.builder import conda, context, debian, output
 
 DEBIAN_VERSIONS = (21, 25)
 JAVA = Path(".hostd/java")
-"""Where an app has a Java that is not Debian's."""
+"""Where a JDK from conda-forge is installed in the app."""
 _OLDEST_FOR_GRADLE_9 = 17
 _GRADLE_FILES = ("build.gradle", "build.gradle.kts", "settings.gradle", "settings.gradle.kts")
 _VERSION = re.compile(r"^\s*java\.runtime\.version\s*[=:]\s*(?:1\.)?(\d+)", re.MULTILINE)
@@ -29,84 +28,84 @@ export JAVA_OPTS="${JAVA_OPTS:--XX:MaxRAMPercentage=70.0}"
 
 
 def detect(app: Path) -> str | None:
-    """Take an app with a project of Maven or Gradle."""
+    """Detect a Maven or Gradle project."""
     return "Java" if any((app / name).is_file() for name in ("pom.xml", *_GRADLE_FILES)) else None
 
 
-def compile(shop: contract.Workshop) -> None:
-    """Install Java and make the jar; the tests are not run."""
-    version, home = _provide_java(shop, _version(shop.app))
-    tool, command = ("Maven", _maven(shop)) if (shop.app / "pom.xml").is_file() else ("Gradle", _gradle(shop, version))
+def compile(ctx: context.BuildContext) -> None:
+    """Install Java and build the jar, without running tests."""
+    version, home = _provide_java(ctx, _version(ctx.app))
+    tool, command = ("Maven", _maven(ctx)) if (ctx.app / "pom.xml").is_file() else ("Gradle", _gradle(ctx, version))
     output.step(f"Building with {tool} and Java {version}")
-    hint = "its output is above; java.runtime.version=17 in system.properties chooses another Java"
-    shop.for_tools(
+    hint = "See the output above. To select another Java version, set java.runtime.version in system.properties."
+    ctx.with_app_env(
         JAVA_HOME=str(home),
-        PATH=f"{home}/bin:{shop.environment['PATH']}",
-        # Java takes its home from /etc/passwd, and Maven keeps its downloads there.
-        MAVEN_OPTS=f"-Duser.home={shop.cache} {shop.app_environment.get('MAVEN_OPTS', '')}",
-        MAVEN_USER_HOME=str(shop.cache / ".m2"),
-        GRADLE_USER_HOME=str(shop.cache / "gradle"),
-    ).run(command, f"{tool} cannot build the app", hint)
-    shop.write_profile("java", _PROFILE % shlex.quote(str(home)))
+        PATH=f"{home}/bin:{ctx.environment['PATH']}",
+        # Java reads user.home from /etc/passwd, and Maven stores its downloads there.
+        MAVEN_OPTS=f"-Duser.home={ctx.cache} {ctx.app_environment.get('MAVEN_OPTS', '')}",
+        MAVEN_USER_HOME=str(ctx.cache / ".m2"),
+        GRADLE_USER_HOME=str(ctx.cache / "gradle"),
+    ).run(command, f"{tool} failed to build the app", hint)
+    ctx.write_profile("java", _PROFILE % shlex.quote(str(home)))
 
 
 def release(app: Path) -> Mapping[str, str]:
-    """Run the jar that can be run, if there is one; of several the one that has its dependencies in it."""
-    made = [*app.glob("target/*.jar"), *app.glob("build/libs/*.jar"), *app.glob("app/build/libs/*.jar")]
-    whole = [jar for jar in made if jar.stem.endswith(("-all", "-with-dependencies"))]
-    made = whole or [jar for jar in made if not jar.name.startswith("original-")]
-    jars = [shlex.quote(str(jar.relative_to(app))) for jar in made if _runs(jar)]
+    """Return a `web` process type if there is exactly one executable jar. Jars that bundle dependencies win."""
+    candidates = [*app.glob("target/*.jar"), *app.glob("build/libs/*.jar"), *app.glob("app/build/libs/*.jar")]
+    bundled = [jar for jar in candidates if jar.stem.endswith(("-all", "-with-dependencies"))]
+    candidates = bundled or [jar for jar in candidates if not jar.name.startswith("original-")]
+    jars = [shlex.quote(str(jar.relative_to(app))) for jar in candidates if _is_executable_jar(jar)]
     return {"web": f"java -Dserver.port=$PORT $JAVA_OPTS -jar {jars[0]}"} if len(jars) == 1 else {}
 
 
 def _version(app: Path) -> int:
-    """Return the Java that `system.properties` asks for, else the toolchain of a Gradle project, else Debian's."""
-    project = _read(app, *_GRADLE_FILES, *(f"app/{name}" for name in _GRADLE_FILES))  # as `gradle init` has it
-    found = _VERSION.search(_read(app, "system.properties")) or _TOOLCHAIN.search(project)
-    return int(found[1]) if found else DEBIAN_VERSIONS[0]
+    """Return the Java version from `system.properties`, or else the Gradle toolchain, or else Debian's default."""
+    project = _read(app, *_GRADLE_FILES, *(f"app/{name}" for name in _GRADLE_FILES))  # the layout of `gradle init`
+    match = _VERSION.search(_read(app, "system.properties")) or _TOOLCHAIN.search(project)
+    return int(match[1]) if match else DEBIAN_VERSIONS[0]
 
 
 def _read(app: Path, *names: str) -> str:
-    return "\n".join(contract.text_of(app / name) for name in names)
+    return "\n".join(context.read_optional(app / name) for name in names)
 
 
-def _provide_java(shop: contract.Workshop, version: int) -> tuple[int, Path]:
-    """Install that Java or the next one there is, for the running app as well; return which, and its `JAVA_HOME`."""
+def _provide_java(ctx: context.BuildContext, version: int) -> tuple[int, Path]:
+    """Install this Java version or the next available one, including in the slug. Return it and its `JAVA_HOME`."""
     if version not in DEBIAN_VERSIONS:
-        versions = [str(each) for each in range(version, version + 6)]  # each runs what was written for an older one
-        conda.install("openjdk", versions, shop.app / JAVA, shop)
-        record = next((shop.app / JAVA).glob("conda-meta/openjdk-[0-9]*"))  # openjdk-17.0.15-BUILD.json
-        return int(re.findall(r"\d+", record.name)[0]), (shop.app / JAVA / "bin/javac").resolve().parent.parent
-    debian.install([f"openjdk-{version}-jre-headless"], shop, is_for_running=True)
-    debian.install([f"openjdk-{version}-jdk-headless"], shop)
+        versions = [str(number) for number in range(version, version + 6)]  # newer versions run older bytecode
+        conda.install("openjdk", versions, ctx.app / JAVA, ctx)
+        record = next((ctx.app / JAVA).glob("conda-meta/openjdk-[0-9]*"))  # openjdk-17.0.15-BUILD.json
+        return int(re.findall(r"\d+", record.name)[0]), (ctx.app / JAVA / "bin/javac").resolve().parent.parent
+    debian.install([f"openjdk-{version}-jre-headless"], ctx, is_for_runtime=True)
+    debian.install([f"openjdk-{version}-jdk-headless"], ctx)
     return version, next(Path("/usr/lib/jvm").glob(f"java-{version}-openjdk-*"))
 
 
-def _maven(shop: contract.Workshop) -> list[str]:
-    """Install Maven unless the app has its wrapper; return the command that builds."""
+def _maven(ctx: context.BuildContext) -> list[str]:
+    """Return the Maven build command, installing Maven if the app has no wrapper."""
     program = ["sh", "./mvnw"]
-    if not (shop.app / "mvnw").is_file():
-        debian.install(["maven"], shop)
+    if not (ctx.app / "mvnw").is_file():
+        debian.install(["maven"], ctx)
         program = ["mvn"]
-    options = shlex.split(shop.app_environment.get("MAVEN_CUSTOM_OPTS", "-DskipTests"))
-    goals = shlex.split(shop.app_environment.get("MAVEN_CUSTOM_GOALS", "clean package"))
+    options = shlex.split(ctx.app_environment.get("MAVEN_CUSTOM_OPTS", "-DskipTests"))
+    goals = shlex.split(ctx.app_environment.get("MAVEN_CUSTOM_GOALS", "clean package"))
     return [*program, "-B", *options, *goals]
 
 
-def _gradle(shop: contract.Workshop, java_version: int) -> list[str]:
-    """Install Gradle unless the app has its wrapper (Debian's is from 2017); return the command that builds."""
-    program = shop.app / "gradlew"
+def _gradle(ctx: context.BuildContext, java_version: int) -> list[str]:
+    """Return the Gradle build command. Without a wrapper, install conda-forge's Gradle; Debian's is from 2017."""
+    program = ctx.app / "gradlew"
     if not program.is_file():
-        home = Path(shop.environment["HOME"], "gradle")
+        home = Path(ctx.environment["HOME"], "gradle")
         series = "9" if java_version >= _OLDEST_FOR_GRADLE_9 else "8"
-        conda.install("gradle", [series], home, shop)
+        conda.install("gradle", [series], home, ctx)
         program = home / "bin/gradle"
-    usual = "stage" if _STAGE.search(_read(shop.app, *_GRADLE_FILES)) else "assemble"
-    return ["bash", str(program), "--no-daemon", *shlex.split(shop.app_environment.get("GRADLE_TASK", usual))]
+    default_task = "stage" if _STAGE.search(_read(ctx.app, *_GRADLE_FILES)) else "assemble"
+    return ["bash", str(program), "--no-daemon", *shlex.split(ctx.app_environment.get("GRADLE_TASK", default_task))]
 
 
-def _runs(jar: Path) -> bool:
-    import zipfile  # late: builds of other languages import this module, too
+def _is_executable_jar(jar: Path) -> bool:
+    import zipfile  # deferred, because detection imports this module for other languages too
 
     try:
         with zipfile.ZipFile(jar) as archive:

@@ -1,7 +1,6 @@
-"""Builds a Node.js app: its Node, its package manager, its packages, its scripts; serves what is only pages.
+"""Node.js buildpack: install Node, the package manager and dependencies, then run the app's build scripts.
 
-The scripts and variables are those of Heroku's buildpack. `packs.node` has the parts; standard library, `node`,
-`npm` and what they fetch only.
+An app that builds only static pages is served by nginx. Script and variable names follow Heroku's Node.js buildpack.
 """
 
 from __future__ import annotations
@@ -16,55 +15,55 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from buildpack.builder import context as contract
-from buildpack.builder import output, procfile
-from buildpack.builder.errors import BuildRefused
+from buildpack.builder import context, output, procfile
+from buildpack.builder.errors import BuildError
 from buildpack.builder.packs import python, static
 from buildpack.builder.packs.node import manager, runtime, workspace
-from buildpack.builder.packs.node.packages import INSTALL_SCRIPTS, Packages
+from buildpack.builder.packs.node.packages import INSTALL_SCRIPTS, Dependencies
 
 _PROFILE = """\
 project=$HOME/%s
 export PATH="$HOME/.hostd/node/bin:$HOME/node_modules/.bin:$project/node_modules/.bin:$PATH"
 export NODE_ENV="${NODE_ENV:-production}"
 """
-# Yarn 2 and later may have no node_modules: then Node asks this file; and it refuses variables that it does not know.
+# Yarn 2 and later may use Plug'n'Play instead of node_modules, which needs a loader. It also rejects unknown YARN_*
+# variables.
 _MODERN_YARN_PROFILE = """\
 pnp=$project/.pnp
 [ ! -f "$pnp.cjs" ] || export NODE_OPTIONS="--require $pnp.cjs $NODE_OPTIONS"
 [ ! -f "$pnp.loader.mjs" ] || export NODE_OPTIONS="--experimental-loader file://$pnp.loader.mjs $NODE_OPTIONS"
 unset YARN_PRODUCTION
 """
-_PAGE_BUILDERS = frozenset(
+_SITE_GENERATORS = frozenset(
     "astro craco docusaurus eleventy ember gatsby next ng nuxi nuxt parcel react-app-rewired react-scripts rsbuild "
     "svelte-kit vite vitepress vue-cli-service vuepress webpack webpack-dev-server".split()
 )
-"""Whoever starts one of these has a server for development; what they build is only pages, or has another server."""
+"""Tools whose `start` script runs a development server. Their builds are static pages or use another server."""
 
 
 def detect(app: Path) -> str | None:
-    """Take an app with a package.json; beside a Python app's files only if it says what to start."""
+    """Detect an app with a package.json. If it is also a Python app, require that it defines a Node.js server."""
     if not (app / "package.json").is_file():
         return None
-    is_python = python.detect(app) and not has_server(app, contract.section(read_package(app), "scripts"))
+    is_python = python.detect(app) and not has_server(app, context.section(read_package(app), "scripts"))
     return None if is_python else "Node.js"
 
 
-def compile(shop: contract.Workshop) -> None:
-    """Install Node, the package manager and the packages, and run the app's scripts in Heroku's order."""
-    app = shop.app
-    scripts = contract.section(read_package(app), "scripts")
+def compile(ctx: context.BuildContext) -> None:
+    """Install Node, the package manager and dependencies, and run the app's scripts in Heroku's order."""
+    app = ctx.app
+    scripts = context.section(read_package(app), "scripts")
     root = workspace.root_of(app) or app
     project = read_package(root)
-    wanted = runtime.wanted_range(app, read_package(app)) or runtime.wanted_range(root, project)
-    node = runtime.provide_node(shop, wanted)
-    tool = manager.provide_manager(shop, root, manager.wanted_manager(root, project))
-    environment = runtime.environment(shop, node, root) | manager.environment(tool, root, shop)
-    packages = Packages(replace(shop, environment=environment), root, project, tool, node.version)
+    requested = runtime.requested_range(app, read_package(app)) or runtime.requested_range(root, project)
+    node = runtime.provide_node(ctx, requested)
+    tool = manager.provide_manager(ctx, root, manager.requested_manager(root, project))
+    environment = runtime.environment(ctx, node, root) | manager.environment(tool, root, ctx)
+    packages = Dependencies(replace(ctx, environment=environment), root, project, tool, node.version)
     before = _pages(app)
     is_prunable = build(packages, scripts)
-    made = [page for page, changed in _pages(app).items() if before.get(page) != changed]
-    site = min(made, key=lambda page: (len(page.parts), page)).parent if made else None
+    built_pages = [page for page, mtime_ns in _pages(app).items() if before.get(page) != mtime_ns]
+    site = min(built_pages, key=lambda page: (len(page.parts), page)).parent if built_pages else None
     declared = procfile.read(app)
     is_site = "web" not in declared and serves_pages(app, scripts, site)
     is_only_site = is_site and site is not None and not declared
@@ -74,95 +73,97 @@ def compile(shop: contract.Workshop) -> None:
         packages.run("heroku-cleanup", app)
     output.step("Building runtime environment")
     profile = _PROFILE % os.path.relpath(root, app)
-    shop.write_profile("nodejs", profile + (_MODERN_YARN_PROFILE if tool.is_modern_yarn else ""))
+    ctx.write_profile("nodejs", profile + (_MODERN_YARN_PROFILE if tool.is_modern_yarn else ""))
     if is_site:
         static.serve(app, site)
-    if is_only_site:  # nothing runs but nginx
-        for folder in (app / "node_modules", root / "node_modules", app / runtime.HOME):
-            shutil.rmtree(folder, ignore_errors=True)
+    if is_only_site:  # only nginx runs
+        for directory in (app / "node_modules", root / "node_modules", app / runtime.HOME):
+            shutil.rmtree(directory, ignore_errors=True)
 
 
 def release(app: Path) -> Mapping[str, str]:
-    """Start what package.json or a server.js says, or serve the pages."""
-    if (app / static.RUNNER).is_file():
+    """Return the default `web` process type: nginx for a static site, the `start` script, or `server.js`."""
+    if (app / static.START_SCRIPT).is_file():
         return static.release(app)
     package = read_package(app)
-    if "start" in contract.section(package, "scripts"):
+    if "start" in context.section(package, "scripts"):
         has_modules = not ((workspace.root_of(app) or app) / ".pnp.cjs").is_file()
         return {"web": _npm_start(app, package) if has_modules else "yarn start"}
     return {"web": "node server.js"} if (app / "server.js").is_file() else {}
 
 
 def _npm_start(app: Path, package: dict[str, Any]) -> str:
-    """Return `npm start`, or the script itself if npm would add nothing to it but the variables that name the package.
+    """Return `npm start`, or the script itself if npm would only add its `npm_package_*` variables.
 
-    npm is a second Node.js, which takes longer to start than most apps and stays in each process's memory.
+    npm is a second Node.js process. It takes longer to start than most apps, and stays in memory beside each one.
     """
-    scripts = contract.section(package, "scripts")
+    scripts = context.section(package, "scripts")
     has_hooks = scripts.keys() & {"prestart", "poststart"}
     is_plain = re.fullmatch(r"node [\w ./=-]+", str(scripts["start"])) and not has_hooks
     if not is_plain or "config" in package or ((workspace.root_of(app) or app) / ".npmrc").exists():
         return "npm start"
-    known = {f"npm_package_{name}": package[name] for name in ("name", "version") if name in package}
-    known |= {"npm_package_json": app / "package.json", "npm_lifecycle_event": "start", "INIT_CWD": app}
-    return " ".join([*(f"{name}={shlex.quote(str(value))}" for name, value in known.items()), scripts["start"]])
+    variables = {f"npm_package_{name}": package[name] for name in ("name", "version") if name in package}
+    variables |= {"npm_package_json": app / "package.json", "npm_lifecycle_event": "start", "INIT_CWD": app}
+    return " ".join([*(f"{name}={shlex.quote(str(value))}" for name, value in variables.items()), scripts["start"]])
 
 
 def read_package(app: Path) -> dict[str, Any]:
-    """Return package.json. Raises `BuildRefused`."""
+    """Parse package.json. Raises `BuildError`."""
     try:
         package = json.loads((app / "package.json").read_text("utf-8-sig"))
     except (ValueError, OSError) as error:
-        raise BuildRefused(f"package.json does not parse: {error}") from error
+        raise BuildError(f"Failed to parse package.json: {error}") from error
     if not isinstance(package, dict):
-        raise BuildRefused("package.json does not parse: it is not a JSON object")
+        raise BuildError("Failed to parse package.json: not a JSON object")
     return package
 
 
-def build(packages: Packages, scripts: dict[str, Any]) -> bool:
-    """Install the packages and build the app; return whether development packages have to go. Raises `BuildRefused`."""
-    app = packages.shop.app
+def build(packages: Dependencies, scripts: dict[str, Any]) -> bool:
+    """Install dependencies and build the app. Return whether to prune devDependencies. Raises `BuildError`."""
+    app = packages.ctx.app
     if "heroku-prebuild" in scripts:
         packages.run("heroku-prebuild", app)
     script = next((name for name in ("heroku-postbuild", "build") if name in scripts), "")
-    hooks = scripts | contract.section(packages.package, "scripts")
-    needs = bool(script) or any(name in hooks for name in (*INSTALL_SCRIPTS, "heroku-cleanup"))
-    has_development, stays = development(packages.shop.environment, needs=needs)
-    has_development = has_development or packages.manager.is_modern_yarn  # it always installs all
-    if not needs and not packages.are_there:
+    hooks = scripts | context.section(packages.package, "scripts")
+    has_build_scripts = bool(script) or any(name in hooks for name in (*INSTALL_SCRIPTS, "heroku-cleanup"))
+    has_development, keep_development = dev_dependency_policy(
+        packages.ctx.environment, has_build_scripts=has_build_scripts
+    )
+    has_development = has_development or packages.manager.is_modern_yarn  # Yarn 2+ always installs everything
+    if not has_build_scripts and not packages.needs_install:
         output.step("No dependencies to install")
         return False
     packages.install(has_development=has_development)
     if script:
-        with packages.lasting_folders():
+        with packages.cached_directories():
             packages.run(script, app)
-    return has_development and not stays
+    return has_development and not keep_development
 
 
-def development(environment: Mapping[str, str], *, needs: bool) -> tuple[bool, bool]:
-    """Return whether development packages are installed, and whether they stay, by Heroku's variables."""
+def dev_dependency_policy(environment: Mapping[str, str], *, has_build_scripts: bool) -> tuple[bool, bool]:
+    """Return whether to install devDependencies and whether to keep them, based on Heroku's variables."""
     production = {environment.get(name, "") for name in ("NPM_CONFIG_PRODUCTION", "YARN_PRODUCTION")}
     skipped = {environment.get(name, "") for name in ("YARN2_SKIP_PRUNING", "PNPM_SKIP_PRUNING")}
-    stays = "false" in production or "true" in skipped or environment["NODE_ENV"] != "production"
-    return (needs or stays) and "true" not in production, stays
+    keep_development = "false" in production or "true" in skipped or environment["NODE_ENV"] != "production"
+    return (has_build_scripts or keep_development) and "true" not in production, keep_development
 
 
 def serves_pages(app: Path, scripts: Mapping[str, Any], built: Path | None) -> bool:
-    """Return whether nginx serves the app: it has no server of its own, but pages, or a Staticfile says so."""
+    """Return whether nginx serves the app: it has a Staticfile, or it has pages and no server."""
     has_pages = built is not None or ("start" not in scripts and static.detect(app) is not None)
     return (app / "Staticfile").is_file() or (has_pages and not has_server(app, scripts))
 
 
 def has_server(app: Path, scripts: Mapping[str, Any]) -> bool:
-    """Return whether the app has a server of its own, and not only that of the tool that builds its pages."""
+    """Return whether the app defines a server other than a site generator's development server."""
     script = str(scripts.get("start", ""))
-    called = re.fullmatch(r"(?:npm|yarn|pnpm)(?: run)? ([\w:-]+)", script)
-    words = str(scripts.get(called[1], "") if called else script).split()
-    program = next((word for word in words if "=" not in word and word not in ("cross-env", "npx")), "")
-    return (bool(script) and program not in _PAGE_BUILDERS) or (app / "server.js").is_file()
+    alias = re.fullmatch(r"(?:npm|yarn|pnpm)(?: run)? ([\w:-]+)", script)
+    argv = str(scripts.get(alias[1], "") if alias else script).split()
+    program = next((word for word in argv if "=" not in word and word not in ("cross-env", "npx")), "")
+    return (bool(script) and program not in _SITE_GENERATORS) or (app / "server.js").is_file()
 
 
 def _pages(app: Path) -> dict[Path, int]:
-    """Return each index.html of the app, with the time of its last change."""
-    pages = (folder / "index.html" for folder in workspace.folders(app))
+    """Return the modification time in nanoseconds of each index.html in the app."""
+    pages = (directory / "index.html" for directory in workspace.directories(app))
     return {page: page.stat().st_mtime_ns for page in pages if page.is_file()}

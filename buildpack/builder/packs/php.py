@@ -1,7 +1,7 @@
-"""Builds a PHP app: Debian's PHP or a newer one behind nginx, and the packages of its composer.json.
+"""PHP buildpack: install PHP and the Composer dependencies, and serve the app with nginx.
 
-Pages come from `public/` or `web/` if one has an index.php, else from the whole folder; paths without a file go to
-index.php, as frameworks expect it. Standard library, `composer` and apt only.
+The document root is `public/` or `web/` if it has an index.php, or else the app directory. Requests for missing files
+go to index.php, as frameworks expect.
 """
 
 from __future__ import annotations
@@ -12,21 +12,20 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
-from buildpack.builder import conda, debian, output, procfile
-from buildpack.builder import context as contract
-from buildpack.builder.errors import BuildRefused
+from buildpack.builder import conda, context, debian, output, procfile
+from buildpack.builder.errors import BuildError
 
 EXTENSIONS = ("bcmath", "curl", "gd", "intl", "mbstring", "mysql", "pgsql", "sqlite3", "xml", "zip")
 PHP = Path(".hostd/php/own")
-"""Where an app has a PHP that is not Debian's."""
-_NEWER = """
+"""Where a PHP from conda-forge is installed in the app."""
+_NEWER_SERIES_SCRIPT = """
 require "Composer/Semver/autoload.php";
 $fits = fn ($version) => Composer\\Semver\\Semver::satisfies($version, $argv[1]);
 foreach ($fits(PHP_VERSION) ? [] : range(PHP_MINOR_VERSION + 1, 9) as $minor)
     if (array_filter(range(0, 99), fn ($patch) => $fits(PHP_MAJOR_VERSION . ".$minor.$patch")))
         echo PHP_MAJOR_VERSION, ".$minor\\n";
 """
-"""Prints the newer series that fit a constraint of composer's, unless this PHP does."""
+"""Prints the newer PHP series that satisfy a Composer constraint, or nothing if the running PHP does."""
 _ROOTS = ("public", "web", ".")
 _IN_PACKAGE = {"dom": "xml", "simplexml": "xml", "xmlreader": "xml", "xmlwriter": "xml", "mysqli": "mysql"}
 _IN_PACKAGE |= {"pdo_mysql": "mysql", "pdo_pgsql": "pgsql", "pdo_sqlite": "sqlite3"}
@@ -34,20 +33,20 @@ _BUILT_IN = frozenset(
     "calendar ctype date exif ffi fileinfo filter ftp gettext hash iconv json libxml openssl pcntl pcre pdo phar posix "
     "readline reflection session shmop sockets sodium spl standard sysvmsg sysvsem sysvshm tokenizer zlib".split()
 )
-_RUNNER = """\
+_START_SCRIPT_TEXT = """\
 #!/bin/bash
-# Serves this app on $PORT: nginx, and PHP behind it. Both or none.
+# Serve this app on $PORT with nginx and PHP. Exit if either one exits.
 app=$(cd "${0%/*}/../.." && pwd) && run=$(mktemp -d) || exit 1
 for file in nginx php-fpm; do
     sed -e "s|@PORT@|${PORT:?}|" -e "s|@APP@|$app|" -e "s|@RUN@|$run|" "$app/.hostd/php/$file.conf" >"$run/$file.conf"
 done
 PATH=$PATH:/usr/sbin
-if [ -d "$app/.hostd/php/own" ]; then # conda-forge's has no FPM
+if [ -d "$app/.hostd/php/own" ]; then # conda-forge's PHP has no FPM
     PHP_FCGI_CHILDREN=8 php-cgi -c "$app/.hostd/php/own/php.ini" -b "$run/php.sock" &
 else
     "$(compgen -c php-fpm | sort | tail -n 1)" -R -F -y "$run/php-fpm.conf" &
 fi
-until [ -S "$run/php.sock" ]; do kill -0 $! && sleep 0.05 || exit 1; done # or the first visitor meets an error
+until [ -S "$run/php.sock" ]; do kill -0 $! && sleep 0.05 || exit 1; done # otherwise the first request could fail
 nginx -e stderr -c "$run/nginx.conf" -g 'daemon off;' &
 wait -n
 exit 1
@@ -77,11 +76,11 @@ events { worker_connections 1024; }
 http {
     include /etc/nginx/mime.types;
     access_log /dev/stdout combined;
-    %(own_folders)s
+    %(temp_paths)s
     client_max_body_size 0;
     server_tokens off;
     absolute_redirect off;
-    map $http_x_forwarded_proto $came_by_https { https on; }
+    map $http_x_forwarded_proto $forwarded_https { https on; }
     server {
         listen @PORT@;
         root @APP@/%(root)s;
@@ -93,7 +92,7 @@ http {
             try_files $uri =404;
             include /etc/nginx/fastcgi_params;
             fastcgi_param SCRIPT_FILENAME $document_root$fastcgi_script_name;
-            fastcgi_param HTTPS $came_by_https if_not_empty;
+            fastcgi_param HTTPS $forwarded_https if_not_empty;
             fastcgi_read_timeout 1h;
             fastcgi_pass unix:@RUN@/php.sock;
         }
@@ -103,90 +102,91 @@ http {
 
 
 def detect(app: Path) -> str | None:
-    """Take an app with a composer.json, or an index.php at its root."""
+    """Detect an app with a composer.json or an index.php in its root."""
     return "PHP" if (app / "composer.json").is_file() or (app / "index.php").is_file() else None
 
 
-def compile(shop: contract.Workshop) -> None:
-    """Install PHP and the packages, and leave the configuration in the app."""
-    has_composer = (shop.app / "composer.json").is_file()
-    packages = ["php-fpm", *(f"php-{name}" for name in (*EXTENSIONS, *extensions(shop.app)))]
-    debian.install(packages, shop, is_for_running=True)
+def compile(ctx: context.BuildContext) -> None:
+    """Install PHP and the dependencies, and write the server configuration to the app."""
+    has_composer = (ctx.app / "composer.json").is_file()
+    packages = ["php-fpm", *(f"php-{name}" for name in (*EXTENSIONS, *extensions(ctx.app)))]
+    debian.install(packages, ctx, is_for_runtime=True)
     if has_composer:
-        debian.install(("composer",), shop)
-        composer = [_provide_php(shop), "-d", "include_path=.:/usr/share/php", "/usr/bin/composer"]
-        output.step("composer install")
-        shop.for_tools(
-            PATH=f"{shop.app / PHP}/bin:{shop.environment['PATH']}",
-            COMPOSER_HOME=str(shop.cache / "composer"),
+        debian.install(("composer",), ctx)
+        composer = [_provide_php(ctx), "-d", "include_path=.:/usr/share/php", "/usr/bin/composer"]
+        output.step("Running: composer install")
+        ctx.with_app_env(
+            PATH=f"{ctx.app / PHP}/bin:{ctx.environment['PATH']}",
+            COMPOSER_HOME=str(ctx.cache / "composer"),
             COMPOSER_ALLOW_SUPERUSER="1",
         ).run(
             [*composer, "install", "--no-dev", "--prefer-dist", "--optimize-autoloader", "--no-interaction"],
-            "the packages of composer.json cannot be installed",
-            "composer's output is above; a version or an extension that is not here needs a Dockerfile",
+            "Failed to install dependencies from composer.json",
+            "See Composer's output above. For an unavailable PHP version or extension, use a Dockerfile.",
         )
-    root = document_root(shop.app)
-    output.step(f"Serving {'the whole folder' if root == '.' else root + '/'} with nginx and PHP")
-    nginx = _NGINX % {"own_folders": contract.NGINX_OWN_FOLDERS, "root": root}
-    for name, text in (("nginx.conf", nginx), ("php-fpm.conf", _FPM), ("serve", _RUNNER)):
-        contract.write(shop.app / ".hostd/php" / name, text)
-    for script in (shop.app / "vendor/bin/heroku-php-apache2", shop.app / "vendor/bin/heroku-php-nginx"):
+    root = document_root(ctx.app)
+    output.step(f"Serving {'the app directory' if root == '.' else root + '/'} with nginx and PHP")
+    nginx = _NGINX % {"temp_paths": context.NGINX_TEMP_PATHS, "root": root}
+    for name, text in (("nginx.conf", nginx), ("php-fpm.conf", _FPM), ("serve", _START_SCRIPT_TEXT)):
+        context.write(ctx.app / ".hostd/php" / name, text)
+    for script in (ctx.app / "vendor/bin/heroku-php-apache2", ctx.app / "vendor/bin/heroku-php-nginx"):
         script.unlink(missing_ok=True)
-        contract.write(script, '#!/bin/sh\nexec "$HOME/.hostd/php/serve"\n')
-    shop.write_profile("php", f'export PATH="$HOME/{PHP}/bin:$PATH:$HOME/vendor/bin"\n')
-    if any((shop.app / root).rglob(".htaccess")):
-        output.warn("nginx reads no .htaccess: what these files forbid is served. Paths without a file go to index.php")
+        context.write(script, '#!/bin/sh\nexec "$HOME/.hostd/php/serve"\n')
+    ctx.write_profile("php", f'export PATH="$HOME/{PHP}/bin:$PATH:$HOME/vendor/bin"\n')
+    if any((ctx.app / root).rglob(".htaccess")):
+        output.warn("nginx ignores .htaccess, so files that it denies will be served.\nMissing paths go to index.php.")
 
 
-def _provide_php(shop: contract.Workshop) -> str:
-    """Install a newer PHP if composer.json asks for one; return the program of the app's PHP.
+def _provide_php(ctx: context.BuildContext) -> str:
+    """Install a newer PHP if composer.json requires one, and return the PHP executable to use.
 
-    conda-forge has older ones, too, but without mbstring and the drivers of databases. Composer refuses what is left.
+    conda-forge's older versions are not used, because they lack mbstring and database drivers. Composer rejects an
+    unsatisfied constraint later.
     """
-    wanted = str(_required(shop.app).get("php", "*"))
-    asked = shop.ask("php", "-r", _NEWER, "--", wanted)
-    if asked.returncode or not asked.stdout:
+    constraint = str(_required(ctx.app).get("php", "*"))
+    result = ctx.capture("php", "-r", _NEWER_SERIES_SCRIPT, "--", constraint)
+    if result.returncode or not result.stdout:
         return "php"
-    conda.install("php", asked.stdout.split(), shop.app / PHP, shop)
-    for settings in Path("/etc/php").glob("*/fpm/php.ini"):  # without any, visitors would see errors
-        shutil.copy(settings, shop.app / PHP)
+    conda.install("php", result.stdout.split(), ctx.app / PHP, ctx)
+    for settings in Path("/etc/php").glob("*/fpm/php.ini"):  # without a php.ini, PHP shows errors to visitors
+        shutil.copy(settings, ctx.app / PHP)
     output.warn(
-        "This PHP has none of Debian's extensions: no MySQL, gd or redis. An app that needs one needs a Dockerfile"
+        "This PHP version lacks Debian's extensions, such as MySQL, gd and redis. Use a Dockerfile if you need them."
     )
-    return str(shop.app / PHP / "bin/php")
+    return str(ctx.app / PHP / "bin/php")
 
 
 def _required(app: Path) -> dict[str, object]:
-    """Return what composer.json requires. Raises `BuildRefused`."""
+    """Return the `require` table of composer.json. Raises `BuildError`."""
     file = app / "composer.json"
     try:
         return dict(json.loads(file.read_text("utf-8-sig")).get("require") or {}) if file.is_file() else {}
     except (ValueError, AttributeError, TypeError) as error:
-        raise BuildRefused(f"composer.json does not parse: {error}") from error
+        raise BuildError(f"Failed to parse composer.json: {error}") from error
 
 
 def document_root(app: Path) -> str:
-    """Return the folder to serve: what the Procfile gives Heroku's script, else a usual one. Raises `BuildRefused`."""
+    """Return the document root: the argument of Heroku's script in the Procfile, or a default. Raises `BuildError`."""
     web = procfile.read(app).get("web", "")
-    if found := re.search(r"heroku-php-(?:apache2|nginx)((?: +-[CcFfilp] +\S+| +-v)*) *(\S*)", web):
-        options, root = found[1].strip(), found[2].strip("\"'/")
+    if match := re.search(r"heroku-php-(?:apache2|nginx)((?: +-[CcFfilp] +\S+| +-v)*) *(\S*)", web):
+        options, root = match[1].strip(), match[2].strip("\"'/")
         if options:
-            output.warn(f"These options of the Procfile have no effect here: {options}")
+            output.warn(f"Ignoring unsupported options in the Procfile: {options}")
         if not re.fullmatch(r"[\w./-]*", root) or ".." in root or not (app / root).is_dir():
-            raise BuildRefused(f"Procfile: {root!r} is not a folder of this app")
+            raise BuildError(f"Procfile: {root!r} is not a directory in this app")
         if root:
             return root
     return next((name for name in _ROOTS if (app / name / "index.php").is_file()), ".")
 
 
 def extensions(app: Path) -> list[str]:
-    """Return Debian's names of the further extensions that composer.json asks for. Raises `BuildRefused`."""
-    asked = _required(app)
-    names = {name.removeprefix("ext-").lower().replace("-", "_") for name in asked if name.startswith("ext-")}
-    found = {_IN_PACKAGE.get(name, name) for name in names if re.fullmatch(r"\w+", name)}
-    return sorted(found - _BUILT_IN - {*EXTENSIONS})
+    """Return the Debian names of the additional extensions that composer.json requires. Raises `BuildError`."""
+    required = _required(app)
+    names = {name.removeprefix("ext-").lower().replace("-", "_") for name in required if name.startswith("ext-")}
+    packages = {_IN_PACKAGE.get(name, name) for name in names if re.fullmatch(r"\w+", name)}
+    return sorted(packages - _BUILT_IN - {*EXTENSIONS})
 
 
 def release(app: Path) -> Mapping[str, str]:
-    """Name the web process."""
+    """Return the `web` process type, which starts nginx and PHP."""
     return {"web": "exec .hostd/php/serve"}

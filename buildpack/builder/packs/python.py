@@ -1,8 +1,7 @@
-"""Builds a Python app: its interpreter, a virtual environment below `.hostd/python`, its dependencies.
+"""Python buildpack: select an interpreter, create a virtual environment and install the dependencies.
 
-The version comes from `.python-version`, `runtime.txt` or the project's own files; the stack's Python is taken when it
-fits, otherwise one of uv's managed builds where those can be reached. Refuses a version that cannot be had, naming
-those that can. What is installed is `pythondeps`'s matter. Standard library and `uv` only.
+The version comes from `.python-version`, `runtime.txt` or the project's metadata. The stack's Python is used if it
+matches. Otherwise uv downloads one of its managed builds.
 """
 
 from __future__ import annotations
@@ -15,24 +14,26 @@ from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 
-from buildpack.builder import context as contract
-from buildpack.builder import output
-from buildpack.builder.errors import BuildRefused
+from packaging.specifiers import InvalidSpecifier, Specifier
+from packaging.version import Version
+
+from buildpack.builder import context, output
+from buildpack.builder.errors import BuildError
 from buildpack.builder.packs import pythondeps
 
 STACK_PYTHON = "/usr/bin/python3"
 HOME = Path(".hostd/python")
-"""Where an app has its virtual environment."""
-_PYTHONS = (
+"""The location of the virtual environment in the app."""
+_VERSION_FIELDS = (
     ("pyproject.toml", "project", "requires-python"),
     ("pyproject.toml", "tool", "poetry", "dependencies", "python"),
     ("Pipfile", "requires", "python_full_version"),
     ("Pipfile", "requires", "python_version"),
     ("pylock.toml", "requires-python"),
 )
-"""Where a project says which Python it wants: file, tables, key."""
-_FIRST_WITHOUT_SETUPTOOLS = (3, 12)
-_SERVED = re.compile(r"^app\s*(:[^=\n]+)?=(?!=)", re.MULTILINE)
+"""Where a project can specify its Python version, as (file, tables..., key)."""
+_FIRST_WITHOUT_SETUPTOOLS = Version("3.12")
+_APP_OBJECT = re.compile(r"^app\s*(:[^=\n]+)?=(?!=)", re.MULTILINE)
 _PROFILE = """\
 export VIRTUAL_ENV="$HOME/.hostd/python"
 export PATH="$VIRTUAL_ENV/bin:$PATH"
@@ -40,131 +41,110 @@ export PYTHONPATH="${PYTHONPATH:+$PYTHONPATH:}$HOME"
 export PYTHONUNBUFFERED="${PYTHONUNBUFFERED:-1}"
 export LANG="${LANG:-C.UTF-8}"
 export WEB_CONCURRENCY="${WEB_CONCURRENCY:-2}"
-# The router says whether a visitor came by HTTPS; the app believes it.
+# Trust the router's X-Forwarded-Proto header.
 export FORWARDED_ALLOW_IPS="${FORWARDED_ALLOW_IPS:-*}"
 """
 
 
 def detect(app: Path) -> str | None:
-    """Take an app with one of Python's dependency files."""
+    """Detect an app with a Python dependency file."""
     return "Python" if any((app / name).is_file() for name in (*pythondeps.SOURCES, "Pipfile")) else None
 
 
-def compile(shop: contract.Workshop) -> None:
-    """Make the virtual environment and fill it."""
-    shop = _for_python(shop)
-    make_environment(shop, provide_python(shop))
-    pythondeps.install(shop)
-    collect_static(shop)
+def compile(ctx: context.BuildContext) -> None:
+    """Create the virtual environment and install the app's dependencies."""
+    ctx = _for_python(ctx)
+    create_virtualenv(ctx, provide_python(ctx))
+    pythondeps.install(ctx)
+    collect_static(ctx)
     output.step("Building runtime environment")
-    shop.write_profile("python", _PROFILE)
+    ctx.write_profile("python", _PROFILE)
 
 
 def release(app: Path) -> Mapping[str, str]:
-    """Start Django, or an `app` where people have it, by the server that is among the app's dependencies."""
+    """Return a default `web` process type for Django or a conventional `app` object, if a server is installed."""
     if (app / "Procfile").is_file():
         return {}
-    has = {name: (app / HOME / "bin" / name).is_file() for name in ("gunicorn", "uvicorn")}
+    installed = {name: (app / HOME / "bin" / name).is_file() for name in ("gunicorn", "uvicorn")}
     projects = [file.parent.name for file in app.glob("*/wsgi.py")] if (app / "manage.py").is_file() else []
-    if len(projects) == 1 and has["gunicorn"]:
+    if len(projects) == 1 and installed["gunicorn"]:
         return {"web": f"gunicorn {projects[0]}.wsgi"}
     for module in ("app", "main", "app.main"):
-        if _SERVED.search(contract.text_of(app / f"{module.replace('.', '/')}.py")):
-            if has["uvicorn"]:
+        if _APP_OBJECT.search(context.read_optional(app / f"{module.replace('.', '/')}.py")):
+            if installed["uvicorn"]:
                 return {"web": f"uvicorn {module}:app --host 0.0.0.0 --port $PORT"}
-            if has["gunicorn"]:
+            if installed["gunicorn"]:
                 return {"web": f"gunicorn {module}:app"}
     return {}
 
 
-def _for_python(shop: contract.Workshop) -> contract.Workshop:
-    home = shop.app / HOME
-    return shop.for_tools(
+def _for_python(ctx: context.BuildContext) -> context.BuildContext:
+    home = ctx.app / HOME
+    return ctx.with_app_env(
         VIRTUAL_ENV=str(home),
-        PATH=f"{home}/bin:{shop.environment.get('PATH', '/usr/local/bin:/usr/bin:/bin')}",
-        PIP_CACHE_DIR=str(shop.cache / "pip"),
+        PATH=f"{home}/bin:{ctx.environment.get('PATH', '/usr/local/bin:/usr/bin:/bin')}",
+        PIP_CACHE_DIR=str(ctx.cache / "pip"),
         PIP_DISABLE_PIP_VERSION_CHECK="1",
         PIP_NO_INPUT="1",
         PIP_ROOT_USER_ACTION="ignore",
-        UV_CACHE_DIR=str(shop.cache / "uv"),
-        UV_PYTHON_INSTALL_DIR=str(shop.app / ".hostd" / "pythons"),
+        UV_CACHE_DIR=str(ctx.cache / "uv"),
+        UV_PYTHON_INSTALL_DIR=str(ctx.app / ".hostd" / "pythons"),
         UV_PROJECT_ENVIRONMENT=str(home),
         UV_LINK_MODE="copy",
         UV_NO_PROGRESS="1",
     )
 
 
-def wanted_version(app: Path) -> tuple[str, str]:
-    """Return the version that the app asks for (`3.12`, `>=3.10,<4`) and the file that says so."""
+def requested_version(app: Path) -> tuple[str, str]:
+    """Return the requested version (`3.12`, `>=3.10,<4`) and the file that specifies it, or two empty strings."""
     for name in (".python-version", "runtime.txt"):
         if (app / name).is_file():
-            text = contract.first_line(app / name)
+            text = context.first_line(app / name)
             version = re.fullmatch(r"(?:(?:c?python-?)?)(3(?:\.\d+){0,2})", text, re.IGNORECASE)
             if version is None:
-                raise BuildRefused(
-                    f"{name}: {text[:60]!r} is not a Python version", "for example 3.11 or python-3.11.2"
-                )
+                raise BuildError(f"{name}: {text[:60]!r} is not a Python version", "Examples: 3.11, python-3.11.2")
             return version[1], name
-    for name, *sections, key in _PYTHONS:
+    for name, *sections, key in _VERSION_FIELDS:
         table = pythondeps.read_toml(app / name)
         for part in sections:
-            table = contract.section(table, part)
-        wanted = table.get(key)
-        if isinstance(wanted, str) and wanted.strip() != "*":
-            return _as_packaging_says(wanted.strip()), name
+            table = context.section(table, part)
+        requested = table.get(key)
+        if isinstance(requested, str) and requested.strip() != "*":
+            return _poetry_to_pep440(requested.strip()), name
     return "", ""
 
 
-def _as_packaging_says(wanted: str) -> str:
-    """Translate Poetry's `^3.11` and `~3.11`; there is no Python 4 yet."""
-    wanted = re.sub(r"\^\s*(3[\d.]*)", r">=\1,<4", wanted)
-    return re.sub(r"~\s*(3\.\d+)(\.\d+)?(?![\d.])", lambda found: f"~={found[1]}{found[2] or '.0'}", wanted)
+def _poetry_to_pep440(requested: str) -> str:
+    """Translate Poetry's `^3.11` and `~3.11` to PEP 440 specifiers."""
+    requested = re.sub(r"\^\s*(3[\d.]*)", r">=\1,<4", requested)
+    return re.sub(r"~\s*(3\.\d+)(\.\d+)?(?![\d.])", lambda match: f"~={match[1]}{match[2] or '.0'}", requested)
 
 
-def satisfies(version: str, wanted: str) -> bool:
-    """Say whether `3.11.2` fits `3`, `3.11`, `3.11.2`, or a list such as `>=3.10,<4,!=3.11.1`."""
-    have = _numbers(version)
-    for clause in wanted.split(","):
-        match = re.fullmatch(r"\s*(==|!=|<=|>=|<|>|~=|===|)\s*(\d+(?:\.\d+)*)(\.\*)?\s*", clause)
-        if match is None:
-            return False
-        need = _numbers(match[2])
-        if not _fits(have, match[1] or "==", need, is_prefix=bool(match[3]) or not match[1]):
-            return False
-    return True
+def satisfies(version: str, requested: str) -> bool:
+    """Return whether `version` matches a PEP 440 specifier set such as `>=3.10,<4,!=3.11.1`.
+
+    A bare version such as `3.11` is a prefix match. An invalid specifier matches nothing.
+    """
+    clauses = (clause.strip() for clause in requested.split(","))
+    specifiers = (f"=={clause.removesuffix('.*')}.*" if clause[:1].isdigit() else clause for clause in clauses)
+    try:
+        return all(Specifier(specifier).contains(version) for specifier in specifiers)
+    except InvalidSpecifier:
+        return False
 
 
-def _numbers(version: str) -> tuple[int, ...]:
-    return tuple(int(part) for part in version.split("."))
-
-
-def _fits(have: tuple[int, ...], operator: str, need: tuple[int, ...], *, is_prefix: bool) -> bool:
-    padded = need + (0,) * (len(have) - len(need))
-    is_same = have[: len(need)] == need if is_prefix else have == padded
-    return {
-        "==": is_same,
-        "===": is_same,
-        "!=": not is_same,
-        "~=": have >= padded and have[: len(need) - 1] == need[:-1],
-        ">=": have >= padded,
-        "<=": have <= padded,
-        ">": have > padded,
-        "<": have < padded,
-    }[operator]
-
-
-def provide_python(shop: contract.Workshop) -> str:
-    """Return the interpreter to use: the stack's, or one of uv's put into the app. Raises `BuildRefused`."""
-    own = _version_of(STACK_PYTHON)
-    wanted, source = wanted_version(shop.app)
-    if not wanted:
-        output.step(f"No Python version was specified: using the stack's, {own}")
+def provide_python(ctx: context.BuildContext) -> str:
+    """Return the stack's interpreter if it matches, or else install one in the app with uv. Raises `BuildError`."""
+    stack_version = _version_of(STACK_PYTHON)
+    requested, source = requested_version(ctx.app)
+    if not requested:
+        output.step(f"No Python version was specified. Using the default: Python {stack_version}")
         return STACK_PYTHON
-    output.step(f"Python {wanted} specified in {source}")
-    if satisfies(own, wanted):
-        output.step(f"Using Python {own}")
+    output.step(f"Python {requested} specified in {source}")
+    if satisfies(stack_version, requested):
+        output.step(f"Using Python {stack_version}")
         return STACK_PYTHON
-    return _managed_python(shop, wanted, own)
+    return _managed_python(ctx, requested, stack_version)
 
 
 @cache
@@ -175,56 +155,59 @@ def _version_of(interpreter: str) -> str:
     return subprocess.check_output([interpreter, "-SIc", script], text=True).strip()
 
 
-def _managed_python(shop: contract.Workshop, wanted: str, own: str) -> str:
-    output.step(f"Installing Python {wanted}")
-    kept, target = shop.cache / "pythons", shop.app / ".hostd" / "pythons"
+def _managed_python(ctx: context.BuildContext, requested: str, stack_version: str) -> str:
+    output.step(f"Installing Python {requested}")
+    cached, target = ctx.cache / "pythons", ctx.app / ".hostd" / "pythons"
     target.parent.mkdir(parents=True, exist_ok=True)
-    if kept.is_dir():
-        shutil.copytree(kept, target, symlinks=True, dirs_exist_ok=True)
-    install = ["uv", "python", "install", "--no-bin", wanted]
-    status = output.follow(install, cwd=shop.cache, environment=shop.environment, silent=True)
-    found = shop.adding(VIRTUAL_ENV="").ask("uv", "python", "find", "--managed-python", "--no-project", wanted)
-    if status != 0 or found.returncode != 0:
-        raise BuildRefused(f"Python {wanted} cannot be had here", f"there is {own} (the stack's own){_offered(shop)}")
-    shutil.rmtree(kept, ignore_errors=True)
-    shutil.copytree(target, kept, symlinks=True)
-    output.step(f"Using Python {_version_of(found.stdout.strip())}")
-    return found.stdout.strip()
+    if cached.is_dir():
+        shutil.copytree(cached, target, symlinks=True, dirs_exist_ok=True)
+    install = ["uv", "python", "install", "--no-bin", requested]
+    status = output.run(install, cwd=ctx.cache, environment=ctx.environment, silent=True)
+    result = ctx.with_env(VIRTUAL_ENV="").capture("uv", "python", "find", "--managed-python", "--no-project", requested)
+    if status != 0 or result.returncode != 0:
+        raise BuildError(
+            f"Python {requested} is not available",
+            f"The default version is {stack_version}.{_downloadable_versions(ctx)}",
+        )
+    shutil.rmtree(cached, ignore_errors=True)
+    shutil.copytree(target, cached, symlinks=True)
+    output.step(f"Using Python {_version_of(result.stdout.strip())}")
+    return result.stdout.strip()
 
 
-def _offered(shop: contract.Workshop) -> str:
-    """Name the newest of each minor version that uv could install where its downloads can be reached."""
-    answer = shop.ask("uv", "python", "list", "--only-downloads")
-    versions = re.findall(r"^cpython-(3\.\d+\.\d+)-", answer.stdout, re.MULTILINE)
-    return f"; where uv's downloads can be reached also {', '.join(dict.fromkeys(versions))}" if versions else ""
+def _downloadable_versions(ctx: context.BuildContext) -> str:
+    """Return a sentence that lists the versions that uv can download, or an empty string."""
+    result = ctx.capture("uv", "python", "list", "--only-downloads")
+    versions = re.findall(r"^cpython-(3\.\d+\.\d+)-", result.stdout, re.MULTILINE)
+    return f" With network access, uv can install {', '.join(dict.fromkeys(versions))}." if versions else ""
 
 
-def make_environment(shop: contract.Workshop, interpreter: str) -> None:
-    """Make the virtual environment at the place that it keeps in the slug, with setuptools where Python had it."""
-    home = shop.app / HOME
+def create_virtualenv(ctx: context.BuildContext, interpreter: str) -> None:
+    """Create the virtual environment at its run-time path. Add setuptools before Python 3.12, as `venv` did."""
+    home = ctx.app / HOME
     shutil.rmtree(home, ignore_errors=True)
     if interpreter == sys.executable:
-        import venv  # late: builds of other languages import this module, too
+        import venv  # deferred, because detection imports this module for other languages too
 
         venv.create(home, symlinks=True)
     else:
         command = ["uv", "venv", "--quiet", "--no-project", "--python", interpreter, str(home)]
-        shop.adding(VIRTUAL_ENV="").run(command, "the virtual environment cannot be made")
-    if _numbers(_version_of(interpreter))[:2] < _FIRST_WITHOUT_SETUPTOOLS:
-        wanted = "setuptools<81"  # later ones lack pkg_resources
-        shop.run(["uv", "pip", "install", "--quiet", wanted], "setuptools cannot be installed")
+        ctx.with_env(VIRTUAL_ENV="").run(command, "Failed to create the virtual environment")
+    if Version(_version_of(interpreter)) < _FIRST_WITHOUT_SETUPTOOLS:
+        requirement = "setuptools<81"  # later versions lack pkg_resources
+        ctx.run(["uv", "pip", "install", "--quiet", requirement], "Failed to install setuptools")
 
 
-def collect_static(shop: contract.Workshop) -> None:
+def collect_static(ctx: context.BuildContext) -> None:
     """Collect a Django project's static files, as Heroku's buildpack does."""
-    manage = shop.app / "manage.py"
-    packages = (shop.app / HOME / "lib").glob("python*/site-packages/django")
-    is_off = shop.app_environment.get("DISABLE_COLLECTSTATIC", "0") not in ("", "0")
+    manage = ctx.app / "manage.py"
+    packages = (ctx.app / HOME / "lib").glob("python*/site-packages/django")
+    is_off = ctx.app_environment.get("DISABLE_COLLECTSTATIC", "0") not in ("", "0")
     if not manage.is_file() or not any(packages) or is_off:
         return
-    output.step("python manage.py collectstatic --noinput")
-    shop.run(
-        [str(shop.app / HOME / "bin/python"), "manage.py", "collectstatic", "--noinput"],
+    output.step("$ python manage.py collectstatic --noinput")
+    ctx.run(
+        [str(ctx.app / HOME / "bin/python"), "manage.py", "collectstatic", "--noinput"],
         "collectstatic failed",
-        "set DISABLE_COLLECTSTATIC=1 to leave it out: flynn env set DISABLE_COLLECTSTATIC=1",
+        "To skip this step: flynn env set DISABLE_COLLECTSTATIC=1",
     )

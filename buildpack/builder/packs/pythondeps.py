@@ -1,8 +1,7 @@
-"""Installs what a Python app depends on: what its lock file says, else its requirements or its project.
+"""Install a Python app's dependencies from its lock file, requirements file or project metadata.
 
-uv reads most lock files itself. Those of Poetry and pipenv are turned into requirements by these tools. A lock file
-that no longer fits its project is refused. Groups for development stay out. Called by `python`; standard library and
-`uv` only.
+uv reads most lock files itself. Poetry and pipenv export theirs to a requirements file first. An outdated lock file is
+an error. Development groups are not installed.
 """
 
 from __future__ import annotations
@@ -12,19 +11,19 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-from buildpack.builder import context as contract
-from buildpack.builder import output
-from buildpack.builder.errors import BuildRefused
+from buildpack.builder import context, output
+from buildpack.builder.errors import BuildError
 
 _INSTALL = ("uv", "pip", "install", "--compile-bytecode")
-_LOCKED = "--index-strategy=unsafe-best-match"  # as pip and Poetry look; the lock's hashes say what is right
+# search indexes like pip and Poetry; the lock's hashes verify the result
+_LOCKED = "--index-strategy=unsafe-best-match"
 _PIPENV = "uvx --python /usr/bin/python3 pipenv==2026.14.2"
 _EXPORTS = {
     "poetry.lock": "uvx --python /usr/bin/python3 --from poetry==2.5.3 --with poetry-plugin-export==1.10.1 "
     'poetry --no-interaction --no-ansi export --with-credentials --output "$1"',
     "Pipfile.lock": f'{_PIPENV} verify && {_PIPENV} requirements --hash > "$1"',
 }
-"""What writes a lock file's main packages as requirements into the file `$1`."""
+"""Shell commands that export a lock file's main dependencies to the requirements file `$1`."""
 _COMMANDS = {
     "uv.lock": (
         "uv",
@@ -41,7 +40,7 @@ _COMMANDS = {
     "setup.py": (*_INSTALL, "."),
 }
 SOURCES = ("uv.lock", "poetry.lock", "Pipfile.lock", *list(_COMMANDS)[1:])
-"""The files that say what to install; the first that an app has counts."""
+"""The dependency files, in order of precedence."""
 _PROJECTS = ("uv.lock", "poetry.lock", "pylock.toml", "pyproject.toml")
 _LIBRARIES = {
     "dbus-python": "libdbus-1-dev",
@@ -56,78 +55,78 @@ _LIBRARIES = {
     "python-ldap": "libldap-dev libsasl2-dev",
     "xmlsec": "libxmlsec1-dev",
 }
-"""Packages that may have to be compiled, and what they need of Debian's that the stack does not have."""
+"""The Debian packages, missing from the stack, that these Python packages need when compiled from source."""
 _FAILED = re.compile(r"Failed to build `([\w.-]+)")
 
 
 def read_toml(file: Path) -> dict[str, Any]:
-    """Return a file's tables, none if it is not there. Raises `BuildRefused`."""
+    """Parse a TOML file, or return an empty table if it does not exist. Raises `BuildError`."""
     try:
         return tomllib.loads(file.read_text("utf-8"))
     except FileNotFoundError:
         return {}
     except ValueError as error:
-        raise BuildRefused(f"{file.name} does not parse: {error}") from error
+        raise BuildError(f"Failed to parse {file.name}: {error}") from error
 
 
 def sources(app: Path) -> list[str]:
-    """Return those of `SOURCES` that an app has; a pyproject.toml may have nothing but the settings of tools."""
+    """Return the app's `SOURCES` files. A pyproject.toml that contains only tool settings does not count."""
     project = read_toml(app / "pyproject.toml")
-    is_project = {"project", "build-system"} & project.keys() or "poetry" in contract.section(project, "tool")
+    is_project = {"project", "build-system"} & project.keys() or "poetry" in context.section(project, "tool")
     return [name for name in SOURCES if (app / name).is_file() and (name != "pyproject.toml" or is_project)]
 
 
-def install(shop: contract.Workshop) -> None:
-    """Install what the first of `sources` says, then the app itself if it is a package. Raises `BuildRefused`."""
-    there = sources(shop.app)
-    if not there and (shop.app / "Pipfile").is_file():
-        raise BuildRefused("Pipfile.lock is missing", "run `pipenv lock` and commit it")
-    if not there or (there == ["requirements.txt"] and not contract.first_line(shop.app / there[0])):
+def install(ctx: context.BuildContext) -> None:
+    """Install dependencies from the first of `sources`, then the app if it is a package. Raises `BuildError`."""
+    files = sources(ctx.app)
+    if not files and (ctx.app / "Pipfile").is_file():
+        raise BuildError("Pipfile.lock is missing", "Run `pipenv lock` and commit the result.")
+    if not files or (files == ["requirements.txt"] and not context.first_line(ctx.app / files[0])):
         output.step("No requirements to install")
         return
-    source, *others = there
+    source, *others = files
     output.step(f"Installing requirements from {source}")
-    if unread := [name for name in others if name not in _PROJECTS]:
-        output.detail(f"{' and '.join(unread)} beside it is not read")
-    command = _COMMANDS.get(source) or _exported(shop, source)
-    heard: list[str] = []
-    if output.follow(command, cwd=shop.app, environment=shop.environment, heard=heard) != 0:
-        raise BuildRefused(f"the requirements in {source} cannot be installed", _advice("".join(heard)))
-    if source in _PROJECTS and is_package(shop.app):
-        _install_itself(shop)
+    if ignored := [name for name in others if name not in _PROJECTS]:
+        output.detail(f"Ignoring {' and '.join(ignored)}")
+    command = _COMMANDS.get(source) or _export_requirements(ctx, source)
+    lines: list[str] = []
+    if output.run(command, cwd=ctx.app, environment=ctx.environment, captured=lines) != 0:
+        raise BuildError(f"Failed to install requirements from {source}", _install_hint("".join(lines)))
+    if source in _PROJECTS and is_package(ctx.app):
+        _install_app(ctx)
 
 
-def _exported(shop: contract.Workshop, source: str) -> tuple[str, ...]:
-    """Write the requirements of a lock file that uv does not read; return what installs them."""
-    file = Path(shop.environment.get("TMPDIR", "/tmp"), "requirements.txt")
+def _export_requirements(ctx: context.BuildContext, source: str) -> tuple[str, ...]:
+    """Export a lock file that uv cannot read to a requirements file, and return the command that installs it."""
+    file = Path(ctx.environment.get("TMPDIR", "/tmp"), "requirements.txt")
     export = ["sh", "-c", _EXPORTS[source], "sh", str(file)]
-    hint = "its own tool says why, above"
-    shop.adding(PIPENV_VERBOSITY="-1").run(export, f"{source} cannot be used", hint, silent=True)
+    hint = "See the output above."
+    ctx.with_env(PIPENV_VERBOSITY="-1").run(export, f"Failed to export {source}", hint, silent=True)
     return (*_INSTALL, _LOCKED, "-r", str(file))
 
 
-def _advice(said: str) -> str:
-    failed = _FAILED.search(said)
+def _install_hint(installer_output: str) -> str:
+    failed = _FAILED.search(installer_output)
     if failed is None:
-        return "the installer's output is above"
+        return "See the installer's output above."
     if libraries := _LIBRARIES.get(failed[1].lower().replace("_", "-")):
-        return f"{failed[1]} is compiled with libraries that an Aptfile has to name, one a line: {libraries}"
-    return f"if {failed[1]} lacks a library, name Debian's package of it in an Aptfile; the compiler's output is above"
+        return f"To compile {failed[1]}, add these packages to an Aptfile, one per line: {libraries}"
+    return f"See the compiler's output above. If {failed[1]} needs a library, add its Debian package to an Aptfile."
 
 
 def is_package(app: Path) -> bool:
-    """Tell whether pyproject.toml makes the app a package, and no mere list of dependencies."""
+    """Return whether pyproject.toml defines an installable package rather than only dependencies."""
     project = read_toml(app / "pyproject.toml")
-    tools = contract.section(project, "tool")
-    said = (contract.section(tools, "poetry").get("package-mode"), contract.section(tools, "uv").get("package"))
-    return False not in said and (True in said or "build-system" in project or (app / "src").is_dir())
+    tools = context.section(project, "tool")
+    flags = (context.section(tools, "poetry").get("package-mode"), context.section(tools, "uv").get("package"))
+    return False not in flags and (True in flags or "build-system" in project or (app / "src").is_dir())
 
 
-def _install_itself(shop: contract.Workshop) -> None:
-    """Install the app as a package; one that cannot be built runs from its folder, as it would for its developers."""
-    output.step("Installing the app itself")
-    done = shop.ask(*_INSTALL, "--no-deps", ".", cwd=shop.app)
-    if done.returncode != 0:
-        if (shop.app / "src").is_dir():  # from there it will hardly start
-            output.detail(done.stderr)
-        output.warn("It cannot be built as a package, so it runs from its folder")
+def _install_app(ctx: context.BuildContext) -> None:
+    """Install the app as a package. If that fails, warn and let it run from its source directory."""
+    output.step("Installing the app as a package")
+    result = ctx.capture(*_INSTALL, "--no-deps", ".", cwd=ctx.app)
+    if result.returncode != 0:
+        if (ctx.app / "src").is_dir():  # a src layout is unlikely to run uninstalled, so show the error
+            output.detail(result.stderr)
+        output.warn("The app could not be built as a package. It will run from its source directory.")

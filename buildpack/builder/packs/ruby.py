@@ -1,7 +1,4 @@
-"""Builds a Ruby app: its Ruby, the gems of its Gemfile, the assets of Rails.
-
-Standard library, `bundle`, apt and uv only.
-"""
+"""Ruby buildpack: install Ruby and the app's gems, and precompile Rails assets."""
 
 from __future__ import annotations
 
@@ -12,15 +9,14 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from buildpack.builder import conda, debian, output
-from buildpack.builder import context as contract
+from buildpack.builder import conda, context, debian, output
 
 PACKAGES = ("ruby", "ruby-dev", "bundler", "libyaml-dev")
 GEMS = Path(".hostd/gems")
 RUBY = Path(".hostd/ruby")
 DEBIAN_SERIES = "3.3"
 _VERSION = r"(\d+\.\d+(?:\.\d+)?)"
-_WANTED = {
+_VERSION_PATTERNS = {
     "Gemfile.lock": rf"^RUBY VERSION\s+ruby {_VERSION}",
     "Gemfile": rf"""^ruby[ (]+["'](?:~> *)?{_VERSION}""",
     ".ruby-version": rf"^(?:ruby-)?{_VERSION}",
@@ -37,56 +33,58 @@ export RAILS_SERVE_STATIC_FILES="${RAILS_SERVE_STATIC_FILES:-enabled}"
 
 
 def detect(app: Path) -> str | None:
-    """Take an app with a Gemfile."""
+    """Detect an app with a Gemfile."""
     return "Ruby" if (app / "Gemfile").is_file() else None
 
 
-def compile(shop: contract.Workshop) -> None:
+def compile(ctx: context.BuildContext) -> None:
     """Install Ruby and the gems."""
-    gems, kept = shop.app / GEMS, shop.cache / f"gems-{provide_ruby(shop)}"
-    if kept.is_dir():
-        shutil.copytree(kept, gems, symlinks=True)
-    tools = shop.for_tools(
-        BUNDLE_WITHOUT=shop.app_environment.get("BUNDLE_WITHOUT", "development:test"),
+    gems, cached = ctx.app / GEMS, ctx.cache / f"gems-{provide_ruby(ctx)}"
+    if cached.is_dir():
+        shutil.copytree(cached, gems, symlinks=True)
+    tools = ctx.with_app_env(
+        BUNDLE_WITHOUT=ctx.app_environment.get("BUNDLE_WITHOUT", "development:test"),
         GEM_HOME=str(gems),
-        PATH=f"{gems}/bin:{shop.app / RUBY}/bin:{shop.environment['PATH']}",
-        BUNDLE_FROZEN=str((shop.app / "Gemfile.lock").is_file()).lower(),
+        PATH=f"{gems}/bin:{ctx.app / RUBY}/bin:{ctx.environment['PATH']}",
+        BUNDLE_FROZEN=str((ctx.app / "Gemfile.lock").is_file()).lower(),
         BUNDLE_SILENCE_ROOT_WARNING="1",
     )
     output.step("Installing gems")
-    local = ["bundle", "install", "--local", "--quiet"]  # those of an Aptfile, and those that the cache had
+    local = ["bundle", "install", "--local", "--quiet"]  # succeeds if the cache or an Aptfile provides every gem
     quiet = {**tools.environment, "BUNDLE_SILENT": "1"}
-    if output.follow(local, cwd=shop.app, environment=quiet, prefix="", silent=True):
-        tools.run(["bundle", "install", "--jobs", "4"], "the gems cannot be installed", "bundler's output is above")
-    shutil.rmtree(kept, ignore_errors=True)
+    if output.run(local, cwd=ctx.app, environment=quiet, prefix="", silent=True):
+        tools.run(
+            ["bundle", "install", "--jobs", "4"], "Failed to install gems via Bundler", "See Bundler's output above."
+        )
+    shutil.rmtree(cached, ignore_errors=True)
     if gems.is_dir():
-        shutil.copytree(gems, kept, symlinks=True)
-    shop.write_profile("ruby", _PROFILE)
-    if (shop.app / "bin/rails").is_file():
+        shutil.copytree(gems, cached, symlinks=True)
+    ctx.write_profile("ruby", _PROFILE)
+    if (ctx.app / "bin/rails").is_file():
         _prepare_rails(tools)
 
 
-def wanted_version(app: Path) -> str:
-    """Return the Ruby that an app asks for, such as `3.4` or `3.4.1`; Debian's if it does not care."""
-    for name, pattern in _WANTED.items():
-        if found := re.search(pattern, contract.text_of(app / name), re.MULTILINE):
-            return found[1]
+def requested_version(app: Path) -> str:
+    """Return the Ruby version that the app requests, such as `3.4` or `3.4.1`. The default is Debian's series."""
+    for name, pattern in _VERSION_PATTERNS.items():
+        if match := re.search(pattern, context.read_optional(app / name), re.MULTILINE):
+            return match[1]
     return DEBIAN_SERIES
 
 
-def provide_ruby(shop: contract.Workshop) -> str:
-    """Install the app's Ruby, or another patch release of it; return its series, such as `3.4`."""
-    wanted = wanted_version(shop.app)
-    series = ".".join(wanted.split(".")[:2])
+def provide_ruby(ctx: context.BuildContext) -> str:
+    """Install the requested Ruby, or another patch release of it. Return its series, such as `3.4`."""
+    requested = requested_version(ctx.app)
+    series = ".".join(requested.split(".")[:2])
     if series == DEBIAN_SERIES:
-        output.step(f"Ruby {wanted}: using Debian's newest {series}")
-        debian.install(PACKAGES, shop, is_for_running=True)
+        output.step(f"Ruby {requested} requested, using Debian's latest {series} release")
+        debian.install(PACKAGES, ctx, is_for_runtime=True)
     else:
-        conda.install("ruby", [wanted, series], shop.app / RUBY, shop)
-        for config in (shop.app / RUBY).glob("lib/ruby/*/*/rbconfig.rb"):  # gems are compiled by the stack's tools
+        conda.install("ruby", [requested, series], ctx.app / RUBY, ctx)
+        for config in (ctx.app / RUBY).glob("lib/ruby/*/*/rbconfig.rb"):  # compile gems with the stack's toolchain
             _remove(r"[\w/.-]*-conda\w*-linux-gnu-", config)
-    for name, pattern in _PINS.items():  # or bundler would refuse another patch release
-        _remove(pattern, shop.app / name)
+    for name, pattern in _PINS.items():  # otherwise Bundler rejects a different patch release
+        _remove(pattern, ctx.app / name)
     return series
 
 
@@ -95,26 +93,29 @@ def _remove(pattern: str, file: Path) -> None:
         file.write_bytes(re.sub(pattern.encode(), b"", file.read_bytes()))
 
 
-def _prepare_rails(shop: contract.Workshop) -> None:
-    """Do what Heroku does for Rails: give it a secret if it has none, and compile its assets."""
-    usual = {"RAILS_ENV": "production", "SECRET_KEY_BASE": "only for the build"}
-    shop = replace(shop, environment={**usual, **shop.environment})
-    if not {"SECRET_KEY_BASE", "RAILS_MASTER_KEY"} & shop.app_environment.keys():
-        kept = shop.cache / "secret_key_base"
-        secret = contract.text_of(kept) or secrets.token_hex(64)
-        kept.write_text(secret)
-        shop.write_profile("rails", f'export SECRET_KEY_BASE="${{SECRET_KEY_BASE:-{secret}}}"\n')
-        output.warn("Sessions last only as long as the build cache, until: flynn env set SECRET_KEY_BASE=…")
+def _prepare_rails(ctx: context.BuildContext) -> None:
+    """Generate a secret if the Rails app has none, and precompile its assets, as Heroku does."""
+    defaults = {"RAILS_ENV": "production", "SECRET_KEY_BASE": "only for the build"}
+    ctx = replace(ctx, environment={**defaults, **ctx.environment})
+    if not {"SECRET_KEY_BASE", "RAILS_MASTER_KEY"} & ctx.app_environment.keys():
+        cached = ctx.cache / "secret_key_base"
+        secret = context.read_optional(cached) or secrets.token_hex(64)
+        cached.write_text(secret)
+        ctx.write_profile("rails", f'export SECRET_KEY_BASE="${{SECRET_KEY_BASE:-{secret}}}"\n')
+        output.warn(
+            "SECRET_KEY_BASE was generated and will change when the build cache is cleared, ending all sessions.\n"
+            "To set a permanent one: flynn env set SECRET_KEY_BASE=SECRET"
+        )
     rails = ["ruby", "bin/rails"]
     tasks: list[str] = []
-    output.follow([*rails, "--prereqs"], cwd=shop.app, environment=shop.environment, silent=True, heard=tasks)
+    output.run([*rails, "--prereqs"], cwd=ctx.app, environment=ctx.environment, silent=True, captured=tasks)
     if any(line.split()[-1:] == ["assets:precompile"] for line in tasks):
-        output.step("rails assets:precompile")
-        shop.run([*rails, "assets:precompile"], "the assets do not compile")
+        output.step("Running: rails assets:precompile")
+        ctx.run([*rails, "assets:precompile"], "Precompiling assets failed")
 
 
 def release(app: Path) -> Mapping[str, str]:
-    """Serve as Rails does, or what config.ru says."""
+    """Return the default `web` process type for a Rails or Rack app."""
     if (app / "bin/rails").is_file():
         return {"web": "bin/rails server -b 0.0.0.0 -p $PORT"}
     if not (app / "config.ru").is_file():

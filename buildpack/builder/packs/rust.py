@@ -1,4 +1,4 @@
-"""Builds a Rust app: every program of its workspace, into `bin/`. Standard library, `cargo` and apt only."""
+"""Rust buildpack: compile every program in the Cargo workspace into `bin/`."""
 
 from __future__ import annotations
 
@@ -8,45 +8,44 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
-from buildpack.builder import conda, debian, output
-from buildpack.builder import context as contract
+from buildpack.builder import conda, context, debian, output
 
 
 def detect(app: Path) -> str | None:
-    """Take an app with a Cargo.toml."""
+    """Detect an app with a Cargo.toml."""
     return "Rust" if (app / "Cargo.toml").is_file() else None
 
 
-def compile(shop: contract.Workshop) -> None:
-    """Build with the Rust that the app names, else Debian's, and take the programs only."""
-    home = Path(shop.environment["TMPDIR"], "rust")
-    if version := wanted_version(shop.app):
-        conda.install("rust", [version], home, shop)
+def compile(ctx: context.BuildContext) -> None:
+    """Build with the requested Rust version, or else Debian's, and copy only the executables into the app."""
+    home = Path(ctx.environment["TMPDIR"], "rust")
+    if version := requested_version(ctx.app):
+        conda.install("rust", [version], home, ctx)
     else:
-        debian.install(("cargo",), shop)
-    locked = ["--locked"] if (shop.app / "Cargo.lock").is_file() else []
-    output.step("cargo build --release")
-    shop.for_tools(
-        PATH=f"{home}/bin:{shop.environment['PATH']}",
-        CARGO_HOME=str(shop.cache / "home"),
-        CARGO_TARGET_DIR=str(shop.cache / "target"),
-    ).run(["cargo", "build", "--release", *locked], "the app does not compile", "the compiler's output is above")
-    (shop.app / "bin").mkdir(exist_ok=True)
-    for path in (shop.cache / "target" / "release").iterdir():
+        debian.install(("cargo",), ctx)
+    locked = ["--locked"] if (ctx.app / "Cargo.lock").is_file() else []
+    output.step("Running: cargo build --release")
+    ctx.with_app_env(
+        PATH=f"{home}/bin:{ctx.environment['PATH']}",
+        CARGO_HOME=str(ctx.cache / "home"),
+        CARGO_TARGET_DIR=str(ctx.cache / "target"),
+    ).run(["cargo", "build", "--release", *locked], "Failed to compile the app", "See the compiler's output above.")
+    (ctx.app / "bin").mkdir(exist_ok=True)
+    for path in (ctx.cache / "target" / "release").iterdir():
         if path.is_file() and os.access(path, os.X_OK) and path.suffix != ".so":
-            shutil.copy2(path, shop.app / "bin")
-    if not (shop.app / "target").exists():  # where Procfiles look for them
-        (shop.app / "target").mkdir()
-        (shop.app / "target/release").symlink_to("../bin")
+            shutil.copy2(path, ctx.app / "bin")
+    if not (ctx.app / "target").exists():  # Procfiles usually refer to target/release
+        (ctx.app / "target").mkdir()
+        (ctx.app / "target/release").symlink_to("../bin")
 
 
-def wanted_version(app: Path) -> str:
-    """Return the version in the app's toolchain file, `1` for the newest stable one; empty if it names none."""
+def requested_version(app: Path) -> str:
+    """Return the version in the app's toolchain file: `1` for the latest stable release, or empty if there is none."""
     text = "\n".join(file.read_text("utf-8", "replace") for file in sorted(app.glob("rust-toolchain*")))
-    found = re.search(r"""^(?:channel\s*=\s*["'])?(stable|1[\d.]+)""", text, re.MULTILINE)
-    return found[1].replace("stable", "1") if found else ""
+    match = re.search(r"""^(?:channel\s*=\s*["'])?(stable|1[\d.]+)""", text, re.MULTILINE)
+    return match[1].replace("stable", "1") if match else ""
 
 
 def release(app: Path) -> Mapping[str, str]:
-    """Start the program, if it is the only one."""
-    return contract.only_program(app / "bin")
+    """Return a `web` process type if the build produced exactly one program."""
+    return context.single_program_process(app / "bin")

@@ -1,7 +1,7 @@
-"""Builds a folder of static files: nginx on `$PORT`, set up by an optional `Staticfile`.
+"""Static site buildpack: serve files with nginx on `$PORT`, configured by an optional `Staticfile`.
 
-`Staticfile` lines: `root: FOLDER`, `pushstate: enabled` (missing pages answer index.html), `directory: visible`.
-Files whose name starts with a dot, the Procfile and the Staticfile are not served. Standard library only.
+The `Staticfile` settings are `root: DIRECTORY`, `pushstate: enabled` (serve index.html for missing pages) and
+`directory: visible`. Dotfiles, the Procfile and the Staticfile are never served.
 """
 
 from __future__ import annotations
@@ -9,19 +9,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from buildpack.builder import context as contract
-from buildpack.builder import output
-from buildpack.builder.errors import BuildRefused
+from buildpack.builder import context, output
+from buildpack.builder.errors import BuildError
 
-RUNNER = Path(".hostd/static/serve")
+START_SCRIPT = Path(".hostd/static/serve")
 _KEYS = ("root", "pushstate", "directory")
 _LIKELY_ROOTS = ("public", "dist", "_site")
 
 _ASSETS = "avif|css|eot|gif|ico|jpe?g|js|json|map|mjs|mp3|mp4|otf|pdf|png|svg|ttf|txt|wasm|webm|webp|woff2?|xml"
-"""What is no page: it is there or not, whatever missing pages answer."""
+"""Extensions of assets. A missing asset returns 404 even with `pushstate`."""
 
-# PORT is known when the process starts, so nginx's configuration is made then.
-_RUNNER = """\
+# PORT is not known until the process starts, so the script completes nginx's configuration then.
+_START_SCRIPT_TEXT = """\
 #!/bin/sh
 # Serves this app's files on $PORT.
 app=$(cd "${0%/*}/../.." && pwd) || exit 1
@@ -42,7 +41,7 @@ http {
     include /etc/nginx/mime.types;
     default_type application/octet-stream;
     access_log /dev/stdout combined;
-    %(own_folders)s
+    %(temp_paths)s
     sendfile on;
     tcp_nopush on;
     server_tokens off;
@@ -69,55 +68,56 @@ http {
 
 
 def detect(app: Path) -> str | None:
-    """Take an app with a Staticfile or an index.html, also in one of the usual output folders."""
-    found = (app / "Staticfile").is_file() or any((folder / "index.html").is_file() for folder in _roots(app))
-    return "Static" if found else None
+    """Detect an app with a Staticfile, or an index.html in the root or a common output directory."""
+    is_static = (app / "Staticfile").is_file() or any((directory / "index.html").is_file() for directory in _roots(app))
+    return "Static" if is_static else None
 
 
-def compile(shop: contract.Workshop) -> None:
-    """Leave nginx's configuration and the script that starts it in the app."""
-    serve(shop.app)
+def compile(ctx: context.BuildContext) -> None:
+    """Write nginx's configuration and start script to the app."""
+    serve(ctx.app)
 
 
 def serve(app: Path, built: Path | None = None) -> None:
-    """Have nginx serve the app's files; `built` is the folder of pages that a build has made.
+    """Configure nginx to serve the app's files. `built` is the output directory of a front-end build, if any.
 
-    Such pages often are one that shows all others. So where there is no 404.html, missing pages answer index.html.
+    Such builds are often single-page apps, so `pushstate` is enabled for them by default unless there is a 404.html.
     """
     settings = read_staticfile(app)
-    wanted = settings.get("root", "")
-    root = built if built and not wanted else _root(app, wanted)
-    shown = root.relative_to(app).as_posix()
-    output.step(f"Serving {'the whole folder' if shown == '.' else shown + '/'} with nginx")
+    configured = settings.get("root", "")
+    root = built if built and not configured else _root(app, configured)
+    relative = root.relative_to(app).as_posix()
+    output.step(f"Serving {'the app directory' if relative == '.' else relative + '/'} with nginx")
     has_not_found = (root / "404.html").is_file()
-    usual = "enabled" if built and not has_not_found else ""
+    default_pushstate = "enabled" if built and not has_not_found else ""
     text = _CONFIGURATION % {
         "assets": _ASSETS,
-        "own_folders": contract.NGINX_OWN_FOLDERS,
-        "root": "" if shown == "." else f"/{shown}",
+        "temp_paths": context.NGINX_TEMP_PATHS,
+        "root": "" if relative == "." else f"/{relative}",
         "not_found": "error_page 404 /404.html;" if has_not_found else "",
         "directory": "autoindex on;" if settings.get("directory") == "visible" else "",
-        "fallback": "/index.html" if settings.get("pushstate", usual) == "enabled" else "=404",
+        "fallback": "/index.html" if settings.get("pushstate", default_pushstate) == "enabled" else "=404",
     }
-    contract.write((app / RUNNER).with_name("nginx.conf"), text)
-    contract.write(app / RUNNER, _RUNNER)
+    context.write((app / START_SCRIPT).with_name("nginx.conf"), text)
+    context.write(app / START_SCRIPT, _START_SCRIPT_TEXT)
 
 
 def release(app: Path) -> Mapping[str, str]:
-    """Name the web process."""
-    return {"web": f"exec {RUNNER}"}
+    """Return the `web` process type, which starts nginx."""
+    return {"web": f"exec {START_SCRIPT}"}
 
 
 def read_staticfile(app: Path) -> dict[str, str]:
-    """Return the settings of the Staticfile, if there is one. Raises `BuildRefused`, naming the line."""
+    """Return the Staticfile's settings, if any. Raises `BuildError` with the line number."""
     settings: dict[str, str] = {}
-    for number, line in enumerate(contract.text_of(app / "Staticfile").splitlines(), 1):
+    for number, line in enumerate(context.read_optional(app / "Staticfile").splitlines(), 1):
         if not line.strip() or line.lstrip().startswith("#"):
             continue
         name, colon, value = line.partition(":")
         if not colon or name.strip() not in _KEYS:
-            raise BuildRefused(
-                f"Staticfile line {number}: {line.strip()[:60]!r}", f"each line is one of {', '.join(_KEYS)}: VALUE"
+            raise BuildError(
+                f"Staticfile line {number}: {line.strip()[:60]!r}",
+                f"Each line must be `KEY: VALUE`. Valid keys: {', '.join(_KEYS)}.",
             )
         settings[name.strip()] = value.strip()
     return settings
@@ -127,10 +127,10 @@ def _roots(app: Path) -> list[Path]:
     return [app, *(app / name for name in _LIKELY_ROOTS)]
 
 
-def _root(app: Path, wanted: str) -> Path:
-    if wanted:
-        folder = (app / wanted.strip("/")).resolve()
-        if not folder.is_relative_to(app.resolve()) or not folder.is_dir() or set('"{};$\n ') & set(wanted):
-            raise BuildRefused(f"Staticfile: root {wanted!r} is not a folder of this repository")
-        return app / folder.relative_to(app.resolve())
-    return next((folder for folder in _roots(app) if (folder / "index.html").is_file()), app)
+def _root(app: Path, configured: str) -> Path:
+    if configured:
+        directory = (app / configured.strip("/")).resolve()
+        if not directory.is_relative_to(app.resolve()) or not directory.is_dir() or set('"{};$\n ') & set(configured):
+            raise BuildError(f"Staticfile: root {configured!r} is not a directory in this repository")
+        return app / directory.relative_to(app.resolve())
+    return next((directory for directory in _roots(app) if (directory / "index.html").is_file()), app)

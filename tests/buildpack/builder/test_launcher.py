@@ -30,36 +30,36 @@ def _run(app: Path, *arguments: str, shell: str = "/bin/sh") -> subprocess.Compl
 
 
 @pytest.mark.parametrize("shell", ["/bin/sh", "/bin/bash"])
-def test_a_process_type_runs_in_the_app_with_its_profile(app: Path, shell: str) -> None:
-    done = _run(app, "web", shell=shell)
-    assert done.stdout == f"web 55001 1, then mine {app}\n"
-    assert done.returncode == 3
-    assert done.stderr == ""
+def test_process_type_runs_in_app_directory_with_profile(app: Path, shell: str) -> None:
+    result = _run(app, "web", shell=shell)
+    assert result.stdout == f"web 55001 1, then mine {app}\n"
+    assert result.returncode == 3
+    assert result.stderr == ""
 
 
-def test_any_command_runs_with_its_arguments_untouched(app: Path) -> None:
-    done = _run(app, "--", "printf", "%s|", "a b", "$PORT", "")
-    assert done.stdout == "a b|$PORT||"
+def test_command_arguments_are_passed_unchanged(app: Path) -> None:
+    result = _run(app, "--", "printf", "%s|", "a b", "$PORT", "")
+    assert result.stdout == "a b|$PORT||"
 
 
-def test_it_knows_which_process_it_is(app: Path) -> None:
+def test_dyno_variable_names_process_type(app: Path) -> None:
     launcher.install(app, {"web": "echo $DYNO"})
     assert _run(app, "web").stdout == "web.1\n"
     assert _run(app, "--", "sh", "-c", "echo $DYNO").stdout == "run.1\n"
 
 
-def test_home_is_the_app(app: Path) -> None:
+def test_home_is_app_directory(app: Path) -> None:
     assert _run(app, "--", "sh", "-c", "echo $HOME").stdout == f"{app}\n"
 
 
 @pytest.mark.parametrize("arguments", [["nosuch"], [], ["web", "more"], ["../start"]])
-def test_an_unknown_process_type_is_named_beside_those_that_are(app: Path, arguments: list[str]) -> None:
-    done = _run(app, *arguments)
-    assert done.returncode == 127
+def test_unknown_process_type_lists_available_types(app: Path, arguments: list[str]) -> None:
+    result = _run(app, *arguments)
+    assert result.returncode == 127
     if arguments == ["nosuch"]:
-        assert "no process type 'nosuch'; it has: web worker" in done.stderr
+        assert "no process type 'nosuch'; it has: web worker" in result.stderr
 
 
-def test_a_missing_command_says_so(app: Path) -> None:
+def test_missing_command_fails(app: Path) -> None:
     assert _run(app, "--").returncode == 64
     assert _run(app, "--", "nosuch-command").returncode == 127

@@ -9,17 +9,22 @@ from pathlib import Path
 
 import pytest
 
-from buildpack.builder import conda, detect
-from buildpack.builder import context as contract
-from buildpack.builder.errors import BuildRefused
+from buildpack.builder import conda, context, detect
+from buildpack.builder.errors import BuildError
 from buildpack.builder.packs import dockerfile, java, nodejs, php, python, pythondeps, ruby, rust, static
 from buildpack.builder.packs.dockerfile import web_port
 from buildpack.builder.packs.node import runtime
-from buildpack.builder.packs.node.manager import MODERN_YARN, Manager, environment, provide_manager, wanted_manager
+from buildpack.builder.packs.node.manager import (
+    MODERN_YARN,
+    PackageManager,
+    environment,
+    provide_manager,
+    requested_manager,
+)
 
 
 @pytest.mark.parametrize(
-    ("version", "wanted", "does"),
+    ("version", "specifier", "expected"),
     [
         ("3.11.2", "3", True),
         ("3.11.2", "3.11", True),
@@ -37,14 +42,17 @@ from buildpack.builder.packs.node.manager import MODERN_YARN, Manager, environme
         ("3.11.2", "==3.11", False),
         ("3.11.2", "<=3.11.2, !=3.11.1", True),
         ("3.11.2", "nonsense", False),
+        ("3.11.2", "3.11.*", True),
+        ("3.11.2", ">=3.11.0rc1", True),
+        ("3.11.2", ">= 3.10, < 3.11", False),
     ],
 )
-def test_python_versions_fit_as_packaging_says(version: str, wanted: str, does: bool) -> None:
-    assert python.satisfies(version, wanted) is does
+def test_python_version_matches_pep_440_specifiers(version: str, specifier: str, expected: bool) -> None:
+    assert python.satisfies(version, specifier) is expected
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "wanted"),
+    ("name", "text", "expected"),
     [
         (".python-version", "# pyenv\n3.12\n", "3.12"),
         (".python-version", "cpython-3.12.1", "3.12.1"),
@@ -59,13 +67,13 @@ def test_python_versions_fit_as_packaging_says(version: str, wanted: str, does: 
         ("pylock.toml", 'lock-version = "1.0"\nrequires-python = ">=3.12"\n', ">=3.12"),
     ],
 )
-def test_a_python_version_is_found_where_people_write_it(tmp_path: Path, name: str, text: str, wanted: str) -> None:
+def test_python_version_is_read_from_each_supported_file(tmp_path: Path, name: str, text: str, expected: str) -> None:
     (tmp_path / name).write_text(text)
-    assert python.wanted_version(tmp_path) == (wanted, name if wanted else "")
+    assert python.requested_version(tmp_path) == (expected, name if expected else "")
 
 
 @pytest.mark.parametrize(
-    ("text", "folder", "is_one"),
+    ("text", "directory", "expected"),
     [
         ('[project]\nname = "x"\n', "app", False),
         ('[project]\nname = "x"\n', "src", True),
@@ -75,14 +83,14 @@ def test_a_python_version_is_found_where_people_write_it(tmp_path: Path, name: s
         ("[tool.uv]\npackage = false\n[build-system]\n", "src", False),
     ],
 )
-def test_a_project_is_a_package_if_it_says_so(tmp_path: Path, text: str, folder: str, is_one: bool) -> None:
-    (tmp_path / folder).mkdir()
+def test_is_package_follows_project_metadata(tmp_path: Path, text: str, directory: str, expected: bool) -> None:
+    (tmp_path / directory).mkdir()
     (tmp_path / "pyproject.toml").write_text(text)
-    assert pythondeps.is_package(tmp_path) is is_one
+    assert pythondeps.is_package(tmp_path) is expected
 
 
 @pytest.mark.parametrize(
-    ("files", "found"),
+    ("files", "expected"),
     [
         ({"pyproject.toml": "[tool.ruff]"}, []),
         ({"pyproject.toml": "[tool.ruff]", "setup.py": ""}, ["setup.py"]),
@@ -94,12 +102,12 @@ def test_a_project_is_a_package_if_it_says_so(tmp_path: Path, text: str, folder:
         ),
     ],
 )
-def test_python_takes_lock_files_first_and_settings_of_tools_for_nothing(
-    tmp_path: Path, files: dict[str, str], found: list[str]
+def test_python_prefers_lock_files_and_ignores_tool_settings(
+    tmp_path: Path, files: dict[str, str], expected: list[str]
 ) -> None:
     for name, text in files.items():
         (tmp_path / name).write_text(text)
-    assert pythondeps.sources(tmp_path) == found
+    assert pythondeps.sources(tmp_path) == expected
 
 
 @pytest.mark.parametrize(
@@ -115,7 +123,9 @@ def test_python_takes_lock_files_first_and_settings_of_tools_for_nothing(
         ({"app.py": "app = Flask(__name__)", "Procfile": "worker: python bot.py"}, "gunicorn", None),
     ],
 )
-def test_python_starts_by_its_server(tmp_path: Path, files: dict[str, str], servers: str, web: str | None) -> None:
+def test_python_default_web_process_uses_installed_server(
+    tmp_path: Path, files: dict[str, str], servers: str, web: str | None
+) -> None:
     for name, text in (files | {f".hostd/python/bin/{server}": "" for server in servers.split()}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
@@ -123,14 +133,14 @@ def test_python_starts_by_its_server(tmp_path: Path, files: dict[str, str], serv
 
 
 @pytest.mark.parametrize("text", ["", "pypy-3.9", "latest", "2.7.18"])
-def test_a_python_version_that_is_none_is_refused(tmp_path: Path, text: str) -> None:
+def test_invalid_python_version_is_refused(tmp_path: Path, text: str) -> None:
     (tmp_path / ".python-version").write_text(text)
-    with pytest.raises(BuildRefused, match=r"\.python-version"):
-        python.wanted_version(tmp_path)
+    with pytest.raises(BuildError, match=r"\.python-version"):
+        python.requested_version(tmp_path)
 
 
 @pytest.mark.parametrize(
-    ("files", "wanted"),
+    ("files", "expected"),
     [
         ({"package.json": '{"engines": {"node": " 20.x "}}', ".nvmrc": "18"}, "20.x"),
         ({"package.json": "{}", ".nvmrc": "v18.1.0\n"}, "18.1.0"),
@@ -141,13 +151,13 @@ def test_a_python_version_that_is_none_is_refused(tmp_path: Path, text: str) -> 
         ({"package.json": "{}"}, ""),
     ],
 )
-def test_a_node_range_is_found_where_people_write_it(tmp_path: Path, files: dict[str, str], wanted: str) -> None:
+def test_node_range_is_read_from_each_supported_file(tmp_path: Path, files: dict[str, str], expected: str) -> None:
     for name, text in files.items():
         (tmp_path / name).write_text(text)
-    assert runtime.wanted_range(tmp_path, nodejs.read_package(tmp_path)) == wanted
+    assert runtime.requested_range(tmp_path, nodejs.read_package(tmp_path)) == expected
 
 
-def test_node_starts_by_its_start_script_or_server_js(tmp_path: Path) -> None:
+def test_node_default_web_process_is_start_script_or_server_js(tmp_path: Path) -> None:
     package = tmp_path / "package.json"
     package.write_text("{}")
     assert nodejs.release(tmp_path) == {}
@@ -157,7 +167,7 @@ def test_node_starts_by_its_start_script_or_server_js(tmp_path: Path) -> None:
     assert nodejs.release(tmp_path) == {"web": "npm start"}
 
 
-def test_a_plain_start_script_runs_without_npm_and_knows_its_package(tmp_path: Path) -> None:
+def test_plain_start_script_runs_without_npm_but_with_its_variables(tmp_path: Path) -> None:
     package = {"name": "it's $mine", "version": "1.2.3", "scripts": {"start": "node dist/main.js"}}
     (tmp_path / "package.json").write_text(json.dumps(package))
     *variables, program, file = shlex.split(nodejs.release(tmp_path)["web"])
@@ -176,66 +186,66 @@ def test_a_plain_start_script_runs_without_npm_and_knows_its_package(tmp_path: P
         {"scripts": {"start": "node a.js"}, "config": {"colour": "red"}},
     ],
 )
-def test_npm_starts_what_needs_it(tmp_path: Path, package: dict[str, object]) -> None:
+def test_complex_start_script_runs_through_npm(tmp_path: Path, package: dict[str, object]) -> None:
     (tmp_path / "package.json").write_text(json.dumps(package))
     assert nodejs.release(tmp_path) == {"web": "npm start"}
 
 
 @pytest.mark.parametrize(
-    ("named", "files", "wanted"),
+    ("field", "files", "expected"),
     [
-        (None, {}, Manager("npm", "npm")),
-        (None, {"yarn.lock": "# yarn lockfile v1\n"}, Manager("yarn", "yarn", "1.x")),
-        (None, {"yarn.lock": "#\n\n__metadata:\n  version: 6\n"}, Manager("yarn", MODERN_YARN, "3.x")),
-        (None, {"yarn.lock": "__metadata:\n  version: 8\n"}, Manager("yarn", MODERN_YARN, "4.x")),
-        (None, {"pnpm-lock.yaml": "lockfileVersion: 5.4\n"}, Manager("pnpm", "pnpm", "7.x")),
-        (None, {"pnpm-lock.yaml": "lockfileVersion: '9.0'\n"}, Manager("pnpm", "pnpm", ">=9 <11")),
-        (None, {"bun.lock": "{}"}, Manager("bun", "bun", "latest")),
-        ("yarn@1.22.22", {}, Manager("yarn", "yarn", "1.22.22")),
-        ("yarn@4.9.2", {"package-lock.json": "{}"}, Manager("yarn", MODERN_YARN, "4.9.2")),
-        ("pnpm@9.1.0+sha256.ab12", {}, Manager("pnpm", "pnpm", "9.1.0", ("sha256", "ab12"))),
+        (None, {}, PackageManager("npm", "npm")),
+        (None, {"yarn.lock": "# yarn lockfile v1\n"}, PackageManager("yarn", "yarn", "1.x")),
+        (None, {"yarn.lock": "#\n\n__metadata:\n  version: 6\n"}, PackageManager("yarn", MODERN_YARN, "3.x")),
+        (None, {"yarn.lock": "__metadata:\n  version: 8\n"}, PackageManager("yarn", MODERN_YARN, "4.x")),
+        (None, {"pnpm-lock.yaml": "lockfileVersion: 5.4\n"}, PackageManager("pnpm", "pnpm", "7.x")),
+        (None, {"pnpm-lock.yaml": "lockfileVersion: '9.0'\n"}, PackageManager("pnpm", "pnpm", ">=9 <11")),
+        (None, {"bun.lock": "{}"}, PackageManager("bun", "bun", "latest")),
+        ("yarn@1.22.22", {}, PackageManager("yarn", "yarn", "1.22.22")),
+        ("yarn@4.9.2", {"package-lock.json": "{}"}, PackageManager("yarn", MODERN_YARN, "4.9.2")),
+        ("pnpm@9.1.0+sha256.ab12", {}, PackageManager("pnpm", "pnpm", "9.1.0", ("sha256", "ab12"))),
     ],
 )
-def test_a_package_manager_is_the_one_that_the_project_names(
-    tmp_path: Path, named: str | None, files: dict[str, str], wanted: Manager
+def test_package_manager_is_selected_by_package_json_or_lock_file(
+    tmp_path: Path, field: str | None, files: dict[str, str], expected: PackageManager
 ) -> None:
     for name, text in files.items():
         (tmp_path / name).write_text(text)
-    assert wanted_manager(tmp_path, {"packageManager": named} if named else {}) == wanted
+    assert requested_manager(tmp_path, {"packageManager": field} if field else {}) == expected
 
 
-def test_a_yarn_of_the_repository_is_the_apps_yarn(tmp_path: Path) -> None:
+def test_yarn_path_selects_committed_yarn(tmp_path: Path) -> None:
     script = tmp_path / ".yarn" / "releases" / "yarn-4.1.0.cjs"
     script.parent.mkdir(parents=True)
     script.write_text("#!/bin/sh\necho own\n")
     (tmp_path / ".yarnrc.yml").write_text('nodeLinker: pnp\nyarnPath: ".yarn/releases/yarn-4.1.0.cjs" # ours\n')
-    shop = contract.Workshop(tmp_path, tmp_path, {}, {})
-    assert provide_manager(shop, tmp_path, Manager("yarn", MODERN_YARN, "4.x")).is_modern_yarn
+    ctx = context.BuildContext(tmp_path, tmp_path, {}, {})
+    assert provide_manager(ctx, tmp_path, PackageManager("yarn", MODERN_YARN, "4.x")).is_modern_yarn
     assert subprocess.check_output([tmp_path / ".hostd/node/bin/yarn"], text=True) == "own\n"
     script.unlink()
-    with pytest.raises(BuildRefused, match=r"no yarn-4\.1\.0\.cjs at yarnPath"):
-        provide_manager(shop, tmp_path, Manager("yarn", MODERN_YARN))
+    with pytest.raises(BuildError, match=r"yarnPath points to yarn-4\.1\.0\.cjs, which does not exist"):
+        provide_manager(ctx, tmp_path, PackageManager("yarn", MODERN_YARN))
 
 
-def test_a_modern_yarn_goes_through_the_hosts_proxy(tmp_path: Path) -> None:
-    shop = contract.Workshop(tmp_path, tmp_path, {}, {"https_proxy": "http://proxy:1", "NO_PROXY": "x"})
-    seen = environment(Manager("yarn", MODERN_YARN), tmp_path, shop)
-    assert {name: value for name, value in seen.items() if "PROXY" in name} == {"YARN_HTTPS_PROXY": "http://proxy:1"}
+def test_modern_yarn_uses_host_proxy(tmp_path: Path) -> None:
+    ctx = context.BuildContext(tmp_path, tmp_path, {}, {"https_proxy": "http://proxy:1", "NO_PROXY": "x"})
+    variables = environment(PackageManager("yarn", MODERN_YARN), tmp_path, ctx)
+    assert {name: value for name, value in variables.items() if "PROXY" in name} == {
+        "YARN_HTTPS_PROXY": "http://proxy:1"
+    }
 
 
-@pytest.mark.parametrize("named", ["deno@2.1.0", "yarn", "yarn@latest", "pnpm@9.1.0+md5.12"])
-def test_a_package_manager_that_cannot_be_had_is_refused(tmp_path: Path, named: str) -> None:
-    with pytest.raises(BuildRefused, match="not npm, yarn, pnpm or bun with a version"):
-        wanted_manager(tmp_path, {"packageManager": named})
+@pytest.mark.parametrize("field", ["deno@2.1.0", "yarn", "yarn@latest", "pnpm@9.1.0+md5.12"])
+def test_unsupported_package_manager_is_refused(tmp_path: Path, field: str) -> None:
+    with pytest.raises(BuildError, match="not npm, yarn, pnpm or bun with a version"):
+        requested_manager(tmp_path, {"packageManager": field})
 
 
-def test_who_has_pages_and_no_server_is_served(tmp_path: Path) -> None:
+def test_app_with_pages_and_no_server_is_served_by_nginx(tmp_path: Path) -> None:
     (tmp_path / "public").mkdir()
     (tmp_path / "public" / "index.html").touch()
     assert nodejs.serves_pages(tmp_path, {}, None)
-    assert not nodejs.serves_pages(
-        tmp_path, {"start": "next start"}, None
-    )  # a server for pages that nobody has written
+    assert not nodejs.serves_pages(tmp_path, {"start": "next start"}, None)  # the build produced no pages
     assert nodejs.serves_pages(tmp_path, {"start": "next start"}, tmp_path / "out")
     assert not nodejs.serves_pages(tmp_path, {"start": "node ."}, tmp_path / "out")
     (tmp_path / "Staticfile").touch()
@@ -245,12 +255,12 @@ def test_who_has_pages_and_no_server_is_served(tmp_path: Path) -> None:
 def test_two_lock_files_are_refused(tmp_path: Path) -> None:
     for name in ("package-lock.json", "yarn.lock"):
         (tmp_path / name).touch()
-    with pytest.raises(BuildRefused, match=r"more than one lock file: package-lock\.json, yarn\.lock"):
-        wanted_manager(tmp_path, {})
+    with pytest.raises(BuildError, match=r"Multiple lock files found: package-lock\.json, yarn\.lock"):
+        requested_manager(tmp_path, {})
 
 
 @pytest.mark.parametrize(
-    ("variables", "needs", "wanted"),
+    ("variables", "has_build_scripts", "expected"),
     [
         ({}, True, (True, False)),
         ({}, False, (False, False)),
@@ -260,14 +270,17 @@ def test_two_lock_files_are_refused(tmp_path: Path) -> None:
         ({"NODE_ENV": "development"}, False, (True, True)),
     ],
 )
-def test_development_packages_are_there_while_the_app_is_built(
-    variables: dict[str, str], needs: bool, wanted: tuple[bool, bool]
+def test_dev_dependencies_follow_heroku_variables(
+    variables: dict[str, str], has_build_scripts: bool, expected: tuple[bool, bool]
 ) -> None:
-    assert nodejs.development({"NODE_ENV": "production"} | variables, needs=needs) == wanted
+    assert (
+        nodejs.dev_dependency_policy({"NODE_ENV": "production"} | variables, has_build_scripts=has_build_scripts)
+        == expected
+    )
 
 
 @pytest.mark.parametrize(
-    ("scripts", "does"),
+    ("scripts", "expected"),
     [
         ({}, False),
         ({"start": "node ."}, True),
@@ -278,18 +291,18 @@ def test_development_packages_are_there_while_the_app_is_built(
         ({"start": "serve -s build"}, True),
     ],
 )
-def test_a_server_for_development_is_none(tmp_path: Path, scripts: dict[str, str], does: bool) -> None:
-    assert nodejs.has_server(tmp_path, scripts) is does
+def test_development_server_does_not_count_as_server(tmp_path: Path, scripts: dict[str, str], expected: bool) -> None:
+    assert nodejs.has_server(tmp_path, scripts) is expected
 
 
 @pytest.mark.parametrize("text", ["[]", "{", "", "\xff"])
-def test_a_package_json_that_is_none_is_refused(tmp_path: Path, text: str) -> None:
+def test_invalid_package_json_is_refused(tmp_path: Path, text: str) -> None:
     (tmp_path / "package.json").write_text(text, encoding="latin-1")
-    with pytest.raises(BuildRefused, match=r"package\.json does not parse"):
+    with pytest.raises(BuildError, match=r"Failed to parse package\.json"):
         nodejs.read_package(tmp_path)
 
 
-def test_a_static_site_is_found_in_the_usual_folders(tmp_path: Path) -> None:
+def test_static_site_is_detected_in_common_output_directory(tmp_path: Path) -> None:
     assert static.detect(tmp_path) is None
     (tmp_path / "public").mkdir()
     (tmp_path / "public" / "index.html").touch()
@@ -298,25 +311,25 @@ def test_a_static_site_is_found_in_the_usual_folders(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["root public", "nosuch: x", "root: x\n!!"])
-def test_a_staticfile_line_that_is_no_setting_is_named(tmp_path: Path, text: str) -> None:
+def test_invalid_staticfile_line_is_reported(tmp_path: Path, text: str) -> None:
     (tmp_path / "Staticfile").write_text(text)
-    with pytest.raises(BuildRefused, match=r"Staticfile line \d"):
+    with pytest.raises(BuildError, match=r"Staticfile line \d"):
         static.read_staticfile(tmp_path)
 
 
 @pytest.mark.parametrize("root", ["../..", "/etc", "nosuch", "a;b"])
-def test_a_static_root_stays_in_the_repository(tmp_path: Path, root: str) -> None:
+def test_static_root_must_be_inside_repository(tmp_path: Path, root: str) -> None:
     (tmp_path / "a;b").mkdir()
-    with pytest.raises(BuildRefused, match="not a folder of this repository"):
+    with pytest.raises(BuildError, match="not a directory in this repository"):
         static._root(tmp_path, root)
 
 
-def _choose(app: Path, work: Path, url: str = "") -> detect.Detected:
+def _choose(app: Path, work: Path, url: str = "") -> detect.Detection:
     return detect.choose(app, work, url, {"PATH": "/usr/bin:/bin"})
 
 
 @pytest.mark.parametrize(
-    ("name", "shown"),
+    ("name", "expected"),
     [
         ("package.json", "Node.js"),
         ("requirements.txt", "Python"),
@@ -324,43 +337,43 @@ def _choose(app: Path, work: Path, url: str = "") -> detect.Detected:
         ("index.html", "Static"),
     ],
 )
-def test_the_buildpack_is_chosen_by_what_lies_in_the_root(tmp_path: Path, work: Path, name: str, shown: str) -> None:
+def test_buildpack_is_detected_from_root_files(tmp_path: Path, work: Path, name: str, expected: str) -> None:
     (tmp_path / name).touch()
-    assert _choose(tmp_path, work).shown == shown
+    assert _choose(tmp_path, work).display_name == expected
 
 
-def test_an_app_that_nobody_takes_is_refused_with_what_is_understood(tmp_path: Path, work: Path) -> None:
-    with pytest.raises(BuildRefused, match="no buildpack takes this app") as caught:
+def test_undetected_app_is_refused_with_supported_files(tmp_path: Path, work: Path) -> None:
+    with pytest.raises(BuildError, match="No default language could be detected") as caught:
         _choose(tmp_path, work)
     assert "requirements.txt" in caught.value.hint
 
 
 @pytest.mark.parametrize("url", ["../..", "/etc", "nosuch", "./empty"])
-def test_a_buildpack_that_is_none_is_refused(tmp_path: Path, work: Path, url: str) -> None:
+def test_invalid_buildpack_url_is_refused(tmp_path: Path, work: Path, url: str) -> None:
     (tmp_path / "empty").mkdir()
-    with pytest.raises(BuildRefused, match="BUILDPACK_URL"):
+    with pytest.raises(BuildError, match="BUILDPACK_URL"):
         _choose(tmp_path, work, url)
 
 
-def test_a_buildpack_that_does_not_take_the_app_is_refused(tmp_path: Path, work: Path) -> None:
+def test_incompatible_custom_buildpack_is_refused(tmp_path: Path, work: Path) -> None:
     for verb in ("detect", "compile"):
         path = tmp_path / "pack" / "bin" / verb
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text("#!/bin/sh\nexit 1\n")
         path.chmod(0o755)
-    with pytest.raises(BuildRefused, match="does not take this app"):
+    with pytest.raises(BuildError, match="App not compatible with buildpack"):
         _choose(tmp_path, work, "pack")
 
 
-def test_credentials_of_a_buildpacks_url_are_not_shown(tmp_path: Path, work: Path) -> None:
-    with pytest.raises(BuildRefused) as caught:
+def test_buildpack_url_credentials_are_not_printed(tmp_path: Path, work: Path) -> None:
+    with pytest.raises(BuildError) as caught:
         _choose(tmp_path, work, "http://user:secret@127.0.0.1:1/x.git#v1")
     assert "secret" not in caught.value.message + caught.value.hint
     assert "http://127.0.0.1:1/x.git" in caught.value.message
 
 
 @pytest.mark.parametrize(
-    ("files", "shown"),
+    ("files", "expected"),
     [
         (["Dockerfile"], "Dockerfile"),
         (["Dockerfile", "Procfile"], "Dockerfile"),
@@ -368,18 +381,18 @@ def test_credentials_of_a_buildpacks_url_are_not_shown(tmp_path: Path, work: Pat
         (["Dockerfile", "requirements.txt"], "Python"),
     ],
 )
-def test_a_dockerfile_is_for_what_no_language_takes(tmp_path: Path, files: list[str], shown: str) -> None:
+def test_language_buildpacks_take_precedence_over_dockerfile(tmp_path: Path, files: list[str], expected: str) -> None:
     for name in files:
         (tmp_path / name).write_text("{}")
-    assert detect.choose(tmp_path, tmp_path, "", {}).shown == shown
-    assert detect.choose(tmp_path, tmp_path, "dockerfile", {}).shown == "Dockerfile"
+    assert detect.choose(tmp_path, tmp_path, "", {}).display_name == expected
+    assert detect.choose(tmp_path, tmp_path, "dockerfile", {}).display_name == "Dockerfile"
 
 
-def test_a_dockerfile_gets_the_variables_that_it_names() -> None:
+def test_dockerfile_gets_only_variables_that_it_declares() -> None:
     text = "FROM scratch\narg A\nARG B=1 C\nRUN --mount=type=secret,id=D --mount=id=E,type=secret cat $F\n# ARG F\n"
-    options, passed_on = dockerfile.variables(text, dict.fromkeys("ACDEF", "value"))
+    options, build_env = dockerfile.variables(text, dict.fromkeys("ACDEF", "value"))
     assert options == ["--build-arg=A", "--build-arg=C", "--secret=id=D,env=D", "--secret=id=E,env=E"]
-    assert passed_on == dict.fromkeys("ACDE", "value")
+    assert build_env == dict.fromkeys("ACDE", "value")
 
 
 @pytest.mark.parametrize(
@@ -393,29 +406,29 @@ def test_a_dockerfile_gets_the_variables_that_it_names() -> None:
         ([], "FROM scratch", None),
     ],
 )
-def test_requests_go_to_the_port_that_an_image_exposes(exposed: list[str], text: str, port: int | None) -> None:
+def test_web_port_is_chosen_from_exposed_ports(exposed: list[str], text: str, port: int | None) -> None:
     assert web_port(exposed, text) == port
 
 
 @pytest.mark.parametrize(
-    ("read", "name", "text", "found"),
+    ("read", "name", "text", "expected"),
     [
-        (ruby.wanted_version, "Gemfile.lock", "RUBY VERSION\n   ruby 3.2.2p53\n", "3.2.2"),
-        (ruby.wanted_version, "Gemfile", "ruby '~> 3.4'", "3.4"),
-        (ruby.wanted_version, "Gemfile", 'ruby ">= 2.7"', ruby.DEBIAN_SERIES),
-        (ruby.wanted_version, ".ruby-version", "ruby-3.4.1\n", "3.4.1"),
-        (rust.wanted_version, "rust-toolchain", "1.90.0\n", "1.90.0"),
-        (rust.wanted_version, "rust-toolchain.toml", '[toolchain]\nchannel = "stable"', "1"),
+        (ruby.requested_version, "Gemfile.lock", "RUBY VERSION\n   ruby 3.2.2p53\n", "3.2.2"),
+        (ruby.requested_version, "Gemfile", "ruby '~> 3.4'", "3.4"),
+        (ruby.requested_version, "Gemfile", 'ruby ">= 2.7"', ruby.DEBIAN_SERIES),
+        (ruby.requested_version, ".ruby-version", "ruby-3.4.1\n", "3.4.1"),
+        (rust.requested_version, "rust-toolchain", "1.90.0\n", "1.90.0"),
+        (rust.requested_version, "rust-toolchain.toml", '[toolchain]\nchannel = "stable"', "1"),
         (php.document_root, "Procfile", "web: vendor/bin/heroku-php-nginx -C nginx.conf www/", "www"),
         (php.document_root, "Procfile", "web: heroku-php-apache2", "."),
     ],
 )
-def test_files_for_heroku_are_read(
-    read: Callable[[Path], str], name: str, text: str, found: str, tmp_path: Path
+def test_heroku_configuration_files_are_read(
+    read: Callable[[Path], str], name: str, text: str, expected: str, tmp_path: Path
 ) -> None:
     (tmp_path / "www").mkdir()
     (tmp_path / name).write_text(text)
-    assert read(tmp_path) == found
+    assert read(tmp_path) == expected
 
 
 @pytest.mark.parametrize(
@@ -426,7 +439,7 @@ def test_files_for_heroku_are_read(
         ("app/build/libs/app.jar",),
     ],
 )
-def test_java_starts_the_jar_that_has_its_dependencies(tmp_path: Path, jars: tuple[str, ...]) -> None:
+def test_java_prefers_jar_with_dependencies(tmp_path: Path, jars: tuple[str, ...]) -> None:
     for name in jars:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         with zipfile.ZipFile(tmp_path / name, "w") as jar:
@@ -434,7 +447,7 @@ def test_java_starts_the_jar_that_has_its_dependencies(tmp_path: Path, jars: tup
     assert java.release(tmp_path)["web"].endswith(f"-jar {jars[0]}")
 
 
-def test_the_build_names_the_java_that_was_taken_for_a_missing_one(
+def test_build_reports_substituted_java_version(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def install(name: str, versions: list[str], target: Path, *_: object) -> None:
@@ -444,5 +457,5 @@ def test_the_build_names_the_java_that_was_taken_for_a_missing_one(
     monkeypatch.setattr(conda, "install", install)
     for name, text in {"system.properties": "java.runtime.version=15", "pom.xml": "", "mvnw": "true"}.items():
         (tmp_path / name).write_text(text)
-    java.compile(contract.Workshop(tmp_path, tmp_path, {}, {"PATH": "/usr/bin:/bin"}))
+    java.compile(context.BuildContext(tmp_path, tmp_path, {}, {"PATH": "/usr/bin:/bin"}))
     assert "Building with Maven and Java 17" in capsys.readouterr().out

@@ -5,19 +5,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from buildpack.builder import procfile
-from buildpack.builder.errors import BuildRefused
+from buildpack.builder.errors import BuildError
 from controller.errors import InvalidName
 from controller.types import parse_process_type
 
 
-def test_types_come_in_the_files_order_with_comments_and_blank_lines_skipped() -> None:
+def test_types_keep_file_order_and_skip_comments_and_blank_lines() -> None:
     raw = b"\xef\xbb\xbf# what runs\r\nweb: node index.js --a=b:c\r\n\r\n  worker :  bundle exec x  \nrelease:true\n"
     assert procfile.parse(raw) == {"web": "node index.js --a=b:c", "worker": "bundle exec x", "release": "true"}
     assert list(procfile.parse(raw)) == ["web", "worker", "release"]
 
 
 @pytest.mark.parametrize(
-    ("raw", "words"),
+    ("raw", "message"),
     [
         (b"web: x\n\nworker\n", "line 3: no colon in 'worker'"),
         (b"web: x\nweb: y\n", "line 2: process type 'web' is declared twice"),
@@ -25,25 +25,25 @@ def test_types_come_in_the_files_order_with_comments_and_blank_lines_skipped() -
         (b"../web: x\n", "line 1: '../web' is not a process type"),
         (b"web:\n", "line 1: no command after 'web'"),
         (b"a: x\nb: \xff\n", "line 2: not UTF-8"),
-        (b"a: x\0y\n", "line 1: a zero byte"),
+        (b"a: x\0y\n", "line 1: NUL byte"),
         (b": x\n", "line 1: '' is not a process type"),
     ],
 )
-def test_a_wrong_line_is_named(raw: bytes, words: str) -> None:
-    with pytest.raises(BuildRefused, match=words) as caught:
+def test_invalid_line_is_reported_with_its_number(raw: bytes, message: str) -> None:
+    with pytest.raises(BuildError, match=message) as caught:
         procfile.parse(raw)
     assert caught.value.hint
 
 
-def test_an_empty_file_declares_nothing() -> None:
+def test_empty_file_declares_no_types() -> None:
     assert procfile.parse(b"") == {}
 
 
 @given(st.text(max_size=40))
-def test_types_are_those_that_the_controller_accepts(name: str) -> None:
+def test_parsed_types_are_valid_for_controller(name: str) -> None:
     try:
         types = procfile.parse(f"{name}: x".encode())
-    except (BuildRefused, UnicodeEncodeError):
+    except (BuildError, UnicodeEncodeError):
         return
     for type in types:
         try:
@@ -53,8 +53,8 @@ def test_types_are_those_that_the_controller_accepts(name: str) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_read_or_refused(raw: bytes) -> None:
+def test_arbitrary_bytes_parse_or_raise_build_error(raw: bytes) -> None:
     try:
         procfile.parse(raw)
-    except BuildRefused:
+    except BuildError:
         pass

@@ -11,7 +11,7 @@ import pytest
 import zstandard
 
 from buildpack.builder import slug
-from buildpack.builder.errors import BuildRefused
+from buildpack.builder.errors import BuildError
 from hostd.types import MIB
 from rootfs.layers.stream import Limits
 
@@ -24,7 +24,7 @@ def _members(path: Path) -> dict[str, tarfile.TarInfo]:
         return {member.name: member for member in tar.getmembers()}
 
 
-def test_a_slug_is_the_app_below_app_and_belongs_to_root(tmp_path: Path) -> None:
+def test_slug_contains_app_owned_by_root(tmp_path: Path) -> None:
     app = tmp_path / "x"
     (app / "bin").mkdir(parents=True)
     (app / "bin" / "run").write_text("#!/bin/sh")
@@ -47,7 +47,7 @@ def test_a_slug_is_the_app_below_app_and_belongs_to_root(tmp_path: Path) -> None
     assert packed.size_bytes == packed.path.stat().st_size
 
 
-def test_debians_packages_are_at_the_root_and_hard_links_stay_links(tmp_path: Path) -> None:
+def test_debian_packages_are_at_root_and_hard_links_are_preserved(tmp_path: Path) -> None:
     app = tmp_path / "x"
     (app / ".hostd" / "system" / "usr").mkdir(parents=True)
     (app / ".hostd" / "system" / "usr" / "tool").write_text("x" * 200)
@@ -60,7 +60,7 @@ def test_debians_packages_are_at_the_root_and_hard_links_stay_links(tmp_path: Pa
     assert members[f"app/{'long' * 50}"].linkname == "./app"
 
 
-def test_pipes_and_sockets_stay_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pipes_and_sockets_are_omitted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     app = tmp_path / "x"
     app.mkdir()
     os.mkfifo(app / "pipe")
@@ -71,7 +71,7 @@ def test_pipes_and_sockets_stay_out(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert list(_members(packed.path)) == ["app"]
 
 
-def test_the_same_app_packs_to_the_same_slug(tmp_path: Path) -> None:
+def test_packing_is_reproducible(tmp_path: Path) -> None:
     app = tmp_path / "x"
     app.mkdir()
     for name in ("b", "a", "c"):
@@ -80,19 +80,19 @@ def test_the_same_app_packs_to_the_same_slug(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("size", "shown"), [(0, "0B"), (1023, "1023B"), (1536, "1.5K"), (5_452_595, "5.2M"), (3 * 1024**3, "3.0G")]
+    ("size", "expected"), [(0, "0B"), (1023, "1023B"), (1536, "1.5K"), (5_452_595, "5.2M"), (3 * 1024**3, "3.0G")]
 )
-def test_sizes_are_said_as_in_the_article(size: int, shown: str) -> None:
-    assert slug.human_size(size) == shown
+def test_human_size(size: int, expected: str) -> None:
+    assert slug.human_size(size) == expected
 
 
-def test_what_hosts_would_not_unpack_is_refused_before_it_is_sent(tmp_path: Path) -> None:
+def test_slug_above_host_limits_is_refused_before_upload(tmp_path: Path) -> None:
     app = tmp_path / "x"
     app.mkdir()
     (app / "zeros").write_bytes(b"")
     os.truncate(app / "zeros", 2 * MIB)
     assert slug.pack(app, tmp_path / "slug", 4 * MIB).size_bytes < 10_000
-    with pytest.raises(BuildRefused, match=r"more than 1\.0M unpacked") as caught:
+    with pytest.raises(BuildError, match=r"more than 1\.0M unpacked") as caught:
         slug.pack(app, tmp_path / "slug", MIB)
     assert ".slugignore" in caught.value.hint
     (app / "zeros").unlink()
@@ -101,5 +101,5 @@ def test_what_hosts_would_not_unpack_is_refused_before_it_is_sent(tmp_path: Path
         (app / f"{number}").touch()
     slug.pack(app, tmp_path / "slug", MIB)
     (app / "one-more").touch()
-    with pytest.raises(BuildRefused, match=f"more than {entries_max} files and folders"):
+    with pytest.raises(BuildError, match=f"more than {entries_max} files and directories"):
         slug.pack(app, tmp_path / "slug", MIB)

@@ -1,4 +1,4 @@
-"""git-receive as the platform runs it: below its standby, as real processes."""
+"""git-receive started on demand by its activator, both as real processes."""
 
 from __future__ import annotations
 
@@ -19,14 +19,15 @@ from discovery.wire.acceptor import Acceptor
 from hostd.jobs.health import probe
 from hostd.types import HealthCheck
 from tests.buildpack.conftest import BLOBSTORE_KEY, DEADLINE_S, Cluster, Server
-from tests.buildpack.receive.test_daemon import SITE, until
-from tests.buildpack.test_faults import SLOW
+from tests.buildpack.fakes import SLOW_BUILD, wait_for_build_output
+from tests.buildpack.receive.test_daemon import SITE
+from tests.support.waiting import async_wait_until
 
 IDLE_S = 5.0
 
 
 @dataclass
-class Standby:
+class ActivatorJob:
     process: asyncio.subprocess.Process
     server: Server
 
@@ -34,17 +35,17 @@ class Standby:
         pid = self.process.pid
         return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
-    async def problem(self) -> str:
-        """Return what hostd's health check finds wrong."""
+    async def health_error(self) -> str:
+        """Run hostd's health check and return its error, or an empty string."""
         return await probe("127.0.0.1", self.server.port, HealthCheck(kind="http", path="/ping"))
 
-    async def until_asleep(self) -> None:
-        await until(lambda: not self.daemons(), "git-receive has ended")
+    async def wait_until_daemon_exits(self) -> None:
+        await async_wait_until("git-receive has exited", lambda: not self.daemons(), DEADLINE_S)
 
 
 @pytest.fixture
-async def job(server: Server, cluster: Cluster, tmp_path: Path) -> AsyncIterator[Standby]:
-    """One that has passed its first health check."""
+async def job(server: Server, cluster: Cluster, tmp_path: Path) -> AsyncIterator[ActivatorJob]:
+    """An activator that has passed its first health check."""
     with activator.listen("127.0.0.1", 0) as free:
         port = free.getsockname()[1]
     environment = {
@@ -58,16 +59,18 @@ async def job(server: Server, cluster: Cluster, tmp_path: Path) -> AsyncIterator
         "STORE_URL": cluster.store_url,
         "BUILD_ARTIFACT": "build",
         "STACK_ARTIFACT": "stack",
-        "GIT_DATA": str(tmp_path / "standby"),
+        "GIT_DATA": str(tmp_path / "activated"),
         "TMPDIR": str(tmp_path),
     }
-    words = (sys.executable, "-m", "buildpack.receive.activator")
-    process = await asyncio.create_subprocess_exec(*words, env=environment, start_new_session=True)
+    command = (sys.executable, "-m", "buildpack.receive.activator")
+    process = await asyncio.create_subprocess_exec(*command, env=environment, start_new_session=True)
     try:
-        started = Standby(process, replace(server, port=port))
-        async with asyncio.timeout(DEADLINE_S):
-            while await started.problem():
-                await asyncio.sleep(0.05)
+        started = ActivatorJob(process, replace(server, port=port))
+
+        async def is_healthy() -> bool:
+            return not await started.health_error()
+
+        await async_wait_until("the health check passes", is_healthy, DEADLINE_S)
         yield started
     finally:
         with suppress(ProcessLookupError):
@@ -75,10 +78,10 @@ async def job(server: Server, cluster: Cluster, tmp_path: Path) -> AsyncIterator
         await process.wait()
 
 
-async def test_it_ends_when_idle_and_is_back_for_a_push_and_then_stays(job: Standby) -> None:
-    await job.until_asleep()
+async def test_daemon_exits_when_idle_and_lingers_after_push(job: ActivatorJob) -> None:
+    await job.wait_until_daemon_exits()
     socket.create_connection(("127.0.0.1", job.server.port)).close()
-    assert [await job.problem() for _ in range(3)] == [""] * 3
+    assert [await job.health_error() for _ in range(3)] == [""] * 3
     assert not job.daemons()
 
     job.server.controller.add_app("example")
@@ -87,71 +90,73 @@ async def test_it_ends_when_idle_and_is_back_for_a_push_and_then_stays(job: Stan
     pushed = await git("push", job.server.url("example"), "master")
     assert pushed.status == 0, pushed.text
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(job.until_asleep(), IDLE_S + 2)
+        await asyncio.wait_for(job.wait_until_daemon_exits(), IDLE_S + 2)
 
 
-async def test_a_stranger_is_greeted_and_keeps_it_only_while_he_is_there(job: Standby, tmp_path: Path) -> None:
-    await job.until_asleep()
-    of_deleted_app = tmp_path / "standby" / "gone.git"
-    of_deleted_app.mkdir()
+async def test_unauthenticated_client_keeps_daemon_running_only_while_connected(
+    job: ActivatorJob, tmp_path: Path
+) -> None:
+    await job.wait_until_daemon_exits()
+    orphan = tmp_path / "activated" / "gone.git"
+    orphan.mkdir()
     reader, writer = await asyncio.open_connection("127.0.0.1", job.server.port)
     assert await asyncio.wait_for(reader.readline(), DEADLINE_S) == b"SSH-2.0-hostd\r\n"
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(job.until_asleep(), IDLE_S)
+        await asyncio.wait_for(job.wait_until_daemon_exits(), IDLE_S)
     writer.close()
-    await job.until_asleep()
-    assert of_deleted_app.exists(), "a stranger cannot have it tidy"
+    await job.wait_until_daemon_exits()
+    assert orphan.exists(), "an unauthenticated client must not trigger a cleanup"
 
 
-async def test_who_connects_while_it_ends_is_served_by_the_next(job: Standby) -> None:
+async def test_clients_that_connect_during_exit_are_served_by_next_daemon(job: ActivatorJob) -> None:
     (first,) = job.daemons()
     os.kill(first, signal.SIGTERM)
-    await until(lambda: job.daemons() != [first], "git-receive has ended")
+    await async_wait_until("git-receive has exited", lambda: job.daemons() != [first], DEADLINE_S)
     os.kill(job.process.pid, signal.SIGSTOP)
-    crowd = [await asyncio.open_connection("127.0.0.1", job.server.port) for _ in range(5)]
+    connections = [await asyncio.open_connection("127.0.0.1", job.server.port) for _ in range(5)]
     os.kill(job.process.pid, signal.SIGCONT)
-    for reader, writer in crowd:
+    for reader, writer in connections:
         writer.write(b"SSH-2.0-test\r\n")
         assert await asyncio.wait_for(reader.readline(), DEADLINE_S) == b"SSH-2.0-hostd\r\n"
         writer.close()
 
 
-async def test_one_that_hangs_fails_the_health_check_and_one_that_dies_ends_the_job(job: Standby) -> None:
+async def test_hung_daemon_fails_health_check_and_dead_daemon_ends_job(job: ActivatorJob) -> None:
     (daemon,) = job.daemons()
     os.kill(daemon, signal.SIGSTOP)
-    assert "no answer" in await job.problem()
+    assert "no answer" in await job.health_error()
     os.kill(daemon, signal.SIGKILL)
     assert await asyncio.wait_for(job.process.wait(), DEADLINE_S) == 128 + signal.SIGKILL
 
 
-def test_with_no_client_the_wait_ends_in_time_for_tidying() -> None:
+def test_wait_for_client_times_out() -> None:
     with activator.listen("127.0.0.1", 0) as listening:
         assert activator.wait_for_client(listening, 0.05) == []
 
 
-@pytest.mark.parametrize("send", [os.kill, os.killpg], ids=["as tini does", "as our init does"])
-async def test_a_stop_in_the_middle_of_a_build_stops_the_build(job: Standby, send: Callable[[int, int], None]) -> None:
+@pytest.mark.parametrize("send", [os.kill, os.killpg], ids=["process", "process group"])
+async def test_sigterm_during_build_stops_build(job: ActivatorJob, send: Callable[[int, int], None]) -> None:
     controller = job.server.controller
     controller.add_app("example")
-    controller.command = lambda new: SLOW
+    controller.command = lambda new: SLOW_BUILD
     git = job.server.git()
     await git.commit(SITE)
     pushing = await git.start("push", job.server.url("example"), "master")
-    await until(lambda: controller.jobs and controller.jobs["job-0"].lines, "the build runs")
+    await wait_for_build_output(controller)
     send(job.process.pid, signal.SIGTERM)
     assert await asyncio.wait_for(job.process.wait(), DEADLINE_S) == 0
     assert controller.stopped == ["job-0"]
     await asyncio.wait_for(pushing.communicate(), DEADLINE_S)
 
 
-async def test_who_comes_in_the_very_turn_in_which_it_goes_idle_stays_in_the_backlog() -> None:
+async def test_client_that_connects_as_daemon_goes_idle_stays_in_backlog() -> None:
     with activator.listen("127.0.0.1", 0) as listening:
-        door = Acceptor(listening, None, asyncio.Protocol, 1)
-        accepting = asyncio.ensure_future(door.serve())
+        acceptor = Acceptor(listening, None, asyncio.Protocol, 1)
+        accepting = asyncio.ensure_future(acceptor.serve())
         await asyncio.sleep(0)
         with socket.create_connection(listening.getsockname()):
-            await asyncio.sleep(0)  # the loop has seen the client, and would accept him after this task's turn
-            door.stop_accepting()
+            await asyncio.sleep(0)  # the loop has seen the connection and would accept it after this step
+            acceptor.stop_accepting()
             accepting.cancel()
             await asyncio.wait([accepting])
             listening.accept()[0].close()

@@ -1,4 +1,4 @@
-"""Several git-receives and blob stores side by side: a push comes to any of them, and none is needed afterwards."""
+"""Several git-receive and blob store instances: any of them can accept a push, and any can be lost afterwards."""
 
 from __future__ import annotations
 
@@ -12,17 +12,18 @@ import msgspec
 import pytest
 
 from buildpack.errors import PushOvertaken
-from buildpack.receive import activator, bundles
-from buildpack.receive import daemon as receive
-from buildpack.receive.bundles import PUSHES, REPOSITORIES, History, Seen
+from buildpack.receive import activator, bundles, daemon
+from buildpack.receive.bundles import PUSHES, REPOSITORIES, BundleStore, StoredChain
 from buildpack.receive.repositories import Repositories
-from buildpack.types import Bundle, Recorded
-from controller.blobstore import client as shelf
+from buildpack.types import Bundle, BundleChain
+from controller.blobstore import client as blobstore_client
 from controller.blobstore.client import Shelf
 from controller.state.store import ControllerStore
 from discovery.client import Store
 from tests.buildpack.conftest import BLOBSTORE_KEY, DEADLINE_S, Cluster, Git, Server
+from tests.buildpack.fakes import wait_for_build_output
 from tests.buildpack.stores import ADDRESS, Stores
+from tests.support.waiting import async_wait_until
 
 
 class Nodes:
@@ -39,43 +40,43 @@ class Nodes:
         await self.stores.start(name, key=BLOBSTORE_KEY)
         settings = self.cluster.settings(ADDRESS, self.scratch / name / "repos")
         stack = self._running[name] = AsyncExitStack()
-        self.ports[name] = await stack.enter_async_context(receive.running(settings, activator.listen("127.0.0.1", 0)))
+        self.ports[name] = await stack.enter_async_context(daemon.running(settings, activator.listen("127.0.0.1", 0)))
 
     async def stop(self, name: str) -> None:
         await self._running.pop(name).aclose()
         await self.stores.stop(name)
 
     async def lose(self, name: str) -> None:
-        """End a node and its disk."""
+        """Stop a node and delete its disk."""
         await self.stop(name)
         shutil.rmtree(self.scratch / name)
 
     def at(self, name: str) -> Server:
-        """Return what a client needs to speak to one node."""
-        folder = self.scratch / name
-        return Server(self.ports[name], self.cluster.controller, folder / "repos", folder, self.scratch, 0)
+        """Return the `Server` for connecting to one node."""
+        directory = self.scratch / name
+        return Server(self.ports[name], self.cluster.controller, directory / "repos", directory, self.scratch, 0)
 
     async def push(self, name: str, git: Git, *refs: str) -> None:
         pushed = await git("push", self.at(name).url("example"), *(refs or ("main",)))
         assert pushed.status == 0, pushed.text
 
     async def log(self, name: str) -> list[str]:
-        """Return the subjects of the commits that a clone from this node has."""
+        """Clone from a node and return the commit subjects, newest first."""
         git = self.at(name).git(f"clone-{len(list(self.scratch.glob('home/*')))}")
         cloned = await git("clone", "--quiet", self.at(name).url("example"), ".")
         assert cloned.status == 0, cloned.text
         return (await git("log", "--format=%s")).text.split()
 
-    async def recorded(self) -> Recorded:
+    async def chain(self) -> BundleChain:
         async with Store(self.cluster.store_url) as store:
             (kv,) = (await store.range(REPOSITORIES)).items
-        return msgspec.json.decode(kv.value, type=Recorded)
+        return msgspec.json.decode(kv.value, type=BundleChain)
 
 
 @pytest.fixture
 async def nodes(tmp_path: Path, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Nodes]:
     nodes = Nodes(tmp_path, cluster, Stores(tmp_path))
-    monkeypatch.setattr(shelf, "resolve", nodes.stores.resolve)
+    monkeypatch.setattr(blobstore_client, "resolve", nodes.stores.resolve)
     cluster.controller.add_app("example")
     for name in ("one", "two"):
         await nodes.start(name)
@@ -89,7 +90,7 @@ async def _commit(git: Git, subject: str) -> None:
     assert (await git("commit", "--amend", "--quiet", "-m", subject)).status == 0
 
 
-async def test_a_push_is_everywhere_and_outlives_any_node(nodes: Nodes) -> None:
+async def test_push_is_visible_on_all_nodes_and_survives_node_loss(nodes: Nodes) -> None:
     git = nodes.at("one").git()
     await _commit(git, "first")
     await git("tag", "v1")
@@ -105,53 +106,51 @@ async def test_a_push_is_everywhere_and_outlives_any_node(nodes: Nodes) -> None:
     await nodes.push("three", git)
     await nodes.lose("one")
     assert await nodes.log("three") == ["third", "second", "first"]
-    assert len((await nodes.recorded()).bundles) > 1
+    assert len((await nodes.chain()).bundles) > 1
 
 
-async def test_two_pushes_at_once_through_two_nodes(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bundles, "CLAIM_S", 0.5)
+async def test_concurrent_pushes_through_two_nodes_are_serialized(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bundles, "LOCK_TIMEOUT_S", 0.5)
     quick = nodes.cluster.controller.command
     nodes.cluster.controller.command = lambda new: ["sh", "-c", 'echo working; sleep 5; exec "$0" "$@"', *quick(new)]
     git, other = nodes.at("one").git(), nodes.at("two").git("other")
     await _commit(git, "mine")
     await _commit(other, "theirs")
     first = await git.start("push", nodes.at("one").url("example"), "main")
-    async with asyncio.timeout(DEADLINE_S):
-        while not nodes.cluster.controller.jobs:
-            await asyncio.sleep(0.02)
+    await async_wait_until("the build has started", lambda: nodes.cluster.controller.jobs, DEADLINE_S)
     second = await other("push", nodes.at("two").url("example"), "main")
     assert second.status != 0
     assert "another push is in progress" in second.text
-    said, _ = await asyncio.wait_for(first.communicate(), DEADLINE_S)
-    assert first.returncode == 0, said.decode()
+    output, _ = await asyncio.wait_for(first.communicate(), DEADLINE_S)
+    assert first.returncode == 0, output.decode()
     second = await other("push", nodes.at("two").url("example"), "main")
     assert second.status != 0
     assert "fetch first" in second.text
     assert nodes.cluster.controller.stopped == []
 
 
-async def test_a_push_whose_blob_store_dies_says_so_and_the_next_one_works(nodes: Nodes) -> None:
+async def test_blob_store_failure_is_reported_and_next_push_succeeds(nodes: Nodes) -> None:
     controller, quick = nodes.cluster.controller, nodes.cluster.controller.command
     controller.command = lambda new: ["sh", "-c", 'echo working; sleep 2; exec "$0" "$@"', *quick(new)]
     git = nodes.at("one").git()
     await _commit(git, "first")
     push = await git.start("push", nodes.at("one").url("example"), "main")
-    async with asyncio.timeout(DEADLINE_S):
-        while not (controller.jobs and controller.jobs["job-0"].lines):
-            await asyncio.sleep(0.02)
+    await wait_for_build_output(controller)
     source = controller.jobs["job-0"].new.env["SOURCE_URL"]
     (used,) = [name for name in ("one", "two") if source.startswith(nodes.stores.place(name) + "/")]
     await nodes.stores.stop(used)
-    said, _ = await asyncio.wait_for(push.communicate(), DEADLINE_S)
+    output, _ = await asyncio.wait_for(push.communicate(), DEADLINE_S)
     assert push.returncode != 0
-    assert "the source: the blob store cannot be reached" in said.decode()
-    assert "push again" in said.decode()
+    assert "Failed to download the source: the blob store is unreachable" in output.decode()
+    assert "Push again" in output.decode()
     await nodes.push("one", git)
     await nodes.stores.start(used, key=BLOBSTORE_KEY)
     assert await nodes.log("two") == ["first"]
 
 
-async def test_a_repository_from_before_is_recorded_by_itself(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unrecorded_local_repository_is_stored_at_startup(nodes: Nodes) -> None:
     git = nodes.at("one").git()
     await _commit(git, "old")
     await nodes.stop("one")
@@ -159,35 +158,38 @@ async def test_a_repository_from_before_is_recorded_by_itself(nodes: Nodes, monk
     bare.parent.mkdir(exist_ok=True)
     assert (await git("clone", "--quiet", "--bare", ".", str(bare))).status == 0
     await nodes.start("one")
-    async with asyncio.timeout(DEADLINE_S), Store(nodes.cluster.store_url) as store:
-        while not (await store.range(REPOSITORIES)).items:
-            await asyncio.sleep(0.05)
+    async with Store(nodes.cluster.store_url) as store:
+        await async_wait_until("the repository is recorded", lambda: store.get(REPOSITORIES + "id-example"), DEADLINE_S)
     assert await nodes.log("two") == ["old"]
 
 
-async def test_bundles_stay_few_and_lost_ones_are_kept_anew(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_bundle_count_is_limited_and_lost_bundles_are_restored(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(bundles, "BUNDLES_MAX", 2)
     git = nodes.at("one").git()
     for subject in ("a", "b", "c", "d"):
         await _commit(git, subject)
         await nodes.push("one", git)
-        assert len((await nodes.recorded()).bundles) <= 2
-    before = await nodes.recorded()
+        assert len((await nodes.chain()).bundles) <= 2
+    before = await nodes.chain()
     for name in ("one", "two"):
         shutil.rmtree(nodes.scratch / name / "sha256")
         (nodes.scratch / name / "sha256").mkdir()
     refused = await git("clone", nodes.at("two").url("example"), "copy")
     assert "no reachable node has this app's repository" in refused.text
-    monkeypatch.setattr(receive, "TIDY_EVERY_S", 0.1)
+    monkeypatch.setattr(daemon, "CLEANUP_INTERVAL_S", 0.1)
     await nodes.stop("one")
     await nodes.start("one")
-    async with asyncio.timeout(DEADLINE_S):
-        while await nodes.recorded() == before:
-            await asyncio.sleep(0.05)
+
+    async def is_restored() -> bool:
+        return await nodes.chain() != before
+
+    await async_wait_until("a new bundle is recorded", is_restored, DEADLINE_S)
     assert await nodes.log("two") == ["d", "c", "b", "a"]
 
 
-async def test_a_damaged_copy_is_made_anew(nodes: Nodes) -> None:
+async def test_damaged_local_copy_is_rebuilt(nodes: Nodes) -> None:
     git = nodes.at("one").git()
     await _commit(git, "first")
     await nodes.push("one", git)
@@ -201,36 +203,36 @@ async def test_a_damaged_copy_is_made_anew(nodes: Nodes) -> None:
     assert await nodes.log("two") == ["second", "first"]
 
 
-async def test_branches_that_git_could_not_set_are_refused_before_the_build(nodes: Nodes) -> None:
+async def test_conflicting_refs_are_refused_before_build(nodes: Nodes) -> None:
     git = nodes.at("one").git()
     await _commit(git, "first")
     pushed = await git("push", nodes.at("one").url("example"), "main", "main:refs/heads/x", "main:refs/heads/x/y")
     assert pushed.status != 0
-    assert "git cannot set these branches and tags" in pushed.text
+    assert "git cannot update these branches and tags" in pushed.text
     assert nodes.cluster.controller.jobs == {}
 
 
-async def test_who_has_not_seen_the_last_push_records_none(tmp_path: Path, cluster: Cluster) -> None:
+async def test_record_with_stale_revision_is_refused(tmp_path: Path, cluster: Cluster) -> None:
     async with Store(cluster.store_url) as store:
-        known = History(store, Shelf("", "key"), Repositories(tmp_path, tmp_path, reserve_bytes=0))
+        bundle_store = BundleStore(store, Shelf("", "key"), Repositories(tmp_path, tmp_path, reserve_bytes=0))
         first, second = (
-            Recorded(bundles=(Bundle(digest=d, size_bytes=1, state=d),), head="refs/heads/main") for d in "ab"
+            BundleChain(bundles=(Bundle(digest=d, size_bytes=1, state=d),), head="refs/heads/main") for d in "ab"
         )
-        for _ in range(2):  # the answer to the first may have been lost
-            await known.record("id", Seen(), first)
+        for _ in range(2):  # a retry after a lost response must succeed
+            await bundle_store.record("id", StoredChain(), first)
         with pytest.raises(PushOvertaken):
-            await known.record("id", Seen(), second)
-        assert await known.all() == {"id": first}
+            await bundle_store.record("id", StoredChain(), second)
+        assert await bundle_store.all() == {"id": first}
 
 
-async def test_a_claim_ends_with_its_git_receive(tmp_path: Path, cluster: Cluster) -> None:
-    """As a kill leaves it: nobody renews the lease."""
-    said: list[str] = []
+async def test_push_lock_of_dead_instance_expires(tmp_path: Path, cluster: Cluster) -> None:
+    """A killed git-receive leaves a lock whose lease is no longer renewed."""
+    output: list[str] = []
     async with Store(cluster.store_url) as store:
-        known = History(store, Shelf("", "key"), Repositories(tmp_path, tmp_path, reserve_bytes=0))
+        bundle_store = BundleStore(store, Shelf("", "key"), Repositories(tmp_path, tmp_path, reserve_bytes=0))
         await store.create(PUSHES + "id", b"", lease=await store.lease_grant(2))
-        async with asyncio.timeout(15), known.claimed("id", said.append):
-            assert said == ["Waiting for another push to this app"]
+        async with asyncio.timeout(15), bundle_store.push_lock("id", output.append):
+            assert output == ["Waiting for another push to this app"]
         assert (await store.range(PUSHES)).items == []
 
 

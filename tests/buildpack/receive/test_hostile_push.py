@@ -20,7 +20,9 @@ def packet(text: str) -> bytes:
 
 
 def pack_of(git: Git) -> bytes:
-    return subprocess.check_output(["git", "pack-objects", "--revs", "--stdout", "-q"], input=b"HEAD\n", cwd=git.folder)
+    return subprocess.check_output(
+        ["git", "pack-objects", "--revs", "--stdout", "-q"], input=b"HEAD\n", cwd=git.directory
+    )
 
 
 async def send(server: Server, command: str, data: bytes) -> str:
@@ -46,14 +48,14 @@ async def test_object_id_that_starts_with_a_dash_never_reaches_git(server: Serve
     marker = server.scratch / "marker"
     ref = f"refs/heads/main\n{ZERO} --output={marker} refs/tags/x"
     commands = packet(f"shallow {commit}") + packet(f"{ZERO} {commit} {ref}\0report-status") + b"0000"
-    answer = await send(server, "git-receive-pack example", commands + pack)
+    response = await send(server, "git-receive-pack example", commands + pack)
     assert not marker.exists()
-    assert "invalid ref" in answer
+    assert "invalid ref" in response
     assert not server.controller.releases
 
 
 async def test_limited_key_cannot_tell_which_apps_exist(server: Server) -> None:
-    server.hold("key", server.controller.add_app("own").id)
+    server.restrict_key("key", server.controller.add_app("own").id)
     before = await send(server, "git-upload-pack other", b"0000")
     server.controller.add_app("other")
     assert await send(server, "git-upload-pack other", b"0000") == before
@@ -63,14 +65,16 @@ async def test_limited_key_cannot_tell_which_apps_exist(server: Server) -> None:
 def commit_repeated(git: Git, content: bytes, depth: int) -> str:
     """Return a tiny commit that has 10**depth copies of one file."""
 
-    def run(*words: str, given: bytes = b"") -> str:
+    def run(*arguments: str, stdin: bytes = b"") -> str:
         return (
-            subprocess.check_output(["git", *words], input=given, cwd=git.folder, env=git.environment).decode().strip()
+            subprocess.check_output(["git", *arguments], input=stdin, cwd=git.directory, env=git.environment)
+            .decode()
+            .strip()
         )
 
-    entry = "100644 blob " + run("hash-object", "-w", "--stdin", given=content)
+    entry = "100644 blob " + run("hash-object", "-w", "--stdin", stdin=content)
     for _ in range(depth):
-        entry = "040000 tree " + run("mktree", given="".join(f"{entry}\t{n}\n" for n in range(10)).encode())
+        entry = "040000 tree " + run("mktree", stdin="".join(f"{entry}\t{n}\n" for n in range(10)).encode())
     return run("commit-tree", "-m", "many", entry.split()[-1])
 
 

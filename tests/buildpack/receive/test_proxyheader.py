@@ -13,7 +13,7 @@ REST = b"SSH-2.0-test\r\n"
 
 
 def header(address: str, token: str = ROUTER_TOKEN) -> bytes:
-    """What HAProxy sends with `send-proxy-v2 proxy-v2-options unique-id` (tests/router compares)."""
+    """Return the header that HAProxy sends with `send-proxy-v2 proxy-v2-options unique-id`."""
     family, code = (socket.AF_INET6, 0x21) if ":" in address else (socket.AF_INET, 0x11)
     body = 2 * socket.inet_pton(family, address) + struct.pack("!HH", 40000, 2222)
     unique_id = proxyheader.signature_of(socket.inet_pton(family, address), token)
@@ -22,7 +22,7 @@ def header(address: str, token: str = ROUTER_TOKEN) -> bytes:
 
 
 @pytest.mark.parametrize("address", ["203.0.113.7", "2001:db8::7"])
-def test_the_address_is_read_once_the_header_is_complete(address: str) -> None:
+def test_address_is_returned_once_header_is_complete(address: str) -> None:
     whole = header(address)
     assert all(proxyheader.read(whole[:end], ROUTER_TOKEN) is None for end in range(len(whole)))
     assert proxyheader.read(whole + REST, ROUTER_TOKEN) == (address, REST)
@@ -34,21 +34,21 @@ REFUSED = {
     "no token": header("203.0.113.7", ""),
     "the signature of another address": GOOD[:16] + b"\x0a" + GOOD[17:],
     "no field at all": GOOD[:14] + b"\0\x0c" + GOOD[16:28],
-    "a proxy's own connection": GOOD[:12] + b"\x20\0" + GOOD[14:],
-    "version 1 behind the signature": GOOD[:12] + b"\x11" + GOOD[13:],
+    "the LOCAL command": GOOD[:12] + b"\x20\0" + GOOD[14:],
+    "version 1 after the signature": GOOD[:12] + b"\x11" + GOOD[13:],
     "too long": GOOD[:14] + b"\xff\xff",
     "too short for its addresses": GOOD[:14] + b"\0\x04" + GOOD[16:],
-    "a field that is cut off": GOOD[:14] + b"\0\x10" + GOOD[16:],
+    "a truncated field": GOOD[:14] + b"\0\x10" + GOOD[16:],
     "a field that is longer than the header": GOOD[:30] + b"\xff" + GOOD[31:],
 }
 
 
 @pytest.mark.parametrize("data", REFUSED.values(), ids=REFUSED)
-def test_anything_else_is_refused(data: bytes) -> None:
+def test_invalid_header_is_refused(data: bytes) -> None:
     with pytest.raises(HeaderRefused):
         proxyheader.read(data, ROUTER_TOKEN)
 
 
-def test_without_a_token_of_our_own_none_is_right() -> None:
+def test_all_headers_are_refused_without_configured_token() -> None:
     with pytest.raises(HeaderRefused):
         proxyheader.read(header("203.0.113.7", ""), "")

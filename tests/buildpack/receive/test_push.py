@@ -5,45 +5,45 @@ from pathlib import Path
 import pytest
 
 from buildpack.errors import PushRefused
-from buildpack.receive.push import HookRequest, Wanted, decide
+from buildpack.receive.push import HookRequest, PushTarget, select_target
 
 NONE, A, B = "0" * 40, "a" * 40, "b" * 40
 
 
-def test_main_or_master_deploys_with_tags_and_other_branches_along() -> None:
-    assert decide([f"{NONE} {A} refs/heads/main"]) == Wanted(A, "main")
-    assert decide([f"{B} {A} refs/heads/master", f"{NONE} {B} refs/tags/v1"]) == Wanted(A, "master")
-    assert decide([f"{NONE} {B} refs/heads/feature", f"{NONE} {A} refs/heads/main"]) == Wanted(A, "main")
-    assert decide([f"{NONE} {A} refs/heads/main", f"{NONE} {A} refs/heads/master"]) == Wanted(A, "main")
+def test_main_or_master_is_deployed_when_pushed_with_other_refs() -> None:
+    assert select_target([f"{NONE} {A} refs/heads/main"]) == PushTarget(A, "main")
+    assert select_target([f"{B} {A} refs/heads/master", f"{NONE} {B} refs/tags/v1"]) == PushTarget(A, "master")
+    assert select_target([f"{NONE} {B} refs/heads/feature", f"{NONE} {A} refs/heads/main"]) == PushTarget(A, "main")
+    assert select_target([f"{NONE} {A} refs/heads/main", f"{NONE} {A} refs/heads/master"]) == PushTarget(A, "main")
 
 
 @pytest.mark.parametrize(
-    ("updates", "words"),
+    ("updates", "message"),
     [
         ([f"{NONE} {A} refs/heads/caf\ufffd"], "not UTF-8"),
         ([], "must include a change"),
         ([f"{NONE} {A} refs/heads/feature"], "must include a change"),
         ([f"{NONE} {A} refs/tags/main"], "must include a change"),
         ([f"{NONE} {A} refs/heads/x/main"], "must include a change"),
-        ([f"{A} {NONE} refs/heads/main"], "cannot be removed"),
+        ([f"{A} {NONE} refs/heads/main"], "cannot be deleted"),
         ([f"{NONE} {A} refs/heads/main", f"{NONE} {B} refs/heads/master"], "different commits"),
-        ([f"{NONE} {A} refs/heads/main", f"{NONE} {B} refs/tags/{'d/' * 1500}x"], "more than 255 letters"),
+        ([f"{NONE} {A} refs/heads/main", f"{NONE} {B} refs/tags/{'d/' * 1500}x"], "longer than 255 characters"),
     ],
 )
-def test_anything_else_is_refused(updates: list[str], words: str) -> None:
-    with pytest.raises(PushRefused, match=words):
-        decide(updates)
+def test_undeployable_push_is_refused(updates: list[str], message: str) -> None:
+    with pytest.raises(PushRefused, match=message):
+        select_target(updates)
 
 
-def test_with_review_apps_one_other_branch_deploys_or_branches_are_deleted() -> None:
+def test_review_apps_allow_pushing_one_other_branch_or_deleting_branches() -> None:
     new, gone = f"{NONE} {A} refs/heads/fix/it", f"{B} {NONE} refs/heads/old"
-    assert decide([new, gone], has_reviews=True) == Wanted(A, "fix/it")
-    assert decide([new, f"{NONE} {B} refs/heads/main"], has_reviews=True) == Wanted(B, "main")
-    assert decide([gone], has_reviews=True) is None
+    assert select_target([new, gone], has_reviews=True) == PushTarget(A, "fix/it")
+    assert select_target([new, f"{NONE} {B} refs/heads/main"], has_reviews=True) == PushTarget(B, "main")
+    assert select_target([gone], has_reviews=True) is None
     with pytest.raises(PushRefused, match="one branch"):
-        decide([new, f"{NONE} {A} refs/heads/other"], has_reviews=True)
-    with pytest.raises(PushRefused, match="cannot be removed"):
-        decide([f"{A} {NONE} refs/heads/main"], has_reviews=True)
+        select_target([new, f"{NONE} {A} refs/heads/other"], has_reviews=True)
+    with pytest.raises(PushRefused, match="cannot be deleted"):
+        select_target([f"{A} {NONE} refs/heads/main"], has_reviews=True)
 
 
 @pytest.mark.parametrize(

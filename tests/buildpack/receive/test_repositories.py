@@ -10,25 +10,26 @@ import pytest
 from buildpack.receive.repositories import Repositories
 from controller.blobstore.errors import DiskFull
 from discovery.wire.errors import Invalid
+from tests.support.waiting import async_wait_until
 
 
-def _repositories(folder: Path, reserve_bytes: int = 0) -> Repositories:
-    repositories = Repositories(folder / "repos", folder / "hooks", reserve_bytes=reserve_bytes)
+def _repositories(directory: Path, reserve_bytes: int = 0) -> Repositories:
+    repositories = Repositories(directory / "repos", directory / "hooks", reserve_bytes=reserve_bytes)
     repositories.open()
     return repositories
 
 
-async def test_a_repository_is_made_once_and_survives_a_restart(tmp_path: Path) -> None:
-    made = await _repositories(tmp_path).prepare("some-id")
-    (made / "mark").touch()
+async def test_repository_is_created_once_and_survives_restart(tmp_path: Path) -> None:
+    created = await _repositories(tmp_path).prepare("some-id")
+    (created / "mark").touch()
     again = await _repositories(tmp_path).prepare("some-id")
-    assert again == made
-    assert (made / "mark").exists()
-    assert (made / "HEAD").read_text() == "ref: refs/heads/master\n"
-    assert not (made / "hooks").exists()
+    assert again == created
+    assert (created / "mark").exists()
+    assert (created / "HEAD").read_text() == "ref: refs/heads/master\n"
+    assert not (created / "hooks").exists()
 
 
-async def test_what_a_crash_left_is_removed_at_start(tmp_path: Path) -> None:
+async def test_crash_leftovers_are_removed_at_startup(tmp_path: Path) -> None:
     repository = await _repositories(tmp_path).prepare("some-id")
     (repository / "objects" / "tmp_objdir-incoming-x").mkdir()
     (repository / "objects" / "tmp_objdir-incoming-x" / "pack").touch()
@@ -42,19 +43,19 @@ async def test_what_a_crash_left_is_removed_at_start(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("id", ["", "..", "../x", "a/b", "-x", "x" * 64, "x\n"])
-async def test_an_id_that_is_no_folder_name_is_refused(tmp_path: Path, id: str) -> None:
+async def test_unsafe_app_id_is_refused(tmp_path: Path, id: str) -> None:
     with pytest.raises(Invalid):
         await _repositories(tmp_path).prepare(id)
 
 
-async def test_a_removed_repository_is_gone(tmp_path: Path) -> None:
+async def test_remove_deletes_repository(tmp_path: Path) -> None:
     repositories = _repositories(tmp_path)
     await repositories.prepare("some-id")
     await repositories.remove("some-id")
     assert list((tmp_path / "repos").iterdir()) == []
 
 
-def test_a_disk_that_is_almost_full_takes_no_push(tmp_path: Path) -> None:
+def test_almost_full_disk_refuses_push(tmp_path: Path) -> None:
     with pytest.raises(DiskFull, match="the disk of the git server is full"):
         _repositories(tmp_path, reserve_bytes=2**60).check_space()
 
@@ -62,18 +63,17 @@ def test_a_disk_that_is_almost_full_takes_no_push(tmp_path: Path) -> None:
 def _commit_noise(tree: Path) -> None:
     tree.mkdir()
     (tree / "noise").write_bytes(random.Random(1).randbytes(8_000_000))
-    who = ("-c", "user.name=a", "-c", "user.email=a@example.test")
-    for words in (("init", "-q"), ("add", "."), (*who, "commit", "-q", "-m", "all")):
-        subprocess.run(["git", *words], cwd=tree, check=True)
+    identity = ("-c", "user.name=a", "-c", "user.email=a@example.test")
+    for arguments in (("init", "-q"), ("add", "."), (*identity, "commit", "-q", "-m", "all")):
+        subprocess.run(["git", *arguments], cwd=tree, check=True)
 
 
-async def test_who_takes_only_the_begin_of_an_archive_need_not_wait_for_the_rest(tmp_path: Path) -> None:
+async def test_closing_partly_read_archive_does_not_hang(tmp_path: Path) -> None:
     repositories = _repositories(tmp_path)
     _commit_noise(tmp_path / "tree")
     archive = repositories.archive(tmp_path / "tree" / ".git", "HEAD", {})
     async with asyncio.timeout(60):
         assert await anext(archive)
         pipe = archive.ag_frame.f_locals["process"].stdout  # type: ignore[attr-defined]
-        while not pipe._paused:  # git has filled what is kept of it, and the pipe
-            await asyncio.sleep(0.01)
+        await async_wait_until("git has filled the read buffer", lambda: pipe._paused)
         await archive.aclose()  # type: ignore[attr-defined]

@@ -55,9 +55,9 @@ async def test_key_deploys_code_and_keeps_the_settings(
     async def discard_output(_: str) -> None:
         pass
 
-    source = build.Source(app=app, commit="a" * 40, branch="main", pusher="", content=empty_archive())
+    source = build.BuildSource(app=app, commit="a" * 40, branch="main", pusher="", content=empty_archive())
     release = await build.Builder(pusher, Shelf("", ""), settings).deploy(
-        source, build.Built(result, slug, {}), discard_output
+        source, build.BuildOutput(result, slug, {}), discard_output
     )
     assert (await client.current_release(app.id)).id == release.id
 

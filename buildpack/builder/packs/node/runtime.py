@@ -1,7 +1,6 @@
-"""Finds the Node.js that an app asks for, and puts it into the app if the stack's own does not fit.
+"""Select the app's Node.js version, and install it in the app if the stack's version does not match.
 
-The version comes from `engines.node`, `.nvmrc` or `.node-version`; npm's registry has all of them. Called by
-`packs.nodejs`; standard library, `node` and `npm` only.
+The version comes from `engines.node`, `.nvmrc` or `.node-version`. Binaries are downloaded from the npm registry.
 """
 
 from __future__ import annotations
@@ -16,105 +15,104 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from buildpack.builder import context as contract
-from buildpack.builder import debian, output
-from buildpack.builder.errors import BuildRefused
+from buildpack.builder import context, debian, output
+from buildpack.builder.errors import BuildError
 
 HOME = Path(".hostd/node")
-"""Where an app has its own Node and package manager; `bin` is on the path of its processes."""
+"""Where the app's Node and package manager are installed. Its `bin` is on the app's `PATH`."""
 _OLDEST_NODE_FOR_NPM = 18
 _SETTINGS = ("NODE_OPTIONS", "NPM_CONFIG_", "npm_config_", "YARN_")
 
 
 @dataclass(frozen=True)
-class Node:
-    """The Node.js of an app; its headers are in `prefix/include`."""
+class NodeRuntime:
+    """A Node.js installation. Its headers are in `prefix/include`."""
 
     version: str
     prefix: Path
 
 
-def wanted_range(app: Path, package: Mapping[str, Any]) -> str:
-    """Return the Node range that the app asks for, empty if it does not care."""
-    engine = contract.section(package, "engines").get("node")
+def requested_range(app: Path, package: Mapping[str, Any]) -> str:
+    """Return the Node version range that the app requests, or an empty string for any version."""
+    engine = context.section(package, "engines").get("node")
     if isinstance(engine, str) and engine.strip():
         return engine.strip()
     for name in (".nvmrc", ".node-version"):
         file = app / name
         if file.is_file():
-            wanted = contract.first_line(file)
-            return "" if wanted in ("node", "stable", "lts/*", "*") else wanted.removeprefix("v")
+            requested = context.first_line(file)
+            return "" if requested in ("node", "stable", "lts/*", "*") else requested.removeprefix("v")
     return ""
 
 
-def provide_node(shop: contract.Workshop, wanted: str) -> Node:
-    """Return the Node to use: the stack's, or one put into the app. Raises `BuildRefused`."""
-    program = _stack_program(shop, "node")
-    own = subprocess.check_output([program, "--version"], text=True).strip().removeprefix("v")
-    output.step(f"Requested node range: {wanted}" if wanted else "No node version requested: using the stack's")
-    if not wanted or pick_version([own], wanted, shop):
-        output.step(f"Resolved node version: {own}")
-        return Node(own, program.parent.parent)
+def provide_node(ctx: context.BuildContext, requested: str) -> NodeRuntime:
+    """Return the stack's Node if it is in the range, or else install one in the app. Raises `BuildError`."""
+    program = _stack_program(ctx, "node")
+    stack_version = subprocess.check_output([program, "--version"], text=True).strip().removeprefix("v")
+    output.step(f"Requested node range: {requested}" if requested else "No node version specified, using the default")
+    if not requested or pick_version([stack_version], requested, ctx):
+        output.step(f"Resolved node version: {stack_version}")
+        return NodeRuntime(stack_version, program.parent.parent)
     version = pick_version(
-        [kept.name for kept in (shop.cache / "node").glob("*") if debian.is_recent(kept)], wanted, shop
+        [cached.name for cached in (ctx.cache / "node").glob("*") if debian.is_recent(cached)], requested, ctx
     )
     if not version:
-        available = _published_versions(shop)
-        version = pick_version(available, wanted, shop)
+        available = _published_versions(ctx)
+        version = pick_version(available, requested, ctx)
         if not version:
-            raise _no_such_version(wanted, own, available)
+            raise _no_such_version(requested, stack_version, available)
     output.step(f"Resolved node version: {version}")
-    return Node(version, _install_node(shop, version))
+    return NodeRuntime(version, _install_node(ctx, version))
 
 
-def _stack_program(shop: contract.Workshop, name: str) -> Path:
-    found = shutil.which(name, path=shop.environment.get("PATH"))
-    if found is None:
-        raise BuildRefused(f"the stack has no {name}: the builder's image is broken")
-    return Path(found)
+def _stack_program(ctx: context.BuildContext, name: str) -> Path:
+    path = shutil.which(name, path=ctx.environment.get("PATH"))
+    if path is None:
+        raise BuildError(f"The build image is broken: {name} is missing")
+    return Path(path)
 
 
-def _npm_script(shop: contract.Workshop) -> Path:
-    return _stack_program(shop, "npm").resolve()
+def _npm_script(ctx: context.BuildContext) -> Path:
+    return _stack_program(ctx, "npm").resolve()
 
 
-def stack_npm(shop: contract.Workshop) -> list[str]:
-    """Return how to call the stack's npm, whatever Node the app has."""
-    return [str(_stack_program(shop, "node")), str(_npm_script(shop))]
+def stack_npm(ctx: context.BuildContext) -> list[str]:
+    """Return the command that runs the stack's npm with the stack's Node."""
+    return [str(_stack_program(ctx, "node")), str(_npm_script(ctx))]
 
 
-def npm_version(shop: contract.Workshop) -> str:
+def npm_version(ctx: context.BuildContext) -> str:
     """Return the version of the stack's npm."""
-    return str(json.loads((_npm_script(shop).parent.parent / "package.json").read_text("utf-8"))["version"])
+    return str(json.loads((_npm_script(ctx).parent.parent / "package.json").read_text("utf-8"))["version"])
 
 
-def pick_version(versions: Sequence[str], wanted: str, shop: contract.Workshop) -> str:
-    """Return the highest version in the range, as npm's own semver reads it; empty if none. Raises `BuildRefused`."""
-    semver = _npm_script(shop).parent.parent / "node_modules" / "semver"
+def pick_version(versions: Sequence[str], requested: str, ctx: context.BuildContext) -> str:
+    """Return the highest version in the range according to npm's semver, or an empty string. Raises `BuildError`."""
+    semver = _npm_script(ctx).parent.parent / "node_modules" / "semver"
     script = (
         "const s=require(process.argv[1]);const i=JSON.parse(require('fs').readFileSync(0,'utf8'));"
-        "if(s.validRange(i.wanted)===null){process.exit(3)}"
-        "console.log(s.maxSatisfying(i.versions,i.wanted)||'')"
+        "if(s.validRange(i.range)===null){process.exit(3)}"
+        "console.log(s.maxSatisfying(i.versions,i.range)||'')"
     )
-    question = json.dumps({"wanted": wanted, "versions": list(versions)})
-    answer = shop.ask(str(_stack_program(shop, "node")), "-e", script, str(semver), input=question)
-    if answer.returncode == 3:
-        raise BuildRefused(f"{wanted!r} is not a version range", "for example 22.x or >=20")
-    if answer.returncode != 0:
-        raise BuildRefused(f"versions cannot be compared: {answer.stderr.strip()[-300:]}")
-    return answer.stdout.strip()
+    query = json.dumps({"range": requested, "versions": list(versions)})
+    result = ctx.capture(str(_stack_program(ctx, "node")), "-e", script, str(semver), input=query)
+    if result.returncode == 3:
+        raise BuildError(f"{requested!r} is not a version range", "Examples: 22.x, >=20")
+    if result.returncode != 0:
+        raise BuildError(f"Failed to compare versions: {result.stderr.strip()[-300:]}")
+    return result.stdout.strip()
 
 
-def for_registry(shop: contract.Workshop) -> contract.Workshop:
-    """Return the workshop in which npm fetches what the build itself needs."""
-    settings = {name: value for name, value in shop.app_environment.items() if name.startswith(_SETTINGS)}
-    return replace(shop, environment={**settings, **shop.environment, **npm_settings(shop)})
+def for_registry(ctx: context.BuildContext) -> context.BuildContext:
+    """Return a context in which npm can download build tools with the app's registry settings."""
+    settings = {name: value for name, value in ctx.app_environment.items() if name.startswith(_SETTINGS)}
+    return replace(ctx, environment={**settings, **ctx.environment, **npm_settings(ctx)})
 
 
-def npm_settings(shop: contract.Workshop) -> dict[str, str]:
-    """Return npm's settings in a build."""
+def npm_settings(ctx: context.BuildContext) -> dict[str, str]:
+    """Return npm's configuration for a build, as environment variables."""
     return {
-        "npm_config_cache": str(shop.cache / "npm"),
+        "npm_config_cache": str(ctx.cache / "npm"),
         "npm_config_fund": "false",
         "npm_config_audit": "false",
         "npm_config_update_notifier": "false",
@@ -127,72 +125,74 @@ def _node_package() -> str:
     return f"node-linux-{names.get(platform.machine(), platform.machine())}"
 
 
-def _published_versions(shop: contract.Workshop) -> list[str]:
-    """Return the versions of Node that npm's registry has, none if it cannot be reached."""
-    answer = for_registry(shop).ask(*stack_npm(shop), "view", _node_package(), "versions", "--json", timeout=120)
+def _published_versions(ctx: context.BuildContext) -> list[str]:
+    """Return the Node versions in the npm registry, or none if it is unreachable."""
+    result = for_registry(ctx).capture(*stack_npm(ctx), "view", _node_package(), "versions", "--json", timeout=120)
     try:
-        versions = json.loads(answer.stdout) if answer.returncode == 0 else []
+        versions = json.loads(result.stdout) if result.returncode == 0 else []
     except ValueError:
         versions = []
     return [version for version in versions if isinstance(version, str)] if isinstance(versions, list) else []
 
 
-def _no_such_version(wanted: str, own_version: str, available: Sequence[str]) -> BuildRefused:
+def _no_such_version(requested: str, stack_version: str, available: Sequence[str]) -> BuildError:
     newest = {version.split(".")[0]: version for version in available if "-" not in version}
-    others = f", or from npm {', '.join(newest.values())} and those between" if newest else ""
-    reached = "" if newest else " (the npm registry, which has others, cannot be reached)"
-    return BuildRefused(
-        f"no Node.js version satisfies {wanted!r}", f"there is {own_version} (the stack's own){others}{reached}"
+    if newest:
+        others = f"The npm registry has versions up to {', '.join(newest.values())}."
+    else:
+        others = "Other versions come from the npm registry, which is unreachable."
+    return BuildError(
+        f"No Node.js version satisfies {requested!r}", f"The default version is {stack_version}. {others}"
     )
 
 
-def _install_node(shop: contract.Workshop, version: str) -> Path:
-    """Put a Node into the app; return the folder in the cache that has its headers, too."""
-    kept = shop.cache / "node" / version
-    if not (kept / "bin" / "node").is_file():
+def _install_node(ctx: context.BuildContext, version: str) -> Path:
+    """Install a Node version in the app. Return its cache directory, which also contains the headers."""
+    cached = ctx.cache / "node" / version
+    if not (cached / "bin" / "node").is_file():
         output.step("Downloading and installing node")
-        shutil.rmtree(shop.cache / "node", ignore_errors=True)
-        fresh = shop.cache / "node-new"
-        shutil.rmtree(fresh, ignore_errors=True)
-        fresh.mkdir(parents=True)
-        command = [*stack_npm(shop), "install", "--no-save", "--prefix", str(fresh), f"{_node_package()}@{version}"]
-        for_registry(shop).run(command, f"node {version} cannot be installed", cwd=fresh, silent=True)
-        package = fresh / "node_modules" / _node_package()
-        (kept / "bin").mkdir(parents=True)
+        shutil.rmtree(ctx.cache / "node", ignore_errors=True)
+        staging = ctx.cache / "node-new"
+        shutil.rmtree(staging, ignore_errors=True)
+        staging.mkdir(parents=True)
+        command = [*stack_npm(ctx), "install", "--no-save", "--prefix", str(staging), f"{_node_package()}@{version}"]
+        for_registry(ctx).run(command, f"Failed to install node {version}", cwd=staging, silent=True)
+        package = staging / "node_modules" / _node_package()
+        (cached / "bin").mkdir(parents=True)
         if (package / "include").is_dir():
-            shutil.copytree(package / "include", kept / "include")
-        shutil.copy2(package / "bin" / "node", kept / "bin" / "node.new")
-        (kept / "bin" / "node.new").rename(kept / "bin" / "node")
-        shutil.rmtree(fresh)
+            shutil.copytree(package / "include", cached / "include")
+        shutil.copy2(package / "bin" / "node", cached / "bin" / "node.new")
+        (cached / "bin" / "node.new").rename(cached / "bin" / "node")
+        shutil.rmtree(staging)
     else:
         output.step(f"Using node {version} from the build cache")
-    target = shop.app / HOME / "bin"
+    target = ctx.app / HOME / "bin"
     target.mkdir(parents=True, exist_ok=True)
-    shutil.copy2(kept / "bin" / "node", target / "node")
+    shutil.copy2(cached / "bin" / "node", target / "node")
     if int(version.split(".")[0]) < _OLDEST_NODE_FOR_NPM:
-        _write_npm(shop, target)
-    return kept
+        _write_npm(ctx, target)
+    return cached
 
 
-def _write_npm(shop: contract.Workshop, folder: Path) -> None:
-    """Let the stack's npm run by the stack's Node beside an old one; the scripts that it starts use the old one."""
-    own = _stack_program(shop, "node")
+def _write_npm(ctx: context.BuildContext, directory: Path) -> None:
+    """Write wrappers that run the stack's npm with the stack's Node. The app's scripts still use its older Node."""
+    stack_node = _stack_program(ctx, "node")
     for name in ("npm", "npx"):
-        script = _npm_script(shop).with_name(f"{name}-cli.js")
-        contract.write(folder / name, f'#!/bin/sh\nexec "{own}" "{script}" "$@"\n')
+        script = _npm_script(ctx).with_name(f"{name}-cli.js")
+        context.write(directory / name, f'#!/bin/sh\nexec "{stack_node}" "{script}" "$@"\n')
 
 
-def environment(shop: contract.Workshop, node: Node, root: Path) -> dict[str, str]:
-    """Return the environment of the app's own tools and scripts; `root` has the lock file."""
-    bins = [shop.app / HOME / "bin", shop.app / "node_modules" / ".bin", root / "node_modules" / ".bin"]
-    inherited = shop.environment.get("PATH", "/usr/local/bin:/usr/bin:/bin")
+def environment(ctx: context.BuildContext, node: NodeRuntime, root: Path) -> dict[str, str]:
+    """Return the environment for the app's tools and scripts. `root` is the directory with the lock file."""
+    bins = [ctx.app / HOME / "bin", ctx.app / "node_modules" / ".bin", root / "node_modules" / ".bin"]
+    inherited = ctx.environment.get("PATH", "/usr/local/bin:/usr/bin:/bin")
     has_headers = (node.prefix / "include" / "node").is_dir()
     return {
         "NODE_ENV": "production",
-        **shop.app_environment,
-        **shop.environment,
-        **npm_settings(shop),
+        **ctx.app_environment,
+        **ctx.environment,
+        **npm_settings(ctx),
         "PATH": os.pathsep.join([*dict.fromkeys(map(str, bins)), inherited]),
         "CI": "true",
-        **({"npm_config_nodedir": str(node.prefix)} if has_headers else {}),  # node-gyp downloads none then
+        **({"npm_config_nodedir": str(node.prefix)} if has_headers else {}),  # stops node-gyp from downloading headers
     }

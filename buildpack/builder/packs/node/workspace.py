@@ -1,7 +1,7 @@
-"""Says what belongs together in a repository with several packages; called by `source` and `packs`; reads files only.
+"""Inspect JavaScript workspaces: repositories that contain several packages.
 
-A workspace has one lock file, at its root, for all its members. What a member needs of the others it says in its
-package.json, as the tools of such repositories (Turborepo, Nx) expect it, too.
+A workspace has one lock file at its root. Members declare their dependencies on each other in package.json, as
+Turborepo and Nx also require.
 """
 
 from __future__ import annotations
@@ -19,42 +19,42 @@ _DEPENDENCIES = ("dependencies", "devDependencies", "optionalDependencies", "pee
 
 
 def root_of(app: Path) -> Path | None:
-    """Return the root of the workspace that a folder is part of: that has the lock file, and the folder has none."""
+    """Return the root of the workspace that `app` belongs to, or None. A member has no lock file of its own."""
     if not (app / "package.json").is_file() or any((app / name).exists() for name in LOCKS):
         return None
-    root = next((folder for folder in app.parents if any((folder / name).exists() for name in LOCKS)), app)
+    root = next((directory for directory in app.parents if any((directory / name).exists() for name in LOCKS)), app)
     manifest = root / "package.json"
     has_members = manifest.is_file() and b'"workspaces"' in manifest.read_bytes()
     return root if root != app and (has_members or (root / "pnpm-workspace.yaml").is_file()) else None
 
 
-def folders(root: Path) -> Iterator[Path]:
-    """Yield all folders of a repository, but none of installed packages."""
+def directories(root: Path) -> Iterator[Path]:
+    """Yield every directory under `root`, except `node_modules` and hidden directories."""
     for path, names, _ in os.walk(root):
         names[:] = sorted(name for name in names if name != "node_modules" and not name.startswith("."))
         yield Path(path)
 
 
 def manifests(root: Path) -> dict[Path, dict[str, Any]]:
-    """Return what the package.json of each folder says that has one."""
-    found = {}
-    for folder in folders(root):
-        with suppress(OSError, ValueError):  # there is none, or it is what some test of the app's reads
-            content = json.loads((folder / "package.json").read_text("utf-8-sig"))
+    """Return the parsed package.json of every directory that has one."""
+    by_directory = {}
+    for directory in directories(root):
+        with suppress(OSError, ValueError):  # missing, or invalid like some test fixtures
+            content = json.loads((directory / "package.json").read_text("utf-8-sig"))
             if isinstance(content, dict):
-                found[folder] = content
-    return found
+                by_directory[directory] = content
+    return by_directory
 
 
 def unrelated(root: Path, app: Path) -> list[Path]:
-    """Return the members of a workspace that neither its root nor the app needs, directly or through others."""
-    known = manifests(root)
-    named = {str(content.get("name")): folder for folder, content in known.items()}
-    needed, waiting = set[Path](), [root, app]
-    while waiting:
-        folder = waiting.pop()
-        if folder not in needed:
-            needed.add(folder)
-            wanted = [name for kind in _DEPENDENCIES for name in known.get(folder, {}).get(kind) or ()]
-            waiting += [named[name] for name in wanted if name in named]
-    return [folder for folder in known if not any(other.is_relative_to(folder) for other in needed)]
+    """Return the workspace members that neither the root nor the app depends on, directly or transitively."""
+    by_directory = manifests(root)
+    by_name = {str(content.get("name")): directory for directory, content in by_directory.items()}
+    needed, pending = set[Path](), [root, app]
+    while pending:
+        directory = pending.pop()
+        if directory not in needed:
+            needed.add(directory)
+            dependencies = [name for kind in _DEPENDENCIES for name in by_directory.get(directory, {}).get(kind) or ()]
+            pending += [by_name[name] for name in dependencies if name in by_name]
+    return [directory for directory in by_directory if not any(other.is_relative_to(directory) for other in needed)]
