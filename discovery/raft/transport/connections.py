@@ -12,8 +12,9 @@ A connection starts with a `Hello` in each direction. A frame's length is checke
 that sends an invalid message or stays idle for too long is disconnected. TLS handshakes are limited in duration and
 number, and the oldest is dropped first.
 
-A member that connects from a new address is dialled there immediately, because the membership cannot record the new
-address until a quorum can communicate.
+The address that a connected member announces takes precedence over the membership, for two reasons. The membership
+cannot record a new address until a quorum can communicate. And a member that is replaying the log adopts old
+memberships, which may omit the current leader or list it at a former address.
 """
 
 from __future__ import annotations
@@ -292,6 +293,9 @@ class PeerTransport:
         self._unlisted = {id: address for id, address in self._unlisted.items() if id not in addresses}
         self._moved = {id: address for id, address in self._moved.items() if addresses.get(id) == self._recorded[id]}
         self._recorded = addresses
+        for connection in self._incoming.values():
+            if connection.hello is not None and connection.hello.address and connection.uuid not in self.refused:
+                self._use_announced_address(connection.id, connection.hello)
         addresses = self._unlisted | addresses | self._moved
         for id in [id for id, address in self._targets.items() if addresses.get(id) != address]:
             self._targets.pop(id)
@@ -300,6 +304,20 @@ class PeerTransport:
         for id, address in addresses.items():
             if id not in self._targets:
                 self._start(id, address)
+
+    def _use_announced_address(self, id: str, hello: Hello) -> None:
+        """Dial back a connected member of this cluster that the membership omits or lists at another address."""
+        cluster_id = self.handler.local_hello().cluster_id
+        if id not in self._recorded:
+            has_capacity = id in self._unlisted or len(self._unlisted) < UNLISTED_PEERS_MAX
+            if hello.cluster_id == cluster_id != 0 and has_capacity:
+                self._unlisted[id] = hello.address
+        elif hello.address == self._recorded[id]:
+            self._moved.pop(id, None)
+        elif hello.cluster_id in (0, cluster_id):
+            if hello.address != self._targets.get(id):
+                log.info("%s is now at %s", id, hello.address)
+            self._moved[id] = hello.address
 
     def refuse(self, uuids: set[str]) -> None:
         """Close all connections to the nodes with these IDs, and refuse new ones."""
@@ -363,16 +381,8 @@ class PeerTransport:
             return
         if self._outgoing.get(id) is connection:
             self.handler.peer_connected(id, hello)
-        elif connection.expected_id is None and id not in self._targets and hello.address:
-            is_same_cluster = hello.cluster_id == self.handler.local_hello().cluster_id != 0
-            if is_same_cluster and len(self._unlisted) < UNLISTED_PEERS_MAX:
-                self._unlisted[id] = hello.address
-                self._start(id, hello.address)
-        elif connection.expected_id is None and id in self._recorded and hello.address not in ("", self._targets[id]):
-            if hello.cluster_id in (0, self.handler.local_hello().cluster_id):
-                log.info("%s is now at %s", id, hello.address)
-                self._moved[id] = hello.address
-                self.set_peers(self._recorded)
+        elif connection.expected_id is None:
+            self.set_peers(self._recorded)
 
     def on_closed(self, connection: _Connection) -> None:
         if self._incoming.get(connection.id) is connection:

@@ -124,6 +124,26 @@ async def test_disconnected_member_is_reported_and_redialled(tmp_path: Path) -> 
             assert not a.send("b", RpcRequest(1, Propose(b"x")))
 
 
+@pytest.mark.parametrize("old_membership", [{"a": "127.0.0.1:1"}, {}], ids=["former address", "not a member yet"])
+async def test_old_membership_does_not_disconnect_the_leader(tmp_path: Path, old_membership: dict[str, str]) -> None:
+    """A member that replays the log adopts each old membership, and must still be able to acknowledge entries."""
+    authority, addresses = Authority.make(), two_addresses()
+    async with (
+        serving(tmp_path, authority, "a", addresses) as (leader, leader_handler),
+        serving(tmp_path, authority, "b", addresses) as (follower, follower_handler),
+    ):
+        leader_handler.hello = Hello(VERSION, 7, 1, addresses["a"])
+        await async_wait_until("a and b are connected", lambda: leader_handler.connected and follower_handler.connected)
+        leader.resend_hello()
+        assert leader.send("b", AppendEntries(1, 0, 1, 1, []))
+        await async_wait_until("b has the leader's address", lambda: follower_handler.received)
+
+        follower.set_peers(old_membership)
+        await asyncio.sleep(0)  # A cancelled connection closes in the next iteration of the event loop.
+        assert follower.send("a", RpcRequest(1, Propose(b"x")))
+        await async_wait_until("a has the message", lambda: leader_handler.received)
+
+
 async def test_transport_listens_only_on_the_configured_address(tmp_path: Path) -> None:
     addresses = {"a": f"127.0.0.1:{free_ports(1)[0]}"}
     async with serving(tmp_path, Authority.create(), "a", addresses):
