@@ -127,7 +127,7 @@ async def test_disconnected_member_is_reported_and_redialled(tmp_path: Path) -> 
 @pytest.mark.parametrize("old_membership", [{"a": "127.0.0.1:1"}, {}], ids=["former address", "not a member yet"])
 async def test_old_membership_does_not_disconnect_the_leader(tmp_path: Path, old_membership: dict[str, str]) -> None:
     """A member that replays the log adopts each old membership, and must still be able to acknowledge entries."""
-    authority, addresses = Authority.make(), two_addresses()
+    authority, addresses = Authority.create(), two_addresses()
     async with (
         serving(tmp_path, authority, "a", addresses) as (leader, leader_handler),
         serving(tmp_path, authority, "b", addresses) as (follower, follower_handler),
