@@ -14,6 +14,7 @@ from typing import NoReturn
 import click
 
 from discovery.wire.errors import NotFound
+from hostd.cli.target import DaemonTarget
 
 ADMIN_COMMANDS = {
     "bootstrap": "Start the platform's own services on this cluster.",
@@ -37,7 +38,17 @@ class ExternalCommand(click.Command):
         return args
 
     def invoke(self, ctx: click.Context) -> NoReturn:
-        """Execute the program. Raises `NotFound` if it is not installed."""
+        """Execute the program. An administrative command gets the selected run directory as `HOSTD_RUN_DIR`.
+
+        Raises:
+            Invalid: another host is selected, and the administrative commands act only on the local cluster.
+            NotFound: the program is not installed.
+        """
+        target: DaemonTarget = ctx.obj
+        if self.name in ADMIN_COMMANDS:
+            target.require_local()
+            if target.run_dir or target.config_file:
+                os.environ["HOSTD_RUN_DIR"] = str(target.local_config().run_dir)
         program = require_program(str(self.name))
         os.execv(program, [program, *ctx.args])  # noqa: S606 — no shell is needed
 

@@ -123,6 +123,17 @@ def test_unknown_command_runs_the_external_program(tmp_path: Path) -> None:
     assert (result.returncode, result.stdout) == (9, "hello -- you --help\n")
 
 
+def test_admin_command_gets_the_global_run_dir(tmp_path: Path) -> None:
+    path = write_program(tmp_path / "hostd-restore", "echo $HOSTD_RUN_DIR")
+    assert run("--run-dir", "/run/other", "restore", PATH=path).stdout == "/run/other\n"
+
+
+def test_admin_command_refuses_a_remote_host(tmp_path: Path) -> None:
+    path = write_program(tmp_path / "hostd-restore", "echo restored")
+    result = run("--host", "https://192.0.2.1:1113", "restore", PATH=path)
+    assert (result.returncode, result.stdout) == (64, "")
+
+
 def test_unknown_command_without_a_program_exits_66() -> None:
     result = run("nosuchword")
     assert result.returncode == 66
