@@ -51,11 +51,11 @@ def _diagnose_reachable(cluster: ClusterReport, report: NodeReport) -> Iterator[
         if report.store_error:
             yield Condition("store", f"Node {name} cannot use the store: {report.store_error}.", hint)
         elif name not in store.services["hostd"]:
-            yield Condition("store", f"Node {name} answers, but is not registered in the store.", hint)
+            yield Condition("store", f"Node {name} responds, but is not registered in the store.", hint)
     if cluster.own.clock_offsets_s and name not in cluster.own.clock_offsets_s:
         yield Condition(
             "network",
-            f"Node {name} does not answer the clock probes of node {cluster.host_id}, so its clock is not checked.",
+            f"Node {name} does not respond to the clock probes of node {cluster.host_id}, so its clock is not checked.",
             "Allow UDP between the nodes on the port of `api_listen` (1113 by default), unless a node just started.",
         )
 
@@ -71,7 +71,8 @@ def _diagnose_unreachable(cluster: ClusterReport, node: Node) -> Iterator[Condit
     elif node.id in cluster.own.clock_offsets_s:
         yield Condition(
             "node-unreachable",
-            f"{subject} does not answer API requests of node {cluster.host_id}, but answered a UDP probe within 10 s.",
+            f"{subject} does not respond to API requests from node {cluster.host_id}, but replied to a "
+            "UDP probe within 10 s.",
             f"If this persists, check both nodes' clocks and TCP port 1113, and run `hostd doctor` on {node.id}.",
         )
     elif store and node.id not in store.services["hostd"]:
@@ -84,7 +85,7 @@ def _diagnose_unreachable(cluster: ClusterReport, node: Node) -> Iterator[Condit
     else:
         yield Condition(
             "node-unreachable",
-            f"{subject} does not answer node {cluster.host_id}.",
+            f"{subject} does not respond to node {cluster.host_id}.",
             f"Check that it is running, and the network between the two. Run `hostd doctor` on {node.id}.",
         )
 
@@ -114,8 +115,8 @@ def _store_unavailable(cluster: ClusterReport) -> Condition:
         )
     else:
         hint = (
-            "Every node answers, so no data is lost. See discovery.log in the state directory, and check TCP port 4001 "
-            "between the nodes, or the external store if the setting `store` names one."
+            "Every node responds, so no data is lost. See discovery.log in the state directory, and check TCP port "
+            "4001 between the nodes, or the external store if the setting `store` names one."
         )
     return Condition("store", message, hint, node=cluster.host_id)
 
@@ -145,7 +146,7 @@ def doctor(target: DaemonTarget, as_json: bool) -> int:
             raise
         config = target.local_config()
         hint = f"`hostd up` starts it, and {config.daemon_log} has its log. Also run `hostd doctor` on another node."
-        findings = [Condition("node-down", f"hostd does not answer: {error.message}.", hint, node=config.host_id)]
+        findings = [Condition("node-down", f"hostd does not respond: {error.message}.", hint, node=config.host_id)]
     if as_json:
         print_json(findings)
     elif findings:

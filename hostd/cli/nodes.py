@@ -17,7 +17,7 @@ _HEADER = ("NODE", "ADDRESS", "STATE", "STORE", "VERSION", "DISK", "MEMORY", "JO
 
 
 class NodeRow(NodeStatus, frozen=True, kw_only=True):
-    """One node in the listing. `report` is `None` if it does not answer. `conditions` are the kinds of its findings."""
+    """One node in the listing. `report` is `None` if it is unreachable. `conditions` are the kinds of its findings."""
 
     state: str
     is_controller_leader: bool

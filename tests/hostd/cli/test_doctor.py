@@ -20,7 +20,7 @@ def store(up: str = "abc", **changes: Any) -> StoreView:
 
 
 def cluster(offsets_s: dict[str, float] | None = None, **views: StoreView | None) -> ClusterReport:
-    """Return the report of node a. `views` has the nodes that answer, each with its view of the store."""
+    """Return the report of node a. `views` has the reachable nodes, each with its view of the store."""
     reports = {
         name: NodeReport(
             host_id=name,
@@ -95,4 +95,4 @@ def test_node_that_lost_its_list_of_nodes_does_not_claim_that_all_respond() -> N
     report = cluster(a=None)
     (finding,) = diagnose(replace(report, nodes=report.nodes[:1]))
     assert "nodes.json" in finding.hint
-    assert "Every node answers" not in finding.hint
+    assert "Every node responds" not in finding.hint
