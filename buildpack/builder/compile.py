@@ -34,7 +34,7 @@ from buildpack.builder.errors import BuildError
 CACHE_BYTES_MAX = 2 * 1024**3
 SLUG_BYTES_MAX = 1024**3
 STACK = "heroku-24"
-"""Heroku's buildpacks select downloads by this name. It is the newest Heroku stack that is not newer than ours."""
+"""Heroku's buildpacks select downloads by this name. It is the newest Heroku stack no newer than our base OS."""
 CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 _INHERITED_VARIABLES = ("PATH", "LANG", "TZ")
 _PROXY = re.compile(r"(?:https?|no|all|ftp)_proxy", re.IGNORECASE)

@@ -92,9 +92,9 @@ def fetch_lfs_objects(pointers: Mapping[Path, tuple[str, int]], blobstores: Sequ
         output.step(f"Fetching {len(remaining)} files from Git LFS")
     missing = [path.name for path, pointer in remaining.items() if not _fetch(path, *pointer, blobstores, ticket)]
     if missing:
-        more = f" and {len(missing) - 3} more" if len(missing) > 3 else ""
+        suffix = f" and {len(missing) - 3} more" if len(missing) > 3 else ""
         raise BuildError(
-            f"Git LFS objects are missing for {', '.join(missing[:3])}{more}",
+            f"Git LFS objects are missing for {', '.join(missing[:3])}{suffix}",
             "Run `git lfs push --all flynn main`, then push again.",
         )
 

@@ -475,20 +475,7 @@ async def running(
                 controller, builder, repositories, bundles, Path(scratch, "push.sock"), builds_max=settings.builds_max
             )
             server = GitServer(controller, blobstore, repositories, bundles, hooks)
-            ssh_server = SshFrontend(
-                controller,
-                settings.router_token,
-                server_host_keys=keys,
-                process_factory=server.handle,
-                encoding=None,
-                line_editor=False,
-                allow_pty=False,
-                agent_forwarding=False,
-                x11_forwarding=False,
-                keepalive_interval=30,
-                keepalive_count_max=4,
-                server_version="hostd",
-            )
+            ssh_server = SshFrontend(controller, settings.router_token, keys, server.handle)
             acceptor = Acceptor(listening, None, ssh_server.connection, CONNECTIONS_MAX)
 
             async def clean_up() -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, cast
@@ -63,17 +63,35 @@ class Pusher:
 class SshFrontend:
     """Tracks all connections and checks keys. `router_token`, if set, authenticates the router's PROXY headers."""
 
-    def __init__(self, controller: ControllerClient, router_token: str, **options: Any) -> None:
+    def __init__(
+        self,
+        controller: ControllerClient,
+        router_token: str,
+        host_keys: Sequence[asyncssh.SSHKey],
+        handle_command: Callable[[asyncssh.SSHServerProcess[bytes]], Awaitable[None]],
+    ) -> None:
         self._controller = controller
         self.router_token = router_token
         self.options = asyncssh.SSHServerConnectionOptions(
-            server_factory=lambda: SshAuthenticator(self), login_timeout=LOGIN_TIMEOUT_S, **options
+            server_factory=lambda: SshAuthenticator(self),
+            login_timeout=LOGIN_TIMEOUT_S,
+            server_host_keys=host_keys,
+            process_factory=handle_command,
+            encoding=None,
+            line_editor=False,
+            allow_pty=False,
+            agent_forwarding=False,
+            x11_forwarding=False,
+            keepalive_interval=30,
+            keepalive_count_max=4,
+            server_version="hostd",
         )
         self.limit = ConnectionLimit(CONNECTIONS_MAX, LOGIN_TIMEOUT_S)
         self.limit.count = lambda: len(self.connections)
         self.connections: set[SshConnection] = set()
 
     def connection(self) -> SshConnection:
+        """Create the protocol object for a newly accepted connection."""
         return SshConnection(self)
 
     def close(self) -> None:

@@ -96,8 +96,8 @@ def web_port(exposed: Iterable[str], dockerfile: str) -> int | None:
     expose_args = " ".join(_EXPOSED.findall(dockerfile))
     for name in re.findall(r"\$\{?(\w+)", expose_args):  # resolve variables set by ARG or ENV
         expose_args += " " + " ".join(re.findall(rf"\b{name}[= ]\W?(\d+)", dockerfile))
-    named = [number for number in map(int, re.findall(r"\d+", expose_args)) if number in numbers]
-    return named[0] if named else min(numbers, default=None)
+    declared = [number for number in map(int, re.findall(r"\d+", expose_args)) if number in numbers]
+    return declared[0] if declared else min(numbers, default=None)
 
 
 def _extract_image(layout: Path, result: Path, work: Path, dockerfile: str) -> None:

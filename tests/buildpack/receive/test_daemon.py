@@ -116,7 +116,7 @@ async def test_build_job_is_batch_job_without_credentials(server: Server) -> Non
     assert new.resources.is_batch
 
 
-async def test_a_second_push_keeps_environment_and_process_settings(server: Server) -> None:
+async def test_second_push_keeps_environment_and_process_settings(server: Server) -> None:
     app = server.controller.add_app("example")
     before = ProcessType(
         resources=Resources(memory_bytes=7),

@@ -54,7 +54,7 @@ async def test_object_id_that_starts_with_a_dash_never_reaches_git(server: Serve
     assert not server.controller.releases
 
 
-async def test_limited_key_cannot_tell_which_apps_exist(server: Server) -> None:
+async def test_restricted_key_cannot_discover_which_apps_exist(server: Server) -> None:
     server.restrict_key("key", server.controller.add_app("own").id)
     before = await send(server, "git-upload-pack other", b"0000")
     server.controller.add_app("other")

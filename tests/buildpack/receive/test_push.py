@@ -36,10 +36,10 @@ def test_undeployable_push_is_refused(updates: list[str], message: str) -> None:
 
 
 def test_review_apps_allow_pushing_one_other_branch_or_deleting_branches() -> None:
-    new, gone = f"{NONE} {A} refs/heads/fix/it", f"{B} {NONE} refs/heads/old"
-    assert select_target([new, gone], has_reviews=True) == PushTarget(A, "fix/it")
+    new, deleted = f"{NONE} {A} refs/heads/fix/it", f"{B} {NONE} refs/heads/old"
+    assert select_target([new, deleted], has_reviews=True) == PushTarget(A, "fix/it")
     assert select_target([new, f"{NONE} {B} refs/heads/main"], has_reviews=True) == PushTarget(B, "main")
-    assert select_target([gone], has_reviews=True) is None
+    assert select_target([deleted], has_reviews=True) is None
     with pytest.raises(PushRefused, match="one branch"):
         select_target([new, f"{NONE} {A} refs/heads/other"], has_reviews=True)
     with pytest.raises(PushRefused, match="cannot be deleted"):
