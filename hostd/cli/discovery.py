@@ -223,6 +223,9 @@ def restore_snapshot(target: DaemonTarget, file: str, discard_current: bool) -> 
         summary = _run_tool("discovery.proxy.migrate", file, config.store, config.store_ca, config.store_cert)
         print(f"wrote {summary.keys} keys as of revision {summary.revision} to {config.store}")
         return
+    from hostd.node import state_format
+
+    state_format.initialize(config.state_dir)  # on a new machine, the restored store is the first state
     directory = config.discovery_state_dir
     flags = [f"--address={config.raft_address}", *(["--discard-current"] if discard_current else [])]
     summary = _run_offline("restore", file, "--state-dir", str(directory), *flags)

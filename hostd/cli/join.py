@@ -127,10 +127,11 @@ def join(target: DaemonTarget, url: str, ca_file: Path) -> None:
     The command that `hostd token` prints runs this for you. It reads the token from the environment variable JOIN_TOKEN
     and stores the node's credentials. The daemon completes the join when it starts.
     """
-    from hostd.node import identity
+    from hostd.node import identity, state_format
     from rootfs.oci.store import write_durably
 
     config = with_host_ip(target.local_config())
+    state_format.check(config.state_dir)
     token = os.environ.get("JOIN_TOKEN", "")
     if not token:
         raise Invalid("JOIN_TOKEN is not set", hint="run `hostd token` on a node, and run its output on this machine")
@@ -144,7 +145,7 @@ def join(target: DaemonTarget, url: str, ca_file: Path) -> None:
             "this machine is already a node of a cluster",
             hint="`hostd leave` stops its jobs and keeps its volumes; then run this line again",
         )
-    config.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    state_format.initialize(config.state_dir)
     # The new identity is staged in its own directory, so that a refused join leaves the machine unchanged.
     staging = msgspec.structs.replace(config, state_dir=config.state_dir / "joining" / token_hash)
     tls = ssl.create_default_context(cadata=ca_file.read_text())

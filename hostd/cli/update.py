@@ -20,7 +20,7 @@ from discovery.wire.http.client import HttpClient
 from hostd.cli import background, switch
 from hostd.cli.target import DaemonTarget
 from hostd.config import Config
-from hostd.node import discovery_process, self_update, updates
+from hostd.node import discovery_process, self_update, state_format, updates
 from hostd.node.cluster.roster import read_nodes
 from hostd.node.identity import node_uuid, retirement
 from hostd.node.updates import UpdateAttempt, UpdateRequest, UpdateStatus
@@ -253,6 +253,7 @@ def update(target: DaemonTarget, node_ids: Sequence[str], program: str | None) -
     """
     config = target.local_config()
     background.require_root()
+    state_format.check(config.state_dir)
     self_update.require_installed()
     if program and node_ids:
         raise Invalid("--local updates only this node", hint="leave out the node names")

@@ -93,6 +93,9 @@ def test_failed_migration_resumes_at_the_same_step(tmp_path: Path, monkeypatch: 
         "hostd.node.state_format",
         "hostd.cli daemon",
         "hostd.cli up",
+        "hostd.cli update",
+        "hostd.cli join --ca /etc/passwd https://192.0.2.2:1114/join",
+        "hostd.cli discovery restore /etc/passwd",
     ],
 )
 def test_command_refuses_unversioned_state(tmp_path: Path, unversioned_state: Path, command: str) -> None:
