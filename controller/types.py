@@ -289,7 +289,7 @@ class NewJob(Strict, frozen=True, kw_only=True):
     has_log: bool = True
     volumes: tuple[VolumeMount, ...] = ()
     resources: Resources = Resources()
-    has_own_mounts: bool | msgspec.UnsetType = msgspec.UNSET
+    has_own_mounts: bool = False
     inherits_proxy: bool = False
     working_dir: str = ""
     labels: dict[str, str] = {}

@@ -132,7 +132,7 @@ def check_files(spec: JobSpec) -> None:
             hex_of(layer.digest)
         paths = [*(volume.path for volume in spec.volumes), *(mount.path for mount in spec.mounts)]
         targets = [check_target(path) for path in paths]
-        for path in {*(spec.folders or ()), *(path for path in spec.read_only_paths if path != "/")}:
+        for path in {*spec.folders, *(path for path in spec.read_only_paths if path != "/")}:
             check_target(path)
     except NameInvalid as error:
         raise InvalidSpec(str(error), hint=error.hint) from error
@@ -305,7 +305,7 @@ def _check_port(port: Port, *, has_host_network: bool) -> None:
         raise _refuse("ports.number", port.number, f"ports from {APP_PORTS.start} on are reserved for apps")
     if not all(first in APP_PORTS and last in APP_PORTS and first <= last for first, last in port.ranges):
         raise _refuse("ports.ranges", port.ranges, f"pairs of first and last port, {APP_PORTS.start} to 65535")
-    if isinstance(port.target, int) and (has_host_network or not 1 <= port.target <= 65535):
+    if port.target and (has_host_network or not 1 <= port.target <= 65535):
         raise _refuse("ports.target", port.target, "1 to 65535, and only in a network of the job's own")
     if isinstance(port.check.status, int) and (
         port.check.kind not in ("http", "https") or not 200 <= port.check.status <= 599

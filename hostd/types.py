@@ -132,7 +132,7 @@ class Port(Strict, frozen=True, kw_only=True):
     is_public: bool = False
     is_shared: bool = False
     ranges: tuple[tuple[int, int], ...] = ()
-    target: int | msgspec.UnsetType = msgspec.UNSET  # left out if unset, so that older nodes can read the rest
+    target: int = 0
 
 
 class Layer(Strict, frozen=True, kw_only=True):
@@ -309,11 +309,11 @@ class JobSpec(Strict, frozen=True, kw_only=True):
     volumes: tuple[VolumeMount, ...] = ()
     mounts: tuple[BindMount, ...] = ()
     secrets: tuple[SecretFile, ...] = ()
-    folders: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # left out, so that an older controller can read it
+    folders: tuple[str, ...] = ()
     read_only_paths: tuple[str, ...] = ()
     resources: Resources = Resources()
     capabilities_add: tuple[str, ...] = ()
-    has_own_mounts: bool | msgspec.UnsetType = msgspec.UNSET  # as `folders`
+    has_own_mounts: bool = False
     has_host_network: bool = False
     reaches_metadata: bool = False
     store_prefixes: tuple[str, ...] = ()
@@ -340,7 +340,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     `end_reason` is `exited`, `signaled`, `oom` (killed because memory ran out), `disk-full` (it failed with its temp
     disk full), `stopped` (told to end), `start-failed`, `start-timeout` (killed because it did not serve in time),
     `down-timeout` (because it was down for too long), `lost` (it went down with the machine) or `unknown` (nobody could
-    see how it ended); empty while it lives. Older hostds also wrote `fork-bomb`.
+    see how it ended); empty while it lives.
     `is_up`: running and every service port registered. `ports` are the published numbers, in the spec's order.
     """
 

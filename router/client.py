@@ -105,7 +105,7 @@ def name_of(route: Route) -> str:
 
 
 def clash(new: Route, routes: Sequence[Route], *, is_default: bool) -> Route | None:
-    """Return a route that a new one cannot stand beside. Two apps may share a domain from before it had an owner."""
+    """Return a route that a new one cannot stand beside."""
     for other in routes:
         if key_of(other) == key_of(new):
             return other

@@ -300,7 +300,7 @@ class Builder:
                 pids_max=settings.pids_max,
                 temp_disk_bytes=settings.temp_disk_bytes,
             ),
-            has_own_mounts=source.has_dockerfile or msgspec.UNSET,
+            has_own_mounts=source.has_dockerfile,
             inherits_proxy=True,
             labels={"purpose": "build"},
         )

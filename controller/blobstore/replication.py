@@ -78,7 +78,7 @@ class Copies:
         for place, answer in zip(places, await asyncio.gather(*map(self._look, places)), strict=True):
             if isinstance(answer, Disk):
                 disks[answer.id] = (answer.free_bytes, place)
-            elif not isinstance(answer, NotFound):  # an older version, which has no disk of its own
+            else:
                 failures.append(answer)
         disks.pop(self._blobs.disk().id, None)
         return [place for _, place in sorted(disks.values(), reverse=True)], failures

@@ -1,8 +1,8 @@
 """Says which app owns a volume or a service, by its name; pure.
 
 An app's volume is `APPID.NAME` in its releases, its service `APP-web` or `APP--NAME`, so no other app can name them.
-Service names from before this rule, and those of the platform's own apps, are bare: they do not contain an owner. An
-app keeps the bare service names that its releases have.
+The service names of the platform's own apps are bare: they do not contain an owner.
+An app keeps the bare service names that its releases have.
 """
 
 from __future__ import annotations

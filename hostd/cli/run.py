@@ -267,7 +267,7 @@ def run_job(
         "GET", image_path(image.name) + "/user", into=ImageUser, query={"user": user}
     )
     spec = _job_spec(_JobOptions(**params), Resources(is_batch=batch, **limits), image, image_user)
-    for path in spec.folders or ():
+    for path in spec.folders:
         print(f"hostd: data in {path} is deleted with the job; pass -v NAME:{path} to keep it", file=sys.stderr)
     client.request("PUT", job_path(spec.id), into=Job, body=spec)
     if detach:
@@ -305,7 +305,7 @@ def _job_spec(options: _JobOptions, resources: Resources, image: Image, user: Im
         resources=resources,
         capabilities_add=tuple(options.capabilities),
         hostname=options.hostname,
-        folders=imagejob.forgotten(image.config, [volume.path for volume in volumes]) or msgspec.UNSET,
+        folders=imagejob.forgotten(image.config, [volume.path for volume in volumes]),
         store_prefixes=tuple(options.store_prefixes),
         reaches_metadata=options.metadata,
         has_log=not options.no_log,

@@ -290,7 +290,7 @@ class JobRun:
 
     async def _serve(self) -> None:
         """Watch its ports, its limits and its orders until it has ended."""
-        if self.spec.resources.is_batch or self._is_adopted:  # an older hostd may have changed it
+        if self.spec.resources.is_batch:
             self._parts.cgroups.set_priority(self.spec.id, self.spec.resources)
         async with self._serving as group:
             tasks = [group.create_task(watch.run()) for watch in self._watches()]

@@ -37,7 +37,7 @@ class Takeover:
         """Make the kernel, the records and the spawner agree, and have the jobs go on."""
         parts = self._parts
         for job_id in parts.cgroups.list():
-            parts.cgroups.thaw(job_id)  # a hostd that was killed while it copied a volume, or an older one
+            parts.cgroups.thaw(job_id)  # hostd may have been killed while it copied a volume
         await self._jobs.find_living({child.id for child in (await parts.spawner.listing()).children})
         listing = await parts.spawner.listing()
         places = self._jobs.places({child.id for child in listing.children})

@@ -15,7 +15,6 @@ from typing import TypeVar
 from hostd.logs.reader import Reader, start_at_time, start_of_tail
 from hostd.logs.writer import SEGMENT_BYTES, JobLog
 
-log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
@@ -27,17 +26,6 @@ class Logs:
         self.segment_bytes = segment_bytes
         self._open: dict[str, JobLog] = {}
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
-        self._drop_old_format()
-
-    def _drop_old_format(self) -> None:
-        """Remove the text segments of hostd 0.1, which kept a time in front of each line, and say so."""
-        sizes: dict[str, int] = {}
-        for path in self.root.glob("*/*.log"):
-            sizes[path.parent.name] = sizes.get(path.parent.name, 0) + path.stat().st_size
-            path.unlink()
-        for job_id, size in sizes.items():
-            log.warning("%s: %d bytes of log in the format of an older hostd were dropped", job_id, size)
-            self.say(job_id, f"{size} bytes of log from before hostd was upgraded are gone: their format is not read")
 
     def folder(self, job_id: str) -> Path:
         """Return where the job's log is."""

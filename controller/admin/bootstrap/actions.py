@@ -222,7 +222,7 @@ class Inception:
         except Invalid as error:
             log.info("the running controller cannot read the new release: %s", error.message)
             return False
-        return True  # it is from before system apps were protected
+        return True  # the controller accepted the release
 
     async def _is_sound(self, app_id: str, plan: AppPlan) -> bool:
         """Tell whether the app's jobs stay up or have the current image: a version that keeps ending cannot update."""

@@ -74,12 +74,11 @@ async def settle_domain(inception: Inception, domain: str, default: str = DEFAUL
 async def cluster_outputs(inception: Inception) -> dict[str, str]:
     """Return the values of the manifest's `{{cluster.*}}`. Raises `StepFailed` if no domain was chosen yet."""
     status = inception.status
-    outside_ip = status.outside_ip or status.host_ip  # an older hostd does not say it
     return {
         "domain": (await inception.kept("cluster"))["domain"],
         "host_ip": status.host_ip,
-        "outside_ip": outside_ip,
-        "git_address": f"{outside_ip}:{GIT_PORT}",
+        "outside_ip": status.outside_ip,
+        "git_address": f"{status.outside_ip}:{GIT_PORT}",
         "bucket": (await inception.once(BUCKET, lambda: {"access": ""}))["access"],
     }
 

@@ -273,7 +273,7 @@ class FilesStep:
             shm_bytes=spec.resources.shm_bytes,
             attached=attached,
         )
-        directories = [*(spec.folders or ()), *([spec.working_dir] if spec.working_dir != "/" else ())]
+        directories = [*spec.folders, *([spec.working_dir] if spec.working_dir != "/" else ())]
         steps += [("mkdir", path, 0o755) for path in directories]
         steps += mounts.read_only(spec.read_only_paths)
         writable = job if disk is None else disk.path

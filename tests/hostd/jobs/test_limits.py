@@ -69,7 +69,7 @@ def test_a_fork_bomb_is_told_its_limit_while_it_runs(node: Node) -> None:
     assert node.stop("bomb").end_reason == "stopped"
 
 
-def test_what_an_older_hostd_froze_or_made_idle_goes_on_and_batch_work_stays_idle(node: Node) -> None:
+def test_restart_thaws_frozen_jobs_and_keeps_batch_jobs_idle(node: Node) -> None:
     if find_mounts().v2 is None:
         pytest.skip("needs the freezer of cgroup v2")
     cgroups = open_cgroups(node.name)
@@ -87,7 +87,6 @@ def test_what_an_older_hostd_froze_or_made_idle_goes_on_and_batch_work_stays_idl
     wait_until("they run", lambda: node.log("service") and node.log("build"))
     assert idle() == ["0", "1"]
     node.kill_daemon()
-    file("service", "cpu.idle").write_text("1")
     file("service", "cgroup.freeze").write_text("1")
     node.up()
     wait_until("each is what its spec says", lambda: idle() == ["0", "1"])

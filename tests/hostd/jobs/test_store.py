@@ -50,14 +50,6 @@ async def test_records_and_facts_come_back_in_order(tmp_path: Path) -> None:
     await later.close()
 
 
-def test_what_an_older_hostd_wrote_of_a_job_is_read() -> None:
-    raw = msgspec.to_builtins(a_record("old"))
-    raw["job"]["end_reason"] = "fork-bomb"
-    del raw["job"]["spec"]["resources"]["is_batch"]
-    job = msgspec.msgpack.decode(msgspec.msgpack.encode(raw), type=Record).job
-    assert (job.end_reason, job.spec.resources) == ("fork-bomb", Resources())
-
-
 async def test_saving_again_replaces_and_removing_removes(tmp_path: Path) -> None:
     store = Store(tmp_path / "hostd.db")
     await store.open()

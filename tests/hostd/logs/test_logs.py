@@ -202,15 +202,6 @@ def test_a_later_hostd_goes_on_where_the_killed_one_stopped(logs: Logs) -> None:
     ]
 
 
-def test_segments_of_an_older_hostd_are_dropped_and_the_log_says_so(tmp_path: Path) -> None:
-    folder = tmp_path / "logs" / "j"
-    folder.mkdir(parents=True)
-    (folder / f"{1:020d}.log").write_text("1700000000.123456 1F an old line\n")
-    logs = Logs(tmp_path / "logs")
-    assert texts(logs) == ["hostd: 33 bytes of log from before hostd was upgraded are gone: their format is not read"]
-    assert sorted(path.suffix for path in folder.iterdir()) == [".data", ".index"]
-
-
 def test_a_reader_that_the_rotation_overtakes_is_told_and_holds_no_disk(logs: Logs) -> None:
     log = logs.open("j")
     log.append(1, b"first\n")
