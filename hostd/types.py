@@ -675,7 +675,7 @@ class NewAuthority(Strict, frozen=True, kw_only=True):
     probe: str = ""
 
 
-class Newcomer(Strict, frozen=True, kw_only=True):
+class JoinRequest(Strict, frozen=True, kw_only=True):
     """A machine that wants to join, with the name that it would like, and what a mesh has to know of it.
 
     `secret` is random and known only to this machine; a repeated request must have the same one. `previous_uuid` is the
@@ -706,7 +706,7 @@ class Newcomer(Strict, frozen=True, kw_only=True):
             raise ValueError("mesh_port is out of range")
 
 
-class Admitted(msgspec.Struct, frozen=True, kw_only=True):
+class JoinResponse(msgspec.Struct, frozen=True, kw_only=True):
     """What makes a node of it: the name that it has now, the authority with its key, and all nodes.
 
     `store`, its authority and our certificate for it are empty where the nodes have a store of their own.

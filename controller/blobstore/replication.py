@@ -17,7 +17,7 @@ from controller.blobstore.disk import Blobs
 from controller.blobstore.errors import BlobDamaged, BlobNotFound
 from controller.blobstore.types import Disk
 from discovery.wire import clock
-from discovery.wire.errors import NotFound, ServiceError, Unavailable
+from discovery.wire.errors import ServiceError, Unavailable
 
 log = logging.getLogger(__name__)
 

@@ -27,7 +27,7 @@ from hostd.cli.options import json_option
 from hostd.cli.output import print_json
 from hostd.cli.target import DaemonTarget
 from hostd.config import Config, settings_file, with_host_ip
-from hostd.types import Admitted, Newcomer, NewToken, NodeStatus, Token
+from hostd.types import JoinRequest, JoinResponse, NewToken, NodeStatus, Token
 
 _MESH_TIMEOUT_S = 60.0
 _UNITS_S = {"m": 60, "h": 3600, "d": 86400}
@@ -150,7 +150,7 @@ def join(target: DaemonTarget, url: str, ca_file: Path) -> None:
     staging = msgspec.structs.replace(config, state_dir=config.state_dir / "joining" / token_hash)
     tls = ssl.create_default_context(cadata=ca_file.read_text())
     client = SyncHttpClient(f"https://{urlsplit(url).netloc}", key=token, tls=tls)
-    response = client.request("POST", urlsplit(url).path, into=Admitted, body=_join_request(config, staging))
+    response = client.request("POST", urlsplit(url).path, into=JoinResponse, body=_join_request(config, staging))
     if is_retired:
         _discard_previous_cluster(config)
     _install_identity(config, staging, response)
@@ -160,7 +160,7 @@ def join(target: DaemonTarget, url: str, ca_file: Path) -> None:
     print(f"this machine is node {response.host_id} of a cluster of {len(response.roster.members)}")
 
 
-def _join_request(config: Config, staging: Config) -> Newcomer:
+def _join_request(config: Config, staging: Config) -> JoinRequest:
     """Build the join request. Its ID, keys and secret are saved in `staging`, so that a retry sends the same ones."""
     from hostd.node import identity
     from hostd.node.cluster import mesh
@@ -170,7 +170,7 @@ def _join_request(config: Config, staging: Config) -> Newcomer:
     secret_file = staging.state_dir / "secret"
     if not secret_file.exists():
         write_durably(secret_file, identity.new_id().encode(), mode=0o600)
-    return Newcomer(
+    return JoinRequest(
         host_id=config.host_id,
         uuid=identity.node_uuid(staging),
         certificate=certificate,
@@ -182,7 +182,7 @@ def _join_request(config: Config, staging: Config) -> Newcomer:
     )
 
 
-def _install_identity(config: Config, staging: Config, response: Admitted) -> None:
+def _install_identity(config: Config, staging: Config, response: JoinResponse) -> None:
     """Write the staged keys, the cluster's credentials and its roster to the state directory."""
     from hostd.node.cluster import mesh, roster
     from rootfs.oci.store import write_durably

@@ -6,7 +6,6 @@ Writing is `joblog`'s, reading `reader`'s, the files are `segments`'. Called by 
 from __future__ import annotations
 
 import asyncio
-import logging
 import shutil
 from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path

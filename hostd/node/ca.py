@@ -123,7 +123,7 @@ class Authority:
         for certificate in x509.load_pem_x509_certificates(trusted):
             if isinstance(key, ec.EllipticCurvePrivateKey) and key.public_key() == certificate.public_key():
                 return cls(CertifiedKey(certificate, key), trusted)
-        raise ValueError("the CA key belongs to no certificate in ca.pem")
+        raise ValueError("the CA key matches no certificate in ca.pem")
 
     @classmethod
     def create(cls) -> Authority:

@@ -64,7 +64,9 @@ def locked(config: Config) -> Iterator[None]:
         if not try_lock(file):
             file.seek(0)
             owner = file.read().strip() or "unknown"
-            raise AlreadyExists(f"hostd is already running for {config.state_dir} (pid {owner})", hint="hostd status")
+            raise AlreadyExists(
+                f"hostd is already running for {config.state_dir} (pid {owner})", hint="see `hostd status`"
+            )
         file.truncate(0)
         with contextlib.suppress(OSError):  # on a full disk, the lock still works without the pid
             file.write(f"{os.getpid()}\n")

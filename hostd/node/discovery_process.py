@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import signal
 import sys
 from pathlib import Path
 
@@ -131,17 +132,14 @@ class DiscoveryProcess:
                     await self._start()
                 elif not self.has_current_settings():
                     log.info("discovery runs with outdated settings; restarting it")
-                    await self._spawner.signal(NAME, 15)
+                    await self._spawner.signal(NAME, signal.SIGTERM)
                 await self._exited.wait()
             except ServiceError as error:
                 log.error("cannot start discovery: %s", error.message)
             self.pid = 0
             if self._should_run:
-                backoff_s = (
-                    _BACKOFF_MIN_S
-                    if clock.monotonic_s() - started_at_s > _BACKOFF_RESET_S
-                    else min(backoff_s * 2, _BACKOFF_MAX_S)
-                )
+                was_stable = clock.monotonic_s() - started_at_s > _BACKOFF_RESET_S
+                backoff_s = _BACKOFF_MIN_S if was_stable else min(backoff_s * 2, _BACKOFF_MAX_S)
                 await asyncio.sleep(backoff_s)
 
     async def _start(self) -> None:
@@ -169,7 +167,7 @@ class DiscoveryProcess:
         if not self.pid:
             return
         try:
-            await self._spawner.signal(NAME, 15)
+            await self._spawner.signal(NAME, signal.SIGTERM)
             async with asyncio.timeout(_STOP_TIMEOUT_S):
                 await self._exited.wait()
         except TimeoutError:

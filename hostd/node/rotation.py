@@ -48,12 +48,12 @@ async def run_step(config: Config, step: str, new: NewAuthority) -> None:
     Raises:
         Conflict: the previous step has not run, or the verification failed.
         NotFound: there is no such step.
-        Unavailable: the files cannot be written, or the store or a listener does not answer.
+        Unavailable: the files cannot be written, or the store or a listener does not respond.
     """
     if step == "verify":
         return await _verify(config, new)
     if step not in ("trust", "switch", "drop"):
-        raise NotFound(f"no rotation step {step[:40]!r}", hint="trust, switch, drop or verify")
+        raise NotFound(f"no rotation step {step[:40]!r}", hint="use trust, switch, drop or verify")
     args = ("rotate", str(config.tls_dir), step, config.host_id, *certificate_names(config))
     await run_ca(*args, stdin=msgspec.json.encode(new))
     log.info("CA rotation: finished the step %s", step)
@@ -81,7 +81,7 @@ async def _verify(config: Config, new: NewAuthority) -> None:
     for name, listen, request in (
         ("hostd's API", config.at_host(config.api_listen), _PING),
         ("the store's API", config.discovery_api, _PING),
-        ("the Raft port", config.at_host(config.raft_address) if has_raft else "", b""),  # a member speaks first
+        ("the Raft port", config.at_host(config.raft_address) if has_raft else "", b""),  # a member sends first
     ):
         if listen:
             host, port = split_address(listen)
@@ -93,7 +93,7 @@ async def check_refused(name: str, host: str, port: int, context: ssl.SSLContext
 
     Raises:
         Conflict: either check failed.
-        Unavailable: the listener does not answer.
+        Unavailable: the listener does not respond.
     """
     writer = None
     try:

@@ -392,6 +392,7 @@ class FakeHost:
             host_id=self.id,
             version="0",
             host_ip="127.0.0.1",
+            outside_ip="127.0.0.1",
             subnet="",
             bridge="",
             nat_backend="",

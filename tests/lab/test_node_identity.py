@@ -14,7 +14,7 @@ import pytest
 from discovery.types import Instance
 from discovery.wire.errors import Conflict, ServiceError
 from discovery.wire.http.sync_client import SyncHttpClient
-from hostd.types import HostStatus, Newcomer, NodeStatus, Roster
+from hostd.types import HostStatus, JoinRequest, NodeStatus, Roster
 from tests.lab.conftest import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
@@ -115,7 +115,7 @@ def test_token_serves_one_machine_and_ends_with_its_removal(lab: Lab) -> None:
     wait_until("the rebuilt node is up", partial(is_whole, lab["b"], "abc"), 90)
     roster = msgspec.json.decode(c.run("cat", "/var/lib/hostd/nodes.json"), type=Roster)
     first = roster.nodes["c"]
-    copy = Newcomer(
+    copy = JoinRequest(
         host_id="c", uuid=first.uuid, certificate=first.certificate, secret="0" * 32, address=first.address,
         mesh_key="A" * 43 + "=", mesh_port=51820,
     )  # fmt: skip

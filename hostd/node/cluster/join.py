@@ -34,7 +34,7 @@ from hostd.node.cluster import mesh
 from hostd.node.cluster import roster as rosters
 from hostd.node.cluster.nodes import ClusterView
 from hostd.node.tls_listener import ensure_certificate, is_rotating, server_pem
-from hostd.types import Admitted, Newcomer, Node, Roster, Token
+from hostd.types import JoinRequest, JoinResponse, Node, Roster, Token
 
 log = logging.getLogger(__name__)
 
@@ -154,7 +154,7 @@ class JoinServer:
                 kind="bytes",
                 query={"for": "the Python version, architecture and installation prefix"},
             ),
-            Endpoint("POST", base, self._admit, "Join the cluster", Admitted, request=Newcomer),
+            Endpoint("POST", base, self._admit, "Join the cluster", JoinResponse, request=JoinRequest),
         ]
         return application("hostd join", VERSION, endpoints, self._authorize)
 
@@ -195,7 +195,7 @@ class JoinServer:
             )
         return await self_update.send_libraries(request)
 
-    async def _admit(self, request: RequestContext) -> Admitted:
+    async def _admit(self, request: RequestContext) -> JoinResponse:
         """Add the caller to the cluster. A token admits one machine, which may repeat its request.
 
         Raises:
@@ -215,7 +215,7 @@ class JoinServer:
         if not self._config.store:
             await self._add_member(node)
         tls, store = self._config.tls_dir, self._config.store
-        return Admitted(
+        return JoinResponse(
             host_id=node.id,
             authority=(tls / "ca.pem").read_text(),
             authority_key=(tls / "ca.key").read_text(),
@@ -228,7 +228,7 @@ class JoinServer:
 
     async def _use_token(self, request: RequestContext) -> Node:
         """Bind the token to its first caller, and return that machine's record. Raises `Unauthorized`, `Conflict`."""
-        applicant: Newcomer = request.body
+        applicant: JoinRequest = request.body
         record, item = await self._read_token(request.raw)
         if record.node is not None:
             if not secrets.compare_digest(record.secret_hash, _hash(applicant.secret)):
@@ -244,7 +244,7 @@ class JoinServer:
             raise Conflict("another machine is using this token", hint="`hostd token` creates another") from None
         return node
 
-    def _make_node(self, applicant: Newcomer, peer_address: str, roster: Roster) -> Node:
+    def _make_node(self, applicant: JoinRequest, peer_address: str, roster: Roster) -> Node:
         """Return the record of a new node whose request came from `peer_address`. Raises `Invalid` or `Conflict`."""
         try:
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=applicant.certificate)
@@ -271,7 +271,7 @@ class JoinServer:
             ),
         )
 
-    def _free_name(self, applicant: Newcomer, roster: Roster) -> str:
+    def _free_name(self, applicant: JoinRequest, roster: Roster) -> str:
         """Return the new node's host name, with a number appended if it is taken. Raises `Conflict`."""
         for node in roster.nodes.values():
             if node.uuid == applicant.previous_uuid:

@@ -1,6 +1,6 @@
 """Keep this node's roster current, and retire the node when it is no longer a member.
 
-The store is the authority on who is a member. While the store cannot be read, a peer's roster with a higher revision
+The store is the authority on membership. While the store cannot be read, a peer's roster with a higher revision
 stands in for it. Each node is the authority on its own address, and the record with the highest serial wins.
 """
 
@@ -224,12 +224,12 @@ class NodeMembership:
             return
         peers = random.sample(peers, min(len(peers), _GREETINGS_MAX))
         replies = await asyncio.gather(*(roster_exchange.greet(self._config, own, peer) for peer in peers))
-        answered = [(peer, reply) for peer, reply in zip(peers, replies, strict=True) if reply is not None]
-        for peer, reply in answered:
+        responses = [(peer, reply) for peer, reply in zip(peers, replies, strict=True) if reply is not None]
+        for peer, reply in responses:
             self._greeted.add(peer.uuid)
             if reply.roster is not None:
                 await self._merge(reply.roster, has_store=has_store)
-        for peer, reply in answered:
+        for peer, reply in responses:
             # Checked after merging, because another reply may have shown that this peer was itself removed.
             if rosters.standing(self.roster, peer.id, peer.uuid) == "member":
                 self._retire_if(reply.standing, f"node {peer.id}")

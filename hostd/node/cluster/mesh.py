@@ -139,7 +139,9 @@ async def _run(*command: str, stdin: str = "") -> str:
     try:
         process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=pipe)
     except FileNotFoundError:
-        raise Unavailable(f"{command[0]} is missing", hint="apt-get install wireguard-tools wireguard-go") from None
+        raise Unavailable(
+            f"{command[0]} is not installed", hint="run `apt-get install wireguard-tools wireguard-go`"
+        ) from None
     stdout, stderr = await process.communicate(stdin.encode())
     if process.returncode:
         raise Unavailable(f"WireGuard: {' '.join(command[:2])}: {stderr.decode(errors='replace').strip()[-500:]}")

@@ -196,7 +196,7 @@ class ClusterView:
                 async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                     remote_reader, remote_writer = await self._connect(node)
             except (OSError, TimeoutError) as error:
-                log.debug("node %s at %s: %s", node.id, node.address, str(error) or "no answer")
+                log.debug("node %s at %s: %s", node.id, node.address, str(error) or "timed out")
                 writer.close()
                 return
             copying = [

@@ -50,7 +50,7 @@ def _context(own: Path, trusted: tuple[str, ...], *, is_server: bool) -> ssl.SSL
 
 
 async def greet(config: Config, own: Node, peer: Node) -> GreetingReply | None:
-    """Send this node's address to a peer and return its reply; `None` if that node does not answer."""
+    """Send this node's address to a peer and return its reply; `None` if that node does not respond."""
     tls = _context(config.node_pem, (peer.certificate,), is_server=False)
     greeting = Greeting(address=own.address, address_serial=own.address_serial)
     # A mesh drops a removed node, which then reaches its peers only at their outside addresses.

@@ -111,7 +111,7 @@ async def test_a_bare_host_becomes_a_cluster_and_again_changes_nothing(
     assert (live(bare_host), len(bare_host.starts)) == (before, starts)
 
 
-async def test_git_receive_and_its_route_share_a_token_in_old_clusters_too(
+async def test_git_receive_and_its_route_share_a_token_after_every_run(
     discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: Manifest
 ) -> None:
     async with Store(discovery.address) as store:
@@ -122,7 +122,7 @@ async def test_git_receive_and_its_route_share_a_token_in_old_clusters_too(
             (route,) = [route for route in await routes.list() if route.port == 2222]
             assert len(route.proxy_token) == 32
             assert route.proxy_token == receive.spec.env["ROUTER_TOKEN"]
-            await routes.change(route.id, proxy_token="")  # as an older release left it
+            await routes.change(route.id, proxy_token="")
     key = next(job for job in bare_host.up() if job.spec.labels["app_name"] == "controller").spec.env["CONTROLLER_KEY"]
     async with await controller_of(discovery, key) as client:
         assert {shown.proxy_token for shown in await client.all_routes()} == {""}

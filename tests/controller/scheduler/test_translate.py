@@ -77,7 +77,7 @@ def test_a_web_process_has_to_answer_unless_its_release_or_a_tcp_route_says_othe
     def kind(process: ProcessType, *tcp_services: str, type: str = "web") -> str:
         return ports_of("example", type, process, tcp_services=tcp_services)[0].check.kind
 
-    port = Port(service="example-web")  # as older releases have it written down
+    port = Port(service="example-web")
     assert kind(ProcessType()) == kind(ProcessType(ports=(port,))) == kind(ProcessType(), "other-web") == "answer"
     patient = Port(service="example-web", check=HealthCheck(start_timeout_s=300))
     assert ports_of("example", "web", ProcessType(ports=(patient,)))[0].check == HealthCheck(

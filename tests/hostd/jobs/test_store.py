@@ -8,14 +8,13 @@ import threading
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 from discovery.wire.errors import Unavailable
 from hostd.errors import HostFull
 from hostd.jobs.store import Record, Store
 from hostd.runtime.network.manager import NetworkState
-from hostd.types import Job, JobSpec, Layer, Port, Resources
+from hostd.types import Job, JobSpec, Layer, Port
 from tests.hostd.disk import fill, on_small_disk
 from tests.support.waiting import SLOWNESS
 

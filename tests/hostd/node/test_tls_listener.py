@@ -136,7 +136,7 @@ def test_certificates_stay_valid_after_a_restart(node: Node, bundle: Path) -> No
     node.kill_daemon()
     node.up()
     remote_args = ("--host", URL, "--cert", str(bundle))
-    wait_until("the API answers again", lambda: node.hostd(*remote_args, "ps").returncode == 0)
+    wait_until("the API responds again", lambda: node.hostd(*remote_args, "ps").returncode == 0)
     tls_status = json.loads(node.hostd("tls", "show", "--json").stdout)
     assert tls_status["api_listen"] == "192.0.2.1:1113"
     assert tls_status["server_expires"] == tls_status["authority_expires"]
