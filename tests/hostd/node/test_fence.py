@@ -52,6 +52,7 @@ def assert_killed_before_lease_expiry(job: Job) -> None:
     assert time.monotonic() - started_at_s < LEASE_TTL_S, "another host may have started it by now"
 
 
+@pytest.mark.timing
 def test_host_that_cannot_renew_its_lease_kills_only_its_singletons(node: Node) -> None:
     plain, singleton = start_job(node, "plain", is_singleton=False), start_job(node, "single", is_singleton=True)
     time.sleep(FENCE_AFTER_S + 1)  # renewals keep it alive
@@ -67,6 +68,7 @@ def test_host_that_cannot_renew_its_lease_kills_only_its_singletons(node: Node) 
     node.stop("next")
 
 
+@pytest.mark.timing
 def test_singleton_is_killed_while_hostd_is_dead(node: Node) -> None:
     plain, singleton = start_job(node, "plain-2", is_singleton=False), start_job(node, "single-2", is_singleton=True)
     node.kill_daemon()

@@ -362,10 +362,10 @@ def config(tmp_path: Path) -> Config:
 
 @pytest.fixture
 async def grants_and_store(config: Config, monkeypatch: pytest.MonkeyPatch) -> tuple[StoreGrants, FakeStore]:
-    async def reach(_: StoreGrants) -> None:
+    async def skip_listener_check(_: StoreGrants) -> None:
         return
 
-    monkeypatch.setattr(StoreGrants, "_check_listener", reach)
+    monkeypatch.setattr(StoreGrants, "_check_listener", skip_listener_check)
     store_grants, store = StoreGrants(config), FakeStore()
     await store_grants.close()
     monkeypatch.setattr(store_grants, "_store", store)

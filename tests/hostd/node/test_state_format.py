@@ -95,7 +95,7 @@ def test_failed_migration_resumes_at_the_same_step(tmp_path: Path, monkeypatch: 
         "hostd.cli up",
         "hostd.cli update",
         "hostd.cli join --ca /etc/passwd https://192.0.2.2:1114/join",
-        "hostd.cli discovery restore /etc/passwd",
+        "hostd.cli discovery snapshot restore /etc/passwd",
     ],
 )
 def test_command_refuses_unversioned_state(tmp_path: Path, unversioned_state: Path, command: str) -> None:
