@@ -20,7 +20,7 @@ from hostd.runtime.storage import secret_files
 from hostd.types import Job, JobEvent, SecretFile, SignalRequest
 from tests.support.waiting import wait_until
 from vagrant.lab.node import Node
-from vagrant.lab.node import node as a_node
+from vagrant.lab.node import node as new_node
 
 SECRET_VALUE = "hunter2-not-to-be-found-anywhere"
 
@@ -70,7 +70,7 @@ def test_tmpfs_is_freed_with_last_fd() -> None:
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    with a_node(6, has_discovery=False) as result:
+    with new_node(6, has_discovery=False) as result:
         result.up()
         yield result
 
