@@ -177,8 +177,8 @@ class Jobs:
         if child is not None:
             await self._end_stranger(child)
         await undo(self._parts.launcher, job.spec.id)
-        has_begun = note is not None and note.has_started
-        if job.status in ("pending", "starting") and not has_begun and not job.spec.is_singleton:
+        has_started = note is not None and note.has_started
+        if job.status in ("pending", "starting") and not has_started and not job.spec.is_singleton:
             self._make_run(record.full_spec())
             return True
         await self._report_lost(job, is_new_boot=is_new_boot)

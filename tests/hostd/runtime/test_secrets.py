@@ -57,7 +57,7 @@ def test_duplicate_or_nested_paths_are_rejected() -> None:
 @pytest.mark.needs_root
 def test_tmpfs_is_freed_with_last_fd() -> None:
     fd = secret_files.make([SecretFile(path="a/b", content=SECRET_VALUE, mode=0o440, uid=7, gid=8)], 600000)
-    location = Path(f"/proc/self/fd/{fd}/folder/a/b")
+    location = Path(f"/proc/self/fd/{fd}/directory/a/b")
     assert location.read_text() == SECRET_VALUE
     found = location.stat()
     assert (stat.S_IMODE(found.st_mode), found.st_uid, found.st_gid) == (0o440, 600007, 600008)
