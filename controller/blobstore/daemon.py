@@ -1,7 +1,7 @@
 """The blob store ("shelf"): puts and gets blobs by hash over HTTP, as a job of the platform on each node.
 
 Every request needs authorization. The key permits everything. A node's certificate permits reading stored blobs. A
-ticket (`controller.blobstore.signed_urls`) permits one transfer of a temporary blob, or reading the stored blobs that
+ticket (`controller.blobstore.tickets`) permits one transfer of a temporary blob, or reading the stored blobs that
 it lists.
 A blob is acknowledged once it is on two disks, where there are two, or in an S3 bucket
 (`controller.blobstore.replication`,
@@ -39,7 +39,7 @@ from controller.blobstore import disk as blobs
 from controller.blobstore.client import Shelf
 from controller.blobstore.errors import QuotaExceeded, TooManyTransfers
 from controller.blobstore.replication import Copies
-from controller.blobstore.signed_urls import Ticket, Tickets
+from controller.blobstore.tickets import Ticket, Tickets
 from controller.blobstore.transfer_limits import AppBudgets, TransferPool
 from controller.blobstore.types import Blob, Disk, NewTicket
 from controller.types import BucketAccess

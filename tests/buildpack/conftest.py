@@ -22,7 +22,7 @@ from discovery.wire.http.server import listen_tcp
 from tests.buildpack.fakes import FakeController
 from tests.buildpack.machine import DEADLINE_S as DEADLINE_S
 from tests.buildpack.machine import built, machine  # noqa: F401 — fixtures
-from tests.buildpack.stores import Stores
+from tests.controller.blobstore.stores import Stores
 from tests.discovery.conftest import running as discovery_running
 
 BLOBSTORE_KEY = "blobstore-key"

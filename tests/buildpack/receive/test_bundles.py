@@ -21,7 +21,7 @@ from controller.blobstore.client import Shelf
 from controller.state.store import ControllerStore
 from discovery.client import Store
 from tests.buildpack.conftest import BLOBSTORE_KEY, DEADLINE_S, Cluster, Git, Server
-from tests.buildpack.fakes import wait_for_build_output
+from tests.controller.blobstore.fakes import wait_for_build_output
 from tests.buildpack.stores import ADDRESS, Stores
 from tests.support.waiting import async_wait_until
 

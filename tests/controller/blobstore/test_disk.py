@@ -120,7 +120,7 @@ def test_a_disk_that_becomes_full_is_said_and_nothing_stays(tmp_path: Path) -> N
     script.write_text(_ON_A_FULL_DISK)
     disk = tmp_path / "disk"
     disk.mkdir()
-    repository = Path(__file__).parent.parent.parent
+    repository = Path(__file__).parents[3]
     words = [str(disk), sys.executable, str(script)]
     done = subprocess.run(
         ["unshare", "-m", "sh", "-c", 'mount -t tmpfs -o size=1m t "$1" && exec "$2" "$3" "$1"', "sh", *words],
@@ -154,4 +154,4 @@ assert store.disk().free_bytes <= 0
 def test_a_disk_without_inodes_offers_no_space(tmp_path: Path) -> None:
     script = 'mount -t tmpfs -o size=1m,nr_inodes=100 t "$1" && exec "$2" -c "$3" "$1"'
     command = ["unshare", "-m", "sh", "-c", script, "sh", str(tmp_path), sys.executable, _WITHOUT_INODES]
-    subprocess.run(command, cwd=Path(__file__).parent.parent.parent, check=True, timeout=60)
+    subprocess.run(command, cwd=Path(__file__).parents[3], check=True, timeout=60)

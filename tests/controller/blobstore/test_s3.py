@@ -20,8 +20,8 @@ from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
 from rootfs.artifacts import Artifacts
 from rootfs.oci.store import Store
-from tests.buildpack.stores import ADDRESS, Stores, eventually, keep
-from tests.buildpack.test_blobstore import breaking_link
+from tests.controller.blobstore.stores import ADDRESS, Stores, eventually, keep
+from tests.controller.blobstore.test_daemon import breaking_link
 from tests.support.s3 import S3Server, s3_server
 
 CONTENT = random.Random(1).randbytes(12_000_000)  # more than one part of an upload

@@ -18,7 +18,7 @@ from controller.blobstore.errors import DiskFull
 from discovery.wire.errors import Unavailable
 from rootfs.artifacts import Artifacts
 from rootfs.oci.store import Store
-from tests.buildpack.stores import ADDRESS, Stores, eventually, keep
+from tests.controller.blobstore.stores import ADDRESS, Stores, eventually, keep
 
 CONTENT = random.Random(1).randbytes(40_000_000)
 DIGEST = "sha256:" + hashlib.sha256(CONTENT).hexdigest()

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from controller.blobstore import daemon as blobstore
-from controller.blobstore import signed_urls
+from controller.blobstore import tickets
 from controller.blobstore.client import Shelf
 from controller.blobstore.errors import BlobNotFound, QuotaExceeded, TicketRefused
 from discovery.wire import clock
@@ -27,8 +27,8 @@ from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.types import MIB
 from rootfs.artifacts import Artifacts
 from rootfs.oci.store import Store
-from tests.buildpack.stores import Stores, eventually, keep
-from tests.buildpack.test_faults import _free_port
+from tests.controller.blobstore.stores import Stores, eventually, keep
+from tests.controller.fake_host import free_port
 from tests.discovery.wire.tls.test_services import job_environment, node_tls
 
 CONTENT = bytes(10 * MIB)
@@ -66,7 +66,7 @@ class Daemon:
 
 @pytest.fixture
 async def daemon(tmp_path: Path) -> AsyncIterator[Daemon]:
-    tls, port = node_tls(tmp_path / "tls"), _free_port()
+    tls, port = node_tls(tmp_path / "tls"), free_port()
     environment = {"BLOBSTORE_KEY": "key", "BLOBSTORE_DATA": str(tmp_path / "blobs"), "BLOBSTORE_RESERVE_MIB": "0"}
     environment |= {"PORT": str(port), **job_environment(tls, "blobstore")}
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -203,7 +203,7 @@ async def test_server_caps_lifetimes_and_dates(stores: Stores, monkeypatch: pyte
     assert held.stat().st_mtime <= clock.now_s() + blobstore.HELD_S
     await shelf.copy(place, DIGEST, body(CONTENT), kept_at=4e9)
     assert stores.file("one", DIGEST).stat().st_mtime <= clock.now_s()
-    monkeypatch.setattr(signed_urls, "TTL_S_MAX", 0.0)
+    monkeypatch.setattr(tickets, "TTL_S_MAX", 0.0)
     with pytest.raises(TicketRefused, match="expired"):
         await upload(await shelf.ticket(place, "PUT", "other-slug", for_s=86400, bytes_max=10), b"x")
 
