@@ -20,7 +20,7 @@ import msgspec
 
 from buildpack.errors import AppBuildFailed, DeploymentFailed
 from buildpack.types import BuildResult
-from controller.blobstore.client import Shelf
+from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound
 from controller.client import ControllerClient
 from controller.errors import DeploymentInProgress, NoRelease, ReleaseOutdated
@@ -128,7 +128,7 @@ class BuildOutput:
 class Builder:
     """Builds and deploys commits. One instance can serve concurrent pushes."""
 
-    def __init__(self, controller: ControllerClient, blobstore: Shelf, settings: BuildSettings) -> None:
+    def __init__(self, controller: ControllerClient, blobstore: BlobClient, settings: BuildSettings) -> None:
         self._controller = controller
         self._blobstore = blobstore
         self._settings = settings
@@ -140,14 +140,14 @@ class Builder:
         env = current.env if current else {}
         stem = secrets.token_hex(16)
         instance, lfs_instances = (
-            await self._blobstore.place(),
-            await self._blobstore.places() if source.lfs_objects else [],
+            await self._blobstore.pick_instance(),
+            await self._blobstore.instance_urls() if source.lfs_objects else [],
         )
         blobs = _TemporaryBlobs(
             instance, f"{stem}-source", f"{stem}-slug", f"{stem}-result", f"{stem}-lfs", lfs_instances
         )
         try:
-            await self._blobstore.put(blobs.instance, blobs.source, source.content)
+            await self._blobstore.put_temp(blobs.instance, blobs.source, source.content)
             await self._stop_orphans(source.app)
             _check_build_job(await self._run_job(source.app, await self._job_request(source, env, blobs), report))
             return BuildOutput(*await self._collect_result(source, blobs), env)
@@ -232,8 +232,11 @@ class Builder:
         with contextlib.suppress(ServiceError, TimeoutError):
             async with asyncio.timeout(CLEANUP_TIMEOUT_S):
                 await asyncio.gather(
-                    *(self._blobstore.drop(blobs.instance, name) for name in (blobs.source, blobs.slug, blobs.result)),
-                    *(self._blobstore.drop(instance, blobs.lfs) for instance in blobs.lfs_instances),
+                    *(
+                        self._blobstore.delete_temp(blobs.instance, name)
+                        for name in (blobs.source, blobs.slug, blobs.result)
+                    ),
+                    *(self._blobstore.delete_temp(instance, blobs.lfs) for instance in blobs.lfs_instances),
                     return_exceptions=True,
                 )
 
@@ -269,7 +272,7 @@ class Builder:
         if len(source.submodules) > ENVIRONMENT_BYTES_MAX:
             raise AppBuildFailed("the commit has too many submodules")
         ttl_s = settings.timeout_s + CLEANUP_TIMEOUT_S
-        ticket = blobstore.ticket
+        ticket = blobstore.create_ticket
         return NewJob(
             args=BUILD_COMMAND,
             artifact_ids=(settings.build_artifact,),
@@ -282,14 +285,14 @@ class Builder:
                 "SUBMODULES": source.submodules,
                 "BLOBSTORE_CA": blobstore.ca_pem(),
                 "BLOBSTORES": " ".join(blobs.lfs_instances),
-                "LFS_TICKET": await blobstore.read_ticket(
-                    blobs.lfs_instances, blobs.lfs, source.lfs_objects, for_s=ttl_s
+                "LFS_TICKET": await blobstore.create_read_ticket(
+                    blobs.lfs_instances, blobs.lfs, source.lfs_objects, ttl_s=ttl_s
                 ),
                 "SLUG_UNPACKED_BYTES_MAX": str(settings.slug_unpacked_bytes_max),
-                "SOURCE_URL": await ticket(blobs.instance, "GET", blobs.source, for_s=ttl_s),
-                "SLUG_URL": await ticket(blobs.instance, "PUT", blobs.slug, for_s=ttl_s, bytes_max=SLUG_BYTES_MAX),
+                "SOURCE_URL": await ticket(blobs.instance, "GET", blobs.source, ttl_s=ttl_s),
+                "SLUG_URL": await ticket(blobs.instance, "PUT", blobs.slug, ttl_s=ttl_s, bytes_max=SLUG_BYTES_MAX),
                 "RESULT_URL": await ticket(
-                    blobs.instance, "PUT", blobs.result, for_s=ttl_s, bytes_max=RESULT_BYTES_MAX
+                    blobs.instance, "PUT", blobs.result, ttl_s=ttl_s, bytes_max=RESULT_BYTES_MAX
                 ),
             },
             volumes=(VolumeMount(name="build-cache", path="/cache", size_bytes=settings.cache_bytes),),
@@ -357,8 +360,10 @@ class Builder:
 
     async def _collect_result(self, source: BuildSource, blobs: _TemporaryBlobs) -> tuple[BuildResult, Artifact]:
         try:
-            result: BuildResult = await self._blobstore.read(blobs.instance, blobs.result, BuildResult)
-            blob = await self._blobstore.keep(blobs.instance, blobs.slug, app_id=source.repository_id or source.app.id)
+            result: BuildResult = await self._blobstore.read_temp(blobs.instance, blobs.result, BuildResult)
+            blob = await self._blobstore.commit_temp(
+                blobs.instance, blobs.slug, app_id=source.repository_id or source.app.id
+            )
         except BlobNotFound as error:
             raise AppBuildFailed("the build ended without a slug", hint="push again") from error
         except msgspec.MsgspecError as error:  # the job ran the app's code, so its result is untrusted

@@ -29,7 +29,7 @@ from buildpack.errors import PushInProgress, PushOvertaken, RepositoryMissing
 from buildpack.receive.lfs_quota import LfsQuota
 from buildpack.receive.repositories import Repositories
 from buildpack.types import Bundle, BundleChain
-from controller.blobstore.client import Shelf
+from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound
 from controller.types import PUSH_KEY_PREFIX, REPOSITORY_KEY_PREFIX
 from discovery.client import Store
@@ -68,7 +68,7 @@ def refs_digest(refs: Mapping[str, str]) -> str:
 class BundleStore:
     """Synchronizes this node's repositories with their bundles in the cluster."""
 
-    def __init__(self, store: Store, blobstore: Shelf, repositories: Repositories) -> None:
+    def __init__(self, store: Store, blobstore: BlobClient, repositories: Repositories) -> None:
         self._store = store
         self._blobstore = blobstore
         self._repositories = repositories
@@ -202,9 +202,9 @@ class BundleStore:
                 return None
             chain = msgspec.json.decode(entry.value, type=BundleChain)
             disks, missing = set(), {bundle.digest for bundle in chain.bundles}
-            for instance in await self._blobstore.places():
-                disks.add((await self._blobstore.disk(instance)).id)
-                missing -= {blob.digest for blob in await self._blobstore.kept(instance)}
+            for instance in await self._blobstore.instance_urls():
+                disks.add((await self._blobstore.disk_status(instance)).id)
+                missing -= {blob.digest for blob in await self._blobstore.list_blobs(instance)}
             if not missing or not 0 < member_count <= len(disks):
                 return None
             await self._empty(app_id)
@@ -244,9 +244,9 @@ class BundleStore:
             before = ()
         known = await self._repositories.refs(repository) if before else {}
         name = f"bundle-{secrets.token_hex(16)}"
-        instance = await self._blobstore.place()
-        await self._blobstore.put(instance, name, self._repositories.bundle(repository, refs, known, quarantine))
-        blob = await self._blobstore.keep(instance, name, app_id=repository.stem)
+        instance = await self._blobstore.pick_instance()
+        await self._blobstore.put_temp(instance, name, self._repositories.bundle(repository, refs, known, quarantine))
+        blob = await self._blobstore.commit_temp(instance, name, app_id=repository.stem)
         added = Bundle(digest=blob.digest, size_bytes=blob.size_bytes, state=refs_digest(refs))
         return BundleChain(bundles=(*before, added), head=refs["HEAD"], files=chain.files if chain else ())
 

@@ -53,7 +53,7 @@ from buildpack.receive.push import PUSH_TIMEOUT_S, HookServer, Push
 from buildpack.receive.repositories import Repositories, git_environment, limit_memory
 from buildpack.receive.ssh_server import CONNECTIONS_MAX, Pusher, SshAuthenticator, SshFrontend
 from buildpack.types import BundleChain
-from controller.blobstore.client import Shelf
+from controller.blobstore.client import BlobClient
 from controller.client import ControllerClient
 from controller.errors import AppNotFound, AppProtected
 from controller.types import App, parse_app_name
@@ -213,7 +213,7 @@ class GitServer:
     def __init__(
         self,
         controller: ControllerClient,
-        blobstore: Shelf,
+        blobstore: BlobClient,
         repositories: Repositories,
         bundles: BundleStore,
         hooks: HookServer,
@@ -274,7 +274,7 @@ class GitServer:
             log.info("LFS %s for %s by %s", request.operation, app.name, pusher)
             files, scratch = set(await self._bundles.files(app.id)), self._repositories.directory
             if request.operation == "upload":  # an earlier push may have omitted objects that its build did not need
-                files &= await self._blobstore.all_kept()
+                files &= await self._blobstore.all_digests()
             quota = await self._bundles.lfs_quota(app.id)
             return await lfs.LfsSession(process, request.operation, self._blobstore, files, scratch, quota).serve()
         self._repositories.check_space()
@@ -337,15 +337,15 @@ class GitServer:
     async def _delete_unreferenced_blobs(self) -> set[str]:
         """Delete unreferenced blobs, left by deleted apps and failed pushes. Return all digests listed beforehand."""
         stored = {
-            instance: {blob.digest for blob in await self._blobstore.kept(instance)}
-            for instance in await self._blobstore.places()
+            instance: {blob.digest for blob in await self._blobstore.list_blobs(instance)}
+            for instance in await self._blobstore.instance_urls()
         }
         referenced = {layer.digest for artifact in await self._controller.artifacts() for layer in artifact.layers}
         for chain in (await self._bundles.all()).values():
             referenced |= {*chain.files, *(bundle.digest for bundle in chain.bundles)}
         for instance, digests in stored.items():
             for digest in sorted(digests - referenced):
-                await self._blobstore.drop_kept(instance, digest, min_age_s=UNREFERENCED_RETENTION_S)
+                await self._blobstore.delete(instance, digest, min_age_s=UNREFERENCED_RETENTION_S)
         return set().union(*stored.values())
 
     async def _reconcile_repository(self, id: str, chain: BundleChain | None, blobs: set[str]) -> None:
@@ -462,7 +462,7 @@ async def running(
     with listening, tempfile.TemporaryDirectory(prefix="git-receive-") as scratch:
         repositories = Repositories(settings.data, Path(scratch, "hooks"), reserve_bytes=settings.reserve_bytes)
         repositories.open(may_have_crashed=not clients)  # the first run after a crash never has a client
-        blobstore = Shelf(settings.blobstore_url, settings.blobstore_key, peer=settings.blobstore_peer)
+        blobstore = BlobClient(settings.blobstore_url, settings.blobstore_key, peer=settings.blobstore_peer)
         async with (
             ControllerClient(
                 settings.controller_url, settings.controller_key, peer=settings.controller_peer

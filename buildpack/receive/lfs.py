@@ -19,7 +19,7 @@ import asyncssh
 from buildpack.receive.lfs_quota import LfsQuota
 from buildpack.receive.push import PUSH_TIMEOUT_S
 from buildpack.receive.repositories import PUSH_BYTES_MAX
-from controller.blobstore.client import Shelf
+from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound, BlobTooLarge
 from discovery.wire.errors import Invalid, ServiceError
 from hostd.types import MIB
@@ -45,7 +45,7 @@ class LfsSession:
         self,
         process: asyncssh.SSHServerProcess[bytes],
         operation: str,
-        blobstore: Shelf,
+        blobstore: BlobClient,
         stored: Collection[str],
         scratch: Path,
         quota: LfsQuota,

@@ -19,7 +19,7 @@ from contextlib import aclosing, suppress
 from pathlib import Path
 
 from buildpack.errors import AppBuildFailed, PushRefused
-from controller.blobstore.errors import DiskFull
+from controller.blobstore.errors import InsufficientStorage
 from discovery.wire.errors import Internal, Invalid, ServiceError
 
 log = logging.getLogger(__name__)
@@ -129,12 +129,12 @@ class Repositories:
         status = os.statvfs(self.directory)
         free = status.f_bavail * status.f_frsize
         if free < self._reserve_bytes:
-            raise DiskFull(
+            raise InsufficientStorage(
                 f"the disk of the git server is full ({free // 1024**2} MiB left)",
                 hint="free space on the host, then push again",
             )
         if status.f_files and status.f_favail < RESERVED_INODES:  # btrfs reports no inode count
-            raise DiskFull(
+            raise InsufficientStorage(
                 f"the disk of the git server is almost out of inodes ({status.f_favail} left)",
                 hint="remove files on the host, then push again",
             )
@@ -416,6 +416,8 @@ class Repositories:
         if process.returncode != 0:
             text = stderr.decode("utf-8", "replace").strip()
             if "No space left" in text:
-                raise DiskFull("the disk of the git server is full", hint="free space on the host, then push again")
+                raise InsufficientStorage(
+                    "the disk of the git server is full", hint="free space on the host, then push again"
+                )
             raise Internal(f"git {arguments[0]} failed: {text[-300:]}")
         return output.decode("utf-8", "replace")

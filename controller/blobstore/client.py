@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar
 from urllib.parse import urlsplit
 
-from controller.blobstore.errors import BlobNotFound, DiskFull
-from controller.blobstore.types import Blob, Disk, NewTicket
+from controller.blobstore.errors import BlobNotFound, InsufficientStorage
+from controller.blobstore.types import Blob, DiskStatus, NewTicket
 from controller.client import service_of
 from discovery.client import resolve
 from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
@@ -28,8 +28,8 @@ from discovery.wire.tls.services import ServicePeer
 
 T = TypeVar("T")
 UPLOAD_TIMEOUT_S = 600.0
-LOOK_TIMEOUT_S = 5.0
-STALL_S = 30.0
+PROBE_TIMEOUT_S = 5.0
+STALL_TIMEOUT_S = 30.0
 
 
 def _path(digest: str) -> str:
@@ -39,7 +39,7 @@ def _path(digest: str) -> str:
     return f"/sha256/{digest.removeprefix('sha256:')}"
 
 
-class Shelf:
+class BlobClient:
     """Speaks to the blob store at `address`; it sends the first key of the comma list `keys`."""
 
     def __init__(self, address: str, keys: str, *, peer: ServicePeer | None = None) -> None:
@@ -47,21 +47,21 @@ class Shelf:
         self.address = address.rstrip("/")
         self._key = keys.split(",")[0]
 
-    async def places(self) -> list[str]:
+    async def instance_urls(self) -> list[str]:
         """Return the base URLs of all instances, in random order."""
         if service := service_of(self.address):
             return [f"{urlsplit(self.address).scheme}://{host}:{port}" for host, port in await resolve(service)]
         return [self.address] if self.address else []
 
-    async def place(self) -> str:
+    async def pick_instance(self) -> str:
         """Return the base URL of an instance that answers and has free space. Raises `Unavailable`, `DiskFull`."""
         failure: ServiceError = Unavailable(f"{self.address} has no instance", hint="the blob store may be starting")
-        for place in await self.places():
+        for place in await self.instance_urls():
             try:
-                if (await self.disk(place)).free_bytes > 0:
+                if (await self.disk_status(place)).free_bytes > 0:
                     return place
                 node = urlsplit(place).hostname
-                failure = DiskFull(
+                failure = InsufficientStorage(
                     f"the blob store's disk is full on node {node}", hint="free space there, then push again"
                 )
             except Unavailable as error:
@@ -70,18 +70,18 @@ class Shelf:
 
     async def _ping(self, place: str) -> None:
         """Find out soon whether an instance answers: one whose node was lost stays registered for some 15 s."""
-        await self._ask(place, "GET", "/ping", timeout_s=LOOK_TIMEOUT_S)
+        await self._request(place, "GET", "/ping", timeout_s=PROBE_TIMEOUT_S)
 
     @asynccontextmanager
-    async def _caller(self, place: str) -> AsyncIterator[HttpClient]:
+    async def _connect(self, place: str) -> AsyncIterator[HttpClient]:
         """Open a connection with the key, if the instance is still registered: another job may have its port by now."""
-        if place not in await self.places():
+        if place not in await self.instance_urls():
             raise Unavailable(f"the blob store is no longer at {place}", hint="push again")
         async with HttpClient(place, key=self._key, peer=self._peer) as caller:
             yield caller
 
-    async def _ask(self, place: str, method: str, path: str, **details: Any) -> Any:
-        async with self._caller(place) as caller:
+    async def _request(self, place: str, method: str, path: str, **details: Any) -> Any:
+        async with self._connect(place) as caller:
             return await caller.request(method, path, **details)
 
     def ca_pem(self) -> str:
@@ -92,56 +92,58 @@ class Shelf:
         """Return where hosts fetch a kept blob from, true as long as the store exists."""
         return f"{self.address}{_path(digest)}"
 
-    async def ticket(
-        self, place: str, method: Literal["GET", "PUT"], name: str, *, for_s: float, bytes_max: int = 0
+    async def create_ticket(
+        self, place: str, method: Literal["GET", "PUT"], name: str, *, ttl_s: float, bytes_max: int = 0
     ) -> str:
         """Return a URL at `place` that permits one request on a temporary blob. `drop` revokes it."""
-        new = NewTicket(token=secrets.token_hex(32), method=method, ttl_s=for_s, bytes_max=bytes_max)
-        await self._ask(place, "POST", f"/temp/{name}/tickets", body=new)
+        new = NewTicket(token=secrets.token_hex(32), method=method, ttl_s=ttl_s, bytes_max=bytes_max)
+        await self._request(place, "POST", f"/temp/{name}/tickets", body=new)
         return f"{place}/temp/{name}?ticket={new.token}"
 
-    async def read_ticket(self, places: Sequence[str], name: str, digests: Collection[str], *, for_s: float) -> str:
+    async def create_read_ticket(
+        self, places: Sequence[str], name: str, digests: Collection[str], *, ttl_s: float
+    ) -> str:
         """Return a token that permits reading the stored blobs `digests` at those of `places` that answer.
 
         `drop` of `name` revokes it at one place.
         """
-        new = NewTicket(token=secrets.token_hex(32), method="GET", ttl_s=for_s, digests=frozenset(digests))
+        new = NewTicket(token=secrets.token_hex(32), method="GET", ttl_s=ttl_s, digests=frozenset(digests))
 
         async def register(place: str) -> None:
             with contextlib.suppress(Unavailable):  # each blob has a second copy
-                await self._ask(place, "POST", f"/temp/{name}/tickets", body=new, timeout_s=LOOK_TIMEOUT_S)
+                await self._request(place, "POST", f"/temp/{name}/tickets", body=new, timeout_s=PROBE_TIMEOUT_S)
 
         await asyncio.gather(*map(register, places))
         return new.token
 
-    async def put(self, place: str, name: str, content: AsyncIterator[bytes]) -> None:
+    async def put_temp(self, place: str, name: str, content: AsyncIterator[bytes]) -> None:
         """Store a temporary blob from a stream."""
-        await self._ask(place, "PUT", f"/temp/{name}", data=content, timeout_s=UPLOAD_TIMEOUT_S)
+        await self._request(place, "PUT", f"/temp/{name}", data=content, timeout_s=UPLOAD_TIMEOUT_S)
 
-    async def read(self, place: str, name: str, into: type[T]) -> T:
+    async def read_temp(self, place: str, name: str, into: type[T]) -> T:
         """Return a temporary blob's JSON. Raises `BlobNotFound`."""
-        found: T = await self._ask(place, "GET", f"/temp/{name}", into=into)
+        found: T = await self._request(place, "GET", f"/temp/{name}", into=into)
         return found
 
-    async def keep(self, place: str, name: str, *, app_id: str = "") -> Blob:
+    async def commit_temp(self, place: str, name: str, *, app_id: str = "") -> Blob:
         """Keep a temporary blob by its hash, and count it against an app. Raises `BlobNotFound`, `QuotaExceeded`."""
         path, query = f"/temp/{name}/keep", {"app": app_id}
-        kept: Blob = await self._ask(place, "POST", path, into=Blob, query=query, timeout_s=UPLOAD_TIMEOUT_S)
+        kept: Blob = await self._request(place, "POST", path, into=Blob, query=query, timeout_s=UPLOAD_TIMEOUT_S)
         return kept
 
-    async def disk(self, place: str) -> Disk:
-        found: Disk = await self._ask(place, "GET", "/disk", into=Disk, timeout_s=LOOK_TIMEOUT_S)
+    async def disk_status(self, place: str) -> DiskStatus:
+        found: DiskStatus = await self._request(place, "GET", "/disk", into=DiskStatus, timeout_s=PROBE_TIMEOUT_S)
         return found
 
     async def store(self, digest: str, content: AsyncIterator[bytes], *, timeout_s: float) -> None:
         """Keep a blob whose digest is known. Raises `DigestMismatch`."""
         path = _path(digest)
-        await self._ask(await self.place(), "PUT", path, data=content, timeout_s=timeout_s)
+        await self._request(await self.pick_instance(), "PUT", path, data=content, timeout_s=timeout_s)
 
-    async def copy(self, place: str, digest: str, content: AsyncIterator[bytes], *, kept_at: float) -> None:
+    async def put_replica(self, place: str, digest: str, content: AsyncIterator[bytes], *, stored_at: float) -> None:
         """Store a blob that another instance has kept at that time. Raises `DigestMismatch`."""
-        path = f"{_path(digest)}?kept_at={int(kept_at)}"
-        await self._ask(place, "PUT", path, data=content, timeout_s=UPLOAD_TIMEOUT_S)
+        path = f"{_path(digest)}?kept_at={int(stored_at)}"
+        await self._request(place, "PUT", path, data=content, timeout_s=UPLOAD_TIMEOUT_S)
 
     async def fetch(self, digest: str, path: Path) -> None:
         """Write a kept blob to a file, from any instance that has it whole.
@@ -152,7 +154,7 @@ class Shelf:
             Unavailable: one that may have it does not answer, or only a damaged one.
         """
         failures: list[ServiceError] = []
-        for place in await self.places():
+        for place in await self.instance_urls():
             try:
                 return await self._fetch(place, digest, path)
             except ServiceError as error:
@@ -172,7 +174,7 @@ class Shelf:
                 try:
                     file.write(part)
                 except OSError as error:
-                    raise DiskFull(f"no room for a blob: {error.strerror}") from error
+                    raise InsufficientStorage(f"no room for a blob: {error.strerror}") from error
 
             while True:
                 offset_bytes = file.tell()
@@ -180,7 +182,7 @@ class Shelf:
                     await self._read(place, digest, offset_bytes, write)
                     break
                 except (Unavailable, TimeoutError) as error:
-                    if isinstance(error, DiskFull) or file.tell() == offset_bytes:
+                    if isinstance(error, InsufficientStorage) or file.tell() == offset_bytes:
                         raise
         if f"sha256:{found.hexdigest()}" != digest:
             raise Unavailable(f"blob {digest} came damaged from {place}")
@@ -188,31 +190,31 @@ class Shelf:
     async def _read(self, place: str, digest: str, offset_bytes: int, write: Callable[[bytes], None]) -> None:
         await self._ping(place)
         headers = {"Range": f"bytes={offset_bytes}-"} if offset_bytes else {}
-        async with asyncio.timeout(STALL_S) as stall, self._caller(place) as caller:
+        async with asyncio.timeout(STALL_TIMEOUT_S) as stall, self._connect(place) as caller:
             async with caller.stream("GET", _path(digest), headers=headers) as parts:
                 async for part in parts:
-                    stall.reschedule(asyncio.get_running_loop().time() + STALL_S)
+                    stall.reschedule(asyncio.get_running_loop().time() + STALL_TIMEOUT_S)
                     write(part)
 
-    async def kept(self, place: str) -> list[Blob]:
-        found: list[Blob] = await self._ask(place, "GET", "/sha256", into=list[Blob])
+    async def list_blobs(self, place: str) -> list[Blob]:
+        found: list[Blob] = await self._request(place, "GET", "/sha256", into=list[Blob])
         return found
 
-    async def all_kept(self) -> set[str]:
+    async def all_digests(self) -> set[str]:
         """Return the digests of what is kept at the instances that answer."""
         found: set[str] = set()
-        for place in await self.places():
+        for place in await self.instance_urls():
             with contextlib.suppress(ServiceError):
-                found |= {blob.digest for blob in await self.kept(place)}
+                found |= {blob.digest for blob in await self.list_blobs(place)}
         return found
 
-    async def drop_kept(self, place: str, digest: str, *, min_age_s: float) -> None:
+    async def delete(self, place: str, digest: str, *, min_age_s: float) -> None:
         """Remove a blob unless the instance stored it within `min_age_s`, by its own clock. A missing one is fine."""
         with contextlib.suppress(NotFound):
             path = _path(digest)
-            await self._ask(place, "DELETE", path, query={"min_age_s": str(int(min_age_s))})
+            await self._request(place, "DELETE", path, query={"min_age_s": str(int(min_age_s))})
 
-    async def drop(self, place: str, name: str) -> None:
+    async def delete_temp(self, place: str, name: str) -> None:
         """Remove a temporary blob and revoke its tickets; gone already is fine."""
         with contextlib.suppress(NotFound):
-            await self._ask(place, "DELETE", f"/temp/{name}")
+            await self._request(place, "DELETE", f"/temp/{name}")

@@ -36,12 +36,12 @@ from starlette.responses import FileResponse, Response, StreamingResponse
 from starlette.types import Message, Receive, Scope, Send
 
 from controller.blobstore import disk as blobs
-from controller.blobstore.client import Shelf
+from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import QuotaExceeded, TooManyTransfers
 from controller.blobstore.replication import Copies
 from controller.blobstore.tickets import Ticket, Tickets
 from controller.blobstore.transfer_limits import AppBudgets, TransferPool
-from controller.blobstore.types import Blob, Disk, NewTicket
+from controller.blobstore.types import Blob, DiskStatus, NewTicket
 from controller.types import BucketAccess
 from discovery.wire import clock
 from discovery.wire import logging as wire_logging
@@ -138,7 +138,7 @@ class BlobStore:
         app = {"app": "the ID of the app whose budget the blob counts against"}
         read = "Read a temporary blob, by ticket once"
         return [
-            Endpoint("GET", "/disk", self._disk, "Say where blobs are written", Disk),
+            Endpoint("GET", "/disk", self._disk, "Say where blobs are written", DiskStatus),
             Endpoint("GET", "/sha256", self._list, "List kept blobs", list[Blob]),
             Endpoint("GET", kept, self._read, "Read a blob", bytes, kind="bytes", is_public=True, query=ticket),
             Endpoint("PUT", kept, self._store, "Store a blob", Blob, request=bytes, query=copy),
@@ -208,7 +208,7 @@ class BlobStore:
     async def _add_ticket(self, call: RequestContext) -> None:
         self._tickets.add(blobs.parse_name(call.path["name"]), call.body)
 
-    async def _disk(self, _: RequestContext) -> Disk:
+    async def _disk(self, _: RequestContext) -> DiskStatus:
         return self._blobs.disk()
 
     async def _list(self, call: RequestContext) -> list[Blob]:
@@ -365,7 +365,7 @@ async def running(environment: Mapping[str, str], host: str = "0.0.0.0") -> Asyn
     reserve_mib = environment.get("BLOBSTORE_RESERVE_MIB")
     reserve_bytes = int(reserve_mib) * MIB if reserve_mib else None
     folder = blobs.Blobs(Path(environment.get("BLOBSTORE_DATA", "/data/blobs")), reserve_bytes=reserve_bytes)
-    shelf = Shelf(
+    shelf = BlobClient(
         environment.get("BLOBSTORE_URL", ""), keys[0], peer=ServicePeer.from_environment("blobstore", environment)
     )
     access, tls = environment.get("BLOBSTORE_BUCKET"), TlsFiles.from_environment(environment, is_server=True)

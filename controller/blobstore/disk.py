@@ -21,8 +21,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Self
 
-from controller.blobstore.errors import BlobDamaged, BlobExists, BlobNotFound, BlobTooLarge, DigestMismatch, DiskFull
-from controller.blobstore.types import Blob, Disk
+from controller.blobstore.errors import (
+    BlobCorrupt,
+    BlobExists,
+    BlobNotFound,
+    BlobTooLarge,
+    DigestMismatch,
+    InsufficientStorage,
+)
+from controller.blobstore.types import Blob, DiskStatus
 from discovery.wire import clock
 from discovery.wire.errors import Invalid
 from hostd.types import MIB
@@ -72,7 +79,7 @@ class Checked:
         """Return the last piece. Raises `BlobDamaged`."""
         if self._hash.hexdigest() != self._hexadecimal:
             log.error("blob sha256:%s is damaged", self._hexadecimal)
-            raise BlobDamaged(f"blob sha256:{self._hexadecimal} is damaged", hint="another instance may have it")
+            raise BlobCorrupt(f"blob sha256:{self._hexadecimal} is damaged", hint="another instance may have it")
         return self._held
 
 
@@ -129,10 +136,10 @@ class Blobs:
         for path in (folder / "incoming").iterdir():  # what a crash has left
             path.unlink()
 
-    def full(self) -> DiskFull:
-        return DiskFull("the blob store's disk is full", hint="free space on the host, then push again")
+    def full(self) -> InsufficientStorage:
+        return InsufficientStorage("the blob store's disk is full", hint="free space on the host, then push again")
 
-    def disk(self) -> Disk:
+    def disk(self) -> DiskStatus:
         """Return which disk this is, and how much of it may be used."""
         status, folder = os.statvfs(self.folder), self.folder.stat()
         disk_bytes = status.f_blocks * status.f_frsize
@@ -140,7 +147,7 @@ class Blobs:
         free_bytes = status.f_bavail * status.f_frsize - reserve_bytes
         if status.f_favail < min(status.f_files // 20, RESERVE_INODES):  # btrfs has no limit, and reports 0 of 0
             free_bytes = -1
-        return Disk(id=f"{_BOOT_ID.read_text().strip()}-{folder.st_dev}-{folder.st_ino}", free_bytes=free_bytes)
+        return DiskStatus(id=f"{_BOOT_ID.read_text().strip()}-{folder.st_dev}-{folder.st_ino}", free_bytes=free_bytes)
 
     def check_space(self, wanted_bytes: int) -> None:
         """Raise `DiskFull` unless `wanted_bytes` and the reserve fit."""
@@ -229,7 +236,7 @@ class Blobs:
                     yield before
         try:
             yield checked.end()
-        except BlobDamaged:
+        except BlobCorrupt:
             path.rename(self.folder / "damaged" / hexadecimal)
             raise
 

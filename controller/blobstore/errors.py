@@ -26,7 +26,7 @@ class DigestMismatch(Invalid):
     code = "digest_mismatch"
 
 
-class BlobDamaged(Unavailable):
+class BlobCorrupt(Unavailable):
     """A blob is no longer what its name says: the disk has changed it. Another instance may have a good one."""
 
     code = "blob_damaged"
@@ -52,7 +52,7 @@ class QuotaExceeded(Invalid):
     http_status = 413
 
 
-class DiskFull(Unavailable):
+class InsufficientStorage(Unavailable):
     """There is no space for another blob or push, until somebody frees some."""
 
     code = "disk_full"

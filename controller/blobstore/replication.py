@@ -12,10 +12,10 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator
 
-from controller.blobstore.client import STALL_S, Shelf
+from controller.blobstore.client import STALL_TIMEOUT_S, BlobClient
 from controller.blobstore.disk import Blobs
-from controller.blobstore.errors import BlobDamaged, BlobNotFound
-from controller.blobstore.types import Disk
+from controller.blobstore.errors import BlobCorrupt, BlobNotFound
+from controller.blobstore.types import DiskStatus
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError, Unavailable
 
@@ -36,7 +36,7 @@ RESTORE_BYTES_PER_S = 32 * 1024 * 1024
 class Copies:
     """The second copies of what one instance keeps in `blobs`; `shelf` knows the others."""
 
-    def __init__(self, blobs: Blobs, shelf: Shelf) -> None:
+    def __init__(self, blobs: Blobs, shelf: BlobClient) -> None:
         self._blobs = blobs
         self._shelf = shelf
         self._never_copied: set[str] = set()
@@ -72,20 +72,20 @@ class Copies:
 
     async def _others(self) -> tuple[list[str], list[ServiceError]]:
         """Return where other disks are, the emptiest first, and why other instances do not say so."""
-        places = await self._shelf.places()
+        places = await self._shelf.instance_urls()
         disks: dict[str, tuple[int, str]] = {}
         failures: list[ServiceError] = []
         for place, answer in zip(places, await asyncio.gather(*map(self._look, places)), strict=True):
-            if isinstance(answer, Disk):
+            if isinstance(answer, DiskStatus):
                 disks[answer.id] = (answer.free_bytes, place)
             else:
                 failures.append(answer)
         disks.pop(self._blobs.disk().id, None)
         return [place for _, place in sorted(disks.values(), reverse=True)], failures
 
-    async def _look(self, place: str) -> Disk | ServiceError:
+    async def _look(self, place: str) -> DiskStatus | ServiceError:
         try:
-            return await self._shelf.disk(place)
+            return await self._shelf.disk_status(place)
         except ServiceError as error:
             return error
 
@@ -96,15 +96,15 @@ class Copies:
 
         async def content(stalled: asyncio.Timeout) -> AsyncIterator[bytes]:
             while piece := await asyncio.to_thread(next, pieces, b""):
-                stalled.reschedule(asyncio.get_running_loop().time() + STALL_S)
+                stalled.reschedule(asyncio.get_running_loop().time() + STALL_TIMEOUT_S)
                 yield piece
                 if bytes_per_s:
                     await asyncio.sleep(len(piece) / bytes_per_s)
             stalled.reschedule(asyncio.get_running_loop().time() + SYNC_S)
 
         try:
-            async with asyncio.timeout(STALL_S) as stalled:
-                await self._shelf.copy(place, digest, content(stalled), kept_at=kept_at)
+            async with asyncio.timeout(STALL_TIMEOUT_S) as stalled:
+                await self._shelf.put_replica(place, digest, content(stalled), stored_at=kept_at)
         except TimeoutError as error:
             raise Unavailable(f"the blob store at {place} takes nothing any more") from error
 
@@ -119,14 +119,14 @@ class Copies:
             known = set(self._never_copied)  # a blob stored during this pass may be missing from the listing
             try:
                 places, _ = await self._others()
-                elsewhere = {blob.digest for place in places for blob in await self._shelf.kept(place)}
+                elsewhere = {blob.digest for place in places for blob in await self._shelf.list_blobs(place)}
                 alone = {blob.digest for blob in await asyncio.to_thread(self._blobs.list)} - elsewhere
                 now_s = clock.monotonic_s()
                 since_s = {digest: since_s.get(digest, now_s) for digest in sorted(alone)}
                 due = {digest for digest, at_s in since_s.items() if now_s - at_s >= ALONE_S}
                 self._never_copied -= known - alone
                 for digest in sorted(due | (alone & self._never_copied)) if places else ():
-                    with contextlib.suppress(BlobNotFound, BlobDamaged):  # it was removed meanwhile, or put aside
+                    with contextlib.suppress(BlobNotFound, BlobCorrupt):  # it was removed meanwhile, or put aside
                         await self._copy(digest, bytes_per_s=RESTORE_BYTES_PER_S)
                         log.info("copied %s, which lay on one disk alone", digest)
             except (ServiceError, OSError) as error:

@@ -22,9 +22,9 @@ from urllib.parse import urlsplit
 from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
-from controller.blobstore.client import Shelf
+from controller.blobstore.client import BlobClient
 from controller.blobstore.disk import CHUNK_BYTES, Blobs, Checked
-from controller.blobstore.errors import BlobDamaged, BlobNotFound
+from controller.blobstore.errors import BlobCorrupt, BlobNotFound
 from controller.blobstore.replication import Copies
 from controller.blobstore.types import Blob
 from controller.types import BucketAccess
@@ -162,7 +162,7 @@ class Bucket:
 class Uploads(Copies):
     """In place of second copies: has every kept blob lie in the bucket, and no longer on this disk."""
 
-    def __init__(self, blobs: Blobs, shelf: Shelf, bucket: Bucket) -> None:
+    def __init__(self, blobs: Blobs, shelf: BlobClient, bucket: Bucket) -> None:
         super().__init__(blobs, shelf)
         self._bucket = bucket
         self._moving: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -181,7 +181,7 @@ class Uploads(Copies):
                     await self._copy(digest)
                 except (ServiceError, OSError) as error:
                     log.warning("%s stays on this disk for now: %s", digest, error)
-                    if not isinstance(error, BlobDamaged):  # the next one would fail, too
+                    if not isinstance(error, BlobCorrupt):  # the next one would fail, too
                         break
             before = here
             await asyncio.sleep(LOOK_S)
@@ -190,7 +190,7 @@ class Uploads(Copies):
 class Returns(Copies):
     """The second copies on disks, while the bucket is being left: what lies on two disks goes from there."""
 
-    def __init__(self, blobs: Blobs, shelf: Shelf, bucket: Bucket) -> None:
+    def __init__(self, blobs: Blobs, shelf: BlobClient, bucket: Bucket) -> None:
         super().__init__(blobs, shelf)
         self._bucket = bucket
 

@@ -14,7 +14,7 @@ class Blob(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int
 
 
-class Disk(msgspec.Struct, frozen=True, kw_only=True):
+class DiskStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Where an instance of the blob store writes. Two instances on one disk have the same `id`."""
 
     id: str

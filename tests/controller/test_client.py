@@ -12,7 +12,7 @@ from starlette.responses import JSONResponse, Response
 
 from controller import client as client_module
 from controller.blobstore import client as blob_client
-from controller.blobstore.client import Shelf
+from controller.blobstore.client import BlobClient
 from controller.errors import AppNotFound
 from controller.types import NewApp
 from discovery.wire.errors import Invalid, Unavailable
@@ -76,12 +76,12 @@ async def test_controller_key_is_sent_only_to_registered_instances(instances: Fa
 
 async def test_blob_store_key_is_not_sent_to_a_deregistered_instance(instances: FakeInstances) -> None:
     instances.registered = [old := await instances.serve()]
-    store = Shelf("http://blobstore.discoverd", KEY)
-    place = await store.place()
-    assert await store.kept(place) == []
+    store = BlobClient("http://blobstore.discoverd", KEY)
+    place = await store.pick_instance()
+    assert await store.list_blobs(place) == []
     instances.registered = [await instances.serve()]
     with pytest.raises(Unavailable, match="no longer"):
-        await store.kept(place)
+        await store.list_blobs(place)
     assert instances.request_counts[old[1]] == 2
 
 
@@ -92,8 +92,8 @@ async def test_instance_on_a_failed_node_is_skipped(instances: FakeInstances) ->
         for _ in range(5):  # The client picks an instance at random.
             async with ControllerClient("http://controller.discoverd", KEY) as controller_client:
                 assert await controller_client.apps() == []
-        store = Shelf("http://blobstore.discoverd", KEY)
-        assert await store.place() == f"http://127.0.0.1:{instances.registered[1][1]}"
+        store = BlobClient("http://blobstore.discoverd", KEY)
+        assert await store.pick_instance() == f"http://127.0.0.1:{instances.registered[1][1]}"
 
 
 async def test_app_id_cannot_select_another_endpoint(client: ControllerClient) -> None:
@@ -105,4 +105,4 @@ async def test_app_id_cannot_select_another_endpoint(client: ControllerClient) -
 
 async def test_digest_cannot_add_a_query() -> None:
     with pytest.raises(Invalid, match="invalid blob digest"):
-        await Shelf("http://127.0.0.1:1", "key").drop_kept("http://127.0.0.1:1", "sha256:0?a=b", min_age_s=0)
+        await BlobClient("http://127.0.0.1:1", "key").delete("http://127.0.0.1:1", "sha256:0?a=b", min_age_s=0)

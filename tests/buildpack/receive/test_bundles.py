@@ -17,12 +17,12 @@ from buildpack.receive.bundles import PUSHES, REPOSITORIES, BundleStore, StoredC
 from buildpack.receive.repositories import Repositories
 from buildpack.types import Bundle, BundleChain
 from controller.blobstore import client as blobstore_client
-from controller.blobstore.client import Shelf
+from controller.blobstore.client import BlobClient
 from controller.state.store import ControllerStore
 from discovery.client import Store
 from tests.buildpack.conftest import BLOBSTORE_KEY, DEADLINE_S, Cluster, Git, Server
-from tests.controller.blobstore.fakes import wait_for_build_output
 from tests.buildpack.stores import ADDRESS, Stores
+from tests.controller.blobstore.fakes import wait_for_build_output
 from tests.support.waiting import async_wait_until
 
 
@@ -214,7 +214,7 @@ async def test_conflicting_refs_are_refused_before_build(nodes: Nodes) -> None:
 
 async def test_record_with_stale_revision_is_refused(tmp_path: Path, cluster: Cluster) -> None:
     async with Store(cluster.store_url) as store:
-        bundle_store = BundleStore(store, Shelf("", "key"), Repositories(tmp_path, tmp_path, reserve_bytes=0))
+        bundle_store = BundleStore(store, BlobClient("", "key"), Repositories(tmp_path, tmp_path, reserve_bytes=0))
         first, second = (
             BundleChain(bundles=(Bundle(digest=d, size_bytes=1, state=d),), head="refs/heads/main") for d in "ab"
         )
@@ -229,7 +229,7 @@ async def test_push_lock_of_dead_instance_expires(tmp_path: Path, cluster: Clust
     """A killed git-receive leaves a lock whose lease is no longer renewed."""
     output: list[str] = []
     async with Store(cluster.store_url) as store:
-        bundle_store = BundleStore(store, Shelf("", "key"), Repositories(tmp_path, tmp_path, reserve_bytes=0))
+        bundle_store = BundleStore(store, BlobClient("", "key"), Repositories(tmp_path, tmp_path, reserve_bytes=0))
         await store.create(PUSHES + "id", b"", lease=await store.lease_grant(2))
         async with asyncio.timeout(15), bundle_store.push_lock("id", output.append):
             assert output == ["Waiting for another push to this app"]

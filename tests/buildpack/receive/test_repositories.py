@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from buildpack.receive.repositories import Repositories
-from controller.blobstore.errors import DiskFull
+from controller.blobstore.errors import InsufficientStorage
 from discovery.wire.errors import Invalid
 from tests.support.waiting import async_wait_until
 
@@ -56,7 +56,7 @@ async def test_remove_deletes_repository(tmp_path: Path) -> None:
 
 
 def test_almost_full_disk_refuses_push(tmp_path: Path) -> None:
-    with pytest.raises(DiskFull, match="the disk of the git server is full"):
+    with pytest.raises(InsufficientStorage, match="the disk of the git server is full"):
         _repositories(tmp_path, reserve_bytes=2**60).check_space()
 
 

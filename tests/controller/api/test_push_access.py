@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from buildpack.receive import build
 from buildpack.types import BuildResult
-from controller.blobstore.client import Shelf
+from controller.blobstore.client import BlobClient
 from controller.daemon import Controller
 from controller.types import (
     BUILD_COMMAND,
@@ -56,7 +56,7 @@ async def test_key_deploys_code_and_keeps_the_settings(
         pass
 
     source = build.BuildSource(app=app, commit="a" * 40, branch="main", pusher="", content=empty_archive())
-    release = await build.Builder(pusher, Shelf("", ""), settings).deploy(
+    release = await build.Builder(pusher, BlobClient("", ""), settings).deploy(
         source, build.BuildOutput(result, slug, {}), discard_output
     )
     assert (await client.current_release(app.id)).id == release.id

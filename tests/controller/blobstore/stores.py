@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from controller.blobstore import daemon as blobstore
-from controller.blobstore.client import Shelf
+from controller.blobstore.client import BlobClient
 
 ADDRESS = "http://blobstore.discoverd"
 
@@ -48,30 +48,30 @@ class Stores:
 
     async def readable_path(self, digest: str) -> str:
         """Return a blob's path with a ticket for every instance: without TLS, a host has no certificate to show."""
-        shelf = Shelf(ADDRESS, "key")
-        token = await shelf.read_ticket(await shelf.places(), "some-host", [digest], for_s=600)
+        shelf = BlobClient(ADDRESS, "key")
+        token = await shelf.create_read_ticket(await shelf.instance_urls(), "some-host", [digest], ttl_s=600)
         return f"/sha256/{digest[7:]}?ticket={token}"
 
-    def place(self, name: str) -> str:
+    def url(self, name: str) -> str:
         return f"http://127.0.0.1:{self.registered[name]}"
 
-    def file(self, name: str, digest: str) -> Path:
+    def blob_path(self, name: str, digest: str) -> Path:
         return self.scratch / name / "sha256" / digest[7:9] / digest[7:]
 
-    def having(self, digest: str) -> set[str]:
-        return {name for name in self.registered if self.file(name, digest).exists()}
+    def instances_with(self, digest: str) -> set[str]:
+        return {name for name in self.registered if self.blob_path(name, digest).exists()}
 
 
-async def keep(place: str, content: bytes, name: str = "some-slug") -> str:
+async def store_blob(place: str, content: bytes, name: str = "some-slug") -> str:
     """Keep as a push does: a temporary blob first."""
 
     async def parts() -> AsyncIterator[bytes]:
         for start in range(0, len(content), 1_000_000):
             yield content[start : start + 1_000_000]
 
-    client = Shelf(ADDRESS, "key")
-    await client.put(place, name, parts())
-    return (await client.keep(place, name)).digest
+    client = BlobClient(ADDRESS, "key")
+    await client.put_temp(place, name, parts())
+    return (await client.commit_temp(place, name)).digest
 
 
 async def eventually(is_so: Callable[[], object]) -> None:

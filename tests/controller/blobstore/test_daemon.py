@@ -12,9 +12,9 @@ import pytest
 from starlette.types import Message
 
 from controller.blobstore import daemon as blobstore
-from controller.blobstore.client import Shelf
+from controller.blobstore.client import BlobClient
 from controller.blobstore.disk import CHUNK_BYTES
-from controller.blobstore.errors import BlobNotFound, BlobTooLarge, DigestMismatch, DiskFull, TicketRefused
+from controller.blobstore.errors import BlobNotFound, BlobTooLarge, DigestMismatch, InsufficientStorage, TicketRefused
 from controller.blobstore.types import Blob
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
 from discovery.wire.http.client import HttpClient
@@ -84,9 +84,9 @@ async def _by_ticket(method: str, url: str, data: bytes | None = None) -> tuple[
 
 
 async def test_a_ticket_reads_once(place: str) -> None:
-    shelf = Shelf(place, "new,old")
-    await shelf.put(place, "some-source", _body(TEXT))
-    url = await shelf.ticket(place, "GET", "some-source", for_s=60)
+    shelf = BlobClient(place, "new,old")
+    await shelf.put_temp(place, "some-source", _body(TEXT))
+    url = await shelf.create_ticket(place, "GET", "some-source", ttl_s=60)
     assert await _by_ticket("GET", url) == (200, TEXT)
     status, body = await _by_ticket("GET", url)
     assert status == TicketRefused.http_status
@@ -108,30 +108,30 @@ async def test_what_is_read_once_is_gone_before_its_last_byte_leaves(tmp_path: P
 
 
 async def test_a_ticket_stores_once_within_its_limit_and_the_slug_is_kept(place: str) -> None:
-    shelf = Shelf(place, "new,old")
-    url = await shelf.ticket(place, "PUT", "some-slug", for_s=60, bytes_max=len(TEXT))
+    shelf = BlobClient(place, "new,old")
+    url = await shelf.create_ticket(place, "PUT", "some-slug", ttl_s=60, bytes_max=len(TEXT))
     assert (await _by_ticket("PUT", url, TEXT + b"x"))[0] == BlobTooLarge.http_status
-    url = await shelf.ticket(place, "PUT", "some-slug", for_s=60, bytes_max=len(TEXT))
+    url = await shelf.create_ticket(place, "PUT", "some-slug", ttl_s=60, bytes_max=len(TEXT))
     assert (await _by_ticket("PUT", url, TEXT))[0] == 200
     assert (await _by_ticket("PUT", url, TEXT))[0] == TicketRefused.http_status
     assert (await _by_ticket("GET", url))[0] == TicketRefused.http_status
     assert (await _by_ticket("PUT", url.replace("some-slug", "other-slug"), TEXT))[0] == TicketRefused.http_status
     assert (await _by_ticket("DELETE", url))[0] == TicketRefused.http_status
-    assert (await shelf.keep(place, "some-slug")).digest == f"sha256:{HEX}"
+    assert (await shelf.commit_temp(place, "some-slug")).digest == f"sha256:{HEX}"
     assert shelf.layer_url(f"sha256:{HEX}") == f"{place}/sha256/{HEX}"
     async with HttpClient(place, key="new") as keyed:
         assert await keyed.request("GET", f"/sha256/{HEX}") == TEXT
-    await shelf.drop(place, "some-slug")
+    await shelf.delete_temp(place, "some-slug")
     with pytest.raises(BlobNotFound):
-        await shelf.keep(place, "some-slug")
+        await shelf.commit_temp(place, "some-slug")
 
 
 async def test_a_full_disk_is_said_with_its_own_error(tmp_path: Path) -> None:
     environment = {"BLOBSTORE_KEY": "k", "BLOBSTORE_DATA": str(tmp_path), "BLOBSTORE_RESERVE_MIB": str(2**30)}
     async with blobstore.running(environment, "127.0.0.1") as port:
-        shelf = Shelf(f"http://127.0.0.1:{port}", "k")
-        with pytest.raises(DiskFull) as caught:
-            await shelf.put(shelf.address, "some-source", _body(TEXT))
+        shelf = BlobClient(f"http://127.0.0.1:{port}", "k")
+        with pytest.raises(InsufficientStorage) as caught:
+            await shelf.put_temp(shelf.address, "some-source", _body(TEXT))
         assert not caught.value.retry
         assert list((tmp_path / "incoming").iterdir()) == []
 
@@ -143,18 +143,18 @@ async def test_a_store_without_a_key_does_not_start() -> None:
 
 
 async def test_a_blob_that_was_kept_again_is_not_removed(place: str, tmp_path: Path) -> None:
-    shelf = Shelf(place, "new")
+    shelf = BlobClient(place, "new")
     for _ in range(2):
-        await shelf.put(place, "some-slug", _body(TEXT))
-        await shelf.keep(place, "some-slug")
+        await shelf.put_temp(place, "some-slug", _body(TEXT))
+        await shelf.commit_temp(place, "some-slug")
         (path,) = (tmp_path / "sha256").glob("*/*")
-        await shelf.drop_kept(place, f"sha256:{HEX}", min_age_s=600)
-        assert len(await shelf.kept(place)) == 1
+        await shelf.delete(place, f"sha256:{HEX}", min_age_s=600)
+        assert len(await shelf.list_blobs(place)) == 1
         os.utime(path, (0, 0))
     os.utime(path, (0, 0))
-    await shelf.drop_kept(place, f"sha256:{HEX}", min_age_s=600)
-    assert await shelf.kept(place) == []
-    await shelf.drop_kept(place, f"sha256:{HEX}", min_age_s=600)
+    await shelf.delete(place, f"sha256:{HEX}", min_age_s=600)
+    assert await shelf.list_blobs(place) == []
+    await shelf.delete(place, f"sha256:{HEX}", min_age_s=600)
 
 
 @asynccontextmanager
@@ -175,16 +175,16 @@ async def breaking_link(place: str, after_bytes: int, *, has_ranges: bool = True
 async def test_a_download_that_breaks_off_is_resumed(place: str, tmp_path: Path) -> None:
     content = os.urandom(1_000_000)
     digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
-    await Shelf(place, "new").store(digest, _body(content), timeout_s=30)
+    await BlobClient(place, "new").store(digest, _body(content), timeout_s=30)
     async with breaking_link(place, 300_000) as link:
-        await Shelf(link, "new").fetch(digest, tmp_path / "fetched")
+        await BlobClient(link, "new").fetch(digest, tmp_path / "fetched")
     assert (tmp_path / "fetched").read_bytes() == content
 
 
 async def test_a_download_is_not_resumed_with_the_beginning_again(place: str, tmp_path: Path) -> None:
     digest = f"sha256:{HEX}"
-    await Shelf(place, "new").store(digest, _body(TEXT), timeout_s=30)
+    await BlobClient(place, "new").store(digest, _body(TEXT), timeout_s=30)
     async with breaking_link(place, 300_000, has_ranges=False) as link, asyncio.timeout(10):
         with pytest.raises(Unavailable, match="cannot resume the download"):
-            await Shelf(link, "new").fetch(digest, tmp_path / "fetched")
+            await BlobClient(link, "new").fetch(digest, tmp_path / "fetched")
     assert (tmp_path / "fetched").stat().st_size <= 300_000

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from controller.blobstore import disk as blobs
-from controller.blobstore.errors import BlobExists, BlobNotFound, BlobTooLarge, DigestMismatch, DiskFull
+from controller.blobstore.errors import BlobExists, BlobNotFound, BlobTooLarge, DigestMismatch, InsufficientStorage
 from discovery.wire.errors import Invalid
 
 TEXT = b"content"
@@ -77,7 +77,7 @@ def test_what_a_crash_left_is_removed_at_start(store: blobs.Blobs) -> None:
 
 def test_the_reserve_is_not_touched(tmp_path: Path) -> None:
     store = blobs.Blobs(tmp_path, reserve_bytes=2**60)
-    with pytest.raises(DiskFull):
+    with pytest.raises(InsufficientStorage):
         store.receive(size_bytes=1)
 
 

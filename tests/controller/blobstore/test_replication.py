@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from controller.blobstore import replication
-from controller.blobstore.errors import DiskFull
+from controller.blobstore.errors import InsufficientStorage
 from discovery.wire.errors import Unavailable
 from rootfs.artifacts import Artifacts
 from rootfs.oci.store import Store
-from tests.controller.blobstore.stores import ADDRESS, Stores, eventually, keep
+from tests.controller.blobstore.stores import ADDRESS, Stores, eventually, store_blob
 
 CONTENT = random.Random(1).randbytes(40_000_000)
 DIGEST = "sha256:" + hashlib.sha256(CONTENT).hexdigest()
@@ -29,11 +29,11 @@ SMALL_DIGEST = "sha256:" + hashlib.sha256(SMALL).hexdigest()
 async def test_a_blob_lies_at_two_of_three_and_hosts_find_it_at_any(stores: Stores, tmp_path: Path) -> None:
     for name in ("one", "two", "three"):
         await stores.start(name)
-    assert await keep(stores.place("one"), SMALL) == SMALL_DIGEST
-    having = stores.having(SMALL_DIGEST)
+    assert await store_blob(stores.url("one"), SMALL) == SMALL_DIGEST
+    having = stores.instances_with(SMALL_DIGEST)
     assert len(having) == 2
     assert "one" in having
-    assert len({int(stores.file(name, SMALL_DIGEST).stat().st_mtime) for name in having}) == 1
+    assert len({int(stores.blob_path(name, SMALL_DIGEST).stat().st_mtime) for name in having}) == 1
     for name in having:  # each alone may be left
         await stores.stop(name)
         images = Store(tmp_path / f"without-{name}")
@@ -49,9 +49,9 @@ async def test_two_instances_on_one_disk_are_one_copy(stores: Stores) -> None:
     await stores.start("old", folder="disk")
     await stores.start("new", folder="disk")
     await stores.start("other")
-    await keep(stores.place("old"), SMALL)
-    assert stores.having(SMALL_DIGEST) == {"other"}
-    assert stores.file("disk", SMALL_DIGEST).exists()
+    await store_blob(stores.url("old"), SMALL)
+    assert stores.instances_with(SMALL_DIGEST) == {"other"}
+    assert stores.blob_path("disk", SMALL_DIGEST).exists()
 
 
 async def test_the_first_node_that_joins_gets_its_copies_at_once(
@@ -59,9 +59,9 @@ async def test_the_first_node_that_joins_gets_its_copies_at_once(
 ) -> None:
     monkeypatch.setattr(replication, "FIRST_S", 0.05)
     await stores.start("one")
-    await keep(stores.place("one"), SMALL)
+    await store_blob(stores.url("one"), SMALL)
     await stores.start("two")
-    await eventually(lambda: stores.having(SMALL_DIGEST) == {"one", "two"})
+    await eventually(lambda: stores.instances_with(SMALL_DIGEST) == {"one", "two"})
 
 
 async def test_second_copies_are_made_after_the_loss_of_a_node(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -69,12 +69,12 @@ async def test_second_copies_are_made_after_the_loss_of_a_node(stores: Stores, m
         monkeypatch.setattr(replication, name, 0.05)
     await stores.start("one")
     await stores.start("two")
-    await keep(stores.place("one"), SMALL)
-    assert stores.having(SMALL_DIGEST) == {"one", "two"}
+    await store_blob(stores.url("one"), SMALL)
+    assert stores.instances_with(SMALL_DIGEST) == {"one", "two"}
     await stores.stop("one")
     shutil.rmtree(stores.scratch / "one")
     await stores.start("one")
-    await eventually(lambda: stores.having(SMALL_DIGEST) == {"one", "two"})
+    await eventually(lambda: stores.instances_with(SMALL_DIGEST) == {"one", "two"})
 
 
 async def _process(scratch: Path, url: str = "") -> tuple[asyncio.subprocess.Process, int]:
@@ -103,7 +103,7 @@ def _is_receiving(folder: Path) -> bool:
 async def test_who_takes_the_copy_is_killed_in_the_middle(stores: Stores, tmp_path: Path) -> None:
     await stores.start("one")
     process, stores.registered["two"] = await _process(tmp_path / "two")
-    keeping = asyncio.ensure_future(keep(stores.place("one"), CONTENT))
+    keeping = asyncio.ensure_future(store_blob(stores.url("one"), CONTENT))
     await eventually(lambda: _is_receiving(tmp_path / "two"))
     process.send_signal(signal.SIGKILL)
     await process.wait()
@@ -112,29 +112,29 @@ async def test_who_takes_the_copy_is_killed_in_the_middle(stores: Stores, tmp_pa
     del stores.registered["two"]
     await stores.start("three")
     assert await asyncio.wait_for(keeping, 60) == DIGEST
-    assert stores.having(DIGEST) == {"one", "three"}
+    assert stores.instances_with(DIGEST) == {"one", "three"}
     await stores.start("two")
     assert not _is_receiving(tmp_path / "two")
-    assert stores.having(DIGEST) == {"one", "three"}
+    assert stores.instances_with(DIGEST) == {"one", "three"}
 
 
 async def test_who_keeps_is_killed_in_the_middle_and_leaves_nothing_at_the_other(
     stores: Stores, tmp_path: Path
 ) -> None:
     await stores.start("two")
-    process, stores.registered["one"] = await _process(tmp_path / "one", stores.place("two"))
-    keeping = asyncio.ensure_future(keep(stores.place("one"), CONTENT))
+    process, stores.registered["one"] = await _process(tmp_path / "one", stores.url("two"))
+    keeping = asyncio.ensure_future(store_blob(stores.url("one"), CONTENT))
     await eventually(lambda: _is_receiving(tmp_path / "two"))
     process.send_signal(signal.SIGKILL)
     with pytest.raises(Unavailable):
         await asyncio.wait_for(keeping, 60)
     await process.wait()
     await eventually(lambda: not list((tmp_path / "two" / "incoming").iterdir()))
-    assert stores.having(DIGEST) == {"one"}
+    assert stores.instances_with(DIGEST) == {"one"}
     del stores.registered["one"]
     await stores.start("one")
-    assert await keep(stores.place("one"), CONTENT) == DIGEST
-    assert stores.having(DIGEST) == {"one", "two"}
+    assert await store_blob(stores.url("one"), CONTENT) == DIGEST
+    assert stores.instances_with(DIGEST) == {"one", "two"}
 
 
 async def test_a_damaged_blob_is_not_served_and_made_good_from_the_other(
@@ -144,23 +144,23 @@ async def test_a_damaged_blob_is_not_served_and_made_good_from_the_other(
         monkeypatch.setattr(replication, name, 0.05)
     await stores.start("one")
     await stores.start("two")
-    await keep(stores.place("one"), CONTENT)
-    with stores.file("one", DIGEST).open("r+b") as file:
+    await store_blob(stores.url("one"), CONTENT)
+    with stores.blob_path("one", DIGEST).open("r+b") as file:
         file.seek(20_000_000)
         file.write(b"damage")
     images = Store(tmp_path / "images")
     path = await Artifacts(images, resolve=stores.resolve).fetch(ADDRESS + await stores.readable_path(DIGEST), DIGEST)
     assert path.read_bytes() == CONTENT
     assert (tmp_path / "one" / "damaged" / DIGEST[7:]).exists()
-    await eventually(lambda: stores.having(DIGEST) == {"one", "two"})
-    assert stores.file("one", DIGEST).read_bytes() == CONTENT
+    await eventually(lambda: stores.instances_with(DIGEST) == {"one", "two"})
+    assert stores.blob_path("one", DIGEST).read_bytes() == CONTENT
 
 
 async def test_a_full_disk_elsewhere_is_said(stores: Stores) -> None:
     await stores.start("one")
     await stores.start("two", reserve_mib=2**30)
-    with pytest.raises(DiskFull):
-        await keep(stores.place("one"), SMALL)
+    with pytest.raises(InsufficientStorage):
+        await store_blob(stores.url("one"), SMALL)
     await stores.start("three")
-    await keep(stores.place("one"), SMALL)
-    assert stores.having(SMALL_DIGEST) == {"one", "three"}
+    await store_blob(stores.url("one"), SMALL)
+    assert stores.instances_with(SMALL_DIGEST) == {"one", "three"}

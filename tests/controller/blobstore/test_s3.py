@@ -13,14 +13,14 @@ import pytest
 from controller.admin.backup.blobs import Blobs
 from controller.blobstore import replication
 from controller.blobstore import s3 as bucket
-from controller.blobstore.client import Shelf
+from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound
 from controller.types import BucketAccess
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
 from rootfs.artifacts import Artifacts
 from rootfs.oci.store import Store
-from tests.controller.blobstore.stores import ADDRESS, Stores, eventually, keep
+from tests.controller.blobstore.stores import ADDRESS, Stores, eventually, store_blob
 from tests.controller.blobstore.test_daemon import breaking_link
 from tests.support.s3 import S3Server, s3_server
 
@@ -47,20 +47,20 @@ async def test_blobs_are_in_the_bucket_alone_and_every_instance_serves_them(
     for name in ("one", "two"):
         await stores.start(name, bucket=said(s3.access()))
     for content in (CONTENT, SMALL, SMALL):
-        await keep(stores.place("one"), content)
-    assert stores.having(DIGEST) == stores.having(SMALL_DIGEST) == set()
+        await store_blob(stores.url("one"), content)
+    assert stores.instances_with(DIGEST) == stores.instances_with(SMALL_DIGEST) == set()
     assert sorted(s3.objects().values()) == [len(SMALL), len(CONTENT)]
     for name in ("one", "two"):
-        shelf = Shelf(stores.place(name), "key")
+        shelf = BlobClient(stores.url(name), "key")
         await shelf.fetch(DIGEST, tmp_path / "blob")
         assert (tmp_path / "blob").read_bytes() == CONTENT
-        assert {blob.digest for blob in await shelf.kept(shelf.address)} == {DIGEST, SMALL_DIGEST}
+        assert {blob.digest for blob in await shelf.list_blobs(shelf.address)} == {DIGEST, SMALL_DIGEST}
         url = ADDRESS + await stores.readable_path(DIGEST)
         path = await Artifacts(Store(tmp_path / name / "host"), resolve=stores.resolve).fetch(url, DIGEST, len(CONTENT))
         assert path.read_bytes() == CONTENT
-    await shelf.drop_kept(shelf.address, DIGEST, min_age_s=600)
+    await shelf.delete(shelf.address, DIGEST, min_age_s=600)
     await shelf.fetch(DIGEST, tmp_path / "blob")
-    await shelf.drop_kept(shelf.address, DIGEST, min_age_s=0)
+    await shelf.delete(shelf.address, DIGEST, min_age_s=0)
     with pytest.raises(BlobNotFound):
         await shelf.fetch(DIGEST, tmp_path / "blob")
 
@@ -70,19 +70,19 @@ async def test_what_is_on_disks_moves_there_and_comes_back(stores: Stores, s3: S
         for name in ("one", "two"):
             await stores.start(name, bucket=access)
         if not access:
-            await keep(stores.place("one"), CONTENT)
+            await store_blob(stores.url("one"), CONTENT)
         elif access == said(s3.access()):
-            await eventually(lambda: not stores.having(DIGEST))
+            await eventually(lambda: not stores.instances_with(DIGEST))
             assert len(s3.objects()) == 1
         else:
-            blobs = Blobs([stores.place("one"), stores.place("two")], "key")
+            blobs = Blobs([stores.url("one"), stores.url("two")], "key")
             assert await blobs.in_bucket() == {DIGEST: len(CONTENT)}
             await blobs.bring_back(DIGEST)
             assert await blobs.in_bucket() == {}
         if access != said(s3.access()):
-            assert stores.having(DIGEST) == {"one", "two"}
+            assert stores.instances_with(DIGEST) == {"one", "two"}
         if not access:
-            stores.file("one", DIGEST).write_bytes(b"x" * len(CONTENT))  # what the disk has damaged is not moved
+            stores.blob_path("one", DIGEST).write_bytes(b"x" * len(CONTENT))  # what the disk has damaged is not moved
         await stores.close()
     assert s3.objects() == {}
 
@@ -93,27 +93,27 @@ async def test_a_server_that_goes_away_is_named_and_gets_all_when_it_is_back(
     monkeypatch.setattr(replication, "PATIENCE_S", 1.0)
     monkeypatch.setattr(bucket, "ANSWER_S", 1.0)
     await stores.start("one", bucket=said(s3.access()))
-    await keep(stores.place("one"), CONTENT)
+    await store_blob(stores.url("one"), CONTENT)
     s3.pause()
-    shelf = Shelf(stores.place("one"), "key")
+    shelf = BlobClient(stores.url("one"), "key")
     with pytest.raises(Unavailable, match=f"{s3.url}/blobs cannot be used: no answer"):
         await shelf.fetch(DIGEST, tmp_path / "blob")
     with pytest.raises(Unavailable, match=f"{s3.url}/blobs cannot be used: no answer"):
-        await keep(shelf.address, SMALL)
+        await store_blob(shelf.address, SMALL)
     await shelf.fetch(SMALL_DIGEST, tmp_path / "blob")  # it waits on the disk
     s3.go_on()
-    await eventually(lambda: not stores.having(SMALL_DIGEST))
+    await eventually(lambda: not stores.instances_with(SMALL_DIGEST))
     assert len(s3.objects()) == 2
     await shelf.fetch(DIGEST, tmp_path / "blob")
 
 
 async def test_a_damaged_blob_is_not_served_whole(stores: Stores, s3: S3Server, tmp_path: Path) -> None:
     await stores.start("one", bucket=said(s3.access()))
-    await keep(stores.place("one"), CONTENT)
+    await store_blob(stores.url("one"), CONTENT)
     (name,) = s3.objects()
     s3.put(name, CONTENT[:-1] + b"x")
     with pytest.raises(Unavailable):
-        await Shelf(stores.place("one"), "key").fetch(DIGEST, tmp_path / "blob")
+        await BlobClient(stores.url("one"), "key").fetch(DIGEST, tmp_path / "blob")
 
 
 @pytest.mark.parametrize(
@@ -130,7 +130,7 @@ async def test_what_is_wrong_with_a_bucket_is_said_before_it_is_used(
 ) -> None:
     await stores.start("one")
     changed = {name: value.replace("SERVER", s3.url) for name, value in wrong.items()}
-    async with HttpClient(stores.place("one"), key="key") as caller:
+    async with HttpClient(stores.url("one"), key="key") as caller:
         await caller.request("POST", "/bucket", body=s3.access())
         assert s3.objects() == {}
         with pytest.raises(Unavailable, match=f"cannot be used: .*{why}"):
@@ -139,9 +139,9 @@ async def test_what_is_wrong_with_a_bucket_is_said_before_it_is_used(
 
 async def test_a_download_from_the_bucket_is_resumed(stores: Stores, s3: S3Server, tmp_path: Path) -> None:
     await stores.start("one", bucket=said(s3.access()))
-    await keep(stores.place("one"), CONTENT)
-    async with breaking_link(stores.place("one"), len(CONTENT) // 2) as link:
-        await Shelf(link, "key").fetch(DIGEST, tmp_path / "blob")
+    await store_blob(stores.url("one"), CONTENT)
+    async with breaking_link(stores.url("one"), len(CONTENT) // 2) as link:
+        await BlobClient(link, "key").fetch(DIGEST, tmp_path / "blob")
         path = await Artifacts(Store(tmp_path / "host")).fetch(
             link + await stores.readable_path(DIGEST), DIGEST, len(CONTENT)
         )

@@ -18,7 +18,7 @@ import pytest
 
 from controller.blobstore import daemon as blobstore
 from controller.blobstore import tickets
-from controller.blobstore.client import Shelf
+from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound, QuotaExceeded, TicketRefused
 from discovery.wire import clock
 from discovery.wire.errors import Unauthorized, Unavailable
@@ -27,7 +27,7 @@ from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.types import MIB
 from rootfs.artifacts import Artifacts
 from rootfs.oci.store import Store
-from tests.controller.blobstore.stores import Stores, eventually, keep
+from tests.controller.blobstore.stores import Stores, eventually, store_blob
 from tests.controller.fake_host import free_port
 from tests.discovery.wire.tls.test_services import job_environment, node_tls
 
@@ -57,8 +57,8 @@ class Daemon:
         return ServicePeer("blobstore", TlsFiles(self.tls / "ca.pem"))
 
     @property
-    def shelf(self) -> Shelf:
-        return Shelf(self.place, "key", peer=self.peer)
+    def shelf(self) -> BlobClient:
+        return BlobClient(self.place, "key", peer=self.peer)
 
     def peak_bytes(self) -> int:
         return int(re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{self.pid}/status").read_text())[0]) * 1024
@@ -89,14 +89,14 @@ async def daemon(tmp_path: Path) -> AsyncIterator[Daemon]:
 async def test_reading_needs_the_key_a_node_certificate_or_a_ticket_for_that_blob(
     daemon: Daemon, tmp_path: Path
 ) -> None:
-    right = await daemon.shelf.read_ticket([daemon.place], "some-lfs", [DIGEST], for_s=60)
-    wrong = await daemon.shelf.read_ticket([daemon.place], "other-lfs", [f"sha256:{'0' * 64}"], for_s=60)
+    right = await daemon.shelf.create_read_ticket([daemon.place], "some-lfs", [DIGEST], ttl_s=60)
+    wrong = await daemon.shelf.create_read_ticket([daemon.place], "other-lfs", [f"sha256:{'0' * 64}"], ttl_s=60)
     async with HttpClient(daemon.place, peer=daemon.peer) as job:
         for query in ({}, {"ticket": ""}, {"ticket": wrong}):
             with pytest.raises(Unauthorized):
                 await job.request("GET", PATH, query=query)
         assert await job.request("GET", PATH, query={"ticket": right}) == CONTENT
-        await daemon.shelf.drop(daemon.place, "some-lfs")
+        await daemon.shelf.delete_temp(daemon.place, "some-lfs")
         with pytest.raises(TicketRefused):
             await job.request("GET", PATH, query={"ticket": right})
 
@@ -113,7 +113,7 @@ async def test_reading_needs_the_key_a_node_certificate_or_a_ticket_for_that_blo
 
 @pytest.mark.parametrize("attack", ["ticket", "key", "pipeline"])
 async def test_1024_stalled_readers_stay_within_the_memory_limit(daemon: Daemon, attack: str) -> None:
-    token = await daemon.shelf.read_ticket([daemon.place], "some-lfs", [DIGEST], for_s=600)
+    token = await daemon.shelf.create_read_ticket([daemon.place], "some-lfs", [DIGEST], ttl_s=600)
     request = {
         "ticket": f"GET {PATH}?ticket={token} HTTP/1.1\r\n\r\n",
         "key": f"GET {PATH} HTTP/1.1\r\nAuthorization: Bearer key\r\n\r\n",
@@ -133,7 +133,7 @@ async def test_1024_stalled_readers_stay_within_the_memory_limit(daemon: Daemon,
 
     with ExitStack() as stack:
         await asyncio.to_thread(stall, stack)
-        await daemon.shelf.put(daemon.place, "some-source", body(b"x"))
+        await daemon.shelf.put_temp(daemon.place, "some-source", body(b"x"))
         if attack != "key":  # only the platform has the key, and its downloads share one pool
             async with HttpClient(daemon.place, key="key", peer=daemon.peer) as caller:
                 assert await caller.request("GET", PATH, timeout_s=20) == CONTENT
@@ -145,7 +145,7 @@ async def test_stalled_readers_and_writers_are_disconnected(stores: Stores, monk
     for name, value in (("STALL_S", 1.0), ("UPLOAD_STALL_S", 1.0), ("TRANSFERS_MAX", 1)):
         monkeypatch.setattr(blobstore, name, value)
     await stores.start("one")
-    await keep(stores.place("one"), CONTENT)
+    await store_blob(stores.url("one"), CONTENT)
     incoming = stores.scratch / "one" / "incoming"
     with ExitStack() as stack:
         reader, writer = (
@@ -155,8 +155,8 @@ async def test_stalled_readers_and_writers_are_disconnected(stores: Stores, monk
         writer.sendall(b"PUT /temp/some-name HTTP/1.1\r\nAuthorization: Bearer key\r\nContent-Length: 9\r\n\r\nx")
         await eventually(lambda: any(incoming.iterdir()))
         await eventually(lambda: not any(incoming.iterdir()))
-        await keep(stores.place("one"), b"other")  # these need the slots that the stalled clients had
-        await Shelf(stores.place("one"), "key").fetch(DIGEST, stores.scratch / "fetched")
+        await store_blob(stores.url("one"), b"other")  # these need the slots that the stalled clients had
+        await BlobClient(stores.url("one"), "key").fetch(DIGEST, stores.scratch / "fetched")
 
 
 async def upload(url: str, content: bytes | AsyncIterator[bytes]) -> None:
@@ -168,54 +168,54 @@ async def upload(url: str, content: bytes | AsyncIterator[bytes]) -> None:
 async def test_ticket_permits_one_upload_at_one_instance(stores: Stores) -> None:
     await stores.start("one")
     await stores.start("two")
-    place = stores.place("one")
-    shelf = Shelf(place, "key")
-    url = await shelf.ticket(place, "PUT", "some-slug", for_s=60, bytes_max=10)
+    place = stores.url("one")
+    shelf = BlobClient(place, "key")
+    url = await shelf.create_ticket(place, "PUT", "some-slug", ttl_s=60, bytes_max=10)
     with pytest.raises(TicketRefused):
-        await upload(url.replace(place, stores.place("two")), b"x")
+        await upload(url.replace(place, stores.url("two")), b"x")
     results = await asyncio.gather(*(upload(url, b"x") for _ in range(8)), return_exceptions=True)
     assert sorted(type(result).__name__ for result in results) == ["NoneType", *["TicketRefused"] * 7]
-    await shelf.keep(place, "some-slug")
+    await shelf.commit_temp(place, "some-slug")
     with pytest.raises(TicketRefused):  # although the name is free again
         await upload(url, b"x")
 
 
 async def test_ticket_ends_with_its_build_even_during_an_upload(stores: Stores) -> None:
     await stores.start("one")
-    shelf = Shelf(place := stores.place("one"), "key")
+    shelf = BlobClient(place := stores.url("one"), "key")
 
     async def slow() -> AsyncIterator[bytes]:
         yield b"x"
         await eventually(lambda: any((stores.scratch / "one" / "incoming").iterdir()))
-        await shelf.drop(place, "some-slug")
+        await shelf.delete_temp(place, "some-slug")
 
     with pytest.raises(TicketRefused):
-        await upload(await shelf.ticket(place, "PUT", "some-slug", for_s=60, bytes_max=10), slow())
+        await upload(await shelf.create_ticket(place, "PUT", "some-slug", ttl_s=60, bytes_max=10), slow())
     with pytest.raises(BlobNotFound):
-        await shelf.keep(place, "some-slug")
+        await shelf.commit_temp(place, "some-slug")
 
 
 async def test_server_caps_lifetimes_and_dates(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
     await stores.start("one")
-    shelf = Shelf(place := stores.place("one"), "key")
-    await upload(await shelf.ticket(place, "PUT", "some-slug", for_s=60, bytes_max=10) + "&ttl_s=86400", b"x")
+    shelf = BlobClient(place := stores.url("one"), "key")
+    await upload(await shelf.create_ticket(place, "PUT", "some-slug", ttl_s=60, bytes_max=10) + "&ttl_s=86400", b"x")
     (held,) = (stores.scratch / "one" / "temp").iterdir()
     assert held.stat().st_mtime <= clock.now_s() + blobstore.HELD_S
-    await shelf.copy(place, DIGEST, body(CONTENT), kept_at=4e9)
-    assert stores.file("one", DIGEST).stat().st_mtime <= clock.now_s()
+    await shelf.put_replica(place, DIGEST, body(CONTENT), stored_at=4e9)
+    assert stores.blob_path("one", DIGEST).stat().st_mtime <= clock.now_s()
     monkeypatch.setattr(tickets, "TTL_S_MAX", 0.0)
     with pytest.raises(TicketRefused, match="expired"):
-        await upload(await shelf.ticket(place, "PUT", "other-slug", for_s=86400, bytes_max=10), b"x")
+        await upload(await shelf.create_ticket(place, "PUT", "other-slug", ttl_s=86400, bytes_max=10), b"x")
 
 
 async def test_one_app_cannot_store_more_than_its_budget(tmp_path: Path) -> None:
     environment = {"BLOBSTORE_KEY": "key", "BLOBSTORE_DATA": str(tmp_path), "BLOBSTORE_RESERVE_MIB": "0"}
     async with blobstore.running(environment | {"BLOBSTORE_APP_MIB": "15"}, "127.0.0.1") as port:
-        shelf = Shelf(place := f"http://127.0.0.1:{port}", "key")
+        shelf = BlobClient(place := f"http://127.0.0.1:{port}", "key")
 
         async def push(app_id: str) -> None:
-            await shelf.put(place, "some-slug", body(CONTENT))
-            await shelf.keep(place, "some-slug", app_id=app_id)
+            await shelf.put_temp(place, "some-slug", body(CONTENT))
+            await shelf.commit_temp(place, "some-slug", app_id=app_id)
 
         await push("greedy")
         with pytest.raises(QuotaExceeded, match="limit of 15 MiB"):
