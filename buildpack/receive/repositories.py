@@ -125,7 +125,7 @@ class Repositories:
                 shutil.rmtree(leftover) if leftover.is_dir() else leftover.unlink()
 
     def check_space(self) -> None:
-        """Raise `DiskFull` when another push might not fit."""
+        """Raise `InsufficientStorage` when another push might not fit."""
         status = os.statvfs(self.directory)
         free = status.f_bavail * status.f_frsize
         if free < self._reserve_bytes:

@@ -54,7 +54,7 @@ class BlobClient:
         return [self.address] if self.address else []
 
     async def pick_instance(self) -> str:
-        """Return the base URL of an instance that answers and has free space. Raises `Unavailable`, `DiskFull`."""
+        """Return the base URL of an instance that answers and has free space. Raises `Unavailable`, `InsufficientStorage`."""
         failure: ServiceError = Unavailable(f"{self.address} has no instance", hint="the blob store may be starting")
         for place in await self.instance_urls():
             try:
@@ -150,7 +150,7 @@ class BlobClient:
 
         Raises:
             BlobNotFound: none has it.
-            DiskFull: there is no room for the file.
+            InsufficientStorage: there is no room for the file.
             Unavailable: one that may have it does not answer, or only a damaged one.
         """
         failures: list[ServiceError] = []

@@ -76,7 +76,7 @@ class Checked:
         return before
 
     def end(self) -> bytes:
-        """Return the last piece. Raises `BlobDamaged`."""
+        """Return the last piece. Raises `BlobCorrupt`."""
         if self._hash.hexdigest() != self._hexadecimal:
             log.error("blob sha256:%s is damaged", self._hexadecimal)
             raise BlobCorrupt(f"blob sha256:{self._hexadecimal} is damaged", hint="another instance may have it")
@@ -106,7 +106,7 @@ class Incoming:
             raise self._blobs.full() from error
 
     def write(self, chunk: bytes) -> None:
-        """Append. Raises `BlobTooLarge` or `DiskFull`."""
+        """Append. Raises `BlobTooLarge` or `InsufficientStorage`."""
         self._size += len(chunk)
         if self._bytes_max and self._size > self._bytes_max:
             raise BlobTooLarge(f"blob above {self._bytes_max} bytes")
@@ -150,7 +150,7 @@ class Blobs:
         return DiskStatus(id=f"{_BOOT_ID.read_text().strip()}-{folder.st_dev}-{folder.st_ino}", free_bytes=free_bytes)
 
     def check_space(self, wanted_bytes: int) -> None:
-        """Raise `DiskFull` unless `wanted_bytes` and the reserve fit."""
+        """Raise `InsufficientStorage` unless `wanted_bytes` and the reserve fit."""
         if self.disk().free_bytes < wanted_bytes:
             raise self.full()
 
@@ -227,7 +227,7 @@ class Blobs:
 
         Raises:
             BlobNotFound: there is none.
-            BlobDamaged: they are not; the file is put aside.
+            BlobCorrupt: they are not; the file is put aside.
         """
         path, checked = self.find(hexadecimal), Checked(hexadecimal)
         with path.open("rb") as file:

@@ -46,7 +46,7 @@ class Copies:
         """Copy a kept blob to another disk; where there is no other, one has to be enough.
 
         Raises:
-            DiskFull: all others are.
+            InsufficientStorage: all others are.
             Unavailable: another instance is registered, and has not answered for `PATIENCE_S`.
         """
         deadline_s = clock.monotonic_s() + PATIENCE_S

@@ -108,7 +108,7 @@ class Bucket:
 
         Raises:
             BlobNotFound: it is in neither place.
-            BlobDamaged: the disk has changed it.
+            BlobCorrupt: the disk has changed it.
         """
         kept_at = blobs.find(hexadecimal).stat().st_mtime if blobs.has(hexadecimal) else 0
         before = [time for _, time, _ in await self._find(hexadecimal)]
@@ -127,7 +127,7 @@ class Bucket:
 
         Raises:
             BlobNotFound: there is none.
-            BlobDamaged: they are not.
+            BlobCorrupt: they are not.
         """
         options: Any = {"range": {"offset": offset_bytes}} if offset_bytes else None
         for _ in range(2):  # one that is kept again takes the place of the older one

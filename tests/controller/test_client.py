@@ -53,7 +53,7 @@ async def instances(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeInstan
     for module in (client_module, blob_client):
         monkeypatch.setattr(module, "resolve", fake.resolve)
     monkeypatch.setattr(client_module, "PING_TIMEOUT_S", 1.0)
-    monkeypatch.setattr(blob_client, "LOOK_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(blob_client, "PROBE_TIMEOUT_S", 1.0)
     yield fake
     await fake.close()
 

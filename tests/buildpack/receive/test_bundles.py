@@ -21,8 +21,8 @@ from controller.blobstore.client import BlobClient
 from controller.state.store import ControllerStore
 from discovery.client import Store
 from tests.buildpack.conftest import BLOBSTORE_KEY, DEADLINE_S, Cluster, Git, Server
-from tests.buildpack.stores import ADDRESS, Stores
-from tests.controller.blobstore.fakes import wait_for_build_output
+from tests.controller.blobstore.stores import ADDRESS, Stores
+from tests.buildpack.fakes import wait_for_build_output
 from tests.support.waiting import async_wait_until
 
 
