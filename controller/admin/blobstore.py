@@ -23,78 +23,78 @@ import msgspec
 
 from controller.admin import rootcommand
 from controller.admin.backup.blobs import Blobs
-from controller.admin.bootstrap.actions import PREFIX, Inception
-from controller.admin.bootstrap.command import BUCKET
+from controller.admin.bootstrap.actions import PREFIX, Bootstrapper
+from controller.admin.bootstrap.command import BUCKET_OUTPUT
 from controller.admin.evacuation import evacuate
-from controller.admin.rootcommand import Sockets, say
+from controller.admin.rootcommand import RootClients, print_line
 from controller.types import BucketAccess
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from hostd.types import MIB
 
 
-class Whereabouts:
+class BlobLocation:
     """Where the cluster keeps its blobs."""
 
-    def __init__(self, sockets: Sockets) -> None:
-        self._sockets = sockets
+    def __init__(self, clients: RootClients) -> None:
+        self._clients = clients
 
     async def access(self) -> BucketAccess | None:
         """Return the bucket that is in use, or is being left."""
-        kept = await self._sockets.store.get(PREFIX + BUCKET)
-        text = msgspec.json.decode(kept.value, type=dict[str, str])["access"] if kept else ""
+        stored = await self._clients.store.get(PREFIX + BUCKET_OUTPUT)
+        text = msgspec.json.decode(stored.value, type=dict[str, str])["access"] if stored else ""
         return msgspec.json.decode(text, type=BucketAccess) if text else None
 
     async def describe(self) -> str:
         """Say in a sentence or two where blobs are. Raises `Unavailable`: a blob store or the bucket."""
-        access, blobs = await self.access(), await Blobs.open(self._sockets)
-        everywhere, there = len(await blobs.list()), await blobs.in_bucket()
+        access, blobs = await self.access(), await Blobs.open(self._clients)
+        total, in_bucket = len(await blobs.list()), await blobs.in_bucket()
         if access is None:
-            return f"Blobs are on the nodes' disks: {everywhere}."
-        size = f"{len(there)} blobs, {sum(there.values()) / MIB:.1f} MiB"
+            return f"Blobs are on the nodes' disks: {total}."
+        size = f"{len(in_bucket)} blobs, {sum(in_bucket.values()) / MIB:.1f} MiB"
         if access.is_draining:
             return f"Blobs leave {access.url}: {size} are still there. `hostd blobstore disks` goes on with them."
         text = f"Blobs are in {access.url}, folder {access.prefix}: {size}."
-        left = everywhere - len(there)
-        return text + (f" {left} more are on the nodes' disks, and move there by themselves." if left else "")
+        on_disks = total - len(in_bucket)
+        return text + (f" {on_disks} more are on the nodes' disks, and move there by themselves." if on_disks else "")
 
-    async def use(self, new: BucketAccess) -> None:
+    async def use_bucket(self, new: BucketAccess) -> None:
         """Keep blobs in a bucket from now on.
 
         Raises:
             Conflict: they are in another one.
             Unavailable: a blob store cannot use it; nothing has changed.
         """
-        if now := await self.access():
-            if now.url != new.url:
-                raise Conflict(f"blobs are in {now.url}", hint="first bring them back: hostd blobstore disks")
-            new = msgspec.structs.replace(new, prefix=now.prefix)
-        await (await Blobs.open(self._sockets)).try_bucket(new)
-        await self._set(new)
+        if current := await self.access():
+            if current.url != new.url:
+                raise Conflict(f"blobs are in {current.url}", hint="first bring them back: hostd blobstore disks")
+            new = msgspec.structs.replace(new, prefix=current.prefix)
+        await (await Blobs.open(self._clients)).try_bucket(new)
+        await self._redeploy(new)
 
-    async def leave(self, *, may_lose: bool) -> None:
+    async def use_disks(self, *, abandon_bucket: bool) -> None:
         """Bring all blobs back to the disks. Raises `Unavailable`: a blob cannot be read or kept; run it again."""
         if not (access := await self.access()):
             return
-        await self._set(msgspec.structs.replace(access, is_draining=True))
-        blobs = await Blobs.open(self._sockets)
-        while not may_lose and (there := await blobs.in_bucket()):
-            say(f"Bringing back {len(there)} blobs, {sum(there.values()) / MIB:.1f} MiB")
-            for digest in there:
+        await self._redeploy(msgspec.structs.replace(access, is_draining=True))
+        blobs = await Blobs.open(self._clients)
+        while not abandon_bucket and (in_bucket := await blobs.in_bucket()):
+            print_line(f"Bringing back {len(in_bucket)} blobs, {sum(in_bucket.values()) / MIB:.1f} MiB")
+            for digest in in_bucket:
                 try:
                     await blobs.bring_back(digest)
                 except Unavailable as error:
                     hint = "run the command again, or pass --abandon-bucket to give up the remaining blobs"
                     raise Unavailable(f"{digest} is not back: {error.message}", hint=hint) from error
-        await self._set(None)
+        await self._redeploy(None)
 
-    async def _set(self, access: BucketAccess | None) -> None:
+    async def _redeploy(self, access: BucketAccess | None) -> None:
         """Start all blob stores anew with this bucket."""
         text = msgspec.json.encode(access).decode() if access else ""
-        await self._sockets.store.put(PREFIX + BUCKET, msgspec.json.encode({"access": text}))
-        inception = await Inception.open(self._sockets)
-        inception.outputs["controller-key"] = await inception.kept("controller-key")
-        await inception.change_environment("blobstore", {"BLOBSTORE_BUCKET": text})
+        await self._clients.store.put(PREFIX + BUCKET_OUTPUT, msgspec.json.encode({"access": text}))
+        bootstrapper = await Bootstrapper.open(self._clients)
+        bootstrapper.outputs["controller-key"] = await bootstrapper.stored_output("controller-key")
+        await bootstrapper.change_environment("blobstore", {"BLOBSTORE_BUCKET": text})
 
 
 def read_bucket_access(bucket_url: str, region: str, ca_file: Path | None) -> BucketAccess:
@@ -105,7 +105,7 @@ def read_bucket_access(bucket_url: str, region: str, ca_file: Path | None) -> Bu
     if url.hostname in ("localhost", "127.0.0.1", "::1"):
         raise Invalid("the bucket cannot be on localhost", hint="use an address that all nodes can reach")
     try:
-        authority = ca_file.read_text() if ca_file else ""
+        ca_pem = ca_file.read_text() if ca_file else ""
     except OSError as error:
         raise Invalid(f"cannot read {ca_file}: {error.strerror}") from error
     try:
@@ -119,17 +119,17 @@ def read_bucket_access(bucket_url: str, region: str, ca_file: Path | None) -> Bu
         region=region,
         access_key_id=key_id,
         secret_access_key=secret,
-        ca_pem=authority,
+        ca_pem=ca_pem,
     )
 
 
-async def _report_location(run_dir: Path, change: Callable[[Whereabouts], Awaitable[None]] | None = None) -> None:
+async def _report_location(run_dir: Path, change: Callable[[BlobLocation], Awaitable[None]] | None = None) -> None:
     """Apply `change`, if there is one, and print where the blobs are stored."""
-    async with rootcommand.opened(run_dir) as sockets:
-        location = Whereabouts(sockets)
+    async with rootcommand.connect(run_dir) as clients:
+        location = BlobLocation(clients)
         if change:
             await change(location)
-        say(await location.describe())
+        print_line(await location.describe())
 
 
 @click.group(
@@ -171,7 +171,7 @@ def use_bucket(run_dir: Path, url: str, region: str, ca_file: Path | None) -> No
     the command again with the same bucket.
     """
     access = read_bucket_access(url, region, ca_file)
-    asyncio.run(_report_location(run_dir, lambda location: location.use(access)))
+    asyncio.run(_report_location(run_dir, lambda location: location.use_bucket(access)))
 
 
 @blobstore_command.command("disks", example="hostd blobstore disks")
@@ -179,7 +179,7 @@ def use_bucket(run_dir: Path, url: str, region: str, ca_file: Path | None) -> No
 @click.pass_obj
 def use_disks(run_dir: Path, abandon_bucket: bool) -> None:
     """Store blobs on the nodes' disks, with two copies of each (the default)."""
-    asyncio.run(_report_location(run_dir, lambda location: location.leave(may_lose=abandon_bucket)))
+    asyncio.run(_report_location(run_dir, lambda location: location.use_disks(abandon_bucket=abandon_bucket)))
 
 
 @blobstore_command.command("evacuate", example="hostd blobstore evacuate node3")
@@ -192,8 +192,8 @@ def evacuate_node(run_dir: Path, node_id: str) -> None:
     """
 
     async def run() -> None:
-        async with rootcommand.opened(run_dir) as sockets:
-            await evacuate(sockets, node_id)
+        async with rootcommand.connect(run_dir) as clients:
+            await evacuate(clients, node_id)
 
     asyncio.run(run())
 

@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Sequence
 
 from controller.admin.backup.blobs import SERVICE, Blobs
-from controller.admin.rootcommand import Sockets, say
+from controller.admin.rootcommand import RootClients, print_line
 from controller.state.missing_blobs import BLOBSTORE_KEY, find_missing, read_records
 from discovery.wire.errors import Conflict, NotFound, ServiceError, Unavailable
 
 LIST_TIMEOUT_S = 15.0
 
 
-async def evacuate(sockets: Sockets, node_id: str) -> None:
+async def evacuate(clients: RootClients, node_id: str) -> None:
     """Ensure that every blob on a node is also on another node.
 
     If the node's blob store is unreachable, check instead that the other nodes have every blob that an app needs.
@@ -22,32 +22,34 @@ async def evacuate(sockets: Sockets, node_id: str) -> None:
         Conflict: the node is unreachable, and an app needs a blob that no other reachable node has.
         Unavailable: the store or every blob store is down, or a blob could not be copied.
     """
-    if await sockets.store.get(BLOBSTORE_KEY) is None:  # never bootstrapped
+    if await clients.store.get(BLOBSTORE_KEY) is None:  # never bootstrapped
         return
-    records = await read_records(sockets.store)  # before the listing: a blob is stored before a record names it
-    blobs = await Blobs.open(sockets)
+    records = await read_records(clients.store)  # before the listing: a blob is stored before a record names it
+    blobs = await Blobs.open(clients)
     leaving: list[str] = []
     staying: list[str] = []
-    for each in await sockets.services.instances(SERVICE):
-        (leaving if each.meta.get("host_id") == node_id else staying).append(f"https://{each.host}:{each.port}")
+    for instance in await clients.services.instances(SERVICE):
+        (leaving if instance.meta.get("host_id") == node_id else staying).append(
+            f"https://{instance.host}:{instance.port}"
+        )
     sources, targets = await asyncio.gather(_list_reachable(blobs, leaving), _list_reachable(blobs, staying))
 
     if not sources:
         if missing := find_missing(records, _digests(targets)):
             details = "".join(f"\n  {condition.message}" for condition in missing)
             raise Conflict(f"the blob store on node {node_id} is unreachable and may have the last copies:{details}")
-        say(
+        print_line(
             f"The blob store on {node_id} is unreachable. The other nodes have every app's current slug and repository."
         )
         return
 
     if not (last_copies := _digests(sources) - _digests(targets)):
         return
-    say(f"Copying {len(last_copies)} blobs from {node_id} to the other nodes.")
+    print_line(f"Copying {len(last_copies)} blobs from {node_id} to the other nodes.")
     for digest in sorted(last_copies):
         await _copy(blobs, digest, list(sources), list(targets))
     # A blob that the source no longer lists was garbage collected. A failed listing of the source must raise.
-    remaining = last_copies & {digest for place in sources for digest in await blobs.digests_at(place)}
+    remaining = last_copies & {digest for url in sources for digest in await blobs.digests_at(url)}
     if remaining := remaining - _digests(await _list_reachable(blobs, staying)):
         raise Unavailable(f"{len(remaining)} blobs are still only on node {node_id}")
 
@@ -56,18 +58,18 @@ def _digests(listings: dict[str, set[str]]) -> set[str]:
     return set[str]().union(*listings.values())
 
 
-async def _list_reachable(blobs: Blobs, places: Sequence[str]) -> dict[str, set[str]]:
+async def _list_reachable(blobs: Blobs, urls: Sequence[str]) -> dict[str, set[str]]:
     """Return the digests at each blob store that answers. A dead node's instance stays registered for a while."""
     listings = {}
 
-    async def add(place: str) -> None:
+    async def add(url: str) -> None:
         try:
             async with asyncio.timeout(LIST_TIMEOUT_S):
-                listings[place] = await blobs.digests_at(place)
+                listings[url] = await blobs.digests_at(url)
         except (ServiceError, TimeoutError) as error:
-            say(f"Failed to list the blobs at {place}: {str(error) or 'timed out'}")
+            print_line(f"Failed to list the blobs at {url}: {str(error) or 'timed out'}")
 
-    await asyncio.gather(*map(add, places))
+    await asyncio.gather(*map(add, urls))
     return listings
 
 

@@ -17,7 +17,7 @@ from discovery.wire.tls.services import CA_FILE, ServicePeer, TlsFiles
 from hostd.client import HostClient
 
 
-class Sockets(NamedTuple):
+class RootClients(NamedTuple):
     """The ways from a node into its cluster that only root has."""
 
     run_dir: Path
@@ -35,14 +35,14 @@ class Sockets(NamedTuple):
 
 
 @asynccontextmanager
-async def opened(run_dir: Path, *, store_timeout_s: float = 10.0) -> AsyncIterator[Sockets]:
+async def connect(run_dir: Path, *, store_timeout_s: float = 10.0) -> AsyncIterator[RootClients]:
     discoverd = f"unix://{run_dir}/discovery/discovery.sock"
     async with (
         HostClient(f"unix://{run_dir}/api/hostd.sock") as host,
         Store(discoverd, timeout_s=store_timeout_s) as store,
         Services(discoverd) as services,
     ):
-        yield Sockets(run_dir, host, store, services)
+        yield RootClients(run_dir, host, store, services)
 
 
 run_dir_option = click.option(
@@ -65,5 +65,5 @@ def run(command: click.Command, argv: Sequence[str] | None, *, interrupt_hint: s
     return status
 
 
-def say(text: str) -> None:
+def print_line(text: str) -> None:
     print(text, flush=True)

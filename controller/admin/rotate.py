@@ -24,22 +24,22 @@ import msgspec
 
 from controller.admin import rootcommand
 from controller.admin.bootstrap import secrets
-from controller.admin.bootstrap.actions import PREFIX, Inception
-from controller.admin.bootstrap.command import MANIFEST, cluster_outputs, read_file
+from controller.admin.bootstrap.actions import PREFIX, Bootstrapper
+from controller.admin.bootstrap.command import MANIFEST, cluster_outputs, load_manifest
 from controller.admin.bootstrap.steps import (
     AddRoute,
     AppPlan,
+    BootstrapManifest,
     DeployApp,
     GenRandom,
     Log,
-    Manifest,
     Outputs,
     RunApp,
     SecretStep,
-    filled,
     references,
+    substitute,
 )
-from controller.admin.rootcommand import Sockets, say
+from controller.admin.rootcommand import RootClients, print_line
 from discovery.client import Store, compare_value
 from discovery.errors import TransactionFailed
 from discovery.types import Put
@@ -52,18 +52,18 @@ from hostd.types import PROBLEMS, Condition, NewAuthority, NodeStatus
 
 T = TypeVar("T")
 
-LOCK = "/discoverd/rotation/lock"
+LOCK_KEY = "/discoverd/rotation/lock"
 PREVIOUS_KEYS = "/discoverd/rotation/previous-keys"
 """JSON: for each `gen-random` step, the replaced keys that some job may still be sending."""
-UNFINISHED = PROBLEMS + "rotation"
+UNFINISHED_KEY = PROBLEMS + "rotation"
 LOCK_TTL_S = 20
-RELOAD_S = 3.0
+RELOAD_DELAY_S = 3.0
 """Every daemon applies a changed `ca.pem` within this time. The slowest is the router, which polls once a second."""
 SETTLE_TIMEOUT_S = 120.0
-_POLL_S = 0.5
+_POLL_INTERVAL_S = 0.5
 _RESTART_VARIABLE = "CA_ROTATION"
 """Set to a new value to restart an app's jobs. The first deployment of the keys removes it."""
-_AGAIN = "the cluster keeps working; run `hostd rotate` again to finish"
+_RETRY_HINT = "the cluster keeps working; run `hostd rotate` again to finish"
 _NOT_REPLACED = """
 The previous cluster key, pin and SSH host key are no longer valid. Certificates from `hostd tls client` and open join
 tokens are revoked. Not replaced: app variables, certificates of app routes, S3 and registry credentials, and users'
@@ -72,30 +72,34 @@ _EXTERNAL_STORE = """Warning: this command cannot replace the client certificate
 A removed node that still has a valid one can read the new keys. Revoke it at the store, and then rotate."""
 
 
-def secret_variables(manifest: Manifest, outputs: Outputs) -> dict[str, dict[str, str]]:
+def secret_variables(manifest: BootstrapManifest, outputs: Outputs) -> dict[str, dict[str, str]]:
     """Return, for each platform app, the variables that refer to a generated secret, filled from `outputs`."""
     ids = {step.id for step in manifest.steps if isinstance(step, SecretStep)}
-    found = {}
+    variables = {}
     for plan in _plans(manifest):
         if env := {name: text for name, text in plan.env.items() if references(text) & ids}:
-            step = filled(DeployApp(id=plan.name, app=msgspec.structs.replace(plan, env=env, processes={})), outputs)
+            step = substitute(
+                DeployApp(id=plan.name, app=msgspec.structs.replace(plan, env=env, processes={})), outputs
+            )
             assert isinstance(step, DeployApp)
-            found[plan.name] = step.app.env
-    return found
+            variables[plan.name] = step.app.env
+    return variables
 
 
-def _plans(manifest: Manifest) -> list[AppPlan]:
+def _plans(manifest: BootstrapManifest) -> list[AppPlan]:
     return [step.app for step in manifest.steps if isinstance(step, RunApp | DeployApp)]
 
 
 class Rotation:
     """One run of `hostd rotate`. `owner` is the value of the lock that it holds."""
 
-    def __init__(self, sockets: Sockets, inception: Inception, manifest: Manifest, owner: bytes) -> None:
-        self._sockets = sockets
-        self._store = sockets.store
-        self._inception = inception
-        self._outputs = inception.outputs
+    def __init__(
+        self, clients: RootClients, bootstrapper: Bootstrapper, manifest: BootstrapManifest, owner: bytes
+    ) -> None:
+        self._clients = clients
+        self._store = clients.store
+        self._bootstrapper = bootstrapper
+        self._outputs = bootstrapper.outputs
         self._manifest = manifest
         self._secret_steps = [step for step in manifest.steps if isinstance(step, SecretStep)]
         self._owner = owner
@@ -104,31 +108,31 @@ class Rotation:
     async def prepare(self) -> None:
         """Read the current secrets and check that every node answers. Changes nothing. Raises `Unavailable`."""
         for step in self._secret_steps:
-            self._outputs[step.id] = await self._inception.kept(step.id)
-        self._outputs["cluster"] = await cluster_outputs(self._inception)
-        self._nodes = await self._sockets.host.nodes()
+            self._outputs[step.id] = await self._bootstrapper.stored_output(step.id)
+        self._outputs["cluster"] = await cluster_outputs(self._bootstrapper)
+        self._nodes = await self._clients.host.nodes()
         await self._on_nodes(lambda host: host.status())
 
     async def run(self) -> None:
         """Replace and verify everything. Raises `ServiceError`."""
         if any(node.vote == "elsewhere" for node in self._nodes):
-            say(_EXTERNAL_STORE)
+            print_line(_EXTERNAL_STORE)
         message = "A key rotation is running or was interrupted, so old keys may still be valid."
         unfinished = Condition("rotation", message, "If `hostd rotate` is not running, run it again.")
-        await self._write(Put(UNFINISHED, msgspec.json.encode([unfinished])))
+        await self._write(Put(UNFINISHED_KEY, msgspec.json.encode([unfinished])))
         old_key = self._outputs["controller-key"]["value"]
         await self.replace_authority()
         await self.replace_keys()
         await self._begin("[7/7] Updating root's flynn configuration, and verifying the keys through every router")
-        await configure_clis(self._sockets)
+        await configure_clis(self._clients)
         for node in self._nodes:
             await self._verify_router(node, old_key)
-        await self._store.delete(UNFINISHED)
+        await self._store.delete(UNFINISHED_KEY)
         await self._report()
 
     async def replace_authority(self) -> None:
         """Replace the CA on all nodes."""
-        new = await self._sockets.host.generate_authority()
+        new = await self._clients.host.generate_authority()
         public = NewAuthority(certificate=new.certificate)
         await self._begin("[1/7] Trusting the new CA beside the old one")
         await self._change_authority("trust", public)
@@ -144,7 +148,7 @@ class Rotation:
 
     async def _change_authority(self, step: str, new: NewAuthority) -> None:
         await self._on_nodes(lambda host: host.change_authority(step, new))
-        await asyncio.sleep(RELOAD_S)
+        await asyncio.sleep(RELOAD_DELAY_S)
 
     async def _restart_store_clients(self) -> None:
         """Restart the apps that have a store certificate, because a job receives it and `ca.pem` only at its start."""
@@ -153,7 +157,7 @@ class Rotation:
 
     async def replace_keys(self) -> None:
         """Replace the output of every step that generates a secret."""
-        new = {step.id: secrets.generate(filled(step, self._outputs)) for step in self._secret_steps}  # type: ignore[arg-type]
+        new = {step.id: secrets.generate(substitute(step, self._outputs)) for step in self._secret_steps}  # type: ignore[arg-type]
         stored = await self._store.get(PREVIOUS_KEYS)
         previous = msgspec.json.decode(stored.value, type=dict[str, list[str]]) if stored else {}
         old = {
@@ -171,8 +175,8 @@ class Rotation:
         await self._deploy_keys({id: [new[id]["value"], *keys] for id, keys in old.items()})
         for step in self._manifest.steps:
             if isinstance(step, AddRoute):
-                await self._inception.carry_out(filled(step, self._outputs), say)
-        await asyncio.sleep(RELOAD_S)
+                await self._bootstrapper.run_step(substitute(step, self._outputs), print_line)
+        await asyncio.sleep(RELOAD_DELAY_S)
 
         await self._begin("[6/7] Dropping the old keys")
         await self._store.delete(PREVIOUS_KEYS)
@@ -185,67 +189,71 @@ class Rotation:
     async def _deploy(self, variables: Mapping[str, dict[str, str]], *, unset: str = "") -> None:
         """Deploy apps with these variables, and wait until no node runs a job of theirs with other values."""
         for name, env in variables.items():
-            await self._inception.change_environment(name, env, unset=unset)
+            await self._bootstrapper.change_environment(name, env, unset=unset)
             deadline_s = clock.monotonic_s() + SETTLE_TIMEOUT_S
             while stale := await self._stale_jobs(name, env):
                 if clock.monotonic_s() > deadline_s:
                     raise Unavailable(f"{', '.join(stale)} still run with old keys", hint="stop them with `hostd stop`")
-                await asyncio.sleep(_POLL_S)
-            say(f"      {name} is redeployed")
+                await asyncio.sleep(_POLL_INTERVAL_S)
+            print_line(f"      {name} is redeployed")
 
     async def _stale_jobs(self, name: str, env: dict[str, str]) -> list[str]:
-        labels = {"app": (await self._inception.app(name)).id}
-        found = await self._on_nodes(lambda host: host.jobs(labels, is_active=True))
-        return [job.spec.id for jobs in found for job in jobs if not env.items() <= job.spec.env.items()]
+        labels = {"app": (await self._bootstrapper.app(name)).id}
+        jobs_by_node = await self._on_nodes(lambda host: host.jobs(labels, is_active=True))
+        return [job.spec.id for jobs in jobs_by_node for job in jobs if not env.items() <= job.spec.env.items()]
 
     async def _verify_router(self, node: NodeStatus, old_key: str) -> None:
         """Check that a node presents the new pinned certificate, accepts the new cluster key and refuses the old."""
         url, pin = f"https://controller.{self._outputs['cluster']['domain']}", self._outputs["controller-cert"]["pin"]
 
-        async def ask(key: str) -> None:
-            caller = SyncHttpClient(url, key=key, pin=pin, connect_to=node.address, timeout_s=10.0)
-            await asyncio.to_thread(caller.request, "GET", "/cluster")
+        async def request_with(key: str) -> None:
+            http = SyncHttpClient(url, key=key, pin=pin, connect_to=node.address, timeout_s=10.0)
+            await asyncio.to_thread(http.request, "GET", "/cluster")
 
         deadline_s = clock.monotonic_s() + SETTLE_TIMEOUT_S
         while True:
             try:
-                await ask(self._outputs["controller-key"]["value"])
+                await request_with(self._outputs["controller-key"]["value"])
                 with contextlib.suppress(Unauthorized):
-                    await ask(old_key)
+                    await request_with(old_key)
                     raise Conflict("the old cluster key is still accepted")
                 return
             except ServiceError as error:
                 if clock.monotonic_s() > deadline_s:
                     raise Unavailable(f"the router on node {node.id}: {error.message}") from error
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _report(self) -> None:
-        platform = {(await self._inception.app(plan.name)).id for plan in _plans(self._manifest)}
+        platform = {(await self._bootstrapper.app(plan.name)).id for plan in _plans(self._manifest)}
         for jobs in await self._on_nodes(lambda host: host.jobs(is_active=True)):
             for job in jobs:
                 if job.spec.store_prefixes and job.spec.labels.get("app") not in platform:
-                    say(f"Warning: restart job {job.spec.id}; its certificate for the store is from the old CA.")
-        say(f"Replaced the CA and all platform keys on {', '.join(node.id for node in self._nodes)}.{_NOT_REPLACED}")
-        say("\nOn every other computer that uses this cluster, run:")
+                    print_line(f"Warning: restart job {job.spec.id}; its certificate for the store is from the old CA.")
+        print_line(
+            f"Replaced the CA and all platform keys on {', '.join(node.id for node in self._nodes)}.{_NOT_REPLACED}"
+        )
+        print_line("\nOn every other computer that uses this cluster, run:")
         for step in self._manifest.steps:
             if isinstance(step, Log):
-                await self._inception.carry_out(filled(step, self._outputs), lambda text: say(_cluster_add_line(text)))
+                await self._bootstrapper.run_step(
+                    substitute(step, self._outputs), lambda text: print_line(_cluster_add_line(text))
+                )
 
     async def _begin(self, phase: str) -> None:
         """Announce a phase, after checking that this run still has the lock and that the nodes are the same."""
         await self._write()
         before = {(node.id, node.uuid) for node in self._nodes}
-        if changed := before ^ {(node.id, node.uuid) for node in await self._sockets.host.nodes()}:
+        if changed := before ^ {(node.id, node.uuid) for node in await self._clients.host.nodes()}:
             raise Conflict(f"node {min(changed)[0]} joined or was removed during the rotation")
-        say(phase)
+        print_line(phase)
 
     async def _write(self, *puts: Put) -> None:
         """Write atomically. Raises `Conflict` if the lock was lost."""
-        if not (await self._store.txn([compare_value(LOCK, self._owner)], puts)).succeeded:
+        if not (await self._store.txn([compare_value(LOCK_KEY, self._owner)], puts)).succeeded:
             raise Conflict("this rotation lost its lock")
 
-    async def _on_nodes(self, act: Callable[[HostClient], Awaitable[T]]) -> list[T]:
-        return await _on_nodes(self._sockets, self._nodes, act)
+    async def _on_nodes(self, action: Callable[[HostClient], Awaitable[T]]) -> list[T]:
+        return await _on_nodes(self._clients, self._nodes, action)
 
 
 def _cluster_add_line(text: str) -> str:
@@ -254,14 +262,14 @@ def _cluster_add_line(text: str) -> str:
 
 
 async def _on_nodes(
-    sockets: Sockets, nodes: Iterable[NodeStatus], act: Callable[[HostClient], Awaitable[T]]
+    clients: RootClients, nodes: Iterable[NodeStatus], action: Callable[[HostClient], Awaitable[T]]
 ) -> list[T]:
     """Call every node in turn. Raises the first `ServiceError`, with the node's name."""
     results = []
     for node in nodes:
-        async with sockets.node(node.id) as host:
+        async with clients.node(node.id) as host:
             try:
-                results.append(await act(host))
+                results.append(await action(host))
             except Conflict as error:
                 raise Conflict(f"node {node.id}: {error.message}") from error
             except ServiceError as error:
@@ -270,22 +278,22 @@ async def _on_nodes(
     return results
 
 
-async def configure_clis(sockets: Sockets) -> None:
+async def configure_clis(clients: RootClients) -> None:
     """Write the current cluster key to root's `flynn` configuration on every node. Raises `Unavailable`."""
-    await _on_nodes(sockets, await sockets.host.nodes(), lambda host: host.configure_cli())
+    await _on_nodes(clients, await clients.host.nodes(), lambda host: host.configure_cli())
 
 
 @contextlib.asynccontextmanager
 async def _locked(store: Store) -> AsyncIterator[bytes]:
     """Hold the cluster-wide lock and yield its value. Raises `Conflict` if another rotation keeps it."""
     owner, deadline_s = random.token_hex(16).encode(), clock.monotonic_s() + 1.5 * LOCK_TTL_S
-    if await store.get(LOCK):
-        say("Waiting for the lock of an earlier rotation to expire")
-    while await store.get(LOCK) and clock.monotonic_s() < deadline_s:
-        await asyncio.sleep(_POLL_S)
+    if await store.get(LOCK_KEY):
+        print_line("Waiting for the lock of an earlier rotation to expire")
+    while await store.get(LOCK_KEY) and clock.monotonic_s() < deadline_s:
+        await asyncio.sleep(_POLL_INTERVAL_S)
     lease = await store.lease_grant(LOCK_TTL_S)
     try:
-        await store.create(LOCK, owner, lease=lease)
+        await store.create(LOCK_KEY, owner, lease=lease)
     except TransactionFailed:
         raise Conflict("another `hostd rotate` is running", hint="wait until it has finished") from None
 
@@ -306,13 +314,13 @@ async def _locked(store: Store) -> AsyncIterator[bytes]:
 
 async def rotate(run_dir: Path) -> None:
     """Rotate the keys of the cluster of the host whose sockets are in `run_dir`. Raises `ServiceError`."""
-    async with rootcommand.opened(run_dir, store_timeout_s=30.0) as sockets, _locked(sockets.store) as owner:
-        rotation = Rotation(sockets, await Inception.open(sockets), read_file(MANIFEST), owner)
+    async with rootcommand.connect(run_dir, store_timeout_s=30.0) as clients, _locked(clients.store) as owner:
+        rotation = Rotation(clients, await Bootstrapper.open(clients), load_manifest(MANIFEST), owner)
         await rotation.prepare()
         try:
             await rotation.run()
         except ServiceError as error:
-            error.hint = f"{error.hint}; {_AGAIN}" if error.hint else _AGAIN
+            error.hint = f"{error.hint}; {_RETRY_HINT}" if error.hint else _RETRY_HINT
             raise
 
 
@@ -336,7 +344,7 @@ def rotate_command(run_dir: Path) -> None:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status."""
-    return rootcommand.run(rotate_command, argv, interrupt_hint=_AGAIN)
+    return rootcommand.run(rotate_command, argv, interrupt_hint=_RETRY_HINT)
 
 
 if __name__ == "__main__":

@@ -61,38 +61,38 @@ def parse_name(text: str) -> str:
     return text
 
 
-class Checked:
+class DigestVerifier:
     """Passes the pieces of a blob on, the last one only if together they are what the blob's name says."""
 
-    def __init__(self, hexadecimal: str) -> None:
-        self._hexadecimal = hexadecimal
+    def __init__(self, hex_digest: str) -> None:
+        self._hex_digest = hex_digest
         self._hash = hashlib.sha256()
-        self._held = b""
+        self._pending = b""
 
-    def add(self, piece: bytes) -> bytes:
+    def add(self, chunk: bytes) -> bytes:
         """Take a piece, and return the one before."""
-        self._hash.update(piece)
-        before, self._held = self._held, piece
-        return before
+        self._hash.update(chunk)
+        previous, self._pending = self._pending, chunk
+        return previous
 
-    def end(self) -> bytes:
+    def finish(self) -> bytes:
         """Return the last piece. Raises `BlobCorrupt`."""
-        if self._hash.hexdigest() != self._hexadecimal:
-            log.error("blob sha256:%s is damaged", self._hexadecimal)
-            raise BlobCorrupt(f"blob sha256:{self._hexadecimal} is damaged", hint="another instance may have it")
-        return self._held
+        if self._hash.hexdigest() != self._hex_digest:
+            log.error("blob sha256:%s is damaged", self._hex_digest)
+            raise BlobCorrupt(f"blob sha256:{self._hex_digest} is damaged", hint="another instance may have it")
+        return self._pending
 
 
-class Incoming:
+class Upload:
     """A blob that is being written; if it is not finished, nothing of it stays."""
 
-    def __init__(self, blobs: Blobs, bytes_max: int) -> None:
-        self._blobs = blobs
+    def __init__(self, disk: BlobDisk, bytes_max: int) -> None:
+        self._disk = disk
         self._bytes_max = bytes_max
         self._hash = hashlib.sha256()
-        self._size = 0
-        self._checked = 0
-        self.path = blobs.folder / "incoming" / secrets.token_hex(16)
+        self._size_bytes = 0
+        self._checked_bytes = 0
+        self.path = disk.directory / "incoming" / secrets.token_hex(16)
         self._file = self.path.open("xb")
 
     def __enter__(self) -> Self:
@@ -103,177 +103,181 @@ class Incoming:
             self._file.close()
         self.path.unlink(missing_ok=True)
         if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise self._blobs.full() from error
+            raise self._disk.full_error() from error
 
     def write(self, chunk: bytes) -> None:
         """Append. Raises `BlobTooLarge` or `InsufficientStorage`."""
-        self._size += len(chunk)
-        if self._bytes_max and self._size > self._bytes_max:
+        self._size_bytes += len(chunk)
+        if self._bytes_max and self._size_bytes > self._bytes_max:
             raise BlobTooLarge(f"blob above {self._bytes_max} bytes")
-        if self._size - self._checked > _SPACE_CHECK_BYTES:
-            self._blobs.check_space(0)
-            self._checked = self._size
+        if self._size_bytes - self._checked_bytes > _SPACE_CHECK_BYTES:
+            self._disk.check_space(0)
+            self._checked_bytes = self._size_bytes
         self._hash.update(chunk)
         self._file.write(chunk)
 
-    def finish(self, *, is_lasting: bool) -> Blob:
+    def finish(self, *, is_durable: bool) -> Blob:
         """Flush the file, sync it `is_lasting`, and return what it is."""
         self._file.flush()
-        if is_lasting:
+        if is_durable:
             os.fsync(self._file.fileno())
-        return Blob(digest=f"sha256:{self._hash.hexdigest()}", size_bytes=self._size)
+        return Blob(digest=f"sha256:{self._hash.hexdigest()}", size_bytes=self._size_bytes)
 
 
-class Blobs:
+class BlobDisk:
     """The folder of blobs; there is one per folder."""
 
-    def __init__(self, folder: Path, *, reserve_bytes: int | None = None) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, *, reserve_bytes: int | None = None) -> None:
+        self.directory = directory
         self._reserve_bytes = reserve_bytes
-        self._naming = threading.Lock()
+        self._rename_lock = threading.Lock()
         for name in ("sha256", "temp", "incoming", "damaged"):
-            (folder / name).mkdir(parents=True, exist_ok=True)
-        for path in (folder / "incoming").iterdir():  # what a crash has left
+            (directory / name).mkdir(parents=True, exist_ok=True)
+        for path in (directory / "incoming").iterdir():  # what a crash has left
             path.unlink()
 
-    def full(self) -> InsufficientStorage:
+    def full_error(self) -> InsufficientStorage:
         return InsufficientStorage("the blob store's disk is full", hint="free space on the host, then push again")
 
-    def disk(self) -> DiskStatus:
+    def status(self) -> DiskStatus:
         """Return which disk this is, and how much of it may be used."""
-        status, folder = os.statvfs(self.folder), self.folder.stat()
+        status, directory = os.statvfs(self.directory), self.directory.stat()
         disk_bytes = status.f_blocks * status.f_frsize
         reserve_bytes = min(disk_bytes // 20, RESERVE_BYTES) if self._reserve_bytes is None else self._reserve_bytes
         free_bytes = status.f_bavail * status.f_frsize - reserve_bytes
         if status.f_favail < min(status.f_files // 20, RESERVE_INODES):  # btrfs has no limit, and reports 0 of 0
             free_bytes = -1
-        return DiskStatus(id=f"{_BOOT_ID.read_text().strip()}-{folder.st_dev}-{folder.st_ino}", free_bytes=free_bytes)
+        return DiskStatus(
+            id=f"{_BOOT_ID.read_text().strip()}-{directory.st_dev}-{directory.st_ino}", free_bytes=free_bytes
+        )
 
-    def check_space(self, wanted_bytes: int) -> None:
+    def check_space(self, needed_bytes: int) -> None:
         """Raise `InsufficientStorage` unless `wanted_bytes` and the reserve fit."""
-        if self.disk().free_bytes < wanted_bytes:
-            raise self.full()
+        if self.status().free_bytes < needed_bytes:
+            raise self.full_error()
 
-    def receive(self, *, size_bytes: int = 0, bytes_max: int = 0) -> Incoming:
+    def begin_upload(self, *, size_bytes: int = 0, bytes_max: int = 0) -> Upload:
         """Begin to write a blob of `size_bytes`, if that is known, and at most `bytes_max`, if that is set."""
         if bytes_max and size_bytes > bytes_max:
             raise BlobTooLarge(f"blob of {size_bytes} bytes", hint=f"at most {bytes_max}")
         self.check_space(size_bytes)
         try:
-            return Incoming(self, bytes_max)
+            return Upload(self, bytes_max)
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                raise self.full() from error
+                raise self.full_error() from error
             raise
 
-    def keep(self, incoming: Incoming, expected_hex: str, *, kept_at: float | None = None) -> Blob:
+    def commit(self, upload: Upload, expected_hex: str, *, stored_at: float | None = None) -> Blob:
         """Store `incoming` permanently, dated now or at an earlier `kept_at`. Raises `DigestMismatch`."""
-        blob = incoming.finish(is_lasting=True)
+        blob = upload.finish(is_durable=True)
         if blob.digest != f"sha256:{expected_hex}":
             raise DigestMismatch(f"expected sha256:{expected_hex}, got {blob.digest}")
         now_s = clock.now_s()
-        self._enshrine(incoming.path, expected_hex, now_s if kept_at is None else min(kept_at, now_s))
+        self._install(upload.path, expected_hex, now_s if stored_at is None else min(stored_at, now_s))
         return blob
 
-    def hold(self, incoming: Incoming, name: str, *, ends_at: float) -> Blob:
+    def store_temp(self, upload: Upload, name: str, *, expires_at: float) -> Blob:
         """Keep `incoming` as a blob under `name` until `ends_at`. Raises `BlobExists`."""
-        blob = incoming.finish(is_lasting=False)
-        if next(self._held(name), None) is not None:
+        blob = upload.finish(is_durable=False)
+        if next(self._temp_paths(name), None) is not None:
             raise BlobExists(f"blob {name} was stored already")
-        os.utime(incoming.path, (ends_at, ends_at))
-        incoming.path.rename(self.folder / "temp" / f"{name}.{blob.digest.removeprefix('sha256:')}")
+        os.utime(upload.path, (expires_at, expires_at))
+        upload.path.rename(self.directory / "temp" / f"{name}.{blob.digest.removeprefix('sha256:')}")
         return blob
 
-    def keep_held(self, name: str) -> Blob:
+    def commit_temp(self, name: str) -> Blob:
         """Turn a temporary blob into one for ever. Raises `BlobNotFound`."""
-        path = self.find_held(name)
+        path = self.find_temp(name)
         with path.open("rb") as file:
             os.fsync(file.fileno())
         size_bytes = path.stat().st_size
-        hexadecimal = path.name.rpartition(".")[2]
-        self._enshrine(path, hexadecimal, clock.now_s())
-        return Blob(digest=f"sha256:{hexadecimal}", size_bytes=size_bytes)
+        hex_digest = path.name.rpartition(".")[2]
+        self._install(path, hex_digest, clock.now_s())
+        return Blob(digest=f"sha256:{hex_digest}", size_bytes=size_bytes)
 
-    def _enshrine(self, path: Path, hexadecimal: str, kept_at: float) -> None:
-        target = self._path(hexadecimal)
+    def _install(self, path: Path, hex_digest: str, stored_at: float) -> None:
+        target = self._path(hex_digest)
         if not target.parent.exists():
             target.parent.mkdir(exist_ok=True)
-            _sync_folder(target.parent.parent)
-        with self._naming:
+            _sync_directory(target.parent.parent)
+        with self._rename_lock:
             if target.exists():
-                kept_at = max(kept_at, target.stat().st_mtime)
-            os.utime(path, (kept_at, kept_at))
+                stored_at = max(stored_at, target.stat().st_mtime)
+            os.utime(path, (stored_at, stored_at))
             path.rename(target)
-        _sync_folder(target.parent)
+        _sync_directory(target.parent)
 
-    def _path(self, hexadecimal: str) -> Path:
-        return self.folder / "sha256" / hexadecimal[:2] / hexadecimal
+    def _path(self, hex_digest: str) -> Path:
+        return self.directory / "sha256" / hex_digest[:2] / hex_digest
 
-    def _held(self, name: str) -> Iterator[Path]:
-        return (self.folder / "temp").glob(f"{name}.*")
+    def _temp_paths(self, name: str) -> Iterator[Path]:
+        return (self.directory / "temp").glob(f"{name}.*")
 
-    def has(self, hexadecimal: str) -> bool:
+    def has(self, hex_digest: str) -> bool:
         """Tell whether there is such a kept blob."""
-        return self._path(hexadecimal).is_file()
+        return self._path(hex_digest).is_file()
 
-    def find(self, hexadecimal: str) -> Path:
+    def find(self, hex_digest: str) -> Path:
         """Return the file of a kept blob. Raises `BlobNotFound`."""
-        if not self.has(hexadecimal):
-            raise BlobNotFound(f"no blob sha256:{hexadecimal}")
-        return self._path(hexadecimal)
+        if not self.has(hex_digest):
+            raise BlobNotFound(f"no blob sha256:{hex_digest}")
+        return self._path(hex_digest)
 
-    def read(self, hexadecimal: str) -> Iterator[bytes]:
+    def read(self, hex_digest: str) -> Iterator[bytes]:
         """Yield a kept blob in pieces, the last one only if together they are what the name says.
 
         Raises:
             BlobNotFound: there is none.
             BlobCorrupt: they are not; the file is put aside.
         """
-        path, checked = self.find(hexadecimal), Checked(hexadecimal)
+        path, verifier = self.find(hex_digest), DigestVerifier(hex_digest)
         with path.open("rb") as file:
-            while piece := file.read(CHUNK_BYTES):
-                if before := checked.add(piece):
-                    yield before
+            while chunk := file.read(CHUNK_BYTES):
+                if previous := verifier.add(chunk):
+                    yield previous
         try:
-            yield checked.end()
+            yield verifier.finish()
         except BlobCorrupt:
-            path.rename(self.folder / "damaged" / hexadecimal)
+            path.rename(self.directory / "damaged" / hex_digest)
             raise
 
-    def find_held(self, name: str) -> Path:
+    def find_temp(self, name: str) -> Path:
         """Return the file of a temporary blob. Raises `BlobNotFound`."""
-        path = next(self._held(name), None)
+        path = next(self._temp_paths(name), None)
         if path is None:
             raise BlobNotFound(f"no blob {name}", hint="it was read already, or its time is over: push again")
         return path
 
-    def drop_kept(self, hexadecimal: str, *, kept_before: float = math.inf) -> None:
+    def delete(self, hex_digest: str, *, stored_before: float = math.inf) -> None:
         """Remove a kept blob, unless it was kept (again) since `kept_before`. Raises `BlobNotFound`."""
-        with self._naming:
-            path = self.find(hexadecimal)
-            if path.stat().st_mtime < kept_before:
+        with self._rename_lock:
+            path = self.find(hex_digest)
+            if path.stat().st_mtime < stored_before:
                 path.unlink()
             elif path.stat().st_mtime > (now_s := clock.now_s()):  # stored while the clock was ahead: let it age
                 os.utime(path, (now_s, now_s))
 
     def list(self) -> list[Blob]:
         """Return every kept blob."""
-        files = sorted((self.folder / "sha256").glob("*/*"))
+        files = sorted((self.directory / "sha256").glob("*/*"))
         return [Blob(digest=f"sha256:{path.name}", size_bytes=path.stat().st_size) for path in files]
 
-    def sweep(self, now_s: float, incoming_age_s: float) -> int:
+    def sweep(self, now_s: float, max_age_s: float) -> int:
         """Remove temporary blobs whose time is over and uploads that nobody continues; return how many."""
-        latest_s = now_s + 2 * incoming_age_s  # a later end was set while the clock was ahead
-        ended = [path for path in (self.folder / "temp").iterdir() if not now_s <= path.stat().st_mtime <= latest_s]
-        ended += [p for p in (self.folder / "incoming").iterdir() if p.stat().st_mtime < now_s - incoming_age_s]
-        for path in ended:
+        latest_s = now_s + 2 * max_age_s  # a later end was set while the clock was ahead
+        expired = [
+            path for path in (self.directory / "temp").iterdir() if not now_s <= path.stat().st_mtime <= latest_s
+        ]
+        expired += [p for p in (self.directory / "incoming").iterdir() if p.stat().st_mtime < now_s - max_age_s]
+        for path in expired:
             path.unlink(missing_ok=True)
-        return len(ended)
+        return len(expired)
 
 
-def _sync_folder(folder: Path) -> None:
-    handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+def _sync_directory(directory: Path) -> None:
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(handle)
+        os.fsync(fd)
     finally:
-        os.close(handle)
+        os.close(fd)

@@ -40,7 +40,7 @@ class Tickets:
     def add(self, name: str, terms: NewTicket) -> None:
         """Register a ticket for at most `TTL_S_MAX`. Registering a token again changes nothing."""
         now_s = clock.monotonic_s()
-        self._tickets = {token: each for token, each in self._tickets.items() if each.expires_at_s > now_s}
+        self._tickets = {token: ticket for token, ticket in self._tickets.items() if ticket.expires_at_s > now_s}
         self._tickets.setdefault(terms.token, Ticket(name, terms, now_s + min(terms.ttl_s, TTL_S_MAX)))
 
     def revoke(self, name: str) -> None:

@@ -45,9 +45,9 @@ class TransferPool:
 
 def _reset(transport: asyncio.Transport) -> None:
     """Close with a TCP reset, so that the kernel drops unsent data too (SO_LINGER in socket(7))."""
-    if (link := transport.get_extra_info("socket")) is not None:
+    if (sock := transport.get_extra_info("socket")) is not None:
         with suppress(OSError):
-            link.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     transport.abort()
 
 

@@ -31,79 +31,79 @@ from hostd.types import Strict
 FORMAT = 2
 _OLDEST_FORMAT = 2
 """Format 1 was written by development versions before the first release."""
-PIECE_BYTES = 16 * 1024 * 1024
+CHUNK_BYTES = 16 * 1024 * 1024
 _INDEX = "index.json"
 _HINT = "take another backup"
 
 
-class Piece(Strict, frozen=True):
+class ArchiveChunk(Strict, frozen=True):
     name: str
     size_bytes: int
     sha256: str
 
 
-class Index(Strict, frozen=True, kw_only=True):
+class BackupIndex(Strict, frozen=True, kw_only=True):
     """What a backup holds, and the `hostd` that wrote it."""
 
     format: int = FORMAT
     version: str = VERSION
-    made_at: float
+    created_at: float
     missing: tuple[str, ...] = ()  # what could not be read, for people
-    pieces: list[Piece]
+    chunks: list[ArchiveChunk]
 
     @property
     def id(self) -> str:
         return hashlib.sha256(msgspec.json.encode(self)).hexdigest()
 
     def __str__(self) -> str:
-        names = {piece.name.rpartition("/")[0] for piece in self.pieces}
+        names = {chunk.name.rpartition("/")[0] for chunk in self.chunks}
         return ", ".join(f"{kind}: {sum(name.startswith(kind) for name in names)}" for kind in ("volumes", "blobs"))
 
 
-class Writer:
+class BackupWriter:
     """Writes a backup; it is whole after `finish`."""
 
     def __init__(self, file: IO[bytes]) -> None:
-        self._packed: Any = zstandard.ZstdCompressor(write_checksum=True).stream_writer(file, closefd=False)
-        self._tar = tarfile.open(fileobj=self._packed, mode="w|")
-        self._pieces: list[Piece] = []
+        self._compressor: Any = zstandard.ZstdCompressor(write_checksum=True).stream_writer(file, closefd=False)
+        self._tar = tarfile.open(fileobj=self._compressor, mode="w|")
+        self._chunks: list[ArchiveChunk] = []
         self._missing: list[str] = []
 
     async def add(self, name: str, content: AsyncIterable[bytes]) -> None:
         """Write a content as it comes."""
-        number, held = 0, bytearray()
+        number, buffer = 0, bytearray()
         async for part in content:
-            held += part
-            while len(held) > PIECE_BYTES:
-                self._put(f"{name}/{number:06}", bytes(held[:PIECE_BYTES]))
-                del held[:PIECE_BYTES]
+            buffer += part
+            while len(buffer) > CHUNK_BYTES:
+                self._write_member(f"{name}/{number:06}", bytes(buffer[:CHUNK_BYTES]))
+                del buffer[:CHUNK_BYTES]
                 number += 1
-        self._put(f"{name}/{number:06}", bytes(held))
+        self._write_member(f"{name}/{number:06}", bytes(buffer))
 
-    def miss(self, what: str) -> None:
+    def add_missing(self, description: str) -> None:
         """Note what is missing."""
-        self._missing.append(what)
+        self._missing.append(description)
 
-    def _put(self, name: str, piece: bytes) -> None:
+    def _write_member(self, name: str, chunk: bytes) -> None:
         member = tarfile.TarInfo(name)
-        member.size, member.mode, member.mtime = len(piece), 0o600, int(clock.now_s())
-        self._tar.addfile(member, io.BytesIO(piece))
-        self._pieces.append(Piece(name, len(piece), hashlib.sha256(piece).hexdigest()))
+        member.size, member.mode, member.mtime = len(chunk), 0o600, int(clock.now_s())
+        self._tar.addfile(member, io.BytesIO(chunk))
+        self._chunks.append(ArchiveChunk(name, len(chunk), hashlib.sha256(chunk).hexdigest()))
 
-    def finish(self) -> Index:
+    def finish(self) -> BackupIndex:
         """Write the index, and return it."""
-        index = Index(made_at=clock.now_s(), missing=tuple(self._missing), pieces=self._pieces)
-        self._put(_INDEX, msgspec.json.format(msgspec.json.encode(index)))
+        index = BackupIndex(created_at=clock.now_s(), missing=tuple(self._missing), chunks=self._chunks)
+        self._write_member(_INDEX, msgspec.json.format(msgspec.json.encode(index)))
         self._tar.close()
-        self._packed.close()
+        self._compressor.close()
         return index
 
 
 @contextmanager
-def _opened(path: Path, identity: Path | None) -> Iterator[Iterator[tuple[str, bytes]]]:
+def _read_members(path: Path, identity: Path | None) -> Iterator[Iterator[tuple[str, bytes]]]:
     """Yield the names and contents of the pieces, the index among them. Raises `Invalid`."""
 
-    def pieces(tar: tarfile.TarFile) -> Iterator[tuple[str, bytes]]:
+    def members(tar: tarfile.TarFile) -> Iterator[tuple[str, bytes]]:
         for member in tar:
             file = tar.extractfile(member)
             yield member.name, file.read() if file else b""
@@ -114,7 +114,7 @@ def _opened(path: Path, identity: Path | None) -> Iterator[Iterator[tuple[str, b
             zstandard.ZstdDecompressor().stream_reader(file, closefd=False) as plain,
             tarfile.open(fileobj=plain, mode="r|") as tar,
         ):
-            yield pieces(tar)
+            yield members(tar)
     except (tarfile.TarError, zstandard.ZstdError, EOFError) as error:
         raise Invalid(f"{path} is damaged, or no backup: {error}", hint=_HINT) from error
     except OSError as error:
@@ -140,28 +140,28 @@ def _check_format(path: Path, number: int) -> None:
         )
 
 
-def check(path: Path, identity: Path | None = None) -> Index:
+def verify(path: Path, identity: Path | None = None) -> BackupIndex:
     """Read a backup from beginning to end, and return its index. Raises `Invalid`: it is not what was written."""
-    found: list[Piece] = []
+    chunks: list[ArchiveChunk] = []
     last = b""
-    with _opened(path, identity) as pieces:
-        for name, last in pieces:
-            found.append(Piece(name, len(last), hashlib.sha256(last).hexdigest()))
-    if not found or found.pop().name != _INDEX:
+    with _read_members(path, identity) as members:
+        for name, last in members:
+            chunks.append(ArchiveChunk(name, len(last), hashlib.sha256(last).hexdigest()))
+    if not chunks or chunks.pop().name != _INDEX:
         raise Invalid(f"{path} is not whole: its end is missing", hint=_HINT)
     try:
         _check_format(path, msgspec.json.decode(last, type=_FormatHeader).format)
-        index = msgspec.json.decode(last, type=Index)
+        index = msgspec.json.decode(last, type=BackupIndex)
     except msgspec.MsgspecError as error:
         raise Invalid(f"{path} is of another version: {error}", hint="use the hostd that wrote it") from error
-    if index.pieces != found:
+    if index.chunks != chunks:
         raise Invalid(f"{path} is not what its index says", hint=_HINT)
     return index
 
 
 @contextmanager
-def contents(path: Path, identity: Path | None = None) -> Iterator[Iterator[tuple[str, Iterator[bytes]]]]:
+def read_entries(path: Path, identity: Path | None = None) -> Iterator[Iterator[tuple[str, Iterator[bytes]]]]:
     """Yield each content's name and its pieces, which have to be read before the next."""
-    with _opened(path, identity) as pieces:
-        grouped = itertools.groupby(pieces, key=lambda piece: piece[0].rpartition("/")[0])
-        yield ((name, (piece for _, piece in group)) for name, group in grouped if name)
+    with _read_members(path, identity) as members:
+        grouped = itertools.groupby(members, key=lambda chunk: chunk[0].rpartition("/")[0])
+        yield ((name, (chunk for _, chunk in group)) for name, group in grouped if name)

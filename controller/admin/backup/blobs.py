@@ -11,7 +11,7 @@ from urllib.parse import quote
 import msgspec
 
 from controller.admin.bootstrap.actions import PREFIX
-from controller.admin.rootcommand import Sockets
+from controller.admin.rootcommand import RootClients
 from controller.types import BucketAccess
 from discovery.wire import clock
 from discovery.wire.errors import NotFound, Unavailable
@@ -43,7 +43,7 @@ class Blobs:
         return HttpClient(place, key=self._key, peer=self._peer)
 
     @classmethod
-    async def open(cls, sockets: Sockets) -> Self:
+    async def open(cls, sockets: RootClients) -> Self:
         """Find the blob stores and their key. Raises `Unavailable`."""
         kept = await sockets.store.get(f"{PREFIX}blobstore-key")
         places = [f"https://{each.host}:{each.port}" for each in await sockets.services.instances(SERVICE)]

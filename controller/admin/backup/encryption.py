@@ -20,7 +20,7 @@ def _age() -> str:
     return program
 
 
-def _reason(stderr: bytes) -> str:
+def _first_line(stderr: bytes) -> str:
     return stderr.decode(errors="replace").partition("\n")[0][:300]
 
 
@@ -36,15 +36,15 @@ def encrypting(target: IO[bytes], recipients: Sequence[str]) -> Iterator[IO[byte
     if not all(recipient.startswith(("age1", "ssh-")) for recipient in recipients):  # never pass on a private key
         raise Invalid("--encrypt-to takes a public key", hint="age1... from age-keygen, or an SSH public key")
     command = [_age(), "--encrypt", *(f"--recipient={recipient}" for recipient in recipients)]
-    if (trial := subprocess.run(command, input=b"", capture_output=True)).returncode:
-        raise Invalid(f"--encrypt-to: {_reason(trial.stderr)}")
+    if (probe := subprocess.run(command, input=b"", capture_output=True)).returncode:
+        raise Invalid(f"--encrypt-to: {_first_line(probe.stderr)}")
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=target, stderr=subprocess.PIPE) as age:
         assert age.stdin is not None
         with contextlib.suppress(BrokenPipeError):  # age has failed, and says why below
             yield age.stdin
         _, stderr = age.communicate()
     if age.returncode:
-        raise Internal(f"cannot write the encrypted backup: {_reason(stderr)}")
+        raise Internal(f"cannot write the encrypted backup: {_first_line(stderr)}")
 
 
 @contextlib.contextmanager
@@ -72,5 +72,5 @@ def decrypting(path: Path, identity: Path | None) -> Iterator[IO[bytes]]:
             while age.stdout.read(1024 * 1024):  # age detects truncation only at the end
                 pass
             if age.wait():
-                reason = _reason(age.stderr.read())
+                reason = _first_line(age.stderr.read())
                 raise Invalid(f"cannot decrypt {path}: {reason}", hint="check --identity, or use another backup")

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 
 import msgspec
 
-from controller.admin.backup.save import Record
+from controller.admin.backup.save import BackupRecord
 from controller.admin.bootstrap.actions import PREFIX
 from controller.state import keyspace
 from controller.state.store import encode
@@ -16,19 +16,19 @@ from hostd.client import HostClient
 from hostd.types import VolumeRecord
 
 IMAGE_PREFIX = f"{PREFIX}artifact-"
-Contents = Iterator[tuple[str, Iterator[bytes]]]
+Entries = Iterator[tuple[str, Iterator[bytes]]]
 
 
-def read_records(contents: Contents) -> list[Record]:
+def read_records(entries: Entries) -> list[BackupRecord]:
     """Consume the first entry of `archive.contents`, which holds the store's keys."""
-    _, pieces = next(contents)
-    return [msgspec.json.decode(line, type=Record) for line in b"".join(pieces).splitlines()]
+    _, chunks = next(entries)
+    return [msgspec.json.decode(line, type=BackupRecord) for line in b"".join(chunks).splitlines()]
 
 
-def platform_images(records: Iterable[Record]) -> set[str]:
+def platform_images(records: Iterable[BackupRecord]) -> set[str]:
     """Return the keys of the artifacts that the bootstrap created for the platform's images."""
-    made = (record.value for record in records if record.key.startswith(IMAGE_PREFIX))
-    return {keyspace.artifact(msgspec.json.decode(value)["id"]) for value in made}
+    values = (record.value for record in records if record.key.startswith(IMAGE_PREFIX))
+    return {keyspace.artifact(msgspec.json.decode(value)["id"]) for value in values}
 
 
 async def with_local_image(host: HostClient, value: bytes) -> bytes:
@@ -46,8 +46,8 @@ def as_missing(volume: VolumeRecord) -> VolumeRecord:
     return msgspec.structs.replace(volume, state="missing", move=None, error="", obsolete={})
 
 
-async def as_body(pieces: Iterator[bytes]) -> AsyncIterator[bytes]:
+async def as_body(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
     """Yield the pieces of an archive entry as a request body."""
-    for piece in pieces:
-        if piece:
-            yield piece
+    for chunk in chunks:
+        if chunk:
+            yield chunk

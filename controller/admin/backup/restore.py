@@ -30,12 +30,12 @@ from controller.admin.backup.records import (
     with_local_image,
 )
 from controller.admin.backup.restore_app import restore_app
-from controller.admin.backup.save import Record, volumes_of
-from controller.admin.bootstrap.actions import PREFIX, Inception
-from controller.admin.bootstrap.command import MANIFEST, Printer, bootstrap, read_file
+from controller.admin.backup.save import BackupRecord, volumes_of
+from controller.admin.bootstrap.actions import PREFIX, Bootstrapper
+from controller.admin.bootstrap.command import MANIFEST, StepPrinter, bootstrap, load_manifest
 from controller.admin.bootstrap.steps import SecretStep
-from controller.admin.rootcommand import Sockets, say
-from controller.admin.rotate import UNFINISHED, configure_clis
+from controller.admin.rootcommand import RootClients, print_line
+from controller.admin.rotate import UNFINISHED_KEY, configure_clis
 from controller.scheduler.volumes import new_volume_id
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
@@ -46,43 +46,43 @@ from hostd.client import Nodes
 from hostd.types import VolumeRecord
 from router.client import Routes
 
-MARK = f"{PREFIX}restoring"
+IN_PROGRESS_KEY = f"{PREFIX}restoring"
 """Names the backup whose restore has begun and not ended."""
-_JOBS = (keyspace.FORMATIONS, keyspace.DEPLOYMENTS, keyspace.SCHEDULES)
-_LOOK_S = 0.5
+_JOB_PREFIXES = (keyspace.FORMATIONS, keyspace.DEPLOYMENTS, keyspace.SCHEDULES)
+_POLL_INTERVAL_S = 0.5
 
 
-class Restore:
+class ClusterRestore:
     """One restore, on the host with these sockets."""
 
-    def __init__(self, sockets: Sockets) -> None:
-        self._sockets = sockets
-        self._store = sockets.store
-        self._records = ControllerStore(sockets.store)
-        self._routes = Routes(sockets.store)
+    def __init__(self, clients: RootClients) -> None:
+        self._clients = clients
+        self._store = clients.store
+        self._records = ControllerStore(clients.store)
+        self._routes = Routes(clients.store)
 
-    async def make_room(self, backup_id: str, records: Sequence[Record], *, may_remove: bool) -> None:
+    async def remove_apps(self, backup_id: str, records: Sequence[BackupRecord], *, may_remove: bool) -> None:
         """Remove the apps that are there, which only an earlier try may have left. Raises `Conflict`."""
-        mark = await self._store.get(MARK)
+        marker = await self._store.get(IN_PROGRESS_KEY)
         apps = [app for app in await self._records.apps() if not is_system(app)]
-        if apps and not may_remove and (mark is None or mark.value.decode() != backup_id):
+        if apps and not may_remove and (marker is None or marker.value.decode() != backup_id):
             names = ", ".join(app.name for app in apps[:5])
             raise Conflict(
                 f"this cluster has {len(apps)} apps: {names}",
                 hint="restore on a fresh one, restore one app with --app, or remove them and their data: --remove-apps",
             )
         if not may_remove:
-            await self._spare_originals(records)
+            await self._preserve_original_volumes(records)
         for app in apps:
             await self._records.delete_app(app)
             await self._routes.remove_owned(app.id)
         if apps:
-            say("Waiting until nothing is left of the apps that were here")
+            print_line("Waiting until nothing is left of the apps that were here")
         while (await self._store.range(keyspace.DELETED)).items:
-            await asyncio.sleep(_LOOK_S)
-        await self._store.put(MARK, backup_id.encode())
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        await self._store.put(IN_PROGRESS_KEY, backup_id.encode())
 
-    async def _spare_originals(self, records: Sequence[Record]) -> None:
+    async def _preserve_original_volumes(self, records: Sequence[BackupRecord]) -> None:
         """Drop the records that still have the backup's volume IDs, so that deleting their apps leaves the data.
 
         A machine of the old cluster may have joined with these volumes, and they are newer than the backup.
@@ -92,62 +92,68 @@ class Restore:
             if current and current.id == saved.id:
                 await self._store.delete(keyspace.volume(saved.app_id, saved.name))
 
-    async def take_over(self, records: Sequence[Record], *, has_new_keys: bool = False) -> None:
+    async def restart_platform(self, records: Sequence[BackupRecord], *, has_new_keys: bool = False) -> None:
         """Start the platform with the old cluster's domain, and with its keys and certificate or with new ones."""
-        steps = read_file(MANIFEST).steps if has_new_keys else ()
+        steps = load_manifest(MANIFEST).steps if has_new_keys else ()
         replaced = {PREFIX + step.id for step in steps if isinstance(step, SecretStep)}
-        inception = await Inception.open(self._sockets)
-        controller = await inception.app("controller")
-        await inception.stop_all(controller.id)  # they only listen to the key that they were started with
+        bootstrapper = await Bootstrapper.open(self._clients)
+        controller = await bootstrapper.app("controller")
+        await bootstrapper.stop_all(controller.id)  # they only listen to the key that they were started with
         await Nodes(self._store).new_generation()
         await self._routes.remove_owned(controller.id)  # one has the certificate
         for record in records:
-            if record.key.startswith(PREFIX) and not record.key.startswith((IMAGE_PREFIX, MARK, *replaced)):
+            if record.key.startswith(PREFIX) and not record.key.startswith((IMAGE_PREFIX, IN_PROGRESS_KEY, *replaced)):
                 await self._store.put(record.key, record.value)
         for key in replaced:  # this cluster's own keys may be the backup's too, so the bootstrap generates new ones
             await self._store.delete(key)
-        await bootstrap(self._sockets.run_dir, "", Printer(is_json=False), manifest=read_file(MANIFEST), has_cli=True)
+        await bootstrap(
+            self._clients.run_dir, "", StepPrinter(is_json=False), manifest=load_manifest(MANIFEST), has_cli=True
+        )
 
-    async def record(self, records: Sequence[Record]) -> None:
+    async def write_records(self, records: Sequence[BackupRecord]) -> None:
         """Write what the apps are. What ran in an image of the old platform runs in this one's of the same name."""
         images = platform_images(records)
         for record in records:
             if record.key in images:
-                await self._store.put(record.key, await with_local_image(self._sockets.host, record.value))
-            elif not record.key.startswith((PREFIX, UNFINISHED, keyspace.VOLUMES, *_JOBS)):
+                await self._store.put(record.key, await with_local_image(self._clients.host, record.value))
+            elif not record.key.startswith((PREFIX, UNFINISHED_KEY, keyspace.VOLUMES, *_JOB_PREFIXES)):
                 await self._store.put(record.key, record.value)
         for volume in volumes_of(records).values():  # an app whose volume the backup lacks must wait for it
             await self._store.put(keyspace.volume(volume.app_id, volume.name), encode(as_missing(volume)))
 
-    async def fill(self, records: Sequence[Record], contents: Iterator[tuple[str, Iterator[bytes]]]) -> None:
+    async def upload_data(
+        self, records: Sequence[BackupRecord], entries: Iterator[tuple[str, Iterator[bytes]]]
+    ) -> None:
         """Bring volumes and blobs back. Volumes that were on one node are on one again, for jobs may need several."""
-        hosts = sorted(instance.id for instance in await self._sockets.services.instances("hostd"))
-        blobs = await Blobs.open(self._sockets)
-        homes: dict[str, str] = {}
+        hosts = sorted(instance.id for instance in await self._clients.services.instances("hostd"))
+        blobs = await Blobs.open(self._clients)
+        placement: dict[str, str] = {}
         volumes = volumes_of(records)
-        for name, pieces in contents:
-            folder, _, rest = name.partition("/")
-            if folder == "volumes":
-                home = homes.setdefault(volumes[name].host_id, hosts[len(homes) % len(hosts)])
-                volume = await upload_volume(self._sockets, volumes[name], home, pieces)
+        for name, chunks in entries:
+            kind, _, rest = name.partition("/")
+            if kind == "volumes":
+                host_id = placement.setdefault(volumes[name].host_id, hosts[len(placement) % len(hosts)])
+                volume = await upload_volume(self._clients, volumes[name], host_id, chunks)
                 await self._store.put(keyspace.volume(volume.app_id, volume.name), encode(volume))
-                say(f"volume {volume.name} of app {volume.app_name} is on {home}")
-            elif folder == "blobs":
-                await blobs.keep(rest, as_body(pieces))
+                print_line(f"volume {volume.name} of app {volume.app_name} is on {host_id}")
+            elif kind == "blobs":
+                await blobs.keep(rest, as_body(chunks))
 
-    async def start(self, records: Sequence[Record]) -> None:
+    async def start_apps(self, records: Sequence[BackupRecord]) -> None:
         """Tell the controller how many jobs the apps want."""
         for record in records:
-            if record.key.startswith(_JOBS):
+            if record.key.startswith(_JOB_PREFIXES):
                 await self._store.put(record.key, record.value)
-        await self._store.delete(MARK)
+        await self._store.delete(IN_PROGRESS_KEY)
 
 
-async def upload_volume(sockets: Sockets, saved: VolumeRecord, host_id: str, pieces: Iterator[bytes]) -> VolumeRecord:
+async def upload_volume(
+    clients: RootClients, saved: VolumeRecord, host_id: str, chunks: Iterator[bytes]
+) -> VolumeRecord:
     """Store a volume of a backup on a host under a new ID, and return its record, which the caller writes."""
     volume = msgspec.structs.replace(as_missing(saved), id=new_volume_id(), host_id=host_id, state="ready")
-    async with sockets.node(host_id) as host:
-        await host.put_volume(volume.name_on_host, as_body(pieces))
+    async with clients.node(host_id) as host:
+        await host.put_volume(volume.name_on_host, as_body(chunks))
     return volume
 
 
@@ -155,21 +161,21 @@ async def restore(
     run_dir: Path, path: Path, *, may_remove: bool, identity: Path | None = None, has_new_keys: bool = False
 ) -> None:
     """Restore a backup. Raises `Invalid` (it is damaged) or `Conflict` (there are apps) before it changes anything."""
-    index = await asyncio.to_thread(archive.check, path, identity)
-    say(f"{path} is whole; {index}" + "".join(f"\nmissing: {what}" for what in index.missing))
-    async with rootcommand.opened(run_dir) as sockets:
-        work = Restore(sockets)
-        with archive.contents(path, identity) as contents:
-            records = read_records(contents)
-            await work.make_room(index.id, records, may_remove=may_remove)
-            await work.take_over(records, has_new_keys=has_new_keys)
-            await work.record(records)
-            await work.fill(records, contents)
-        await work.start(records)
+    index = await asyncio.to_thread(archive.verify, path, identity)
+    print_line(f"{path} is whole; {index}" + "".join(f"\nmissing: {description}" for description in index.missing))
+    async with rootcommand.connect(run_dir) as clients:
+        cluster_restore = ClusterRestore(clients)
+        with archive.read_entries(path, identity) as entries:
+            records = read_records(entries)
+            await cluster_restore.remove_apps(index.id, records, may_remove=may_remove)
+            await cluster_restore.restart_platform(records, has_new_keys=has_new_keys)
+            await cluster_restore.write_records(records)
+            await cluster_restore.upload_data(records, entries)
+        await cluster_restore.start_apps(records)
         if has_new_keys:
-            await configure_clis(sockets)
+            await configure_clis(clients)
     apps = sum(record.key.startswith(keyspace.APPS) for record in records)
-    say(f"Restored {apps} apps, which start now; see: flynn apps")
+    print_line(f"Restored {apps} apps, which start now; see: flynn apps")
 
 
 @click.command(

@@ -27,16 +27,16 @@ from controller.admin import rootcommand
 from controller.admin.backup import archive
 from controller.admin.backup.blobs import Blobs
 from controller.admin.backup.records import (
-    Contents,
+    Entries,
     as_body,
     as_missing,
     platform_images,
     read_records,
     with_local_image,
 )
-from controller.admin.backup.save import Record, volumes_of
+from controller.admin.backup.save import BackupRecord, volumes_of
 from controller.admin.bootstrap.actions import PREFIX
-from controller.admin.rootcommand import Sockets, say
+from controller.admin.rootcommand import RootClients, print_line
 from controller.apps.cron import next_due
 from controller.scheduler import ports
 from controller.scheduler.volumes import new_volume_id
@@ -64,12 +64,12 @@ from router.types import Route
 
 T = TypeVar("T")
 DELETION_TIMEOUT_S = 120.0
-POLL_S = 0.5
-_CLUSTER = f"{PREFIX}cluster"
-_AGAIN = "run the same command again"
+POLL_INTERVAL_S = 0.5
+_CLUSTER_KEY = f"{PREFIX}cluster"
+_RETRY_HINT = "run the same command again"
 
 
-class Journal(Strict, frozen=True, kw_only=True):
+class RestoreJournal(Strict, frozen=True, kw_only=True):
     """A restore in progress. `staged` maps the names of uploaded volumes that no record refers to to their hosts."""
 
     backup_id: str
@@ -84,23 +84,23 @@ def _domain(cluster: bytes) -> str:
 class SavedApp:
     """What a backup holds of one app. No I/O. Raises `NotFound` if the backup has no app of that name."""
 
-    def __init__(self, name: str, records: Sequence[Record], index: archive.Index) -> None:
+    def __init__(self, name: str, records: Sequence[BackupRecord], index: archive.BackupIndex) -> None:
         self.values = {record.key: record.value for record in records}
-        apps = {app.name: app for app in self._below(keyspace.APPS, App)}
+        apps = {app.name: app for app in self._decode_prefix(keyspace.APPS, App)}
         if name not in apps:
             raise NotFound(f"the backup has no app {name[:60]!r}", hint=f"it has: {', '.join(sorted(apps)) or 'none'}")
         self.app = app = apps[name]
         self.backup_id = index.id
-        self.entries = {piece.name.rpartition("/")[0] for piece in index.pieces}
-        self.releases = self._below(keyspace.releases(app.id), Release)
+        self.entries = {piece.name.rpartition("/")[0] for piece in index.chunks}
+        self.releases = self._decode_prefix(keyspace.releases(app.id), Release)
         self.release = next((each for each in self.releases if each.id == app.release_id), None)
         self.processes = list(self.release.processes.values()) if self.release else []
-        self.schedules = self._below(keyspace.schedules(app.id), Schedule)
+        self.schedules = self._decode_prefix(keyspace.schedules(app.id), Schedule)
         self.volumes = {entry: each for entry, each in volumes_of(records).items() if each.app_id == app.id}
         self.artifacts = sorted({keyspace.artifact(id) for each in self.releases for id in each.artifact_ids})
         self.images = platform_images(records)
 
-    def _below(self, prefix: str, into: type[T]) -> list[T]:
+    def _decode_prefix(self, prefix: str, into: type[T]) -> list[T]:
         return [msgspec.json.decode(value, type=into) for key, value in self.values.items() if key.startswith(prefix)]
 
     def history(self) -> dict[str, bytes]:
@@ -120,20 +120,20 @@ class SavedApp:
         counts = next(
             (
                 f.processes
-                for f in self._below(keyspace.formations(app.id), Formation)
+                for f in self._decode_prefix(keyspace.formations(app.id), Formation)
                 if f.release_id == app.release_id
             ),
             {},
         )
-        for deployment in self._below(keyspace.DEPLOYMENTS, Deployment):
+        for deployment in self._decode_prefix(keyspace.DEPLOYMENTS, Deployment):
             if deployment.app_id == app.id and not deployment.finished_at:
                 counts = deployment.old_processes
         return Formation(app_id=app.id, release_id=app.release_id, processes=counts, updated_at=clock.now_s())
 
     def routes(self, domain: str) -> list[Route]:
         """Return the routes, with the default domain moved below `domain`, the domain of the target cluster."""
-        old, new = (f"{self.app.name}.{each}" for each in (_domain(self.values[_CLUSTER]), domain))
-        routes = [each for each in self._below(router.PREFIX, Route) if each.owner == self.app.id]
+        old, new = (f"{self.app.name}.{each}" for each in (_domain(self.values[_CLUSTER_KEY]), domain))
+        routes = [each for each in self._decode_prefix(router.PREFIX, Route) if each.owner == self.app.id]
         moved = (
             replace(each, domain=new, certificate="", private_key="") if each.domain == old != new else each
             for each in routes
@@ -144,22 +144,22 @@ class SavedApp:
 class AppRestore:
     """One restore of one app."""
 
-    def __init__(self, sockets: Sockets, saved: SavedApp, domain: str, *, may_overwrite: bool) -> None:
-        self._sockets = sockets
-        self._store = sockets.store
-        self._records = ControllerStore(sockets.store)
-        self._router = router.Routes(sockets.store)
+    def __init__(self, clients: RootClients, saved: SavedApp, domain: str, *, may_overwrite: bool) -> None:
+        self._clients = clients
+        self._store = clients.store
+        self._records = ControllerStore(clients.store)
+        self._router = router.Routes(clients.store)
         self._saved = saved
         self._app = saved.app
         self._domain = domain
         self._routes = saved.routes(domain)
         self._may_overwrite = may_overwrite
         self._journal_key = keyspace.restoring(saved.app.id)
-        self._journal = Journal(backup_id=saved.backup_id)
+        self._journal = RestoreJournal(backup_id=saved.backup_id)
         self._revision = 0
         """The revision at which this run last wrote or adopted the journal."""
 
-    async def run(self, contents: Contents, blobs: Blobs) -> list[str]:
+    async def run(self, entries: Entries, blobs: Blobs) -> list[str]:
         """Restore the app from the remaining entries of the archive. Return what the backup lacked, for the operator.
 
         Raises:
@@ -169,30 +169,30 @@ class AppRestore:
         available = {f"sha256:{entry[6:]}" for entry in self._saved.entries if entry.startswith("blobs/")}
         available |= (await blobs.list()).keys()
         if await self._adopt_journal():
-            say(f"Resuming the interrupted restore of {self._app.name}; its data is already in place")
+            print_line(f"Resuming the interrupted restore of {self._app.name}; its data is already in place")
         else:
             await self._check(available)
             volumes = await self._place_volumes()
             await self._wait_for_deletion()
             await self._discard_staged()
             try:
-                await self._stage(contents, volumes, blobs)
+                await self._stage(entries, volumes, blobs)
                 await self._commit(volumes.values(), available)
             except Exception:
                 with suppress(ServiceError):  # the next run does it otherwise
                     await self._discard_staged()
                 raise
         await self._finish()
-        return await self._gaps(available)
+        return await self._describe_missing(available)
 
     # the journal
 
     async def _adopt_journal(self) -> bool:
         """Read an earlier run's journal. Return whether it committed this backup and the app is unchanged since."""
-        found = await self._records.get(self._journal_key, Journal)
-        if found is None:
+        stored = await self._records.get(self._journal_key, RestoreJournal)
+        if stored is None:
             return False
-        journal, self._revision = found
+        journal, self._revision = stored
         self._journal = replace(self._journal, staged=journal.staged)
         app = await self._store.get(keyspace.app(self._app.id))
         is_unchanged = app is not None and app.mod_revision == self._revision
@@ -201,23 +201,23 @@ class AppRestore:
     async def _write_journal(self, staged: dict[str, str]) -> None:
         journal = replace(self._journal, staged=staged)
         guard = compare_revision(self._journal_key, self._revision)
-        done = await self._store.txn([guard], [Put(self._journal_key, encode(journal))])
-        if not done.succeeded:
-            raise Conflict(f"another restore of {self._app.name} interfered", hint=f"if none is running, {_AGAIN}")
-        self._journal, self._revision = journal, done.revision
+        result = await self._store.txn([guard], [Put(self._journal_key, encode(journal))])
+        if not result.succeeded:
+            raise Conflict(f"another restore of {self._app.name} interfered", hint=f"if none is running, {_RETRY_HINT}")
+        self._journal, self._revision = journal, result.revision
 
     async def _discard_staged(self) -> None:
         """Delete volumes that were staged but not committed. Those on unreachable nodes stay in the journal."""
         await self._write_journal(self._journal.staged)  # from here on, no earlier commit can succeed
-        left = {}
+        remaining = {}
         for name, host_id in self._journal.staged.items():
             try:
-                async with self._sockets.node(host_id) as host:
+                async with self._clients.node(host_id) as host:
                     with suppress(NotFound):
                         await host.remove_volume(name)
             except ServiceError:
-                left[name] = host_id
-        await self._write_journal(left)
+                remaining[name] = host_id
+        await self._write_journal(remaining)
 
     # checks
 
@@ -245,9 +245,9 @@ class AppRestore:
                 hint="--overwrite replaces its releases, settings, routes, repository and volumes with the backup's",
             )
         locks = {"deployment": keyspace.deploying(app.id), "push": PUSH_KEY_PREFIX + app.id}
-        for what, key in locks.items():
+        for activity, key in locks.items():
             if await self._store.get(key):
-                raise Conflict(f"a {what} to {app.name} is in progress", hint="try again when it has ended")
+                raise Conflict(f"a {activity} to {app.name} is in progress", hint="try again when it has ended")
         if any(each.move for each in (await self._records.volumes(app.id)).values()):
             raise Conflict(f"a volume of {app.name} is being moved", hint="try again when that has ended")
         if self._lacks("slug", available) and current.release_id != app.release_id:
@@ -273,9 +273,9 @@ class AppRestore:
 
     async def _check_fixed_ports(self, names: dict[str, str]) -> None:
         for port in (port for process in self._saved.processes for port in process.ports):
-            found = await self._records.get(f"{ports.PREFIX}{port.number}", ports.Reservation)
-            if found and port.protocol == "tcp" and found[0].app_id != self._app.id:
-                holder = names.get(found[0].app_id)
+            reservation = await self._records.get(f"{ports.PREFIX}{port.number}", ports.Reservation)
+            if reservation and port.protocol == "tcp" and reservation[0].app_id != self._app.id:
+                holder = names.get(reservation[0].app_id)
                 raise Conflict(
                     f"{self._app.name} needs port {port.number}, which is now reserved for "
                     + (f"app {holder}" if holder else "a deleted app"),
@@ -292,20 +292,20 @@ class AppRestore:
         """Wait until the controller has cleaned up after the deleted app, or it would remove the restored one too."""
         key, deadline_s = keyspace.deleted(self._app.id), clock.monotonic_s() + DELETION_TIMEOUT_S
         if await self._store.get(key):
-            say(f"Waiting until the deletion of {self._app.name} has finished")
+            print_line(f"Waiting until the deletion of {self._app.name} has finished")
         while await self._store.get(key):
             if clock.monotonic_s() > deadline_s:
                 raise Unavailable(
                     f"the deletion of {self._app.name} has not finished: a node with its jobs or volumes may be down",
-                    hint="see `hostd nodes`; start that node or `hostd remove --force` it, then " + _AGAIN,
+                    hint="see `hostd nodes`; start that node or `hostd remove --force` it, then " + _RETRY_HINT,
                 )
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     # staging
 
     async def _place_volumes(self) -> dict[str, VolumeRecord]:
         """Return new records for the volumes in the archive, by entry name. Volumes that shared a node do so again."""
-        up = {each.id: each for each in await self._sockets.services.instances("hostd")}
+        up = {each.id: each for each in await self._clients.services.instances("hostd")}
         nodes = [each for each in await Nodes(self._store).list() if each.id in up and not each.is_superseded]
         current = [each for each in (await self._records.volumes(self._app.id)).values() if each.has_data]
         saved = {entry: each for entry, each in self._saved.volumes.items() if entry in self._saved.entries}
@@ -315,11 +315,11 @@ class AppRestore:
             mounts = {f"{self._app.id}.{name}" for name in names}
             users = [each for each in self._saved.processes if any(mount.name in mounts for mount in each.volumes)]
             tags = {tag for process in users for tag in process.tags.items()}
-            homes = {each.host_id for each in current if each.name in names}
+            current_hosts = {each.host_id for each in current if each.name in names}
             ranked = sorted(
                 (
                     any(each.blocks_placement for each in serious_conditions(up[node.id].meta)),
-                    node.id not in homes,
+                    node.id not in current_hosts,
                     node.id != origin,
                     node.id,
                 )
@@ -337,23 +337,23 @@ class AppRestore:
                     placed[entry] = replace(as_missing(each), id=new_volume_id(), host_id=ranked[0][-1], state="ready")
         return placed
 
-    async def _stage(self, contents: Contents, volumes: dict[str, VolumeRecord], blobs: Blobs) -> None:
+    async def _stage(self, entries: Entries, volumes: dict[str, VolumeRecord], blobs: Blobs) -> None:
         await self._write_journal(self._journal.staged | {each.name_on_host: each.host_id for each in volumes.values()})
         saved = self._saved
         pending = {*volumes, *(f"blobs/{digest.removeprefix('sha256:')}" for digest in saved.digests())} & saved.entries
-        for entry, pieces in contents:
+        for entry, chunks in entries:
             if volume := volumes.get(entry):
-                say(f"Copying volume {volume.name} to node {volume.host_id}")
-                async with self._sockets.node(volume.host_id) as host:
-                    await host.put_volume(volume.name_on_host, as_body(pieces))  # returns when it is on disk
+                print_line(f"Copying volume {volume.name} to node {volume.host_id}")
+                async with self._clients.node(volume.host_id) as host:
+                    await host.put_volume(volume.name_on_host, as_body(chunks))  # returns when it is on disk
             elif entry in pending:
-                await blobs.keep(entry.removeprefix("blobs/"), as_body(pieces))
+                await blobs.keep(entry.removeprefix("blobs/"), as_body(chunks))
             pending.discard(entry)
         if pending:
-            raise Invalid("the backup file changed while it was being read", hint=_AGAIN)
+            raise Invalid("the backup file changed while it was being read", hint=_RETRY_HINT)
         for key in saved.artifacts:  # other apps may use an artifact that exists, so it is left as it is
             value = saved.values[key]
-            value = await with_local_image(self._sockets.host, value) if key in saved.images else value
+            value = await with_local_image(self._clients.host, value) if key in saved.images else value
             await self._store.txn([compare_missing(key)], [Put(key, value)])
         for key, value in saved.history().items():
             await self._store.txn([compare_missing(key)], [Put(key, value)])
@@ -378,27 +378,27 @@ class AppRestore:
                 Put(keyspace.release_number(app.id), str(number).encode()),
                 Delete(keyspace.formations(app.id), is_prefix=True),
                 Delete(keyspace.schedules(app.id), is_prefix=True),
-                Put(self._journal_key, encode(Journal(backup_id=saved.backup_id, is_committed=True))),
+                Put(self._journal_key, encode(RestoreJournal(backup_id=saved.backup_id, is_committed=True))),
                 event_put("app", app.id, app.id, app),
             ]
             repository = REPOSITORY_KEY_PREFIX + app.id
-            is_whole = repository in saved.values and not self._lacks("git repository", available)
-            if is_whole or (repository in saved.values and not await self._store.get(repository)):
+            is_complete = repository in saved.values and not self._lacks("git repository", available)
+            if is_complete or (repository in saved.values and not await self._store.get(repository)):
                 writes.append(Put(repository, saved.values[repository]))
             for before, after in await self._volume_changes(volumes):
                 key = keyspace.volume(app.id, after.name)
                 guards.append(compare_value(key, encode(before)) if before else compare_missing(key))
                 writes.append(Put(key, encode(after)))
-            if (done := await self._store.txn(guards, writes)).succeeded:
-                self._revision = done.revision
-                say(f"The data of {app.name} is in place")
+            if (result := await self._store.txn(guards, writes)).succeeded:
+                self._revision = result.revision
+                print_line(f"The data of {app.name} is in place")
                 return
-        raise Conflict(f"{app.name} kept changing during the restore, and was not replaced", hint=_AGAIN)
+        raise Conflict(f"{app.name} kept changing during the restore, and was not replaced", hint=_RETRY_HINT)
 
     async def _volume_changes(self, staged: Iterable[VolumeRecord]) -> list[tuple[VolumeRecord | None, VolumeRecord]]:
         """Return (present, new) volume records. A present volume of which the backup has no copy is kept."""
         current = {each.name: each for each in (await self._records.volumes(self._app.id)).values()}
-        up = {each.id for each in await self._sockets.services.instances("hostd")}
+        up = {each.id for each in await self._clients.services.instances("hostd")}
         new = {each.name: as_missing(each) for each in self._saved.volumes.values() if each.name not in current}
         uploaded = {each.name_on_host: each for each in staged}
         leftovers = {name: host_id for name, host_id in self._journal.staged.items() if name not in uploaded}
@@ -430,12 +430,14 @@ class AppRestore:
             schedule = replace(each, due_at=next_due(each, now_s), waiting="", runs=())
             writes.append(Put(keyspace.schedule(app.id, each.name), encode(schedule)))
         if not (await self._store.txn(unchanged, writes)).succeeded:
-            raise Conflict(f"{app.name} was changed before its restore had finished", hint=f"{_AGAIN} with --overwrite")
+            raise Conflict(
+                f"{app.name} was changed before its restore had finished", hint=f"{_RETRY_HINT} with --overwrite"
+            )
 
     async def _stop_jobs(self) -> None:
         """End the old jobs first, so that a singleton of the old release never runs beside the restored one."""
-        for instance in await self._sockets.services.instances("hostd"):
-            async with self._sockets.node(instance.id) as host:
+        for instance in await self._clients.services.instances("hostd"):
+            async with self._clients.node(instance.id) as host:
                 with suppress(Unavailable):  # the scheduler handles the jobs of a node that is failing
                     jobs = await host.jobs({"app": self._app.id}, is_active=True)
                     for job in jobs:
@@ -445,32 +447,32 @@ class AppRestore:
                             await host.wait(job.spec.id)
 
     async def _set_routes(self) -> None:
-        wanted = {router.key_of(each): each for each in self._routes}
+        desired = {router.key_of(each): each for each in self._routes}
         for route in await self._router.list(self._app.id):
-            if restored := wanted.pop(router.key_of(route), None):
+            if restored := desired.pop(router.key_of(route), None):
                 await self._store.txn(
                     [compare_value(router.key_of(route), encode(route))], [Put(router.key_of(route), encode(restored))]
                 )
             else:
                 await self._router.remove(route.id)
-        for route in wanted.values():
+        for route in desired.values():
             await self._router.add(route, is_default=self._is_default(route))
 
-    async def _gaps(self, available: Collection[str]) -> list[str]:
+    async def _describe_missing(self, available: Collection[str]) -> list[str]:
         app, saved = self._app, self._saved
-        gaps = [
+        missing = [
             f"{each.message}. {each.hint}" for each in find_missing(saved.values, available) if each.app == app.name
         ]
         current = await self._records.volumes(app.id)
         for volume in (each for entry, each in saved.volumes.items() if entry not in saved.entries):
-            now = current.get(f"{app.id}.{volume.name}")
+            record = current.get(f"{app.id}.{volume.name}")
             outcome = (
                 f"its processes wait. Use another backup, or run `flynn -a {app.name} volume reset {volume.name}`"
-                if now and now.state == "missing"
+                if record and record.state == "missing"
                 else "it was left as it is"
             )
-            gaps.append(f"the backup has no copy of volume {volume.name}, so {outcome}")
-        return gaps
+            missing.append(f"the backup has no copy of volume {volume.name}, so {outcome}")
+        return missing
 
 
 async def restore_app(
@@ -481,19 +483,21 @@ async def restore_app(
     Raises `Invalid` (a damaged file), `NotFound` or `Conflict` before it changes anything. Raises `Unavailable` if a
     step failed, or after the restore if the backup lacked a volume or a blob of the app.
     """
-    index = await asyncio.to_thread(archive.check, path, identity)
-    async with rootcommand.opened(run_dir) as sockets:
-        if (cluster := await sockets.store.get(_CLUSTER)) is None:
+    index = await asyncio.to_thread(archive.verify, path, identity)
+    async with rootcommand.connect(run_dir) as clients:
+        if (cluster := await clients.store.get(_CLUSTER_KEY)) is None:
             raise Unavailable("this cluster has no platform yet", hint="hostd bootstrap")
-        with archive.contents(path, identity) as contents:
-            saved = SavedApp(name, read_records(contents), index)
-            work = AppRestore(sockets, saved, _domain(cluster.value), may_overwrite=may_overwrite)
+        with archive.read_entries(path, identity) as entries:
+            saved = SavedApp(name, read_records(entries), index)
+            app_restore = AppRestore(clients, saved, _domain(cluster.value), may_overwrite=may_overwrite)
             try:
-                gaps = await work.run(contents, await Blobs.open(sockets))
+                missing = await app_restore.run(entries, await Blobs.open(clients))
             except Unavailable as error:
-                raise Unavailable(f"{name} is not restored yet: {error.message}", hint=error.hint or _AGAIN) from error
+                raise Unavailable(
+                    f"{name} is not restored yet: {error.message}", hint=error.hint or _RETRY_HINT
+                ) from error
     for volume in sorted(ownership.per_node_volumes(saved.release)):
-        say(f"Volume {volume.partition('.')[2]} is separate on each node, and is not part of backups")
-    if gaps:
-        raise Unavailable(f"{name} was restored only in part: " + "; ".join(gaps))
-    say(f"Restored {name}, which starts now; see: flynn -a {name} ps")
+        print_line(f"Volume {volume.partition('.')[2]} is separate on each node, and is not part of backups")
+    if missing:
+        raise Unavailable(f"{name} was restored only in part: " + "; ".join(missing))
+    print_line(f"Restored {name}, which starts now; see: flynn -a {name} ps")

@@ -22,12 +22,12 @@ import click
 import msgspec
 
 from controller.admin import rootcommand
-from controller.admin.backup.archive import Index, Writer
+from controller.admin.backup.archive import BackupIndex, BackupWriter
 from controller.admin.backup.blobs import Blobs
 from controller.admin.backup.encryption import encrypting
 from controller.admin.bootstrap.actions import PREFIX
-from controller.admin.bootstrap.command import BUCKET
-from controller.admin.rootcommand import Sockets, say
+from controller.admin.bootstrap.command import BUCKET_OUTPUT
+from controller.admin.rootcommand import RootClients, print_line
 from controller.scheduler import ports
 from controller.scheduler.volumes import problem_of
 from controller.state import keyspace
@@ -38,65 +38,69 @@ from discovery.wire.errors import Conflict, Internal, Invalid, NotFound, Unavail
 from hostd.client import Nodes
 from hostd.types import MIB, NODES, UPDATES, Strict, VolumeRecord
 
-_OF_MACHINES = (
+_EXCLUDED_PREFIXES = (
     NODES.removesuffix("nodes/"), keyspace.DELETED, keyspace.EVENTS, keyspace.WAITING, keyspace.LEADER, ports.PREFIX,
     UPDATES,
     keyspace.RESTORING,
-    PREFIX + BUCKET,  # two clusters in one folder would remove each other's blobs
+    PREFIX + BUCKET_OUTPUT,  # two clusters in one folder would remove each other's blobs
 )  # fmt: skip
 
 
-class Record(Strict, frozen=True):
+class BackupRecord(Strict, frozen=True):
     """A key of the store, and what it says."""
 
     key: str
     value: bytes
 
 
-def lasting(items: Sequence[KeyValue]) -> list[Record]:
+def portable_records(items: Sequence[KeyValue]) -> list[BackupRecord]:
     """Return what is true on other machines, too: nothing of nodes, leases, deleted apps and the platform's own apps.
 
     Whatever names one of these apps or its deployments, by their random ids, belongs to it. Pure.
     """
 
-    def is_of(ids: Collection[str], item: KeyValue) -> bool:
+    def mentions(ids: Collection[str], item: KeyValue) -> bool:
         return any(id in item.key or id.encode() in item.value for id in ids)
 
-    def below(prefix: str) -> list[KeyValue]:
+    def with_prefix(prefix: str) -> list[KeyValue]:
         return [item for item in items if item.key.startswith(prefix)]
 
-    gone = {msgspec.json.decode(item.value, type=dict[str, str])["id"] for item in below(f"{PREFIX}app-")}
-    gone |= {item.key.removeprefix(keyspace.DELETED) for item in below(keyspace.DELETED)}
-    gone |= {item.key.removeprefix(keyspace.DEPLOYMENTS) for item in below(keyspace.DEPLOYMENTS) if is_of(gone, item)}
+    excluded_ids = {msgspec.json.decode(item.value, type=dict[str, str])["id"] for item in with_prefix(f"{PREFIX}app-")}
+    excluded_ids |= {item.key.removeprefix(keyspace.DELETED) for item in with_prefix(keyspace.DELETED)}
+    excluded_ids |= {
+        item.key.removeprefix(keyspace.DEPLOYMENTS)
+        for item in with_prefix(keyspace.DEPLOYMENTS)
+        if mentions(excluded_ids, item)
+    }
     return [
-        Record(item.key, item.value)
+        BackupRecord(item.key, item.value)
         for item in items
-        if not item.lease and not item.key.startswith(_OF_MACHINES) and not is_of(gone, item)
+        if not item.lease and not item.key.startswith(_EXCLUDED_PREFIXES) and not mentions(excluded_ids, item)
     ]
 
 
-def volumes_of(records: Iterable[Record]) -> dict[str, VolumeRecord]:
+def volumes_of(records: Iterable[BackupRecord]) -> dict[str, VolumeRecord]:
     """Return the volumes that hold data, by their names in the archive, `volumes/APP/NAME`. Pure."""
-    found = (
+    volumes = (
         msgspec.json.decode(each.value, type=VolumeRecord) for each in records if each.key.startswith(keyspace.VOLUMES)
     )
-    return {f"volumes/{each.app_name}/{each.name}": each for each in found if each.has_data}
+    return {f"volumes/{each.app_name}/{each.name}": each for each in volumes if each.has_data}
 
 
-async def _save_volumes(sockets: Sockets, records: Iterable[Record], archive: Writer) -> None:
+async def _save_volumes(clients: RootClients, records: Iterable[BackupRecord], archive: BackupWriter) -> None:
     """Add each volume to the archive, or note why it is missing and what ends that."""
-    members = {node.id for node in await Nodes(sockets.store).list() if not node.is_superseded}
+    members = {node.id for node in await Nodes(clients.store).list() if not node.is_superseded}
     for name, volume in volumes_of(records).items():
         if volume.host_id not in members:
-            archive.miss(problem_of(volume, "removed"))
+            archive.add_missing(problem_of(volume, "removed"))
             continue
-        async with sockets.node(volume.host_id) as host, AsyncExitStack() as stack:
+        async with clients.node(volume.host_id) as host, AsyncExitStack() as stack:
             try:
                 content = await stack.enter_async_context(host.volume(volume.name_on_host))
             except NotFound:
-                archive.miss(problem_of(msgspec.structs.replace(volume, state="missing"), "up"))
+                archive.add_missing(problem_of(msgspec.structs.replace(volume, state="missing"), "up"))
             except Unavailable as error:
-                archive.miss(
+                archive.add_missing(
                     f"volume {volume.name} of app {volume.app_name} cannot be read from node {volume.host_id} "
                     f"({error.message}). Take another backup when that node is working again"
                 )
@@ -104,19 +108,19 @@ async def _save_volumes(sockets: Sockets, records: Iterable[Record], archive: Wr
                 await archive.add(name, content)
 
 
-async def _lines(records: Iterable[Record]) -> AsyncIterator[bytes]:
+async def _encode_lines(records: Iterable[BackupRecord]) -> AsyncIterator[bytes]:
     for record in records:
         yield msgspec.json.encode(record) + b"\n"
 
 
-async def save(run_dir: Path, file: IO[bytes]) -> Index:
+async def save(run_dir: Path, file: IO[bytes]) -> BackupIndex:
     """Write a backup of the cluster to a file. Raises `ServiceError`: the store or a blob store does not answer."""
-    archive = Writer(file)
-    async with rootcommand.opened(run_dir) as sockets:
-        records = lasting((await sockets.store.range("")).items)
-        await archive.add("store", _lines(records))
-        await _save_volumes(sockets, records, archive)
-        blobs = await Blobs.open(sockets)
+    archive = BackupWriter(file)
+    async with rootcommand.connect(run_dir) as clients:
+        records = portable_records((await clients.store.range("")).items)
+        await archive.add("store", _encode_lines(records))
+        await _save_volumes(clients, records, archive)
+        blobs = await Blobs.open(clients)
         saved = set()
         for digest, places in (await blobs.list()).items():
             with contextlib.suppress(NotFound):  # it was removed meanwhile
@@ -124,26 +128,26 @@ async def save(run_dir: Path, file: IO[bytes]) -> Index:
                     await archive.add(f"blobs/{digest.removeprefix('sha256:')}", content)
                 saved.add(digest)
         for lost in find_missing({record.key: record.value for record in records}, saved):
-            archive.miss(f"{lost.message}. {lost.hint}")
+            archive.add_missing(f"{lost.message}. {lost.hint}")
     return archive.finish()
 
 
-def _save(run_dir: Path, path: Path, recipients: Sequence[str]) -> Index:
+def _save_to_file(run_dir: Path, path: Path, recipients: Sequence[str]) -> BackupIndex:
     """Write beside, sync, rename: the file is there as a whole or not at all."""
     if path.exists():
         raise Conflict(f"{path} exists", hint="choose another name")
-    draft = path.with_name(f".{path.name}.{os.getpid()}.draft")
+    temp_path = path.with_name(f".{path.name}.{os.getpid()}.draft")
     try:
-        with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        with os.fdopen(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             with encrypting(file, recipients) as stream:
                 index = asyncio.run(save(run_dir, stream))
             file.flush()
             os.fsync(file.fileno())
-        draft.rename(path)
+        temp_path.rename(path)
     except OSError as error:
         raise Internal(f"{path}: {error.strerror}", hint="nothing was written there") from error
     finally:
-        draft.unlink(missing_ok=True)
+        temp_path.unlink(missing_ok=True)
     return index
 
 
@@ -157,8 +161,8 @@ def back_up(run_dir: Path, name: str, recipients: Sequence[str] = ()) -> None:
         sys.stdout.buffer.flush()
     else:
         path = Path(name)
-        index = _save(run_dir, path, recipients)
-        say(f"{path}: {index}, {path.stat().st_size / MIB:.1f} MiB")
+        index = _save_to_file(run_dir, path, recipients)
+        print_line(f"{path}: {index}, {path.stat().st_size / MIB:.1f} MiB")
     if index.missing:
         raise Unavailable("the backup lacks something: " + "; ".join(index.missing))
 

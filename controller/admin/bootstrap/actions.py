@@ -37,7 +37,7 @@ from controller.admin.bootstrap.steps import (
     RunApp,
     Wait,
 )
-from controller.admin.rootcommand import Sockets
+from controller.admin.rootcommand import RootClients
 from controller.apps import rollout
 from controller.client import ControllerClient
 from controller.errors import AppNotFound, AppProtected, DeploymentInProgress, StepFailed
@@ -58,15 +58,15 @@ from router.client import Routes
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 PREFIX = "/bootstrap/"
-HOST_PATIENCE_S = 120.0
+HOST_TIMEOUT_S = 120.0
 """For so long hostd and its store may take to start, on a machine that has other things to do."""
-CONTROLLER_PATIENCE_S = 60.0
-JOBS_UP_S = 180.0
-REGISTERED_S = 120.0
-SOUND_S, STEADY_S = 15.0, 1.0
-LOOK_S = 0.1
-LAST_LINES = 10
-Tell = Callable[[str], None]
+CONTROLLER_TIMEOUT_S = 60.0
+START_TIMEOUT_S = 180.0
+REGISTRATION_TIMEOUT_S = 120.0
+STABILITY_TIMEOUT_S, MIN_UPTIME_S = 15.0, 1.0
+POLL_INTERVAL_S = 0.1
+LOG_TAIL_LINES = 10
+Reporter = Callable[[str], None]
 
 
 def content_id(*parts: object) -> str:
@@ -77,43 +77,43 @@ def content_id(*parts: object) -> str:
     return digest.hexdigest()[:32]
 
 
-class Inception:
+class Bootstrapper:
     """A cluster in the making: one host, its discovery, and the outputs of the steps so far."""
 
-    def __init__(self, sockets: Sockets, status: HostStatus) -> None:
-        _, self._host, self._store, self._services = sockets
-        self._peer = sockets.peer
+    def __init__(self, clients: RootClients, status: HostStatus) -> None:
+        _, self._host, self._store, self._services = clients
+        self._peer = clients.peer
         self._records = ControllerStore(self._store)
         self.status = status
         self._plans: dict[str, AppPlan] = {}
         self.outputs: dict[str, dict[str, str]] = {}
 
     @classmethod
-    async def open(cls, sockets: Sockets) -> Self:
+    async def open(cls, clients: RootClients) -> Self:
         """Ask the host who it is, and give one that is just starting some time. Raises `Unavailable`."""
-        deadline = clock.monotonic_s() + HOST_PATIENCE_S
+        deadline_s = clock.monotonic_s() + HOST_TIMEOUT_S
         while True:
             try:
-                return cls(sockets, await sockets.host.status())
+                return cls(clients, await clients.host.status())
             except Unavailable as error:
-                if clock.monotonic_s() > deadline:
+                if clock.monotonic_s() > deadline_s:
                     raise Unavailable(f"hostd does not answer: {error.message}", hint="start it: hostd up") from error
             await asyncio.sleep(0.2)
 
-    async def carry_out(self, step: AnyStep, tell: Tell) -> dict[str, str]:
+    async def run_step(self, step: AnyStep, report: Reporter) -> dict[str, str]:
         """Run one step and return its outputs; `tell` prints text for people."""
         match step:
             case GenRandom():
-                made = await self.once(step.id, lambda: secrets.generate(step))
+                output = await self.get_or_create(step.id, lambda: secrets.generate(step))
                 if step.is_shown:
-                    tell(made["value"])
-                return made
+                    report(output["value"])
+                return output
             case GenSshKey():
-                return await self.once(step.id, lambda: secrets.generate(step))
+                return await self.get_or_create(step.id, lambda: secrets.generate(step))
             case GenTlsCert():
-                made = await self.once(step.id, lambda: secrets.generate(step))
-                tell(f"pin: {made['pin']}")
-                return made
+                output = await self.get_or_create(step.id, lambda: secrets.generate(step))
+                report(f"pin: {output['pin']}")
+                return output
             case RunApp():
                 return await self._run_app(step)
             case AddApp():
@@ -128,32 +128,32 @@ class Inception:
                 await self._wait(step)
                 return {}
             case Log():
-                tell(step.text)
+                report(step.text)
                 return {}
 
-    async def kept(self, name: str) -> dict[str, str]:
+    async def stored_output(self, name: str) -> dict[str, str]:
         """Return what a step has left. Raises `StepFailed`: this cluster was never bootstrapped."""
-        if (kept := await self._store.get(PREFIX + name)) is None:
+        if (stored := await self._store.get(PREFIX + name)) is None:
             raise StepFailed("this cluster has no platform yet", hint="hostd bootstrap", step=name)
-        return msgspec.json.decode(kept.value, type=dict[str, str])
+        return msgspec.json.decode(stored.value, type=dict[str, str])
 
-    async def once(self, name: str, make: Callable[[], dict[str, str]]) -> dict[str, str]:
+    async def get_or_create(self, name: str, create: Callable[[], dict[str, str]]) -> dict[str, str]:
         """Return what `make` made the first time that this cluster was bootstrapped."""
         with contextlib.suppress(StepFailed):
-            return await self.kept(name)
-        made = make()
-        await self._store.create(PREFIX + name, msgspec.json.encode(made))
-        return made
+            return await self.stored_output(name)
+        output = create()
+        await self._store.create(PREFIX + name, msgspec.json.encode(output))
+        return output
 
     # what should run
 
-    async def _image(self, name: str) -> Artifact:
+    async def _image_artifact(self, name: str) -> Artifact:
         """Return the artifact of an image. Its id is random, so nobody can register other files under it before."""
         image = await self._host.image(name)
         content = content_id(image.layers, image.config)
-        made = await self.once(f"artifact-{content}", lambda: {"id": dice.token_hex(16)})
+        output = await self.get_or_create(f"artifact-{content}", lambda: {"id": dice.token_hex(16)})
         meta = {"image": name}
-        new = NewArtifact(id=made["id"], kind="image", layers=image.layers, config=image.config, meta=meta)
+        new = NewArtifact(id=output["id"], kind="image", layers=image.layers, config=image.config, meta=meta)
         return validation.artifact(new, clock.now_s())
 
     def _release(self, app: App, plan: AppPlan, artifact_id: str) -> Release:
@@ -167,8 +167,8 @@ class Inception:
 
     async def app(self, name: str) -> App:
         """Return one of the platform's own apps as it is in the store, or as it will be."""
-        made = await self.once(f"app-{name}", lambda: {"id": dice.token_hex(16)})
-        return validation.app(NewApp(id=made["id"], name=name), clock.now_s(), is_system=True)
+        output = await self.get_or_create(f"app-{name}", lambda: {"id": dice.token_hex(16)})
+        return validation.app(NewApp(id=output["id"], name=name), clock.now_s(), is_system=True)
 
     # without a controller
 
@@ -179,12 +179,12 @@ class Inception:
         new = await self.app(plan.name)
         app_id = new.id
         running = await self._host.jobs({"app": app_id}, is_active=True)
-        if running and not await self._is_sound(app_id, plan):
+        if running and not await self._is_stable(app_id, plan):
             await self.stop_all(app_id)
             running = []
         if not [job for job in running if job.status != "stopping"]:
-            app, release, artifact = await self._known_or_new(new, plan)
-            place = replace(translate.place_of(await self._instance()), host_ip=self.status.host_ip)
+            app, release, artifact = await self._prepare_release(new, plan)
+            place = replace(translate.place_of(await self._host_instance()), host_ip=self.status.host_ip)
             for type, count in plan.scale.items():
                 for _ in range(count):
                     spec = translate.job_spec(
@@ -196,7 +196,7 @@ class Inception:
                         id=translate.job_id(app.name, type, dice.token_hex(5)),
                         origin=translate.ORIGIN_BOOTSTRAP,
                     )
-                    await self._until_up(await self._host.start(spec))
+                    await self._wait_for_job(await self._host.start(spec))
         return {"id": app_id}
 
     async def _add_app(self, step: AddApp) -> dict[str, str]:
@@ -216,7 +216,7 @@ class Inception:
         """Tell whether the running controller can read this release, by the error with which it refuses to take it."""
         fields = {name: getattr(release, name) for name in NewRelease.__struct_fields__}
         try:
-            await self._ask(lambda client: client.create_release(release.app_id, NewRelease(**fields)))
+            await self._call_controller(lambda client: client.create_release(release.app_id, NewRelease(**fields)))
         except AppProtected:
             return True
         except Invalid as error:
@@ -224,20 +224,20 @@ class Inception:
             return False
         return True  # the controller accepted the release
 
-    async def _is_sound(self, app_id: str, plan: AppPlan) -> bool:
+    async def _is_stable(self, app_id: str, plan: AppPlan) -> bool:
         """Tell whether the app's jobs stay up or have the current image: a version that keeps ending cannot update."""
         layers = (await self._host.image(plan.image)).layers
-        steady: set[str] = set()
-        deadline = clock.monotonic_s() + SOUND_S
-        while clock.monotonic_s() < deadline:
+        previously_up: set[str] = set()
+        deadline_s = clock.monotonic_s() + STABILITY_TIMEOUT_S
+        while clock.monotonic_s() < deadline_s:
             jobs = await self._host.jobs({"app": app_id}, is_active=True)
             if any(job.spec.layers == layers for job in jobs):
                 return True
             up = {job.spec.id for job in jobs if job.is_up and job.status == "running"}
-            if up & steady:
+            if up & previously_up:
                 return True
-            steady = up
-            await asyncio.sleep(STEADY_S)
+            previously_up = up
+            await asyncio.sleep(MIN_UPTIME_S)
         return False
 
     async def stop_all(self, app_id: str) -> None:
@@ -245,7 +245,7 @@ class Inception:
         with contextlib.suppress(AppNotFound, DeploymentInProgress):
             app = await self._records.app(app_id)
             await self._records.set_formation(app.id, app.release_id, lambda _: {})
-        nodes = Path(translate.place_of(await self._instance()).run_dir) / "api" / "nodes"
+        nodes = Path(translate.place_of(await self._host_instance()).run_dir) / "api" / "nodes"
         others = [path for path in nodes.glob("*.sock") if path.stem != self.status.host_id]
         for path in others:
             async with HostClient(f"unix://{path}") as host:
@@ -255,9 +255,9 @@ class Inception:
                     log.warning("the jobs of %s are left: %s", path.stem, error.message)
         await _stop_jobs(self._host, app_id)
 
-    async def _known_or_new(self, new: App, plan: AppPlan) -> tuple[App, Release, Artifact]:
+    async def _prepare_release(self, new: App, plan: AppPlan) -> tuple[App, Release, Artifact]:
         """Return what to run; the records of an app that exists are brought up to the current image."""
-        artifact = await self._image(plan.image)
+        artifact = await self._image_artifact(plan.image)
         release = msgspec.structs.replace(self._release(new, plan, artifact.id), number=1)
         try:
             app = await self._records.app(new.id)
@@ -272,78 +272,82 @@ class Inception:
             await self._records.change_app(app.id, lambda a: msgspec.structs.replace(a, release_id=release.id))
         return app, release, artifact
 
-    async def _instance(self) -> Instance:
+    async def _host_instance(self) -> Instance:
         """Return the host's registration, which appears a moment after the host has started."""
-        deadline = clock.monotonic_s() + REGISTERED_S
-        while clock.monotonic_s() < deadline:
+        deadline_s = clock.monotonic_s() + REGISTRATION_TIMEOUT_S
+        while clock.monotonic_s() < deadline_s:
             for instance in await self._services.instances("hostd"):
                 if instance.id == self.status.host_id:
                     return instance
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         raise Unavailable(f"host {self.status.host_id} is not registered in discovery", hint="hostd status")
 
-    async def _until_up(self, job: Job) -> None:
-        deadline = clock.monotonic_s() + JOBS_UP_S
+    async def _wait_for_job(self, job: Job) -> None:
+        deadline_s = clock.monotonic_s() + START_TIMEOUT_S
         while not job.is_up:
-            if job.status in ENDED or clock.monotonic_s() > deadline:
-                raise StepFailed(await self._why(job), hint=f"hostd log {job.spec.id}", job_id=job.spec.id)
-            await asyncio.sleep(LOOK_S)
+            if job.status in ENDED or clock.monotonic_s() > deadline_s:
+                raise StepFailed(await self._describe_failure(job), hint=f"hostd log {job.spec.id}", job_id=job.spec.id)
+            await asyncio.sleep(POLL_INTERVAL_S)
             job = await self._host.job(job.spec.id)
 
-    async def _why(self, job: Job) -> str:
+    async def _describe_failure(self, job: Job) -> str:
         if job.error is not None:
             return f"job {job.spec.id} could not start: {job.error.message}"
-        how = f"ended with status {job.exit_status}" if job.status in ENDED else f"was not up within {JOBS_UP_S:g} s"
+        outcome = (
+            f"ended with status {job.exit_status}"
+            if job.status in ENDED
+            else f"was not up within {START_TIMEOUT_S:g} s"
+        )
         try:
-            lines = [line.text async for line in self._host.log(job.spec.id, lines=LAST_LINES)]
+            lines = [line.text async for line in self._host.log(job.spec.id, lines=LOG_TAIL_LINES)]
         except ServiceError:
             lines = []
-        return f"job {job.spec.id} {how}" + "".join(f"\n  {line}" for line in lines)
+        return f"job {job.spec.id} {outcome}" + "".join(f"\n  {line}" for line in lines)
 
     # with the controller
 
-    async def _ask(self, act: Callable[[ControllerClient], Awaitable[T]]) -> T:
+    async def _call_controller(self, action: Callable[[ControllerClient], Awaitable[T]]) -> T:
         """Do something with the controller, wherever it answers now. Every use of this may be repeated."""
         key = self.outputs["controller-key"]["value"]
-        deadline = clock.monotonic_s() + CONTROLLER_PATIENCE_S
-        last = Unavailable("the controller has no instance", hint="hostd ps, hostd log JOB")
-        while clock.monotonic_s() < deadline:
+        deadline_s = clock.monotonic_s() + CONTROLLER_TIMEOUT_S
+        last_error = Unavailable("the controller has no instance", hint="hostd ps, hostd log JOB")
+        while clock.monotonic_s() < deadline_s:
             for instance in await self._services.instances("controller"):
                 address = f"https://{instance.host}:{instance.port}"
                 async with ControllerClient(address, key, peer=self._peer("controller")) as client:
                     try:
-                        return await act(client)
+                        return await action(client)
                     except Unavailable as error:
-                        last = error
-            await asyncio.sleep(LOOK_S)
-        raise last
+                        last_error = error
+            await asyncio.sleep(POLL_INTERVAL_S)
+        raise last_error
 
     async def _create_artifact(self, image: str) -> Artifact:
-        return await self._records.create_artifact(await self._image(image))
+        return await self._records.create_artifact(await self._image_artifact(image))
 
     async def _deploy_app(self, plan: AppPlan) -> dict[str, str]:
         """Make the app what the plan says, and wait until its jobs are up."""
         new = await self.app(plan.name)
         await self._records.create_app(new)
         artifact = await self._create_artifact(plan.image)
-        wanted = self._release(new, plan, artifact.id)
-        if (await self._records.app(new.id)).release_id != wanted.id:
-            await self._deploy(new, await self._records.create_release(wanted))
-        await self._scale(new.id, wanted.id, plan)
-        await self._until_all_up(new.id, wanted.id, plan)
-        return {"id": new.id, "release_id": wanted.id}
+        desired = self._release(new, plan, artifact.id)
+        if (await self._records.app(new.id)).release_id != desired.id:
+            await self._deploy(new, await self._records.create_release(desired))
+        await self._scale(new.id, desired.id, plan)
+        await self._wait_for_formation(new.id, desired.id, plan)
+        return {"id": new.id, "release_id": desired.id}
 
     async def change_environment(self, name: str, variables: dict[str, str], *, unset: str = "") -> None:
         """Deploy a platform app with other variables and without `unset`; wait until its jobs are up."""
         app = await self._records.app((await self.app(name)).id)
-        now = await self._records.release(app.id, app.release_id)
-        count = (await self._records.formation(app.id, now.id)).processes
-        env = {key: value for key, value in (now.env | variables).items() if key != unset}
-        plan = AppPlan(name=name, image="", env=env, processes=now.processes, scale=count)
-        wanted = self._release(app, plan, now.artifact_ids[0])
-        if wanted.id != now.id:
-            await self._deploy(app, await self._records.create_release(wanted))
-        await self._until_all_up(app.id, wanted.id, plan)
+        current = await self._records.release(app.id, app.release_id)
+        count = (await self._records.formation(app.id, current.id)).processes
+        env = {key: value for key, value in (current.env | variables).items() if key != unset}
+        plan = AppPlan(name=name, image="", env=env, processes=current.processes, scale=count)
+        desired = self._release(app, plan, current.artifact_ids[0])
+        if desired.id != current.id:
+            await self._deploy(app, await self._records.create_release(desired))
+        await self._wait_for_formation(app.id, desired.id, plan)
 
     async def _deploy(self, app: App, release: Release) -> None:
         """Deploy a release; the controller that leads carries it out."""
@@ -353,9 +357,9 @@ class Inception:
         except DeploymentInProgress as error:  # of a bootstrap that was cut short: it must end first
             deployment = await Deployments(self._records).get(error.detail["deployment_id"])
         while not deployment.finished_at:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
             id = deployment.id
-            deployment = await self._ask(lambda client: client.deployment(id))  # noqa: B023 — awaited at once
+            deployment = await self._call_controller(lambda client: client.deployment(id))  # noqa: B023 — awaited at once
         if deployment.status == "failed":
             raise StepFailed(f"the deployment failed: {deployment.error}", deployment_id=deployment.id)
         if deployment.new_release_id != release.id:
@@ -364,33 +368,37 @@ class Inception:
     async def _scale(self, app_id: str, release_id: str, plan: AppPlan) -> None:
         """Scale up to the plan; what people scaled higher stays."""
 
-        def scaled(now: dict[str, int]) -> dict[str, int]:
-            return now | {type: max(count, now.get(type, 0)) for type, count in plan.scale.items()}
+        def scaled(current: dict[str, int]) -> dict[str, int]:
+            return current | {type: max(count, current.get(type, 0)) for type, count in plan.scale.items()}
 
         await self._records.set_formation(app_id, release_id, scaled)
 
-    async def _until_all_up(self, app_id: str, release_id: str, plan: AppPlan) -> None:
-        deadline = clock.monotonic_s() + JOBS_UP_S
+    async def _wait_for_formation(self, app_id: str, release_id: str, plan: AppPlan) -> None:
+        deadline_s = clock.monotonic_s() + START_TIMEOUT_S
         while True:
-            jobs = await self._ask(lambda client: client.jobs(app_id, include_ended=True))
+            jobs = await self._call_controller(lambda client: client.jobs(app_id, include_ended=True))
             jobs = [job for job in jobs if job.release_id == release_id]
             up = [job for job in jobs if job.state == "up"]
             if all(sum(job.type == type for job in up) >= count for type, count in plan.scale.items()):
                 return
             ended = [job for job in jobs if job.state in ("crashed", "failed")]
-            if clock.monotonic_s() > deadline:
+            if clock.monotonic_s() > deadline_s:
                 raise StepFailed(
-                    f"{plan.name} was not up within {JOBS_UP_S:g} s"
-                    + (f"; {await self._why(await self._host.job(ended[-1].id))}" if ended else ""),
+                    f"{plan.name} was not up within {START_TIMEOUT_S:g} s"
+                    + (f"; {await self._describe_failure(await self._host.job(ended[-1].id))}" if ended else ""),
                     hint="hostd ps, hostd log JOB",
                 )
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _add_route(self, step: AddRoute) -> str:
         new, app, routes = step.route, await self._records.app(step.app), Routes(self._store)
-        wanted = (new.kind, new.domain, new.path, new.port)
-        there = [each for each in await routes.list(app.id) if (each.kind, each.domain, each.path, each.port) == wanted]
-        route = there[0] if there else await routes.add(validation.route(new, app, clock.now_s()))
+        desired = (new.kind, new.domain, new.path, new.port)
+        existing = [
+            route
+            for route in await routes.list(app.id)
+            if (route.kind, route.domain, route.path, route.port) == desired
+        ]
+        route = existing[0] if existing else await routes.add(validation.route(new, app, clock.now_s()))
         certificate = {"certificate": new.certificate, "private_key": new.private_key} if new.certificate else {}
         await routes.change(route.id, proxy_token=step.proxy_token, **certificate)
         return route.id
@@ -398,25 +406,25 @@ class Inception:
     # waiting
 
     async def _wait(self, step: Wait) -> None:
-        deadline = clock.monotonic_s() + step.timeout_s
-        last = "nothing answered"
-        while clock.monotonic_s() < deadline:
+        deadline_s = clock.monotonic_s() + step.timeout_s
+        last_result = "nothing answered"
+        while clock.monotonic_s() < deadline_s:
             try:
                 if step.tcp:
                     await _connect(step.tcp)
                     return
-                last = await self._status_of(step)
-                if last == str(step.status):
+                last_result = await self._probe_status(step)
+                if last_result == str(step.status):
                     return
             except (ServiceError, OSError) as error:
-                last = str(error) or type(error).__name__
-            await asyncio.sleep(LOOK_S)
+                last_result = str(error) or type(error).__name__
+            await asyncio.sleep(POLL_INTERVAL_S)
         raise StepFailed(
-            f"{step.tcp or step.url or step.service} did not answer as it should in {step.timeout_s:g} s: {last}",
+            f"{step.tcp or step.url or step.service} was not ready within {step.timeout_s:g} s: {last_result}",
             hint="hostd ps, hostd log JOB",
         )
 
-    async def _status_of(self, step: Wait) -> str:
+    async def _probe_status(self, step: Wait) -> str:
         url = urlsplit(step.url)
         address, target = f"{url.scheme}://{url.netloc}", url.path + ("?" + url.query if url.query else "")
         if step.service:
@@ -426,8 +434,8 @@ class Inception:
             scheme = "https" if step.service in HTTPS_SERVICES else "http"
             address, target = f"{scheme}://{instances[0].host}:{instances[0].port}", step.path
         headers = {"Host": step.host} if step.host else {}
-        async with HttpClient(address, timeout_s=5, peer=self._peer(step.service) if step.service else None) as caller:
-            status, _ = await caller.exchange("GET", target or "/", headers=headers, timeout_s=5)
+        async with HttpClient(address, timeout_s=5, peer=self._peer(step.service) if step.service else None) as http:
+            status, _ = await http.exchange("GET", target or "/", headers=headers, timeout_s=5)
         return str(status)
 
 

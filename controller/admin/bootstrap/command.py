@@ -22,8 +22,8 @@ import msgspec
 
 from controller.admin import rootcommand
 from controller.admin.bootstrap import ports
-from controller.admin.bootstrap.actions import HOST_PATIENCE_S, Inception
-from controller.admin.bootstrap.steps import AnyStep, DeployApp, Manifest, RunApp, filled, read_manifest
+from controller.admin.bootstrap.actions import HOST_TIMEOUT_S, Bootstrapper
+from controller.admin.bootstrap.steps import AnyStep, BootstrapManifest, DeployApp, RunApp, parse_manifest, substitute
 from controller.cli import config
 from controller.cli.cluster import CHECK_TIMEOUT_S, GIT_PORT, parse_cluster
 from controller.cli.session import SyncControllerClient, refresh
@@ -34,17 +34,17 @@ from discovery.wire.errors import Invalid, ServiceError
 
 DEFAULT_DOMAIN = "cluster.test"
 MANIFEST = Path(__file__).parent / "manifest.json"
-BUCKET = "bucket"
+BUCKET_OUTPUT = "bucket"
 """What is kept under this name is set by `hostd blobstore`."""
 
 
-class Printer:
+class StepPrinter:
     """Prints each step as `HH:MM:SS.micros action id [text]`, or as one JSON object a line."""
 
     def __init__(self, *, is_json: bool) -> None:
         self._is_json = is_json
 
-    def say(self, step: AnyStep, state: str, text: str = "") -> None:
+    def print_step(self, step: AnyStep, state: str, text: str = "") -> None:
         now = clock.now_s()
         if self._is_json:
             line = {"at": now, "action": step.action, "id": step.id, "state": state, "text": text}
@@ -55,77 +55,79 @@ class Printer:
             print(f"{at:%H:%M:%S.%f} {step.action} {step.id} {failed}{text}".rstrip(), flush=True)
 
 
-def router_ports(manifest: Manifest) -> list[int]:
+def router_ports(manifest: BootstrapManifest) -> list[int]:
     """Return the fixed ports that the manifest's jobs need on the host."""
     plans = [step.app for step in manifest.steps if isinstance(step, RunApp | DeployApp)]
-    return sorted({p.number for plan in plans for t in plan.processes.values() for p in t.ports if p.number})
+    return sorted(
+        {port.number for plan in plans for process in plan.processes.values() for port in process.ports if port.number}
+    )
 
 
-async def settle_domain(inception: Inception, domain: str, default: str = DEFAULT_DOMAIN) -> str:
+async def ensure_domain(bootstrapper: Bootstrapper, domain: str, default: str = DEFAULT_DOMAIN) -> str:
     """Return the domain that the first bootstrap chose. Raises `DomainMismatch` if another one is asked for now."""
-    kept = (await inception.once("cluster", lambda: {"domain": domain or default}))["domain"]
-    if domain and domain != kept:
+    stored = (await bootstrapper.get_or_create("cluster", lambda: {"domain": domain or default}))["domain"]
+    if domain and domain != stored:
         raise DomainMismatch(
-            f"this cluster is {kept}, not {domain}", hint="`hostd purge` starts over; domains cannot change"
+            f"this cluster is {stored}, not {domain}", hint="`hostd purge` starts over; domains cannot change"
         )
-    return kept
+    return stored
 
 
-async def cluster_outputs(inception: Inception) -> dict[str, str]:
+async def cluster_outputs(bootstrapper: Bootstrapper) -> dict[str, str]:
     """Return the values of the manifest's `{{cluster.*}}`. Raises `StepFailed` if no domain was chosen yet."""
-    status = inception.status
+    status = bootstrapper.status
     return {
-        "domain": (await inception.kept("cluster"))["domain"],
+        "domain": (await bootstrapper.stored_output("cluster"))["domain"],
         "host_ip": status.host_ip,
         "outside_ip": status.outside_ip,
         "git_address": f"{status.outside_ip}:{GIT_PORT}",
-        "bucket": (await inception.once(BUCKET, lambda: {"access": ""}))["access"],
+        "bucket": (await bootstrapper.get_or_create(BUCKET_OUTPUT, lambda: {"access": ""}))["access"],
     }
 
 
-async def run_steps(inception: Inception, manifest: Manifest, printer: Printer) -> None:
+async def run_steps(bootstrapper: Bootstrapper, manifest: BootstrapManifest, printer: StepPrinter) -> None:
     """Carry out every step in order, but apps that follow each other side by side; what fails ends it."""
 
     async def run(raw: AnyStep) -> None:
-        step = filled(raw, inception.outputs)
-        printer.say(step, "start")
+        step = substitute(raw, bootstrapper.outputs)
+        printer.print_step(step, "start")
         try:
-            made = await inception.carry_out(step, lambda text: printer.say(step, "info", text))
+            output = await bootstrapper.run_step(step, lambda text: printer.print_step(step, "info", text))
         except ServiceError as error:
-            printer.say(step, "error", error.message)
+            printer.print_step(step, "error", error.message)
             raise
-        inception.outputs[step.id] = made
-        printer.say(step, "done")
+        bootstrapper.outputs[step.id] = output
+        printer.print_step(step, "done")
 
     for is_deployment, steps in itertools.groupby(manifest.steps, lambda step: isinstance(step, DeployApp)):
         if is_deployment:
-            ended = await asyncio.gather(*map(run, steps), return_exceptions=True)
-            for error in filter(None, ended):
+            errors = await asyncio.gather(*map(run, steps), return_exceptions=True)
+            for error in filter(None, errors):
                 raise error
         else:
             for step in steps:
                 await run(step)
 
 
-def configure_cli(inception: Inception, host_socket: Path) -> None:
+def configure_cli(bootstrapper: Bootstrapper, host_socket: Path) -> None:
     """Add the cluster to the `flynn` command of whoever runs this. Raises `Invalid` if its file cannot be written."""
-    cluster, key = inception.outputs["cluster"], inception.outputs["controller-key"]["value"]
-    pin = inception.outputs["controller-cert"]["pin"]
-    known = parse_cluster(
+    cluster, key = bootstrapper.outputs["cluster"], bootstrapper.outputs["controller-key"]["value"]
+    pin = bootstrapper.outputs["controller-cert"]["pin"]
+    entry = parse_cluster(
         "default", cluster["domain"], key, f"{cluster['host_ip']}:{GIT_PORT}", pin, cluster["host_ip"]
     )
-    known = msgspec.structs.replace(known, host_socket=str(host_socket))
-    config.save(config.load().with_cluster(known, is_default=True, is_forced=True))
-    refresh(known, SyncControllerClient(known, CHECK_TIMEOUT_S))
+    entry = msgspec.structs.replace(entry, host_socket=str(host_socket))
+    config.save(config.load().with_cluster(entry, is_default=True, is_forced=True))
+    refresh(entry, SyncControllerClient(entry, CHECK_TIMEOUT_S))
     print("Cluster 'default' added (default)")
 
 
 async def bootstrap(
     run_dir: Path,
     domain: str,
-    printer: Printer,
+    printer: StepPrinter,
     *,
-    manifest: Manifest,
+    manifest: BootstrapManifest,
     has_cli: bool = False,
     has_steps: bool = True,
     default_domain: str = DEFAULT_DOMAIN,
@@ -134,28 +136,28 @@ async def bootstrap(
 
     Without steps only the `flynn` command gets what it needs, on a host whose cluster has a platform.
     """
-    async with rootcommand.opened(run_dir, store_timeout_s=HOST_PATIENCE_S) as sockets:
-        inception = await Inception.open(sockets)
-        await settle_domain(inception, domain, default_domain)
-        inception.outputs["cluster"] = await cluster_outputs(inception)
+    async with rootcommand.connect(run_dir, store_timeout_s=HOST_TIMEOUT_S) as clients:
+        bootstrapper = await Bootstrapper.open(clients)
+        await ensure_domain(bootstrapper, domain, default_domain)
+        bootstrapper.outputs["cluster"] = await cluster_outputs(bootstrapper)
         if has_steps:
-            await run_steps(inception, manifest, printer)
+            await run_steps(bootstrapper, manifest, printer)
         else:
             for name in ("controller-key", "controller-cert"):
-                inception.outputs[name] = await inception.kept(name)
+                bootstrapper.outputs[name] = await bootstrapper.stored_output(name)
         if has_cli:
-            configure_cli(inception, run_dir / "api" / "hostd.sock")
+            configure_cli(bootstrapper, run_dir / "api" / "hostd.sock")
 
 
-def read_file(path: Path) -> Manifest:
+def load_manifest(path: Path) -> BootstrapManifest:
     """Read the manifest. Raises `Invalid`, naming the file."""
     try:
-        return read_manifest(path.read_bytes())
+        return parse_manifest(path.read_bytes())
     except OSError as error:
         raise Invalid(f"{path}: {error.strerror}") from error
 
 
-def check_domain(text: str) -> str:
+def parse_domain(text: str) -> str:
     """Return the domain in normal form. Raises `Invalid`."""
     labels = text.lower().rstrip(".").split(".")
     allowed = set("abcdefghijklmnopqrstuvwxyz0123456789-")
@@ -214,19 +216,19 @@ def bootstrap_command(
     The command is idempotent, so it is safe to run it again at any time.
     """
     logging.basicConfig(level=logging.ERROR)
-    manifest = read_file(manifest_file)
-    domain = check_domain(domain) if domain else ""
+    manifest = load_manifest(manifest_file)
+    domain = parse_domain(domain) if domain else ""
     ports.check(router_ports(manifest), os.environ)
     if not check:
         asyncio.run(
             bootstrap(
                 run_dir,
                 domain,
-                Printer(is_json=is_json),
+                StepPrinter(is_json=is_json),
                 manifest=manifest,
                 has_cli=has_cli,
                 has_steps=not no_steps,
-                default_domain=check_domain(default_domain),
+                default_domain=parse_domain(default_domain),
             )
         )
 

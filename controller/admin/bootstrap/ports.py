@@ -13,11 +13,11 @@ from pathlib import Path
 
 from controller.errors import HostPortTaken
 
-_USER = re.compile(r'"([^"]+)",pid=(\d+)')  # as ss(8) shows a socket's first process
+_SS_PROCESS = re.compile(r'"([^"]+)",pid=(\d+)')  # as ss(8) shows a socket's first process
 
 
 @dataclass(frozen=True)
-class Holder:
+class PortOwner:
     """A listening process as far as the kernel tells; `pid` 0 when it does not."""
 
     port: int
@@ -25,7 +25,7 @@ class Holder:
     name: str = ""
     cgroups: str = ""
 
-    def is_ours(self, cgroup_parent: str) -> bool:
+    def is_router(self, cgroup_parent: str) -> bool:
         """Return whether it runs inside a router job of this node."""
         return f"/{cgroup_parent}/router-" in self.cgroups
 
@@ -33,28 +33,28 @@ class Holder:
         return f"{self.name} (pid {self.pid})" if self.pid else "another process"
 
 
-def holder_of(port: int) -> Holder | None:
+def find_owner(port: int) -> PortOwner | None:
     """Return who listens on a TCP port of this network namespace, `None` if nobody does."""
     command = ["ss", "-Hltnp", f"sport = :{port}"]
     line = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-    if (user := _USER.search(line)) is None:
-        return Holder(port) if line else None
-    name, pid = user.groups()
+    if (match := _SS_PROCESS.search(line)) is None:
+        return PortOwner(port) if line else None
+    name, pid = match.groups()
     try:
-        return Holder(port, int(pid), name, Path(f"/proc/{pid}/cgroup").read_text())
+        return PortOwner(port, int(pid), name, Path(f"/proc/{pid}/cgroup").read_text())
     except OSError:
-        return Holder(port)
+        return PortOwner(port)
 
 
 def check(ports: Sequence[int], environment: Mapping[str, str]) -> None:
     """Raise `HostPortTaken` if another program holds one of the ports."""
     parent = environment.get("HOSTD_CGROUP_PARENT", "hostd")
     for port in ports:
-        holder = holder_of(port)
-        if holder is not None and not holder.is_ours(parent):
+        owner = find_owner(port)
+        if owner is not None and not owner.is_router(parent):
             raise HostPortTaken(
-                f"port {port} is taken by {holder}",
+                f"port {port} is taken by {owner}",
                 hint="the router needs it: stop that process, or move it to another port",
                 port=port,
-                pid=holder.pid,
+                pid=owner.pid,
             )

@@ -103,14 +103,14 @@ SecretStep = GenRandom | GenSshKey | GenTlsCert
 """The steps whose output `hostd rotate` and `hostd restore --new-keys` replace."""
 
 
-class Manifest(Strict, frozen=True, kw_only=True):
+class BootstrapManifest(Strict, frozen=True, kw_only=True):
     steps: tuple[AnyStep, ...]
 
 
-def read_manifest(raw: bytes) -> Manifest:
+def parse_manifest(raw: bytes) -> BootstrapManifest:
     """Read a manifest and check that every reference points to an earlier step. Raises `Invalid`."""
     try:
-        manifest = msgspec.json.decode(raw, type=Manifest)
+        manifest = msgspec.json.decode(raw, type=BootstrapManifest)
     except msgspec.MsgspecError as error:
         raise Invalid(f"the manifest does not parse: {error}") from error
     known = {"cluster"}
@@ -129,7 +129,7 @@ def references(text: str) -> set[str]:
     return {name for name, _ in _REFERENCE.findall(text)}
 
 
-def filled(step: AnyStep, outputs: Outputs) -> AnyStep:
+def substitute(step: AnyStep, outputs: Outputs) -> AnyStep:
     """Return the step with every reference replaced. Raises `Invalid` if a step has no such output."""
 
     def output(match: re.Match[str]) -> str:

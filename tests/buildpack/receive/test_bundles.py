@@ -21,8 +21,8 @@ from controller.blobstore.client import BlobClient
 from controller.state.store import ControllerStore
 from discovery.client import Store
 from tests.buildpack.conftest import BLOBSTORE_KEY, DEADLINE_S, Cluster, Git, Server
-from tests.controller.blobstore.stores import ADDRESS, Stores
 from tests.buildpack.fakes import wait_for_build_output
+from tests.controller.blobstore.stores import ADDRESS, Stores
 from tests.support.waiting import async_wait_until
 
 
@@ -139,7 +139,7 @@ async def test_blob_store_failure_is_reported_and_next_push_succeeds(nodes: Node
     push = await git.start("push", nodes.at("one").url("example"), "main")
     await wait_for_build_output(controller)
     source = controller.jobs["job-0"].new.env["SOURCE_URL"]
-    (used,) = [name for name in ("one", "two") if source.startswith(nodes.stores.place(name) + "/")]
+    (used,) = [name for name in ("one", "two") if source.startswith(nodes.stores.url(name) + "/")]
     await nodes.stores.stop(used)
     output, _ = await asyncio.wait_for(push.communicate(), DEADLINE_S)
     assert push.returncode != 0

@@ -16,9 +16,9 @@ import zstandard
 
 from controller.admin.backup import archive
 from controller.admin.backup.encryption import encrypting
-from controller.admin.backup.restore import MARK, Restore
-from controller.admin.backup.save import Record, lasting, volumes_of
-from controller.admin.rootcommand import Sockets
+from controller.admin.backup.restore import IN_PROGRESS_KEY, ClusterRestore
+from controller.admin.backup.save import BackupRecord, portable_records, volumes_of
+from controller.admin.rootcommand import RootClients
 from controller.scheduler import gc as removal
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
@@ -58,13 +58,13 @@ def test_nothing_of_old_machines_and_of_the_platforms_own_apps_is_kept() -> None
         item(keyspace.deleted(DELETED), b"1"),
         item(keyspace.volume(DELETED, "data"), b"{}"),
     ]
-    assert lasting([*gone, *kept]) == [Record(each.key, each.value) for each in kept]
+    assert portable_records([*gone, *kept]) == [BackupRecord(each.key, each.value) for each in kept]
 
 
 def test_volumes_are_named_by_app_and_exclude_build_caches_and_new_ones() -> None:
     data = VolumeRecord(app_id=APP, app_name="shop", name="data", id="0" * 16, host_id="b", state="ready")
     others = [msgspec.structs.replace(data, name="build-cache"), msgspec.structs.replace(data, name="x", state="new")]
-    records = [Record(keyspace.volume(APP, each.name), encode(each)) for each in (data, *others)]
+    records = [BackupRecord(keyspace.volume(APP, each.name), encode(each)) for each in (data, *others)]
     assert volumes_of(records) == {"volumes/shop/data": data}
 
 
@@ -75,10 +75,10 @@ async def parts(*content: bytes) -> AsyncIterator[bytes]:
 
 @pytest.fixture
 async def backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(archive, "PIECE_BYTES", 4)
+    monkeypatch.setattr(archive, "CHUNK_BYTES", 4)
     path = tmp_path / "backup"
     with path.open("wb") as file:
-        writer = archive.Writer(file)
+        writer = archive.BackupWriter(file)
         await writer.add("store", parts(b"abc", b"defghi"))
         await writer.add("blobs/1", parts())
         writer.finish()
@@ -86,10 +86,10 @@ async def backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_contents_come_back_in_their_order(backup: Path) -> None:
-    assert [(piece.name, piece.size_bytes) for piece in archive.check(backup).pieces] == [
+    assert [(piece.name, piece.size_bytes) for piece in archive.verify(backup).chunks] == [
         ("store/000000", 4), ("store/000001", 4), ("store/000002", 1), ("blobs/1/000000", 0),
     ]  # fmt: skip
-    with archive.contents(backup) as contents:
+    with archive.read_entries(backup) as contents:
         assert [(name, b"".join(pieces)) for name, pieces in contents] == [("store", b"abcdefghi"), ("blobs/1", b"")]
 
 
@@ -98,25 +98,25 @@ def test_contents_come_back_in_their_order(backup: Path) -> None:
     [({}, "pre-release"), ({"format": 1}, "pre-release"), ({"format": 99, "new_field": 1}, "has backup format 99")],
 )
 def test_unsupported_backup_format_is_refused(tmp_path: Path, fields: dict[str, int], message: str) -> None:
-    index, content = msgspec.json.encode({"made_at": 0, "pieces": [], **fields}), io.BytesIO()
+    index, content = msgspec.json.encode({"created_at": 0, "chunks": [], **fields}), io.BytesIO()
     with tarfile.open(fileobj=content, mode="w") as tar:
         member = tarfile.TarInfo("index.json")
         member.size = len(index)
         tar.addfile(member, io.BytesIO(index))
     (tmp_path / "backup").write_bytes(zstandard.compress(content.getvalue()))
     with pytest.raises(Invalid, match=message):
-        archive.check(tmp_path / "backup")
+        archive.verify(tmp_path / "backup")
 
 
 def test_a_damaged_file_is_refused_unless_every_piece_is_there(backup: Path, tmp_path: Path) -> None:
-    whole, broken, pieces = backup.read_bytes(), tmp_path / "broken", archive.check(backup).pieces
+    whole, broken, pieces = backup.read_bytes(), tmp_path / "broken", archive.verify(backup).chunks
     damaged = [whole[:size] for size in range(len(whole))]
     damaged += [whole[:at] + bytes([whole[at] ^ 0x10]) + whole[at + 1 :] for at in range(len(whole))]
     refused = 0
     for content in damaged:
         broken.write_bytes(content)
         try:
-            assert archive.check(broken).pieces == pieces
+            assert archive.verify(broken).chunks == pieces
         except Invalid:
             refused += 1
     assert refused > 0.9 * len(damaged)
@@ -129,11 +129,11 @@ async def test_what_ran_in_an_image_of_the_old_platform_runs_in_this_ones(
     stack = Artifact(id="1" * 32, kind="image", layers=old, meta={"image": "stack"})
     own = msgspec.structs.replace(stack, id="2" * 32)
     records = [
-        Record("/bootstrap/artifact-x", encode({"id": stack.id})),
-        *(Record(keyspace.artifact(each.id), encode(each)) for each in (stack, own)),
+        BackupRecord("/bootstrap/artifact-x", encode({"id": stack.id})),
+        *(BackupRecord(keyspace.artifact(each.id), encode(each)) for each in (stack, own)),
     ]
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
-        await Restore(Sockets(discovery.directory, hostd, store.raw, services)).record(records)
+        await ClusterRestore(RootClients(discovery.directory, hostd, store.raw, services)).write_records(records)
     assert [layer.digest for layer in (await store.artifact(stack.id)).layers] == [DIGEST]
     assert await store.artifact(own.id) == own
 
@@ -152,11 +152,11 @@ async def test_repeating_a_restore_deletes_its_uploads_but_not_the_original_volu
     uploaded = msgspec.structs.replace(saved, id="2" * 16)
     host.volumes |= {original.name_on_host, uploaded.name_on_host}
     assert await store.swap_volumes((None, original), (None, uploaded))
-    await store.raw.put(MARK, b"backup")
-    records = [Record(keyspace.volume(app.id, each.name), encode(each)) for each in (original, saved)]
+    await store.raw.put(IN_PROGRESS_KEY, b"backup")
+    records = [BackupRecord(keyspace.volume(app.id, each.name), encode(each)) for each in (original, saved)]
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
-        work = Restore(Sockets(discovery.directory, hostd, store.raw, services))
-        await asyncio.wait_for(work.make_room("backup", records, may_remove=False), 60)
+        work = ClusterRestore(RootClients(discovery.directory, hostd, store.raw, services))
+        await asyncio.wait_for(work.remove_apps("backup", records, may_remove=False), 60)
     assert host.volumes == {original.name_on_host}
 
 
@@ -170,22 +170,22 @@ async def test_encrypted_backup_needs_its_identity_and_every_byte(tmp_path: Path
     path, identity, other = (tmp_path / name for name in ("backup.age", "identity", "other"))
     recipient, _, content = age_key(identity), age_key(other), os.urandom(300_000)
     with path.open("wb") as file, encrypting(file, [recipient]) as stream:
-        writer = archive.Writer(stream)
+        writer = archive.BackupWriter(stream)
         await writer.add("store", parts(content))
         writer.finish()
     whole = path.read_bytes()
     assert content[1000:1032] not in whole  # zstd stores random bytes as they are
-    assert len(archive.check(path, identity).pieces) == 1
-    with archive.contents(path, identity) as contents:
+    assert len(archive.verify(path, identity).chunks) == 1
+    with archive.read_entries(path, identity) as contents:
         assert b"".join(next(contents)[1]) == content
     with pytest.raises(Invalid, match="is encrypted"):
-        archive.check(path)
+        archive.verify(path)
     with pytest.raises(Invalid, match="cannot decrypt"):
-        archive.check(path, other)
+        archive.verify(path, other)
     for damaged in (b"", whole[:100], whole[:150_000], whole[:-1], whole + b"x"):
         path.write_bytes(damaged)
         with pytest.raises(Invalid, match="cannot decrypt"):
-            archive.check(path, identity)
+            archive.verify(path, identity)
 
 
 @pytest.mark.parametrize("recipient", ["age1nonsense", "--output=/x", "AGE-SECRET-KEY-1MARKER"])

@@ -15,8 +15,8 @@ import pytest
 
 from controller.admin.bootstrap import actions, ports, secrets
 from controller.admin.bootstrap import command as bootstrap
-from controller.admin.bootstrap.command import MANIFEST, Printer, check_domain, router_ports
-from controller.admin.bootstrap.steps import DeployApp, Manifest, RunApp, Wait, filled, read_manifest
+from controller.admin.bootstrap.command import MANIFEST, StepPrinter, parse_domain, router_ports
+from controller.admin.bootstrap.steps import BootstrapManifest, DeployApp, RunApp, Wait, parse_manifest, substitute
 from controller.errors import DomainMismatch, HostPortTaken, StepFailed
 from discovery.client import Services, Store
 from discovery.wire.errors import Forbidden, Invalid
@@ -31,10 +31,10 @@ LINE = re.compile(r"\d\d:\d\d:\d\d\.\d{6} ([a-z-]+) ([a-z-]+)( .*)?")
 
 
 @pytest.fixture
-def manifest() -> Manifest:
+def manifest() -> BootstrapManifest:
     """Our own manifest without the steps that look at ports of the machine."""
-    whole = read_manifest(MANIFEST.read_bytes())
-    return Manifest(steps=tuple(s for s in whole.steps if not isinstance(s, Wait) or s.service))
+    whole = parse_manifest(MANIFEST.read_bytes())
+    return BootstrapManifest(steps=tuple(s for s in whole.steps if not isinstance(s, Wait) or s.service))
 
 
 @pytest.fixture
@@ -45,15 +45,15 @@ async def bare_host(discovery: DiscoveryDaemon) -> AsyncIterator[FakeHost]:
 
 
 def test_every_part_of_the_system_is_replaced_when_it_serves_no_more() -> None:
-    plans = [step.app for step in read_manifest(MANIFEST.read_bytes()).steps if isinstance(step, RunApp | DeployApp)]
+    plans = [step.app for step in parse_manifest(MANIFEST.read_bytes()).steps if isinstance(step, RunApp | DeployApp)]
     ports = [port for plan in plans for process in plan.processes.values() for port in process.ports if port.service]
     assert {port.service for port in ports} == {"controller", "blobstore", "router", "gitreceive"}
     assert all(port.check.down_timeout_s == (30 if port.service == "router" else 120) for port in ports)
     assert {port.check.kind for port in ports} == {"http", "https"}  # the kernel accepts for a process that hangs
 
 
-async def run(discovery: DiscoveryDaemon, manifest: Manifest, domain: str = "lab.test") -> None:
-    await bootstrap.bootstrap(discovery.directory, domain, Printer(is_json=False), manifest=manifest)
+async def run(discovery: DiscoveryDaemon, manifest: BootstrapManifest, domain: str = "lab.test") -> None:
+    await bootstrap.bootstrap(discovery.directory, domain, StepPrinter(is_json=False), manifest=manifest)
 
 
 async def controller_of(discovery: DiscoveryDaemon, key: str) -> ControllerClient:
@@ -68,7 +68,7 @@ def live(host: FakeHost) -> dict[str, str]:
 
 
 async def test_a_bare_host_becomes_a_cluster_and_again_changes_nothing(
-    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: Manifest, capsys: pytest.CaptureFixture[str]
+    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await run(discovery, manifest)
     printed = capsys.readouterr().out
@@ -112,7 +112,7 @@ async def test_a_bare_host_becomes_a_cluster_and_again_changes_nothing(
 
 
 async def test_git_receive_and_its_route_share_a_token_after_every_run(
-    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: Manifest
+    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     async with Store(discovery.address) as store:
         routes = Routes(store)
@@ -129,7 +129,7 @@ async def test_git_receive_and_its_route_share_a_token_after_every_run(
 
 
 async def test_a_new_image_is_deployed_everywhere_the_controller_included(
-    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: Manifest
+    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     await run(discovery, manifest)
     before = live(bare_host)
@@ -143,10 +143,10 @@ async def test_a_new_image_is_deployed_everywhere_the_controller_included(
 
 
 async def test_a_controller_of_an_older_image_that_does_not_come_up_is_replaced(
-    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: Manifest, monkeypatch: pytest.MonkeyPatch
+    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(actions, "SOUND_S", 0.3)
-    monkeypatch.setattr(actions, "STEADY_S", 0.05)
+    monkeypatch.setattr(actions, "STABILITY_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(actions, "MIN_UPTIME_S", 0.05)
     await run(discovery, manifest)
     before = live(bare_host)
     newer = msgspec.structs.replace(bare_host.images["system"].layers[0], digest="sha256:" + "b" * 64)
@@ -174,9 +174,9 @@ runpy.run_module("controller.daemon", run_name="__main__")
 
 
 async def test_an_older_controller_that_does_not_know_todays_release_is_replaced(
-    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: Manifest
+    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
-    def with_controller(args: tuple[str, ...], env: dict[str, str]) -> Manifest:
+    def with_controller(args: tuple[str, ...], env: dict[str, str]) -> BootstrapManifest:
         def changed(step: object) -> object:
             if not isinstance(step, RunApp):
                 return step
@@ -184,7 +184,7 @@ async def test_an_older_controller_that_does_not_know_todays_release_is_replaced
             app = msgspec.structs.replace(step.app, env=step.app.env | env, processes={"web": process})
             return msgspec.structs.replace(step, app=app)
 
-        return Manifest(steps=tuple(map(changed, manifest.steps)))  # type: ignore[arg-type]
+        return BootstrapManifest(steps=tuple(map(changed, manifest.steps)))  # type: ignore[arg-type]
 
     await run(discovery, with_controller(("python3", "-c", OLDER, "controller.daemon"), {}))
     before = live(bare_host)
@@ -194,7 +194,7 @@ async def test_an_older_controller_that_does_not_know_todays_release_is_replaced
 
 
 async def test_after_everything_stopped_it_all_comes_back(
-    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: Manifest
+    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     await run(discovery, manifest)
     before = live(bare_host)
@@ -211,27 +211,27 @@ async def test_after_everything_stopped_it_all_comes_back(
 
 
 async def test_a_failed_step_is_told_and_the_next_run_goes_on(
-    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: Manifest, capsys: pytest.CaptureFixture[str]
+    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest, capsys: pytest.CaptureFixture[str]
 ) -> None:
     broken = msgspec.json.decode(
-        msgspec.json.encode(manifest).replace(b'"controller.blobstore.daemon"', b'"x"'), type=Manifest
+        msgspec.json.encode(manifest).replace(b'"controller.blobstore.daemon"', b'"x"'), type=BootstrapManifest
     )
     text = msgspec.json.encode(broken).replace(b'["python3","-m","x"]', b'["fail"]')
     shelf = [step.id for step in manifest.steps].index("shelf")
-    await run(discovery, Manifest(steps=manifest.steps[:shelf]))  # a controller may take its time
+    await run(discovery, BootstrapManifest(steps=manifest.steps[:shelf]))  # a controller may take its time
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("controller.admin.bootstrap.actions.JOBS_UP_S", 2.0)
+        patch.setattr("controller.admin.bootstrap.actions.START_TIMEOUT_S", 2.0)
         with pytest.raises(StepFailed, match="blobstore was not up"):
-            await run(discovery, read_manifest(text))
+            await run(discovery, parse_manifest(text))
     assert re.search(r"deploy-app shelf error: blobstore was not up.*no layer", capsys.readouterr().out)
     await run(discovery, manifest)
     assert set(live(bare_host)) == {"controller", "blobstore", "router", "gitreceive"}
 
 
 async def test_the_domain_is_kept_and_cannot_change(
-    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: Manifest
+    discovery: DiscoveryDaemon, bare_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
-    short = Manifest(steps=manifest.steps[:1])
+    short = BootstrapManifest(steps=manifest.steps[:1])
     await run(discovery, short, "one.test")
     await run(discovery, short, "")
     with pytest.raises(DomainMismatch):
@@ -239,7 +239,7 @@ async def test_the_domain_is_kept_and_cannot_change(
 
 
 def test_the_router_needs_these_ports() -> None:
-    assert router_ports(read_manifest(MANIFEST.read_bytes())) == [80, 443, 2222]
+    assert router_ports(parse_manifest(MANIFEST.read_bytes())) == [80, 443, 2222]
 
 
 def test_a_taken_port_is_refused_with_the_name_of_who_holds_it() -> None:
@@ -253,13 +253,13 @@ def test_a_taken_port_is_refused_with_the_name_of_who_holds_it() -> None:
 
 
 def test_a_port_that_our_own_router_holds_is_fine(tmp_path: Path) -> None:
-    def holder(cgroups: str) -> ports.Holder:
-        return ports.Holder(80, 7, "haproxy", cgroups)
+    def holder(cgroups: str) -> ports.PortOwner:
+        return ports.PortOwner(80, 7, "haproxy", cgroups)
 
-    assert holder("4:memory:/hostd/router-web-0123456789\n").is_ours("hostd")
-    assert not holder("4:memory:/hostd/example-web-0123456789\n").is_ours("hostd")
-    assert not holder("4:memory:/system.slice/haproxy.service\n").is_ours("hostd")
-    assert not holder("4:memory:/hostd/router-web-0123456789\n").is_ours("lab")
+    assert holder("4:memory:/hostd/router-web-0123456789\n").is_router("hostd")
+    assert not holder("4:memory:/hostd/example-web-0123456789\n").is_router("hostd")
+    assert not holder("4:memory:/system.slice/haproxy.service\n").is_router("hostd")
+    assert not holder("4:memory:/hostd/router-web-0123456789\n").is_router("lab")
 
 
 @pytest.mark.parametrize(
@@ -273,14 +273,14 @@ def test_a_port_that_our_own_router_holds_is_fine(tmp_path: Path) -> None:
 )
 def test_a_manifest_that_cannot_work_is_refused(steps: str) -> None:
     with pytest.raises(Invalid):
-        read_manifest(b'{"steps": ' + steps.encode() + b"}")
+        parse_manifest(b'{"steps": ' + steps.encode() + b"}")
 
 
 def test_a_reference_is_replaced_wherever_it_stands() -> None:
-    (step,) = read_manifest(b'{"steps": [{"action": "log", "id": "a", "text": "x {{cluster.domain}} y"}]}').steps
-    assert filled(step, {"cluster": {"domain": "lab.test"}}).text == "x lab.test y"  # type: ignore[union-attr]
+    (step,) = parse_manifest(b'{"steps": [{"action": "log", "id": "a", "text": "x {{cluster.domain}} y"}]}').steps
+    assert substitute(step, {"cluster": {"domain": "lab.test"}}).text == "x lab.test y"  # type: ignore[union-attr]
     with pytest.raises(Invalid):
-        filled(step, {"cluster": {}})
+        substitute(step, {"cluster": {}})
 
 
 def test_the_pin_is_of_the_certificate_that_is_served(tmp_path: Path) -> None:
@@ -298,7 +298,7 @@ def test_the_pin_is_of_the_certificate_that_is_served(tmp_path: Path) -> None:
 @pytest.mark.parametrize("text", ["", "a b", "../x", "a..b", "x" * 300])
 def test_what_is_no_domain_is_refused(text: str) -> None:
     with pytest.raises(Invalid):
-        check_domain(text)
+        parse_domain(text)
 
 
 def test_help_shows_an_example_and_nobody_is_left_without_hostd(short_dir: Path) -> None:

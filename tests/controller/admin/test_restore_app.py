@@ -7,11 +7,11 @@ from dataclasses import dataclass
 
 import pytest
 
-from controller.admin.backup.archive import Index, Piece
+from controller.admin.backup.archive import ArchiveChunk, BackupIndex
 from controller.admin.backup.blobs import Blobs
 from controller.admin.backup.restore_app import AppRestore, SavedApp
-from controller.admin.backup.save import Record, lasting
-from controller.admin.rootcommand import Sockets
+from controller.admin.backup.save import BackupRecord, portable_records
+from controller.admin.rootcommand import RootClients
 from controller.scheduler import gc as removal
 from controller.scheduler import ports
 from controller.scheduler import volume_manager as keeper
@@ -36,13 +36,13 @@ PROCESSES = {"db": ProcessType(args=("serve",), volumes=MOUNTS, ports=(Port(numb
 class Backup:
     """A backup of a running app `shop` with two volumes, and no blobs."""
 
-    sockets: Sockets
-    records: list[Record]
+    sockets: RootClients
+    records: list[BackupRecord]
     entries: tuple[str, ...] = ENTRIES
     domain: str = DOMAIN
 
     def saved(self) -> SavedApp:
-        index = Index(made_at=0, pieces=[Piece(f"{entry}/000000", 1, "") for entry in self.entries])
+        index = BackupIndex(created_at=0, chunks=[ArchiveChunk(f"{entry}/000000", 1, "") for entry in self.entries])
         return SavedApp("shop", self.records, index)
 
     def work(self, *, may_overwrite: bool = True) -> AppRestore:
@@ -66,7 +66,9 @@ async def backup(
     deployment = await client.create_deployment("shop", NewDeployment(release_id=release.id, processes={"db": 1}))
     assert [event.status async for event in client.deployment_events(deployment.id)][-1] == "complete"
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
-        yield Backup(Sockets(discovery.directory, hostd, raw, services), lasting((await raw.range("")).items))
+        yield Backup(
+            RootClients(discovery.directory, hostd, raw, services), portable_records((await raw.range("")).items)
+        )
 
 
 @pytest.fixture(autouse=True)
@@ -163,5 +165,5 @@ async def test_backup_during_a_deployment_restores_the_counts_from_before_it(bac
         timeout_s=1,
         old_processes={"db": 3},
     )
-    backup.records.append(Record(keyspace.deployment(running.id), encode(running)))
+    backup.records.append(BackupRecord(keyspace.deployment(running.id), encode(running)))
     assert backup.saved().formation().processes == {"db": 3}

@@ -16,8 +16,8 @@ ADDRESS = "http://blobstore.discoverd"
 class Stores:
     """Instances by name, each with a folder of its own, and what the cluster's DNS says of them."""
 
-    def __init__(self, scratch: Path) -> None:
-        self.scratch = scratch
+    def __init__(self, root: Path) -> None:
+        self.root = root
         self.registered: dict[str, int] = {}
         self._running: dict[str, AsyncExitStack] = {}
 
@@ -26,12 +26,12 @@ class Stores:
         return [("127.0.0.1", port) for port in self.registered.values()]
 
     async def start(
-        self, name: str, *, folder: str = "", reserve_mib: int = 0, key: str = "key", bucket: str = ""
+        self, name: str, *, directory: str = "", reserve_mib: int = 0, key: str = "key", bucket: str = ""
     ) -> None:
         environment = {
             "BLOBSTORE_KEY": key,
             "BLOBSTORE_URL": ADDRESS,
-            "BLOBSTORE_DATA": str(self.scratch / (folder or name)),
+            "BLOBSTORE_DATA": str(self.root / (directory or name)),
             "BLOBSTORE_RESERVE_MIB": str(reserve_mib),
             "BLOBSTORE_BUCKET": bucket,
         }
@@ -48,30 +48,30 @@ class Stores:
 
     async def readable_path(self, digest: str) -> str:
         """Return a blob's path with a ticket for every instance: without TLS, a host has no certificate to show."""
-        shelf = BlobClient(ADDRESS, "key")
-        token = await shelf.create_read_ticket(await shelf.instance_urls(), "some-host", [digest], ttl_s=600)
+        client = BlobClient(ADDRESS, "key")
+        token = await client.create_read_ticket(await client.instance_urls(), "some-host", [digest], ttl_s=600)
         return f"/sha256/{digest[7:]}?ticket={token}"
 
     def url(self, name: str) -> str:
         return f"http://127.0.0.1:{self.registered[name]}"
 
     def blob_path(self, name: str, digest: str) -> Path:
-        return self.scratch / name / "sha256" / digest[7:9] / digest[7:]
+        return self.root / name / "sha256" / digest[7:9] / digest[7:]
 
     def instances_with(self, digest: str) -> set[str]:
         return {name for name in self.registered if self.blob_path(name, digest).exists()}
 
 
-async def store_blob(place: str, content: bytes, name: str = "some-slug") -> str:
+async def store_blob(url: str, content: bytes, name: str = "some-slug") -> str:
     """Keep as a push does: a temporary blob first."""
 
-    async def parts() -> AsyncIterator[bytes]:
+    async def chunks() -> AsyncIterator[bytes]:
         for start in range(0, len(content), 1_000_000):
             yield content[start : start + 1_000_000]
 
     client = BlobClient(ADDRESS, "key")
-    await client.put_temp(place, name, parts())
-    return (await client.commit_temp(place, name)).digest
+    await client.put_temp(url, name, chunks())
+    return (await client.commit_temp(url, name)).digest
 
 
 async def eventually(is_so: Callable[[], object]) -> None:

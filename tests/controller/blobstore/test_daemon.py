@@ -102,7 +102,7 @@ async def test_what_is_read_once_is_gone_before_its_last_byte_leaves(tmp_path: P
         if message.get("body"):
             was_there.append(path.exists())
 
-    await blobstore._ReadOnce(path)({"type": "http", "method": "GET", "headers": []}, asyncio.Future, send)
+    await blobstore._ReadOnceResponse(path)({"type": "http", "method": "GET", "headers": []}, asyncio.Future, send)
     assert all(was_there[:-1])
     assert not was_there[-1]
 

@@ -16,69 +16,69 @@ HEX = hashlib.sha256(TEXT).hexdigest()
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> blobs.Blobs:
-    return blobs.Blobs(tmp_path, reserve_bytes=0)
+def store(tmp_path: Path) -> blobs.BlobDisk:
+    return blobs.BlobDisk(tmp_path, reserve_bytes=0)
 
 
 def _files(folder: Path) -> list[str]:
     return sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file())
 
 
-def test_a_blob_is_kept_under_its_hash(store: blobs.Blobs) -> None:
-    with store.receive() as incoming:
+def test_a_blob_is_kept_under_its_hash(store: blobs.BlobDisk) -> None:
+    with store.begin_upload() as incoming:
         incoming.write(TEXT)
-        blob = store.keep(incoming, HEX)
+        blob = store.commit(incoming, HEX)
     assert (blob.digest, blob.size_bytes) == (f"sha256:{HEX}", len(TEXT))
     assert store.find(HEX).read_bytes() == TEXT
     assert store.list() == [blob]
 
 
-def test_content_that_is_not_what_its_name_says_leaves_nothing(store: blobs.Blobs) -> None:
-    with pytest.raises(DigestMismatch), store.receive() as incoming:  # noqa: PT012
+def test_content_that_is_not_what_its_name_says_leaves_nothing(store: blobs.BlobDisk) -> None:
+    with pytest.raises(DigestMismatch), store.begin_upload() as incoming:  # noqa: PT012
         incoming.write(TEXT + b"!")
-        store.keep(incoming, HEX)
-    assert _files(store.folder) == []
+        store.commit(incoming, HEX)
+    assert _files(store.directory) == []
 
 
-def test_an_upload_that_breaks_leaves_nothing(store: blobs.Blobs) -> None:
-    with pytest.raises(ConnectionResetError), store.receive() as incoming:  # noqa: PT012
+def test_an_upload_that_breaks_leaves_nothing(store: blobs.BlobDisk) -> None:
+    with pytest.raises(ConnectionResetError), store.begin_upload() as incoming:  # noqa: PT012
         incoming.write(TEXT)
         raise ConnectionResetError
-    assert _files(store.folder) == []
+    assert _files(store.directory) == []
 
 
-def test_a_blob_above_its_limit_is_refused_before_and_while_it_comes(store: blobs.Blobs) -> None:
+def test_a_blob_above_its_limit_is_refused_before_and_while_it_comes(store: blobs.BlobDisk) -> None:
     with pytest.raises(BlobTooLarge):
-        store.receive(size_bytes=10, bytes_max=9)
-    with pytest.raises(BlobTooLarge), store.receive(bytes_max=9) as incoming:
+        store.begin_upload(size_bytes=10, bytes_max=9)
+    with pytest.raises(BlobTooLarge), store.begin_upload(bytes_max=9) as incoming:
         incoming.write(b"x" * 10)
-    assert _files(store.folder) == []
+    assert _files(store.directory) == []
 
 
-def test_a_temporary_blob_is_kept_or_ends(store: blobs.Blobs) -> None:
+def test_a_temporary_blob_is_kept_or_ends(store: blobs.BlobDisk) -> None:
     for name, ends_at in (("first-name", 100.0), ("second-name", 200.0)):
-        with store.receive() as incoming:
+        with store.begin_upload() as incoming:
             incoming.write(TEXT)
-            store.hold(incoming, name, ends_at=ends_at)
-    with pytest.raises(BlobExists), store.receive() as incoming:
-        store.hold(incoming, "first-name", ends_at=1)
+            store.store_temp(incoming, name, expires_at=ends_at)
+    with pytest.raises(BlobExists), store.begin_upload() as incoming:
+        store.store_temp(incoming, "first-name", expires_at=1)
     assert store.sweep(150.0, 3600) == 1
     with pytest.raises(BlobNotFound):
-        store.find_held("first-name")
-    assert store.keep_held("second-name").digest == f"sha256:{HEX}"
-    assert _files(store.folder) == [f"sha256/{HEX[:2]}/{HEX}"]
+        store.find_temp("first-name")
+    assert store.commit_temp("second-name").digest == f"sha256:{HEX}"
+    assert _files(store.directory) == [f"sha256/{HEX[:2]}/{HEX}"]
 
 
-def test_what_a_crash_left_is_removed_at_start(store: blobs.Blobs) -> None:
-    (store.folder / "incoming" / "half").write_bytes(b"x")
-    blobs.Blobs(store.folder, reserve_bytes=0)
-    assert _files(store.folder) == []
+def test_what_a_crash_left_is_removed_at_start(store: blobs.BlobDisk) -> None:
+    (store.directory / "incoming" / "half").write_bytes(b"x")
+    blobs.BlobDisk(store.directory, reserve_bytes=0)
+    assert _files(store.directory) == []
 
 
 def test_the_reserve_is_not_touched(tmp_path: Path) -> None:
-    store = blobs.Blobs(tmp_path, reserve_bytes=2**60)
+    store = blobs.BlobDisk(tmp_path, reserve_bytes=2**60)
     with pytest.raises(InsufficientStorage):
-        store.receive(size_bytes=1)
+        store.begin_upload(size_bytes=1)
 
 
 @pytest.mark.parametrize("text", ["", "..", HEX.upper(), HEX + "0", "../" + HEX, HEX[:-1] + "\n"])

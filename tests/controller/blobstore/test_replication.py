@@ -46,8 +46,8 @@ async def test_a_blob_lies_at_two_of_three_and_hosts_find_it_at_any(stores: Stor
 
 async def test_two_instances_on_one_disk_are_one_copy(stores: Stores) -> None:
     """As when a new version takes over from the old one."""
-    await stores.start("old", folder="disk")
-    await stores.start("new", folder="disk")
+    await stores.start("old", directory="disk")
+    await stores.start("new", directory="disk")
     await stores.start("other")
     await store_blob(stores.url("old"), SMALL)
     assert stores.instances_with(SMALL_DIGEST) == {"other"}
@@ -57,7 +57,7 @@ async def test_two_instances_on_one_disk_are_one_copy(stores: Stores) -> None:
 async def test_the_first_node_that_joins_gets_its_copies_at_once(
     stores: Stores, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replication, "FIRST_S", 0.05)
+    monkeypatch.setattr(replication, "FAST_SCAN_INTERVAL_S", 0.05)
     await stores.start("one")
     await store_blob(stores.url("one"), SMALL)
     await stores.start("two")
@@ -65,14 +65,14 @@ async def test_the_first_node_that_joins_gets_its_copies_at_once(
 
 
 async def test_second_copies_are_made_after_the_loss_of_a_node(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("ALONE_S", "LOOK_S", "FIRST_S"):
+    for name in ("REPAIR_DELAY_S", "SCAN_INTERVAL_S", "FAST_SCAN_INTERVAL_S"):
         monkeypatch.setattr(replication, name, 0.05)
     await stores.start("one")
     await stores.start("two")
     await store_blob(stores.url("one"), SMALL)
     assert stores.instances_with(SMALL_DIGEST) == {"one", "two"}
     await stores.stop("one")
-    shutil.rmtree(stores.scratch / "one")
+    shutil.rmtree(stores.root / "one")
     await stores.start("one")
     await eventually(lambda: stores.instances_with(SMALL_DIGEST) == {"one", "two"})
 
@@ -140,7 +140,7 @@ async def test_who_keeps_is_killed_in_the_middle_and_leaves_nothing_at_the_other
 async def test_a_damaged_blob_is_not_served_and_made_good_from_the_other(
     stores: Stores, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("ALONE_S", "LOOK_S", "FIRST_S"):
+    for name in ("REPAIR_DELAY_S", "SCAN_INTERVAL_S", "FAST_SCAN_INTERVAL_S"):
         monkeypatch.setattr(replication, name, 0.05)
     await stores.start("one")
     await stores.start("two")

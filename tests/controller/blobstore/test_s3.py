@@ -32,7 +32,7 @@ SMALL_DIGEST = "sha256:" + hashlib.sha256(SMALL).hexdigest()
 
 @pytest.fixture
 def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
-    monkeypatch.setattr(bucket, "LOOK_S", 0.05)
+    monkeypatch.setattr(bucket, "MIGRATION_INTERVAL_S", 0.05)
     with s3_server(tmp_path) as server:
         yield server
 
@@ -90,8 +90,8 @@ async def test_what_is_on_disks_moves_there_and_comes_back(stores: Stores, s3: S
 async def test_a_server_that_goes_away_is_named_and_gets_all_when_it_is_back(
     stores: Stores, s3: S3Server, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(replication, "PATIENCE_S", 1.0)
-    monkeypatch.setattr(bucket, "ANSWER_S", 1.0)
+    monkeypatch.setattr(replication, "REPLICATION_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(bucket, "RESPONSE_TIMEOUT_S", 1.0)
     await stores.start("one", bucket=said(s3.access()))
     await store_blob(stores.url("one"), CONTENT)
     s3.pause()

@@ -142,11 +142,11 @@ async def test_1024_stalled_readers_stay_within_the_memory_limit(daemon: Daemon,
 
 
 async def test_stalled_readers_and_writers_are_disconnected(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in (("STALL_S", 1.0), ("UPLOAD_STALL_S", 1.0), ("TRANSFERS_MAX", 1)):
+    for name, value in (("STALL_TIMEOUT_S", 1.0), ("UPLOAD_STALL_TIMEOUT_S", 1.0), ("TRANSFERS_MAX", 1)):
         monkeypatch.setattr(blobstore, name, value)
     await stores.start("one")
     await store_blob(stores.url("one"), CONTENT)
-    incoming = stores.scratch / "one" / "incoming"
+    incoming = stores.root / "one" / "incoming"
     with ExitStack() as stack:
         reader, writer = (
             stack.enter_context(socket.create_connection(("127.0.0.1", stores.registered["one"]))) for _ in range(2)
@@ -156,7 +156,7 @@ async def test_stalled_readers_and_writers_are_disconnected(stores: Stores, monk
         await eventually(lambda: any(incoming.iterdir()))
         await eventually(lambda: not any(incoming.iterdir()))
         await store_blob(stores.url("one"), b"other")  # these need the slots that the stalled clients had
-        await BlobClient(stores.url("one"), "key").fetch(DIGEST, stores.scratch / "fetched")
+        await BlobClient(stores.url("one"), "key").fetch(DIGEST, stores.root / "fetched")
 
 
 async def upload(url: str, content: bytes | AsyncIterator[bytes]) -> None:
@@ -186,7 +186,7 @@ async def test_ticket_ends_with_its_build_even_during_an_upload(stores: Stores) 
 
     async def slow() -> AsyncIterator[bytes]:
         yield b"x"
-        await eventually(lambda: any((stores.scratch / "one" / "incoming").iterdir()))
+        await eventually(lambda: any((stores.root / "one" / "incoming").iterdir()))
         await shelf.delete_temp(place, "some-slug")
 
     with pytest.raises(TicketRefused):
@@ -199,8 +199,8 @@ async def test_server_caps_lifetimes_and_dates(stores: Stores, monkeypatch: pyte
     await stores.start("one")
     shelf = BlobClient(place := stores.url("one"), "key")
     await upload(await shelf.create_ticket(place, "PUT", "some-slug", ttl_s=60, bytes_max=10) + "&ttl_s=86400", b"x")
-    (held,) = (stores.scratch / "one" / "temp").iterdir()
-    assert held.stat().st_mtime <= clock.now_s() + blobstore.HELD_S
+    (held,) = (stores.root / "one" / "temp").iterdir()
+    assert held.stat().st_mtime <= clock.now_s() + blobstore.TEMP_TTL_S
     await shelf.put_replica(place, DIGEST, body(CONTENT), stored_at=4e9)
     assert stores.blob_path("one", DIGEST).stat().st_mtime <= clock.now_s()
     monkeypatch.setattr(tickets, "TTL_S_MAX", 0.0)
