@@ -39,7 +39,7 @@ PLATFORM_SERVICES = {
     "blobstore": "apps cannot be pushed, nor started where they never ran",
 }
 """The platform's services, each with the consequence of having no instance."""
-APP_VOLUMES = "/controller/wanted/volumes/"
+APP_VOLUMES = "/controller/desired/volumes/"
 """Key prefix of each `VolumeRecord`, followed by `APP_ID.NAME`."""
 BUILD_CACHE = "build-cache"
 """Name of the volume that an app's builds use. Its content can be recreated."""

@@ -1,7 +1,6 @@
-"""Follows what is wanted: apps, formations, deployments, schedules and deleted apps, as one watch of the store.
+"""Mirror the desired state (apps, formations, deployments, schedules, volumes) through one watch of the store.
 
-A record that does not decode is reported and left out, so that one bad value never stops the rest.
-Called by `loop`, `deploy` and `cron`.
+A record that cannot be decoded is logged and skipped, so that one bad value does not block the others.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ _RETRY_S = 0.5
 
 
 class Wanted:
-    """The wanted half of the controller's state, up to date to the last event."""
+    """An in-memory copy of the desired state, current as of the last watch event."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -40,7 +39,7 @@ class Wanted:
         self.deleted_apps: dict[str, float] = {}
         self.volumes: dict[str, VolumeRecord] = {}
         self.changed: set[str] = set()
-        """Apps of which something else is wanted now; whoever compares takes them out."""
+        """IDs of apps whose desired state has changed. The scheduler clears the set."""
         self.is_current = False
         self._formations_of: defaultdict[str, set[str]] = defaultdict(set)
         self.bell = Bell()
@@ -55,10 +54,10 @@ class Wanted:
 
     def formations_of(self, app_id: str) -> list[Formation]:
         names = self._formations_of.get(app_id, ())
-        return [self.formations[name] for name in names if name in self.formations]  # one may not decode
+        return [self.formations[name] for name in names if name in self.formations]  # skip undecodable records
 
     def counts(self, app_id: str) -> dict[Group, int]:
-        """Return how many jobs of each group of an app are wanted."""
+        """Return the desired number of jobs for each of an app's groups."""
         return {
             Group(app_id, formation.release_id, type): count
             for formation in (self.formations_of(app_id) if app_id in self.apps else ())
@@ -70,9 +69,9 @@ class Wanted:
         return [d for d in self.deployments.values() if d.status in ("pending", "running")]
 
     async def run(self) -> None:
-        """Load the current state and follow it until cancelled. It can be run again afterwards."""
+        """Load the state and watch it until cancelled. May be called again after cancellation."""
         while True:
-            # the next watch begins with a snapshot, which does not list what was removed in between
+            # Each watch starts with a snapshot, which does not report keys that were deleted in the meantime.
             for table, _ in self._tables.values():
                 table.clear()
             self._formations_of.clear()
@@ -80,7 +79,7 @@ class Wanted:
                 async for event in self._store.watch(keyspace.WANTED):
                     self._apply(event)
             except ServiceError as error:
-                log.warning("cannot follow the store: %s", error.message)
+                log.warning("failed to watch the desired state: %s", error.message)
             finally:
                 self.is_current = False
             await asyncio.sleep(_RETRY_S)
@@ -104,6 +103,6 @@ class Wanted:
                     else:
                         table[name] = decode(event.value)
                 except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-                    log.error("%s does not decode: %s", event.key, error)
+                    log.error("failed to decode %s: %s", event.key, error)
         if self.is_current:
             self.bell.ring()

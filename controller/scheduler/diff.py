@@ -1,8 +1,7 @@
-"""Compares wanted with seen: which processes to start, which jobs to stop; pure (no clock, no dice, no I/O).
+"""Compare desired with observed jobs and decide which to start and stop. Uses no clock, randomness or I/O.
 
-A job belongs to a group: one process type of one release of one app. Left alone are one-offs (until
-their app is deleted), and what bootstrap started before its app was added, until the app has a formation.
-Called by `loop`, for one app at a time.
+Jobs are compared by group: one process type of one release of one app. Two kinds of job are exempt. One-off jobs are
+stopped only when their app is deleted. Jobs that bootstrap started are not stopped until their app has a formation.
 """
 
 from __future__ import annotations
@@ -15,11 +14,11 @@ from typing import Literal, NamedTuple
 from controller.types import JobState
 
 LIVING: frozenset[str] = frozenset({"pending", "starting", "up"})
-"""States that count towards what is wanted; a job that is stopping does not, unless there may be only one."""
+"""States that count towards the desired number of jobs. A stopping job counts only if it is a singleton."""
 
 
 class Group(NamedTuple):
-    """One process type of one release of one app; `type` is empty for one-offs."""
+    """One process type of one release of one app. `type` is empty for one-off jobs."""
 
     app_id: str
     release_id: str
@@ -27,7 +26,7 @@ class Group(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """What a job takes from the others of its host: port numbers, memory, CPU time; a volume holds it there."""
+    """The host resources that a job occupies: fixed ports, volumes, memory and CPU."""
 
     numbers: frozenset[int] = frozenset()
     has_volumes: bool = False
@@ -36,12 +35,12 @@ class Claim(NamedTuple):
 
     @property
     def is_bound(self) -> bool:
-        """Whether others rely on where it is."""
+        """Whether a volume or a fixed port ties the job to its host."""
         return self.has_volumes or bool(self.numbers)
 
 
 class SeenJob(NamedTuple):
-    """A job that has not ended. `is_adoptable`: bootstrap started it before its app was known."""
+    """A job that has not ended. `is_adoptable` is set if bootstrap started it before its app was registered."""
 
     id: str
     group: Group
@@ -55,7 +54,7 @@ class SeenJob(NamedTuple):
 
 @dataclass(frozen=True)
 class Start:
-    """Jobs to start, on `host_id` if the type runs once on each host."""
+    """An instruction to start `count` jobs. `host_id` is set only for a global process type."""
 
     group: Group
     count: int
@@ -77,7 +76,7 @@ Surplus = list[tuple[SeenJob, Reason]]
 
 @dataclass(frozen=True)
 class Plan:
-    """What to do now. `missing` are counts before anything was held back."""
+    """The actions of one reconciliation. `missing` also counts the jobs of groups that are backing off."""
 
     starts: tuple[Start, ...]
     stops: tuple[Stop, ...]
@@ -93,11 +92,17 @@ def diff(
     leaving: Collection[str] = (),
     everywhere: Mapping[Group, Collection[str]] | None = None,
 ) -> Plan:
-    """Return the actions that turn `seen` into `wanted`; groups in `held` get no new job yet.
+    """Return the actions that turn the observed state into the desired state.
 
-    Surplus goes in this order: not yet up first, then the newest, so that what serves longest stays. Jobs whose ids are
-    in `leaving` go one by one, as others come up in their place. `everywhere` names the hosts of each group that runs
-    once on every host, whatever its count.
+    Surplus jobs that are not up yet are stopped first, then the newest, so that the longest-serving jobs remain.
+
+    Args:
+        desired: The desired number of jobs in each group.
+        observed: The jobs that have not ended.
+        deleted_apps: IDs of apps whose jobs must all stop.
+        backing_off: Groups that must not start a job yet.
+        evicted: IDs of jobs to stop one by one, as their replacements come up.
+        global_hosts: For each global group, the hosts that must run one job each, regardless of its count.
     """
     living: defaultdict[Group, list[SeenJob]] = defaultdict(list)
     for job in seen:
@@ -128,7 +133,7 @@ def diff(
 
 
 def _in_all(group: Group, jobs: list[SeenJob], count: int, leaving: Collection[str]) -> tuple[list[Start], Surplus]:
-    """Compare the number of jobs, wherever they are. A singleton has to end before its successor starts."""
+    """Compare job counts across all hosts. A singleton must end before its replacement starts."""
     staying = [job for job in jobs if job.id not in leaving]
     moving = [job for job in jobs if job.id in leaving]
     is_singleton = any(job.is_singleton for job in jobs)
@@ -143,7 +148,7 @@ def _in_all(group: Group, jobs: list[SeenJob], count: int, leaving: Collection[s
 
 
 def _on_each(group: Group, jobs: list[SeenJob], hosts: Collection[str]) -> tuple[list[Start], Surplus]:
-    """Compare host by host: one job on each of `hosts`, none elsewhere."""
+    """Plan exactly one job on each of `hosts`, and none elsewhere."""
     of_host: defaultdict[str, list[SeenJob]] = defaultdict(list)
     for job in jobs:
         of_host[job.host_id].append(job)

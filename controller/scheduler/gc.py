@@ -1,8 +1,8 @@
-"""Removes what deleted apps leave: their volumes, and SSH keys that were limited to them.
+"""Garbage-collect old releases, unused slugs, and the volumes, logs and SSH keys of deleted apps.
 
-A deleted app stays marked in the store until its last job has ended and its volumes are removed, so a later turn
-finishes what a crash or an unreachable host interrupts. `sweep` forgets slugs that no release uses; git-receive, which
-has the blob store's key, then removes their blobs. Run by `scheduler.loop`.
+A deleted app keeps a tombstone in the store until its last job has ended and its volumes are removed. A later pass
+therefore finishes work that a crash or an unreachable host interrupted. For slugs, only the artifact record is removed
+here. git-receive holds the blob store's key and deletes the blobs afterwards.
 """
 
 from __future__ import annotations
@@ -23,16 +23,17 @@ from hostd.types import ENDED, parse_volume_name
 log = logging.getLogger(__name__)
 TURN_S = 10.0
 SLUG_KEEP_S = 600.0
-"""How long a slug without a release stays, and a release that is not deployed: a push does both a moment later."""
+"""The minimum age of a slug or release before it is collected. During a push, both are briefly unused."""
 INACTIVE_SLUGS_MAX = 10
-"""How many slugs an app keeps for rollbacks, unless its meta says otherwise."""
+"""The number of slugs that an app keeps for rollbacks, unless `META_INACTIVE_SLUGS` overrides it."""
 META_INACTIVE_SLUGS = "gc.max_inactive_slug_releases"
 
 
 def stale(releases: Sequence[Release], slugs: Collection[str], active: Collection[str], kept_max: int) -> list[Release]:
-    """Return the releases of one app (newest first) whose idle slug is not among the `kept_max` newest idle ones.
+    """Return the releases whose slug is idle and not among the `max_idle` newest idle slugs.
 
-    `slugs` are the ids of all slugs, `active` those of releases that run or are current. Pure.
+    `releases` are those of one app, newest first. `slugs` holds the IDs of all slugs, and `active` the IDs of the
+    releases that must be kept.
     """
     of = {release.id: next((id for id in release.artifact_ids if id in slugs), "") for release in releases}
     running = {of[release.id] for release in releases if release.id in active}
@@ -41,20 +42,20 @@ def stale(releases: Sequence[Release], slugs: Collection[str], active: Collectio
 
 
 class Ages:
-    """Measures on the monotonic clock how long things have existed. Their own timestamps come from other nodes."""
+    """Measure the age of objects on the local monotonic clock, because their timestamps come from other nodes."""
 
     def __init__(self) -> None:
         self._first_seen_s: dict[str, float] = {}
 
     def older_than(self, age_s: float, ids: Iterable[str]) -> set[str]:
-        """Return those of `ids` that were in every call for at least `age_s`, and forget all that are not in `ids`."""
+        """Return the IDs that were passed to every call for at least `age_s`. Stop tracking IDs that are absent."""
         now_s = clock.monotonic_s()
         self._first_seen_s = {id: self._first_seen_s.get(id, now_s) for id in ids}
         return {id for id, seen_s in self._first_seen_s.items() if now_s - seen_s >= age_s}
 
 
 class Removal:
-    """What the leading controller removes."""
+    """The garbage collector of the leading controller."""
 
     def __init__(self, store: ControllerStore, wanted: Wanted, hosts: Hosts) -> None:
         self._store = store
@@ -63,17 +64,17 @@ class Removal:
         self._deleted_apps, self._releases, self._slugs = Ages(), Ages(), Ages()
 
     async def run(self) -> None:
-        """Remove until cancelled."""
+        """Clean up after deleted apps until cancelled."""
         while True:
             await asyncio.sleep(TURN_S)
             try:
                 if self._wanted.is_current:
                     await self.turn()
             except ServiceError as error:
-                log.warning("removing what deleted apps left is tried again: %s", error.message)
+                log.warning("failed to clean up deleted apps, will retry: %s", error.message)
 
     async def turn(self) -> None:
-        """Finish with every deleted app whose last job has ended."""
+        """Remove the remaining data of every deleted app whose last job has ended."""
         await self._remove_logs()
         living = {job.spec.labels.get("app") for job in self._hosts.jobs() if job.status not in ENDED}
         for app_id in self._deleted_apps.older_than(TURN_S, self._wanted.deleted_apps):
@@ -98,19 +99,19 @@ class Removal:
                     break
 
     async def sweep(self) -> None:
-        """Forget releases that are too old to roll back to, then the slugs that no release uses."""
+        """Remove releases that are too old to roll back to, then the slugs that no release uses."""
         old = self._releases.older_than(
             SLUG_KEEP_S, [each.id for each in await self._store.list_of(keyspace.RELEASES, Release)]
         )
         slugs = {artifact.id for artifact in await self._store.all_artifacts() if artifact.kind == "slug"}
         for app in list(self._wanted.apps.values()):
             releases = await self._store.history(app.id)
-            # Refused pushes must not displace the release that a rollback would go to.
+            # Rejected pushes must not displace the release that a rollback would go to.
             previous = [release_history.target(releases, each) for each in releases if each.id == app.release_id]
             kept = self._active(app) | {each.id for each in previous if each}
             for release in stale(releases, slugs, kept, _kept_max(app)):
                 if release.id in old and await self._store.remove_release(app, release.id):
-                    log.info("release v%d of %s is removed: newer ones are kept", release.number, app.name)
+                    log.info("removed old release v%d of %s", release.number, app.name)
         await self._store.forget_slugs(self._slugs.older_than(SLUG_KEEP_S, slugs))
 
     def _active(self, app: App) -> set[str]:
@@ -120,7 +121,7 @@ class Removal:
         return found | {id for each in deployments for id in (each.old_release_id, each.new_release_id)}
 
     async def _remove_volumes(self, app_id: str) -> bool:
-        """Delete a deleted app's volumes from all hosts that answer; return whether none is left on a member node."""
+        """Delete an app's volumes from all reachable hosts. Return whether none remains on a cluster member."""
         records = (await self._store.volumes(app_id)).values()
         ids = {each.id for each in records} | {each.move.id for each in records if each.move}
         obsolete = {name for each in records for name in each.obsolete}
@@ -132,9 +133,9 @@ class Removal:
                     parsed = parse_volume_name(name)
                     if name in obsolete or (parsed.id in ids if parsed else ownership.is_of(app_id, name)):
                         await host.client.remove_volume(name)
-                        log.info("volume %s is removed from %s", name, host.id)
+                        log.info("removed volume %s from %s", name, host.id)
             except ServiceError as error:
-                log.warning("volumes of deleted app %s on %s: %s", app_id, host.id, error.message)
+                log.warning("failed to remove volumes of deleted app %s from %s: %s", app_id, host.id, error.message)
                 is_done = False
         return is_done
 

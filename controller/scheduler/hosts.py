@@ -1,9 +1,8 @@
-"""Follows every host's jobs, so that the controller knows what runs without asking.
+"""Track all hosts and their jobs, so that the controller knows what is running without polling.
 
-Hosts are the instances of service `hostd`; each is watched (snapshot, current, changes), again and again if the
-connection breaks. Only hosts store jobs. While a host cannot be reached, its last known jobs count, until discovery
-says that it is gone. `fleet` has the same for the scheduler, with the tags of the nodes, and which are being drained.
-Called by `loop`, `deploy`, `jobs` and `logs`.
+Hosts are the instances of the `hostd` service. Each host has an event stream (a snapshot, a `current` marker, then
+changes) that is reopened whenever it breaks. Only hosts store jobs. The last known jobs of an unreachable host still
+count until its registration disappears from discovery.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ _REFUSED_MAX = 100
 STARTS_AT_ONCE = 8
 FENCE_TIMEOUT_S = 2.0
 SETTLED_S = 4.0
-"""How long after a host is gone its jobs may still run: hostd ends a singleton a little before its lease can end."""
+"""How long a lost host may still run a singleton. hostd stops singletons shortly before its lease can expire."""
 
 
 FAILURE_MEMORY_S, FAILURE_MEMORY_MAX_S = 45.0, 600.0
@@ -49,8 +48,8 @@ _FAILURES_MAX = 1000
 class Times(NamedTuple):
     """When a job was created and last changed, on this controller's monotonic clock.
 
-    `is_live` is false if we only know the job from a host's first snapshot. The times then come from its age on the
-    host's own clock, and are never in the future.
+    `is_live` is false if the job is known only from a host's first snapshot. The times are then derived from the job's
+    age on the host's clock, and are never in the future.
     """
 
     created_s: float = 0.0
@@ -64,9 +63,10 @@ def may_be_node_fault(job: Job) -> bool:
 
 
 class Host:
-    """One host as seen last. `is_current` while its watch is connected and past the snapshot.
+    """The last known state of one host.
 
-    `is_awaited`: it was there before we were, so it may have jobs that we do not know yet.
+    `is_current` is set while the event stream is connected and past its snapshot. `is_preexisting` is set if the host
+    may already run jobs that this controller has not seen.
     """
 
     def __init__(self, instance: Instance, client: HostClient, *, is_awaited: bool) -> None:
@@ -87,11 +87,11 @@ class Host:
 
     @property
     def conditions(self) -> tuple[Condition, ...]:
-        """Return the conditions that block placement, and a wrong clock."""
+        """The conditions that block placement or report a wrong clock."""
         return serious_conditions(self.instance.meta)
 
     def facts(self, node: Node | None) -> Facts:
-        """Say what the scheduler has to know; a node without a record has no tags."""
+        """Return the host's scheduling attributes. A host without a node record has no tags."""
         meta = self.instance.meta
         return Facts(
             memory_bytes=int(meta.get("memory_bytes", "0")),
@@ -104,13 +104,13 @@ class Host:
 
 
 def group_of(job: Job) -> Group:
-    """Return the group of a job; one that somebody started by hand has an empty one."""
+    """Return a job's group. All fields are empty for a job that was started directly through hostd."""
     labels = job.spec.labels
     return Group(*(labels.get(name, "") if "app" in labels else "" for name in ("app", "release", "type")))
 
 
 def seen(job: Job, host_id: str, created_s: float) -> SeenJob:
-    """Return what the scheduler has to know of a job that a host has."""
+    """Convert a host's job to the scheduler's representation."""
     spec = job.spec
     return SeenJob(
         spec.id,
@@ -128,7 +128,10 @@ class Hosts:
     """All hosts of the cluster and their jobs."""
 
     def __init__(self, services: Services, nodes: Nodes, *, folder: str = "") -> None:
-        """Begin nothing yet; `folder` has a socket for each host, named after it (else its own `url` is used)."""
+        """Create a tracker, which is idle until `run` is called.
+
+        `socket_dir` holds a socket `HOST_ID.sock` for each host. If it is empty, each host's registered URL is used.
+        """
         self.fleet = Fleet()
         self._services = services
         self._nodes = nodes
@@ -144,15 +147,15 @@ class Hosts:
         self._told: set[str] = set()
         self.bell = Bell()
         self.listener: Callable[[Job | None, Job, bool], None] | None = None
-        """Told of every change of a job: what it was (`None`: new to us), what it is, and that this is no snapshot."""
+        """Called on each job change with the old job (or `None`), the new job, and `JobTimes.is_live`."""
 
-    # what is known
+    # Queries
 
     def is_known(self, patience_s: float) -> bool:
-        """Return whether every host was seen once, so that nothing would be started twice.
+        """Return whether every host has reported its jobs, so that no job would be started twice.
 
-        A host that is registered but never answered holds everything up for `patience_s` only, and one that came later
-        not at all.
+        A registered host that never responds delays this for at most `timeout_s`. A host that joined after the first
+        listing does not delay it.
         """
         now = clock.monotonic_s()
         return self._is_listed and all(
@@ -160,18 +163,18 @@ class Hosts:
         )
 
     def node_state(self, host_id: str) -> NodeState:
-        """Return whether a node answers, is a member that does not, or is no member of the cluster any more."""
+        """Return whether a node is reachable (`up`), an unreachable member (`down`) or no member (`removed`)."""
         if host_id in self.all and self.all[host_id].is_current:
             return "up"
         node = self._records.get(host_id)
         return "removed" if self._records and (node is None or node.is_superseded) else "down"
 
     def unsettled_s(self) -> float:
-        """Return for how long a host that is gone may still run a singleton, as one from before our time may."""
+        """Return how much longer a lost host may still run a singleton, even one lost before this term began."""
         return max(0.0, self._lost_at + SETTLED_S - clock.monotonic_s())
 
     def jobs(self) -> Iterator[Job]:
-        """Yield every job that hosts remember, and the newest that they refused."""
+        """Yield every job that a host has a record of, then the most recently rejected jobs."""
         for host in self.all.values():
             yield from host.jobs.values()
         yield from self._refused
@@ -183,19 +186,19 @@ class Hosts:
         return next((job for job in self._refused if job.spec.id == job_id), None)
 
     def host_of(self, job_id: str) -> Host:
-        """Return the host that has a job. Raises `AppJobNotFound`."""
+        """Return the host of a job. Raises `AppJobNotFound`."""
         for host in self.all.values():
             if job_id in host.jobs:
                 return host
-        raise AppJobNotFound(f"no job {job_id[:80]!r}", hint="flynn ps lists the jobs of an app")
+        raise AppJobNotFound(f"job {job_id[:80]!r} not found", hint="run `flynn ps` to list the app's jobs")
 
     def times(self, job: Job) -> Times:
-        """Return the times of a job. Its own are on its host's wall clock, and must not decide anything here."""
+        """Return a job's local times. Its own timestamps use the host's wall clock and must not drive decisions."""
         host = self.all.get(job.host_id)
         return (host.times.get(job.spec.id) if host else None) or self._refused_times.get(job.spec.id, Times())
 
     def failures(self, kind: Kind) -> Counter[str]:
-        """Return by host how many jobs of one app and process type recently failed to start or ran out of memory."""
+        """Count a workload's recent failed starts and OOM kills by host ID."""
         now_s = clock.monotonic_s()
         recent = sorted(
             (at_s, host_id)
@@ -213,25 +216,25 @@ class Hosts:
         return sorted(self._records.keys() - self.all.keys())
 
     def jobs_on_down_nodes(self) -> list[Job]:
-        """Return the jobs of those nodes as this controller last saw them."""
+        """Return the last known jobs of the nodes that are down."""
         return [job for id in self.down_nodes() for job in self._last_jobs.get(id, ())]
 
     def was_told(self, job_id: str) -> bool:
-        """Return whether somebody stopped the job, as far as we saw."""
+        """Return whether the job was observed in the `stopping` state."""
         return job_id in self._told
 
     def forget_unseen(self) -> None:
-        """Take the jobs out of the fleet that were asked for, and that no host has confirmed."""
+        """Remove the jobs from the fleet that were requested but that no host has confirmed."""
         for job in list(self.fleet.jobs.values()):
             if job.id not in self.all[job.host_id].jobs:
                 self.fleet.remove(job.id)
 
-    # acting
+    # Commands
 
     async def fence(self) -> None:
-        """Begin a term as leader: learn of every job that an earlier leader still started on a reachable host.
+        """Begin a leader term, and record every job that an earlier leader started on a reachable host.
 
-        A host that does not answer rejects earlier leaders all the same (`hostd.fencing`).
+        An unreachable host still rejects earlier leaders (see `hostd.fencing`).
         """
 
         async def fence_one(host: Host) -> None:
@@ -248,10 +251,10 @@ class Hosts:
         await asyncio.gather(*(fence_one(host) for host in self.all.values() if host.is_current))
 
     async def start(self, host_id: str, spec: JobSpec) -> Job:
-        """Start a job on a host and know of it at once. Raises what hostd raised."""
+        """Start a job on a host and record it immediately. Propagates hostd's errors."""
         host = self.all.get(host_id)
         if host is None:
-            raise NotFound(f"host {host_id} is gone", retry=True)
+            raise NotFound(f"host {host_id} is no longer registered", retry=True)
         async with host.starts:
             job = await host.client.start(spec)
         if spec.id not in host.jobs:
@@ -259,7 +262,7 @@ class Hosts:
         return self.job(spec.id) or job
 
     async def stop(self, job_id: str) -> None:
-        """Stop a job. Raises `AppJobNotFound`, or what hostd raised."""
+        """Stop a job. Raises `AppJobNotFound` and propagates hostd's errors."""
         host = self.host_of(job_id)
         job = await host.client.stop(job_id)
         known = host.jobs.get(job_id)
@@ -267,17 +270,17 @@ class Hosts:
             self._note(host, job)
 
     def refuse(self, job: Job) -> None:
-        """Remember a job that its host would not take, so that people and the deployer see why."""
+        """Record a job that its host rejected, so that users and rollouts can see the reason."""
         if len(self._refused) == _REFUSED_MAX:
             self._refused_times.pop(self._refused[0].spec.id, None)
         self._refused.append(job)
         self._refused_times[job.spec.id] = Times(clock.monotonic_s(), clock.monotonic_s(), True)
         self._tell(None, job, is_live=True)
 
-    # following
+    # Watches
 
     async def run(self) -> None:
-        """Follow until cancelled."""
+        """Watch the hosts and their jobs until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._follow_nodes(), name="nodes")
             tasks: dict[str, asyncio.Task[None]] = {}
@@ -292,7 +295,7 @@ class Hosts:
                         elif event.instance is not None:
                             await self._host_changed(event.kind, event.instance, tasks, group)
                 except ServiceError as error:
-                    log.warning("cannot follow the hosts: %s", error.message)
+                    log.warning("failed to watch the hosts: %s", error.message)
                 await asyncio.sleep(next(pause, _RETRY_S[-1]))
 
     async def _follow_nodes(self) -> None:
@@ -318,7 +321,7 @@ class Hosts:
             self._tell_facts(known)
             return
         if known is not None:
-            log.info("host %s is gone", instance.id)
+            log.info("host %s left", instance.id)
             self._lost_at = clock.monotonic_s()
             tasks[instance.id].cancel()
             await asyncio.gather(tasks.pop(instance.id), return_exceptions=True)
@@ -327,7 +330,7 @@ class Hosts:
             self.fleet.remove_host(instance.id)
             await known.client.close()
         if kind != "down" and url:
-            log.info("host %s at %s", instance.id, url)
+            log.info("host %s registered at %s", instance.id, url)
             host = Host(
                 instance,
                 HostClient(url, fencing_token=fencing_token),
@@ -341,7 +344,7 @@ class Hosts:
     async def _follow(self, host: Host) -> None:
         attempt = 0
         while True:
-            missing = set(host.jobs)  # what the snapshot does not name was removed while we were away
+            missing = set(host.jobs)  # jobs absent from the snapshot were removed while disconnected
             try:
                 async for event in host.client.events():
                     attempt = 0
@@ -355,11 +358,11 @@ class Hosts:
                     elif event.job is not None:
                         missing.discard(event.job.spec.id)
                         self._note(host, event.job, is_live=host.was_current, host_now=event.at)
-                reason = "it ended the stream"
+                reason = "closed by the host"
             except ServiceError as error:
                 reason = error.message
             if host.is_current or attempt == 0:
-                log.warning("host %s: %s", host.id, reason)
+                log.warning("event stream of host %s failed: %s", host.id, reason)
             host.is_current = False
             self._tell_facts(host)
             await asyncio.sleep(_RETRY_S[min(attempt, len(_RETRY_S) - 1)])
@@ -377,7 +380,7 @@ class Hosts:
             return  # the host left the cluster while a request to it was in flight
         before = host.jobs.get(job.spec.id)
         if before == job or (before is not None and before.status in ENDED and job.status not in ENDED):
-            return  # nothing new, or an answer older than what the stream said
+            return  # unchanged, or a response that is older than the event stream
         host.jobs[job.spec.id] = job
         now_s = clock.monotonic_s()
         created_s = host.times[job.spec.id].created_s if before else now_s - max(0.0, host_now - job.created_at)

@@ -1,8 +1,8 @@
-"""The scheduler's loop, run by the leading controller: what changed is compared at once, everything every `COMPARE_S`.
+"""The scheduler's reconciliation loop, which runs in the leading controller.
 
-The decisions are pure functions (`diff`, `place`, `backoff`). Here is the state between two turns: starts that no host
-has confirmed yet, what waits and why, and how often each group's jobs ended by themselves. No host that is slow to
-answer holds up the others: each start and stop is a task of its own. Called by `daemon`.
+Changed apps are reconciled immediately, and all apps every `RESYNC_INTERVAL_S`. The decisions are pure functions in
+`diff`, `placement` and `backoff`. This module holds the state between passes: unconfirmed starts, waiting groups and
+crash histories. Each start and stop is a separate task, so a slow host does not delay the others.
 """
 
 from __future__ import annotations
@@ -42,24 +42,24 @@ COMPARE_S = 10.0
 SWEEP_S = 60.0
 UNKNOWN_HOST_PATIENCE_S = 30.0
 SELF_RESTART_S = 15.0
-"""How long hostd gets to bring back a job with `restart="always"` before the scheduler steps in."""
+"""How long hostd has to restart a job with `restart="always"` before the scheduler replaces it."""
 START_ATTEMPTS_MAX = 4
 STOP_S = 10.0
-"""How long a host may take to answer that it stops a job."""
+"""How long a host may take to acknowledge a stop request."""
 AGAIN_S = 1.0
 SPREAD_S = 30.0
-"""How long all jobs of a group have to be there before one of them moves to a host that has fewer."""
+"""How long jobs and hosts must have been present before they take part in spreading or rebalancing."""
 REBALANCE_S = 3.0
 """The pause between two moves that even out the load across apps."""
 MOVE_TIMEOUT_S = 120.0
 MOVE_AGAIN_S = 600.0
-"""How long a process type stays put after such a move, whether that worked or not."""
+"""How long a workload is exempt from rebalancing after a move, whether or not the move succeeded."""
 EVENTS_AT_ONCE = 50
 EVENTS_WAITING_MAX = 2000
 
 
 class Source(NamedTuple):
-    """What the jobs of a group are made of."""
+    """The records from which the job specs of a group are built."""
 
     app: App
     release: Release
@@ -68,7 +68,7 @@ class Source(NamedTuple):
 
 
 class Scheduler:
-    """Keeps what runs equal to what is wanted."""
+    """Start and stop jobs until the observed state matches the desired state."""
 
     def __init__(self, store: ControllerStore, wanted: Wanted, hosts: Hosts, routes: Routes) -> None:
         self._store = store
@@ -87,21 +87,21 @@ class Scheduler:
         self._stopping: set[str] = set()
         self._moving: set[str] = set()
         self._rebalanced: tuple[str, float] = ("", 0.0)
-        """The job that was last chosen to even out the load, and when."""
+        """The ID of the job that was last chosen for rebalancing, and the monotonic time of that choice."""
         self._rebalance_at = 0.0
         self._moved_at: dict[Kind, float] = {}
         self._usable_hosts = Ages()
         self._orphan_routes = Ages()
         self._later: dict[str, float] = {}
-        """Apps to compare again at a time, whatever happens."""
+        """By app ID, the monotonic time at which to reconcile the app even if nothing changes."""
         self._everything_at = 0.0
         self._tags_if_global: dict[Group, Mapping[str, str] | None] = {}
         self._global_apps: set[str] = set()
         self._tcp_services: frozenset[str] | None = None
-        """Services that TCP routes lead to, as they are in this turn."""
+        """The services that TCP routes point to, cached for one pass."""
         self._events: asyncio.Queue[Put] = asyncio.Queue(EVENTS_WAITING_MAX)
         self.waiting: dict[str, dict[Group, str]] = {}
-        """By app, the groups that lack jobs because no host can take them now, and why."""
+        """By app ID, the groups that are short of jobs because no host is eligible, with the reason."""
         self._told_waiting: dict[str, dict[str, str]] | None = None
 
     async def run(self) -> None:
@@ -119,7 +119,7 @@ class Scheduler:
                 group.create_task(VolumeKeeper(self._store, self._wanted, self._hosts).run(), name="volumes")
         finally:
             self._hosts.listener = None
-            self._hosts.forget_unseen()  # whoever leads now does not wait for what we asked for
+            self._hosts.forget_unseen()  # a later term must not wait for this term's requests
 
     async def _turns(self) -> None:
         while True:
@@ -127,23 +127,23 @@ class Scheduler:
             try:
                 pause = await self.turn()
             except ServiceError as error:
-                log.warning("a turn was cut short: %s", error.message)
+                log.warning("reconciliation was interrupted: %s", error.message)
                 self._everything_at, pause = 0.0, AGAIN_S
             except Exception:
-                log.exception("a turn failed")
+                log.exception("reconciliation failed")
                 self._everything_at, pause = 0.0, COMPARE_S
             await self._hosts.bell.wait(seen, pause)
 
     async def _relay(self) -> None:
-        """Have a change of what is wanted wake the loop, as a change of what runs does."""
+        """Forward changes of the desired state to the notifier that the loop waits on."""
         while True:
             await self._wanted.bell.wait(self._wanted.bell.count, COMPARE_S)
             self._hosts.bell.ring()
 
-    # one turn
+    # Reconciliation
 
     async def turn(self) -> float:
-        """Compare what is due and act; return for how long nothing will change by itself."""
+        """Reconcile the apps that are due. Return the seconds until the next timer expires."""
         if not self._wanted.is_current or not self._hosts.is_known(UNKNOWN_HOST_PATIENCE_S):
             return AGAIN_S
         now = clock.monotonic_s()
@@ -159,7 +159,7 @@ class Scheduler:
         return max(0.05, min([self._everything_at, self._rebalance_at, *self._later.values()]) - clock.monotonic_s())
 
     def _due(self, now: float) -> list[str]:
-        """Return the apps to compare: what has changed, what waits for a host if there is room, and at times all."""
+        """Return the apps to reconcile: changed apps, waiting apps if there is new capacity, and periodically all."""
         fleet, wanted = self._fleet, self._wanted
         due = fleet.changed | wanted.changed | {id for id, at in self._later.items() if at <= now}
         if fleet.has_room:
@@ -174,7 +174,7 @@ class Scheduler:
         return sorted(due)
 
     async def _compare(self, app_id: str, now: float) -> None:
-        """Have what runs of one app become what is wanted."""
+        """Start and stop the jobs of one app to match its desired state."""
         self._later.pop(app_id, None)
         counts = self._wanted.counts(app_id)
         held, everywhere = await self._held(app_id, counts, now), await self._everywhere(counts)
@@ -187,7 +187,8 @@ class Scheduler:
         plan = compare()
         if plan.starts:
             ready = {start.group: await self._load(start.group) for start in plan.starts}
-            plan = compare()  # jobs may have come meanwhile; from here to the last start nothing waits
+            # Jobs may have changed during the await. There is no further await until all starts are issued.
+            plan = compare()
             self._place_all(app_id, [(start, ready.get(start.group)) for start in plan.starts])
         else:
             self.waiting.pop(app_id, None)
@@ -199,9 +200,9 @@ class Scheduler:
             self._compare_at(app_id, min(later))
 
     async def _spread(self, app_id: str, groups: Collection[Group], now: float) -> None:
-        """Choose a job of each group to move if a host has far fewer, such as one that came back after a power cut."""
+        """Move one job of each group if a host has far fewer of them, for example after recovering from an outage."""
         if len({group.release_id for group in groups}) != 1:
-            return  # it is being deployed
+            return  # a deployment is in progress
         jobs_of: defaultdict[Group, list[SeenJob]] = defaultdict(list)
         for job in self._fleet.jobs_of(app_id):
             jobs_of[job.group].append(job)
@@ -213,23 +214,23 @@ class Scheduler:
             process = await self._process(group)
             need = need_of(group, process, {}, self._hosts) if process else None
             if need and (mover := crowded(jobs, need, self._fleet.by_load())):
-                log.info("%s moves from %s to a node that has fewer of its kind", mover.id, mover.host_id)
+                log.info("moving %s from %s to a node with fewer jobs of its type", mover.id, mover.host_id)
                 self._moving.add(mover.id)
                 self._compare_at(app_id, now)
 
     async def _rebalance(self, now: float) -> None:
-        """Move one job at a time, of any app, to a much less loaded host. Its successor is up before it stops."""
+        """Move one job at a time, of any app, to a much less loaded host. It stops once its replacement is up."""
         fleet = self._fleet
         usable = [
             host.id
             for host in fleet.hosts.values()
             if host.facts.is_reachable and not host.facts.is_sick and not host.facts.is_draining
         ]
-        settled = self._usable_hosts.older_than(SPREAD_S, usable)  # a node that flaps gets nothing
+        settled = self._usable_hosts.older_than(SPREAD_S, usable)  # excludes flapping nodes
         self._rebalance_at = now + REBALANCE_S
         if (last := fleet.jobs.get(self._rebalanced[0])) and last.id in self._moving:
             if now - self._rebalanced[1] > MOVE_TIMEOUT_S:
-                self._moving.discard(last.id)  # its successor did not come up, and is surplus now
+                self._moving.discard(last.id)  # its replacement did not come up and is now surplus
                 self._compare_at(last.group.app_id, now)
             return
         self._moved_at = {kind: at for kind, at in self._moved_at.items() if now - at < MOVE_AGAIN_S}
@@ -289,10 +290,10 @@ class Scheduler:
             return None
 
     async def _everywhere(self, counts: Mapping[Group, int]) -> dict[Group, list[str]]:
-        """Return the groups that run once on each host, with these hosts."""
+        """Return the global groups, each with the IDs of the hosts that must run it."""
         found = {}
         for group in counts:
-            if group not in self._tags_if_global:  # a release never changes
+            if group not in self._tags_if_global:  # releases are immutable
                 process = await self._process(group)
                 self._tags_if_global[group] = process.tags if process is not None and process.is_global else None
             if (tags := self._tags_if_global[group]) is not None:
@@ -300,10 +301,10 @@ class Scheduler:
                 found[group] = self._fleet.with_tags(tags)
         return found
 
-    # starting and stopping
+    # Starting and stopping jobs
 
     async def _load(self, group: Group) -> Source | None:
-        """Return what the jobs of a group are made of."""
+        """Load a group's job template. Return `None` if the app, release, process type or an artifact is missing."""
         if self._tcp_services is None:
             self._tcp_services = frozenset(r.service for r in await self._routes.list() if r.kind == "tcp")
         try:
@@ -311,21 +312,21 @@ class Scheduler:
             artifacts = await self._store.artifacts(release.artifact_ids)
             return Source(self._wanted.apps[group.app_id], release, artifacts, release.processes[group.type])
         except (KeyError, NotFound) as error:
-            log.error("%s cannot start: %s", "/".join(group), error)
+            log.error("cannot start %s: %s", "/".join(group), error)
             return None
 
     def _place_all(self, app_id: str, starts: list[tuple[Start, Source | None]]) -> None:
-        """Have an app's missing jobs started, and note why no host takes them."""
+        """Start an app's missing jobs, and record the reason for each group that has to wait."""
         waiting = {start.group: why for start, source in starts if source and (why := self._place(start, source))}
         for group, why in waiting.items():
             if group not in self.waiting.get(app_id, ()):
-                log.warning("%s: %s", "/".join(group), why)
+                log.warning("%s is waiting: %s", "/".join(group), why)
         self.waiting.pop(app_id, None)
         if waiting:
             self.waiting[app_id] = waiting
 
     def _place(self, start: Start, source: Source) -> str:
-        """Give missing jobs a host, an id and a spec, and have them started; return why none takes them."""
+        """Choose a host for each missing job and start it. Return why a job has to wait, or an empty string."""
         group, fleet, process = start.group, self._fleet, source.process
         names = [each.name for each in process.volumes if each.name not in ownership.per_node_volumes(source.release)]
         records = [self._wanted.volumes[name] for name in names if name in self._wanted.volumes]
@@ -333,7 +334,7 @@ class Scheduler:
             return problem
         if process.is_singleton and (unsettled_s := self._hosts.unsettled_s()):
             self._compare_at(group.app_id, clock.monotonic_s() + unsettled_s)
-            return "it may still run on a node that was lost a moment ago"
+            return "it may still be running on a recently lost node"
         for _ in range(start.count):
             need = need_of(group, process, self._new_homes | homes_of(records), self._hosts)
             host_id = place(need, fleet.by_load(start.host_id))
@@ -356,32 +357,34 @@ class Scheduler:
         return ""
 
     async def _start(self, host_id: str, spec: JobSpec, app: App, volumes: Sequence[str]) -> None:
-        """Ask a host to start a job, again and again with the same id, while it is wanted there."""
-        log.info("start %s on %s", spec.id, host_id)
+        """Start a job on a host, retrying with the same ID for as long as the job is in the fleet."""
+        log.info("starting %s on %s", spec.id, host_id)
         attempts = 0
         attached: JobSpec | None = None
         try:
             while spec.id in self._fleet.jobs:
                 try:
-                    if attached is None:  # a retry has to send the same spec
+                    if attached is None:  # a retry must send the same spec
                         with_ports = await self._with_ports(app, host_id, spec)
                         attached = await self._volumes.attach(app, host_id, with_ports, volumes)
                     await self._hosts.start(host_id, attached)
                     return
                 except StaleLeader:
-                    return  # not the job's failure; the next leader decides again
-                except VolumeUnavailable as error:  # not the job's failure: it waits once the volume's record says why
-                    log.warning("start %s: %s", spec.id, error.message)
+                    return  # not a job failure; the next leader decides again
+                # Not a job failure. The job waits once the volume's record shows the problem.
+                except VolumeUnavailable as error:
+                    log.warning("failed to start %s: %s", spec.id, error.message)
                     await asyncio.sleep(AGAIN_S)
                     self._fleet.remove(spec.id)
                     self._hosts.bell.ring()
                 except ServiceError as error:
                     attempts += 1
-                    is_last = attempts >= START_ATTEMPTS_MAX and not spec.is_singleton  # that one may have started
+                    # A singleton is retried indefinitely, because an unacknowledged attempt may have started it.
+                    is_last = attempts >= START_ATTEMPTS_MAX and not spec.is_singleton
                     if spec.id in self._fleet.jobs and (is_last or not error.retry or isinstance(error, HostFull)):
                         self._refused(host_id, spec, error)
                         return
-                    log.warning("start %s: %s", spec.id, error.message)
+                    log.warning("failed to start %s: %s", spec.id, error.message)
                 await asyncio.sleep(0.5 * min(attempts, START_ATTEMPTS_MAX))
         finally:
             self._starting.pop(spec.id, None)
@@ -396,7 +399,7 @@ class Scheduler:
         return await self._ports.assign(spec, host.by_kind.get((app.id, spec.labels["type"]), 1) if host else 1)
 
     def _refused(self, host_id: str, spec: JobSpec, error: ServiceError) -> None:
-        log.error("%s was refused: %s", spec.id, error.message)
+        log.error("%s was rejected by its host: %s", spec.id, error.message)
         now = clock.now_s()
         self._fleet.remove(spec.id)
         self._hosts.refuse(
@@ -410,11 +413,11 @@ class Scheduler:
             self._tasks.create_task(self._stop(stop))
 
     async def _stop(self, stop: Stop) -> None:
-        log.info("stop %s on %s: %s", stop.job_id, stop.host_id, stop.reason)
+        log.info("stopping %s on %s: %s", stop.job_id, stop.host_id, stop.reason)
         job = self._fleet.jobs.get(stop.job_id)
         try:
             async with asyncio.timeout(STOP_S):
-                if self._hosts.job(stop.job_id) is None:  # its host may have it, if only the answer was lost
+                if self._hosts.job(stop.job_id) is None:  # the host may have the job if only its response was lost
                     if start := self._starting.get(stop.job_id):
                         start.cancel()
                     await self._hosts.all[stop.host_id].client.stop(stop.job_id)
@@ -424,14 +427,14 @@ class Scheduler:
         except (NotFound, KeyError):
             self._fleet.remove(stop.job_id)
         except (ServiceError, TimeoutError) as error:
-            log.warning("stop %s: %s", stop.job_id, error)
+            log.warning("failed to stop %s: %s", stop.job_id, error)
             if job is not None:
                 self._compare_at(job.group.app_id, clock.monotonic_s() + AGAIN_S)
         finally:
             self._stopping.discard(stop.job_id)
             self._hosts.bell.ring()
 
-    # what happened
+    # Job events
 
     def _job_changed(self, before: Job | None, job: Job, is_live: bool) -> None:
         self._note_end(before, job)
@@ -444,11 +447,11 @@ class Scheduler:
                 self._events.put_nowait(outcome_put(actual.app_id, actual.release_id, "the release command failed"))
 
     def _note_end(self, before: Job | None, job: Job) -> None:
-        """Count a job that ended by itself, once."""
+        """Add an unrequested exit to the group's crash history, once per job."""
         group = group_of(job)
         if not group.type or job.status not in ENDED or (before is not None and before.status in ENDED):
             return
-        # also when another controller, or a person at the host, asked for it
+        # The stop may also have been requested by another controller or by an operator on the host.
         if job.is_stop_asked or self._hosts.was_told(job.spec.id):
             return
         up_s = job.ended_at - job.started_at if job.started_at else 0.0
@@ -465,9 +468,9 @@ class Scheduler:
             try:
                 await self._store.add_events(events)
             except ServiceError as error:
-                log.warning("%d job events were not recorded: %s", len(events), error.message)
+                log.warning("failed to record %d job events: %s", len(events), error.message)
 
-    # tidying up
+    # Periodic cleanup
 
     async def _sweeps(self) -> None:
         while True:
@@ -475,10 +478,10 @@ class Scheduler:
             try:
                 await self.sweep()
             except ServiceError as error:
-                log.warning("a sweep was cut short: %s", error.message)
+                log.warning("periodic cleanup failed: %s", error.message)
 
     async def sweep(self) -> None:
-        """Remove old events and releases, slugs without a release, and routes without an app."""
+        """Remove old events and releases, unused slugs, and the routes and port reservations of deleted apps."""
         await self._store.prune_events()
         if not self._wanted.is_current:
             return
@@ -487,7 +490,7 @@ class Scheduler:
         await self._removal.sweep()
         orphans = [each.id for each in await self._routes.list() if each.owner and each.owner not in self._wanted.apps]
         for route_id in self._orphan_routes.older_than(SWEEP_S, orphans):
-            log.info("route %s belongs to no app", route_id)
+            log.info("removing route %s because its app no longer exists", route_id)
             await self._routes.remove(route_id)
         addresses = [node.address for node in await Nodes(self._store.raw).list()]
         if self._wanted.is_current:
@@ -495,7 +498,7 @@ class Scheduler:
 
 
 def need_of(group: Group, process: ProcessType, pins: Mapping[str, str], hosts: Hosts) -> Need:
-    """Return what a job of a formation wants of its host; `pins` are the hosts of volumes."""
+    """Return the placement constraints of a formation's job. `volume_hosts` maps volume names to host IDs."""
     return Need(
         kind_of(group),
         claim_of(process.ports, process.volumes, process.resources, is_platform=bool(process.grants)),

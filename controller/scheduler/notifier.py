@@ -1,4 +1,4 @@
-"""Wakes tasks that wait for a change. None is missed between looking and waiting."""
+"""Wake tasks that wait for a state change, without losing changes between a check and the wait."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 
 class Bell:
-    """Rings after every change of its owner."""
+    """A version counter that tasks can wait on. Its owner calls `notify` after every change."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -19,11 +19,11 @@ class Bell:
         self._event = asyncio.Event()
 
     async def wait(self, seen: int, timeout_s: float) -> bool:
-        """Return once rung after `count` was `seen`, or `False` when `timeout_s` has passed."""
+        """Wait until the version differs from `version`. Return `False` on timeout."""
         return await self.until(lambda: self.count != seen, timeout_s)
 
     async def until(self, is_so: Callable[[], bool], timeout_s: float) -> bool:
-        """Return `True` once `is_so()`, looking after every ring, or `False` when `timeout_s` has passed."""
+        """Wait until `predicate` is true, checking after every notification. Return `False` on timeout."""
         try:
             async with asyncio.timeout(timeout_s):
                 while True:

@@ -1,7 +1,7 @@
-"""What every host is and runs, kept up to date event by event; pure.
+"""The observed state: hosts, their load and their jobs. Performs no I/O.
 
-So a comparison costs what has changed, not what there is. `hosts` says what it hears of, `loop` adds the jobs that are
-on their way, and `place` takes the hosts in the order of their load.
+The state is updated incrementally, so the cost of a reconciliation depends on the size of the change, not on the size
+of the cluster. It includes jobs that were requested but not yet confirmed by their host.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from hostd.types import Port, Resources, VolumeMount
 
 T = TypeVar("T")
 Kind = tuple[str, str]
-"""An app and a process type: releases of one type share hosts evenly, too."""
+"""An app ID and a process type. Jobs are spread across hosts by workload, regardless of their release."""
 DEFAULT_MEMORY_BYTES = Resources().memory_bytes
 
 
@@ -26,17 +26,17 @@ def kind_of(group: Group) -> Kind:
 
 
 def fixed_numbers(ports: Iterable[Port]) -> frozenset[int]:
-    """Return the port numbers that a job insists on having for itself."""
+    """Return the fixed port numbers that a job needs exclusively."""
     return frozenset(port.number for port in ports if port.number and not port.is_shared)
 
 
 def claim_of(
     ports: Iterable[Port], volumes: Collection[VolumeMount], resources: Resources, *, is_platform: bool = False
 ) -> Claim:
-    """Return what a job takes from the others of its host.
+    """Return the host resources that a job occupies.
 
-    Memory counts only where somebody chose the limit: the default is a ceiling that few jobs come near. The platform's
-    own jobs have to run anyway, and builds take turns by themselves.
+    Memory counts only if the limit was set explicitly, because few jobs come near the default limit. It does not count
+    for platform jobs, which must run regardless, or for builds, which have their own queue.
     """
     is_asked = resources.memory_bytes != DEFAULT_MEMORY_BYTES and not resources.is_batch and not is_platform
     memory_bytes = resources.memory_bytes if is_asked else 0
@@ -45,7 +45,7 @@ def claim_of(
 
 @dataclass(frozen=True, kw_only=True)
 class Facts:
-    """What a host is. `memory_bytes` 0: not known; `is_reachable`: we hear of its jobs."""
+    """A host's scheduling attributes. `memory_bytes` is 0 if unknown. `is_reachable` reflects its event stream."""
 
     memory_bytes: int = 0
     cpus: int = 1
@@ -53,12 +53,12 @@ class Facts:
     is_draining: bool = False
     is_reachable: bool = True
     is_sick: bool = False
-    """It has a condition that blocks placement."""
+    """Set if the host reports a condition that blocks placement."""
 
 
 @dataclass
 class Host:
-    """A host with the sums of what its jobs take: jobs by kind and by fixed port number, memory, CPU."""
+    """A host and the totals of its jobs' claims: job counts by workload and by fixed port, memory and CPU."""
 
     id: str
     facts: Facts = field(default_factory=Facts)
@@ -70,11 +70,11 @@ class Host:
 
     @property
     def rank(self) -> tuple[float, str]:
-        """Its place among all, the least loaded first."""
+        """The sort key that puts the least loaded host first."""
         return (self.cpu_millis / self.facts.cpus, self.id)
 
     def count(self, job: SeenJob, sign: int) -> None:
-        """Add what a job takes, or with `sign=-1` take it off."""
+        """Add a job's claim to the totals (`sign=1`) or subtract it (`sign=-1`)."""
         _add(self.by_kind, kind_of(job.group), sign)
         for number in job.claim.numbers:
             _add(self.numbers, number, sign)
@@ -92,8 +92,8 @@ def _add(counts: dict[T, int], key: T, number: int) -> None:
 class Fleet:
     """All hosts, and all jobs that have not ended.
 
-    `changed` has the apps whose jobs changed, `has_room` says that a job ended or a host changed, so that what found no
-    host may find one now. Whoever compares resets both.
+    `changed` holds the IDs of apps whose jobs changed. `has_new_capacity` is set when a job ends or a host changes,
+    because a waiting job may then fit. The scheduler resets both.
     """
 
     def __init__(self, hosts: Iterable[Host] = ()) -> None:
@@ -104,34 +104,34 @@ class Fleet:
         self._of_app: defaultdict[str, set[str]] = defaultdict(set)
         self._order = sorted(host.rank for host in self.hosts.values())
 
-    # asking
+    # Queries
 
     def by_load(self, only: str = "") -> Iterator[Host]:
-        """Yield all hosts, the least loaded first, or `only` this one."""
+        """Yield the hosts by ascending load. If `only` is set, yield only the host with that ID."""
         return (self.hosts[id] for _, id in self._order if only in ("", id))
 
     def jobs_of(self, app_id: str) -> list[SeenJob]:
         return [self.jobs[id] for id in self._of_app.get(app_id, ())]
 
     def apps(self) -> set[str]:
-        """Return the apps that have jobs."""
+        """Return the IDs of the apps that have jobs."""
         return set(self._of_app)
 
     def leaving(self, jobs: Iterable[SeenJob]) -> set[str]:
-        """Return those that have to move: their host is being drained, and nothing binds them to it."""
+        """Return the IDs of the jobs that are on a draining host and are not pinned to it."""
         return {job.id for job in jobs if self.hosts[job.host_id].facts.is_draining and not job.claim.is_bound}
 
     def with_tags(self, tags: Mapping[str, str], *, is_reachable: bool = False) -> list[str]:
-        """Return the hosts that have all these tags; with `is_reachable` only those that answer."""
+        """Return the IDs of the hosts that have all `tags`. With `is_reachable`, omit unreachable hosts."""
         facts = {host.id: host.facts for host in self.hosts.values()}
         return [
             id for id, each in facts.items() if tags.items() <= each.tags.items() and each.is_reachable >= is_reachable
         ]
 
-    # telling
+    # Updates
 
     def set_host(self, id: str, facts: Facts) -> None:
-        """Take note of what a host is; it may be new."""
+        """Add a host or update its attributes."""
         host = self.hosts.get(id)
         if host is None:
             host = self.hosts[id] = Host(id, facts)
@@ -145,14 +145,14 @@ class Fleet:
         self.has_room = True
 
     def remove_host(self, id: str) -> None:
-        """Forget a host with all its jobs."""
+        """Remove a host and all its jobs."""
         for job_id in list(self.hosts[id].job_ids):
             self.remove(job_id)
         del self._order[bisect_left(self._order, self.hosts.pop(id).rank)]
         self.has_room = True
 
     def put(self, job: SeenJob) -> None:
-        """Take note of a job as it is now; its host has to be known."""
+        """Add or update a job. Its host must have been added."""
         if job.id not in self.jobs:
             self._of_app[job.group.app_id].add(job.id)
             self._count(job, 1)
@@ -160,7 +160,7 @@ class Fleet:
         self.changed.add(job.group.app_id)
 
     def remove(self, job_id: str) -> None:
-        """Take note that a job has ended; an unknown one is fine."""
+        """Remove a job that has ended. An unknown ID is ignored."""
         job = self.jobs.pop(job_id, None)
         if job is None:
             return

@@ -1,8 +1,8 @@
-"""Picks the host for a job, or says why none will do; pure. Called by `loop`, and by `jobs` for one-off jobs.
+"""Choose the host for a job, or explain why no host is eligible. All functions are pure.
 
-`refusal` has the constraints. Of the hosts that meet them, a healthy one wins, then the one where that kind failed
-least often, then the one with the fewest jobs of that kind, then the least loaded, then the lowest id. Health is only a
-preference, so jobs still start if every node is sick, or if their volume is on a sick one.
+`rejection_reason` checks the hard constraints. Eligible hosts are ranked by health, then by recent failures of the
+workload, then by their number of jobs of the workload, then by load, and finally by ID. Health is only a preference, so
+a job still starts if every node is unhealthy or if its volume is on an unhealthy node.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from controller.scheduler.observed import Host, Kind, kind_of
 from hostd.types import MIB
 
 NAMED_MAX = 3
-"""How many hosts a reason names."""
+"""The maximum number of hosts listed for each rejection reason."""
 
 
 @dataclass(frozen=True)
 class Need:
-    """What a job wants of its host. `homes` are the hosts of its volumes, by the volume's name."""
+    """A job's requirements on its host. `volume_hosts` maps volume names to host IDs."""
 
     kind: Kind
     claim: Claim = field(default_factory=Claim)
@@ -29,31 +29,31 @@ class Need:
     homes: Mapping[str, str] = field(default_factory=dict)
     is_global: bool = False
     failures: Mapping[str, int] = field(default_factory=dict)
-    """Recent failures of this kind of job, by host."""
+    """The number of recent failures of this workload, by host ID."""
 
 
 def refusal(need: Need, host: Host) -> str:
-    """Return why a host cannot take the job, empty if it can."""
+    """Return why a host cannot run the job, or an empty string if it can."""
     facts, claim = host.facts, need.claim
     for volume, home in need.homes.items():
         if home != host.id:
             return f"volume {volume.removeprefix(need.kind[0] + '.')} is on {home}"
     if not facts.is_reachable:
-        return "does not answer"
-    if facts.is_draining and not need.is_global and not need.homes:  # neither of these can run elsewhere
+        return "is unreachable"
+    if facts.is_draining and not need.is_global and not need.homes:  # neither kind can run elsewhere
         return "is being drained"
     for name, value in need.tags.items():
         if facts.tags.get(name) != value:
             return f"has no tag {name}={value}"
     if claim.numbers and (taken := claim.numbers & host.numbers.keys()):
-        return f"port {min(taken)} is taken"
+        return f"port {min(taken)} is in use"
     if claim.memory_bytes and 0 < facts.memory_bytes < host.memory_bytes + claim.memory_bytes:
-        return f"has no {claim.memory_bytes // MIB} MiB of memory left"
+        return f"has less than {claim.memory_bytes // MIB} MiB of memory available"
     return ""
 
 
 def place(need: Need, hosts: Iterable[Host]) -> str | None:
-    """Return the id of the host to use, or `None` when none will do. The least loaded of `hosts` has to come first."""
+    """Return the ID of the best eligible host, or `None`. `hosts` must be sorted by ascending load."""
     best: Host | None = None
     lowest = (False, 0, 0)
     for host in hosts:
@@ -71,10 +71,11 @@ def is_suspect(need: Need, host: Host) -> bool:
 
 
 def evens_load(job: SeenJob, source: Host, target: Host, cpu_millis: Mapping[str, int]) -> bool:
-    """Return whether moving a job evens out the load of two hosts; `cpu_millis` is the lasting load by host.
+    """Return whether moving a job improves the balance of two hosts. `cpu_millis` is the steady load by host ID.
 
-    The source must stay ahead by one more such job, because a deploy alone can leave a gap of two. No move makes the
-    job's own kind less even, and each lowers the sum of load squared per CPU, so moves cannot go in circles.
+    After the move, the source must still be ahead by one such job, because a deployment alone can leave a gap of two. A
+    move never worsens the spread of the job's own workload. Each move lowers the sum of squared load per CPU, so moves
+    cannot cycle.
     """
     kind, weight = kind_of(job.group), job.claim.cpu_millis
     if target.by_kind.get(kind, 0) >= source.by_kind.get(kind, 0):
@@ -84,7 +85,7 @@ def evens_load(job: SeenJob, source: Host, target: Host, cpu_millis: Mapping[str
 
 
 def crowded(jobs: Sequence[SeenJob], need: Need, hosts: Iterable[Host]) -> SeenJob | None:
-    """Return the job of a group that should move: a host could have it that has at least two fewer of them."""
+    """Return the job of a group to move, if an eligible host runs at least two fewer of the group's jobs."""
     counts = Counter(job.host_id for job in jobs)
     if max(counts.values(), default=0) < 2:
         return None
@@ -96,11 +97,11 @@ def crowded(jobs: Sequence[SeenJob], need: Need, hosts: Iterable[Host]) -> SeenJ
 
 
 def why_none(need: Need, hosts: Iterable[Host]) -> str:
-    """Say for people why no host takes a job: `no node can take it: port 80 is taken (one, two)`."""
+    """Explain why no host is eligible, for example `no eligible node: port 80 is in use (one, two)`."""
     refused: defaultdict[str, list[str]] = defaultdict(list)
     hosts = list(hosts)
     homes = [host for host in hosts if host.id in need.homes.values()]
-    if len(set(need.homes.values())) == len(homes) == 1:  # the other nodes are no candidates
+    if len(set(need.homes.values())) == len(homes) == 1:  # no other node is a candidate
         names = ", ".join(sorted(name.removeprefix(need.kind[0] + ".") for name in need.homes))
         return f"it needs volume {names} on node {homes[0].id}: {refusal(need, homes[0])}"
     for host in hosts:
@@ -109,4 +110,4 @@ def why_none(need: Need, hosts: Iterable[Host]) -> str:
     for why, ids in sorted(refused.items()):
         more = f" and {len(ids) - NAMED_MAX} more" if len(ids) > NAMED_MAX else ""
         parts.append(f"{why} ({', '.join(sorted(ids)[:NAMED_MAX])}{more})")
-    return f"no node can take it: {'; '.join(parts)}" if parts else "there is no node"
+    return f"no eligible node: {'; '.join(parts)}" if parts else "no nodes are available"

@@ -28,7 +28,7 @@ from router.client import backend_ports, request_backend_ports
 log = logging.getLogger(__name__)
 
 PREFIX = "/ports/"
-"""Reservations by first port. Backups leave them out: they describe the routers of this cluster only."""
+"""Reservations by first port. Backups omit them because they describe the routers of this cluster only."""
 BLOCK_PORTS = 8
 
 

@@ -35,7 +35,7 @@ FAILURE_HOLD_S = 15.0
 
 
 class AppProblems:
-    """`waiting` returns the scheduler's reasons for not starting jobs, by app ID and group."""
+    """Publish app problems. `waiting` returns the scheduler's reasons for not starting jobs, by app ID and group."""
 
     def __init__(
         self,
@@ -110,7 +110,7 @@ class AppProblems:
         return max((port.check.start_timeout_s for port in process.ports), default=0.0) if process else 0.0
 
     def _count_failures(self, now_s: float) -> None:
-        """Record the jobs that ended by themselves since the last call. Earlier ones have no known age."""
+        """Record the unrequested exits since the last call. Exits before the first call have no known age."""
         ended = {job.spec.id: job for job in self._hosts.jobs() if job.status in ENDED}
         for id in ended.keys() - self._ended if self._ended is not None else ():
             job = ended[id]

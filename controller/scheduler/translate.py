@@ -1,8 +1,10 @@
-"""Makes a `JobSpec` of a formation's process type, and an `AppJob` of a host's job; pure, and the only such place.
+"""Translate process types to hostd's `JobSpec`, and hostd's `Job` to `AppJob`. All functions are pure.
 
-Environment, later wins: images (bottom first), release, process type, and the platform's own
-FLYNN_APP_ID, FLYNN_APP_NAME, FLYNN_RELEASE_ID, FLYNN_PROCESS_TYPE. hostd adds PORT, unless an app has chosen its own.
-Grants become bind mounts at the host's own paths, so that an address is true on both sides.
+A job's environment is merged in this order, with later values taking precedence: images (bottom first), the release,
+the process type, and the platform's FLYNN_APP_ID, FLYNN_APP_NAME, FLYNN_RELEASE_ID and FLYNN_PROCESS_TYPE. hostd adds
+PORT unless the app sets it.
+
+Grants are bind-mounted at their host paths, so that a socket address is valid both inside and outside the job.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 DEFAULT_RUN_DIR = "/run/hostd"
 ORIGIN_BOOTSTRAP = "bootstrap"
 SLUG_RUNNER = ("/bin/sh", "/app/.hostd/start")
-"""What buildpack puts into every slug: `… TYPE` becomes that process, `… -- COMMAND` any command, in the app's env."""
+"""The launcher in every slug. It runs a process type (`TYPE`) or a command (`-- COMMAND`) in the app's environment."""
 _GRANTED = {"discovery": "discovery", "hostd": "api", "tls": f"tls/{SERVICES_DIR}/{{app}}"}
 PLATFORM_CODE = "/opt/hostd"
 _RESERVED = frozenset({"app", "app_name", "release", "type", "origin"})
@@ -54,7 +56,7 @@ _STATES: Mapping[str, JobState] = {
 
 @dataclass(frozen=True, kw_only=True)
 class Place:
-    """The host that a job is made for."""
+    """The host that a job spec is built for."""
 
     host_id: str
     host_ip: str
@@ -62,7 +64,7 @@ class Place:
 
 
 def place_of(instance: Instance) -> Place:
-    """Read from a host's registration where its sockets are: `run_dir`, else its unix `url`."""
+    """Describe a registered host. Its run directory is taken from `run_dir`, or else from a Unix socket `url`."""
     run_dir = instance.meta.get("run_dir", "")
     parts = urlsplit(instance.meta.get("url", ""))
     if not run_dir and parts.scheme == "unix":
@@ -71,10 +73,10 @@ def place_of(instance: Instance) -> Place:
 
 
 def ports_of(app_name: str, type: str, process: ProcessType, *, tcp_services: Collection[str] = ()) -> tuple[Port, ...]:
-    """Return the ports of a process type: its own, or one for a web type, or none.
+    """Return the ports of a process type. A web type that declares none gets one default port.
 
-    A web type has to answer a request to be up, unless its release names another check, or a TCP route leads to it
-    (`tcp_services`): then it may speak any protocol.
+    By default, a web job is up once it responds to an HTTP request. This does not apply if the release configures
+    another check, or if the service is in `tcp_services`, because the target of a TCP route may use any protocol.
     """
     if not is_web(type):
         return process.ports
@@ -87,14 +89,14 @@ def ports_of(app_name: str, type: str, process: ProcessType, *, tcp_services: Co
 
 
 def _with_target(ports: tuple[Port, ...], chosen: str) -> tuple[Port, ...]:
-    """Lead the first port to the number that an app has in its own `PORT`, if that is one."""
+    """Forward the first port to the number in the app's own `PORT` variable, if that is a valid port."""
     if not ports or ports[0].number or not is_port(chosen):
         return ports
     return (msgspec.structs.replace(ports[0], target=int(chosen)), *ports[1:])
 
 
 def _is_plain(check: HealthCheck) -> bool:
-    """Return whether a release says nothing of how to see that a port serves, but for how long that may take."""
+    """Return whether a health check has only default settings, ignoring its start timeout."""
     return check == HealthCheck(start_timeout_s=check.start_timeout_s)
 
 
@@ -103,7 +105,7 @@ def layers_of(artifacts: Sequence[Artifact]) -> tuple[Layer, ...]:
 
 
 def config_of(artifacts: Sequence[Artifact]) -> ImageConfig:
-    """Merge what the artifacts ask for; the upper one wins where it says something."""
+    """Merge the artifacts' image configurations. Values that an upper artifact sets take precedence."""
     merged = ImageConfig()
     for artifact in artifacts:
         config = artifact.config
@@ -118,7 +120,7 @@ def config_of(artifacts: Sequence[Artifact]) -> ImageConfig:
 
 
 def has_runner(artifacts: Sequence[Artifact]) -> bool:
-    """Tell whether there is a slug with `SLUG_RUNNER`; what a Dockerfile made has none, but always a user."""
+    """Return whether a slug contains `SLUG_RUNNER`. Slugs built from a Dockerfile do not, and always set a user."""
     return any(each.kind == "slug" and not each.config.user for each in artifacts)
 
 
@@ -140,7 +142,7 @@ def _label_part(text: str, limit: int) -> str:
 
 
 def job_id(app_name: str, type: str, random_hex: str) -> str:
-    """Make a job's id, which people can recognise and which is also its host name."""
+    """Build a readable job ID, which is also the job's hostname."""
     return f"{_label_part(app_name, 28)}-{_label_part(type or 'run', 16) or 'job'}-{random_hex}"
 
 
@@ -182,7 +184,7 @@ def job_spec(
     origin: str = "",
     tcp_services: Collection[str] = (),
 ) -> JobSpec:
-    """Make the job of one process of a formation. The release must have the type."""
+    """Build the spec of one job of a formation. The release must define the process type."""
     process = release.processes[type]
     config = config_of(artifacts)
     labels = {"app": app.id, "app_name": app.name, "release": release.id, "type": type}
@@ -216,7 +218,7 @@ def job_spec(
 def one_off_spec(
     *, app: App, release: Release | None, new: NewJob, artifacts: Sequence[Artifact], place: Place, id: str
 ) -> JobSpec:
-    """Make a one-off job. The artifacts' entrypoint (a slug's: its runner) comes before the command."""
+    """Build the spec of a one-off job. The command is appended to the image's entrypoint or the slug's runner."""
     config = config_of(artifacts)
     release_id = release.id if release else ""
     inherited = dict(release.env) if release and new.inherits_env else {}
@@ -249,12 +251,12 @@ def one_off_spec(
 
 
 def state_of(job: Job) -> JobState:
-    """Say a host's job status in the controller's words: `up` is running and serving."""
+    """Map hostd's job status to the controller's job state. A job is `up` once it is running and healthy."""
     return "up" if job.status == "running" and job.is_up else _STATES[job.status]
 
 
 def actual_job(job: Job) -> AppJob:
-    """Show a host's job as a job of its app."""
+    """Convert a host's job to its representation in the controller's API."""
     labels = job.spec.labels
     return AppJob(
         id=job.spec.id,

@@ -1,14 +1,14 @@
-"""The leader's work on volumes: finding them on the hosts, moving them, and stopping jobs that use a replaced copy.
+"""Locate volumes on the hosts, move them, and stop jobs that use a replaced copy. Runs in the leading controller.
 
-A move has four steps. Each can be repeated, so a new leader continues where the old one stopped.
+A move has four steps. Each is idempotent, so a new leader continues where the old one stopped.
 
 1. Seal: the source host renames the volume to `NAME+ID.MOVE_ID`, which it does only when no job has it mounted. From
-   then on no job can mount it, not even one whose start was already on its way.
+   then on no job can mount it, not even one whose start request was already in flight.
 2. Copy: the target host pulls it, compares digests, syncs it, and only then names it `NAME+MOVE_ID`.
 3. Switch: one store write sets the record's ID to `MOVE_ID` and its host to the target. This is the commit point.
 4. The sealed original is deleted.
 
-A move that fails before step 3 is given up, and the original is renamed back as soon as its host answers.
+A move that fails before step 3 is aborted, and the original is renamed back as soon as its host is reachable.
 A replaced copy is deleted only while a host confirms that it has the current one, because it may be the last one left.
 """
 
@@ -33,17 +33,17 @@ from hostd.types import ENDED, Job, VolumeMove, VolumeName, VolumeRecord, Volume
 
 log = logging.getLogger(__name__)
 SURVEY_S = 5.0
-"""How often hosts are asked for their volumes. It is also done whenever a host or a volume record changes."""
+"""How often the hosts' volumes are listed. They are also listed whenever a host or a volume record changes."""
 PAUSE_S = 0.2
 HOST_TIMEOUT_S = 5.0
 HOSTS_KNOWN_S = 30.0
 
 
 def located(volume: VolumeRecord, inventory: Mapping[str, Collection[str]], node_state: NodeState) -> VolumeRecord:
-    """Return the record that matches what hosts have. `inventory` has the volume IDs of each host that answered. Pure.
+    """Return the record updated to match `inventory`, which holds the volume IDs of each responding host.
 
-    A copy on another host is adopted only if the recorded one is known to be lost. A host that is merely down may
-    still be writing to its own.
+    A copy on another host is adopted only if the recorded copy is known to be lost. A host that is merely down may
+    still be writing to its copy.
     """
     if volume.id in inventory.get(volume.host_id, ()):
         return replace(volume, state="ready")
@@ -66,7 +66,7 @@ def _is_replaced(job: Job, volumes: Mapping[str, VolumeRecord]) -> bool:
 
 
 class VolumeKeeper:
-    """Keeps the volume records and the hosts in agreement."""
+    """Reconcile the volume records with the volumes on the hosts."""
 
     def __init__(self, store: ControllerStore, wanted: Wanted, hosts: Hosts) -> None:
         self._store = store
@@ -75,7 +75,7 @@ class VolumeKeeper:
         self._moves: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Reconcile until cancelled."""
         surveyed, surveyed_s = None, 0.0
         async with asyncio.TaskGroup() as group:
             while True:
@@ -101,12 +101,12 @@ class VolumeKeeper:
                 async with asyncio.timeout(HOST_TIMEOUT_S):
                     # The job may be newer than what the watch has delivered.
                     if _is_replaced(job, await self._store.volumes(job.spec.labels["app"])):
-                        log.info("stop %s on %s: its volume is being moved or was replaced", job.spec.id, job.host_id)
+                        log.info("stopping %s on %s: its volume is being moved or was replaced", job.spec.id, job.host_id)
                         await self._hosts.stop(job.spec.id)
             except (ServiceError, TimeoutError) as error:
-                log.warning("stop %s: %s", job.spec.id, error)
+                log.warning("failed to stop %s: %s", job.spec.id, error)
 
-    # finding volumes
+    # Locating volumes
 
     async def _survey(self, volumes: Mapping[str, VolumeRecord], hosts: Collection[Host]) -> None:
         """Compare records with the hosts' volumes. The records were read first, so a new volume is not missed."""
@@ -127,10 +127,10 @@ class VolumeKeeper:
                 if after != volume and await self._store.swap_volumes((volume, after)):
                     log.info("volume %s on %s is %s", after.name_on_host, after.host_id or "no node", after.state)
             except ServiceError as error:
-                log.warning("volume %s: %s", volume.name_on_host, error.message)
+                log.warning("failed to reconcile volume %s: %s", volume.name_on_host, error.message)
 
     async def _unseal(self, volume: VolumeRecord, host: Host, sealed: VolumeName) -> None:
-        """Rename the original back if its move was given up.
+        """Rename the original back if its move was aborted.
 
         A volume is sealed only after its move was recorded, and move IDs are not reused. So if a record read after
         the sealed name was seen has the same ID and not that move, the move can never commit.
@@ -140,7 +140,7 @@ class VolumeKeeper:
             await host.client.rename_volume(str(sealed), now.name_on_host)
 
     async def _delete_obsolete(self, volume: VolumeRecord) -> dict[str, str]:
-        """Delete replaced copies; return those that have to be tried again."""
+        """Delete replaced copies. Return those whose deletion must be retried."""
         left = {}
         for name, host_id in volume.obsolete.items():
             try:
@@ -158,7 +158,7 @@ class VolumeKeeper:
             raise Unavailable(f"node {host_id} is down")
         return self._hosts.all[host_id]
 
-    # moving volumes
+    # Moving volumes
 
     def _supervise_moves(self, group: asyncio.TaskGroup) -> None:
         moving = {
@@ -179,18 +179,21 @@ class VolumeKeeper:
         log.info("moving volume %s from %s to %s", volume.name_on_host, volume.host_id, move.host_id)
         error = await self._copy_while_hosts_are_up(volume, move, str(sealed))
         if error:
-            log.warning("volume %s stays on %s: %s", volume.name_on_host, volume.host_id, error)
+            log.warning("failed to move volume %s from %s: %s", volume.name_on_host, volume.host_id, error)
             after = without_move(volume, error)
         else:
             obsolete = volume.obsolete | {str(sealed): volume.host_id}
             after = replace(volume, id=move.id, host_id=move.host_id, move=None, obsolete=obsolete)
         try:
             await self._store.swap_volumes((volume, after))
-        except ServiceError as failure:  # `_supervise_moves` starts it again
-            log.warning("the move of volume %s is retried: %s", volume.name_on_host, failure.message)
+        except ServiceError as failure:  # `_supervise_moves` restarts the move
+            log.warning("failed to record the move of volume %s, will retry: %s", volume.name_on_host, failure.message)
 
     async def _copy_while_hosts_are_up(self, volume: VolumeRecord, move: VolumeMove, sealed: str) -> str:
-        """Seal and copy; return why that failed, or an empty string. A host that loses power closes no connection."""
+        """Seal and copy the volume. Return an error message, or an empty string on success.
+
+        The hosts' registrations are polled because a host that loses power does not close its connections.
+        """
         copying = asyncio.ensure_future(self._copy(volume, move, sealed))
         try:
             while not (await asyncio.wait({copying}, timeout=PAUSE_S))[0]:
@@ -198,8 +201,8 @@ class VolumeKeeper:
                     return f"node {min(lost)} went down"
             copying.result()
         except DeadlineExceeded as error:  # its message names a local socket
-            log.warning("copy of volume %s: %s", volume.name_on_host, error.message)
-            return f"node {volume.host_id} or node {move.host_id} stopped answering during the copy"
+            log.warning("failed to copy volume %s: %s", volume.name_on_host, error.message)
+            return f"node {volume.host_id} or node {move.host_id} stopped responding during the copy"
         except ServiceError as error:
             return error.message
         finally:
@@ -219,10 +222,10 @@ class VolumeKeeper:
 
 
 async def _names_on(host: Host) -> list[VolumeName] | None:
-    """Return the volumes with an ID that a host has; `None` if it does not answer."""
+    """Return the names of a host's volumes that have an ID, or `None` if the host does not respond."""
     try:
         async with asyncio.timeout(HOST_TIMEOUT_S):
             return [name for volume in await host.client.volumes() if (name := parse_volume_name(volume.name))]
     except (ServiceError, TimeoutError) as error:
-        log.warning("cannot list the volumes of %s: %s", host.id, error)
+        log.warning("failed to list the volumes of %s: %s", host.id, error)
         return None

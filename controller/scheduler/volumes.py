@@ -1,4 +1,4 @@
-"""Identity and location of app volumes: creating, resetting and beginning to move them.
+"""Manage the identity and location of app volumes: create them, reset them and request moves.
 
 Invariant: a job mounts a volume only by the ID in its `VolumeRecord`, and only after the record left the state `new`.
 A host never creates a volume with an ID on mount. So a crash during creation leaves at most an empty volume that no job
@@ -34,7 +34,7 @@ def homes_of(records: Iterable[VolumeRecord]) -> dict[str, str]:
 
 
 def problem_of(volume: VolumeRecord, node_state: NodeState) -> str:
-    """Return why jobs cannot use a volume and what the operator can do; empty if they can."""
+    """Return why jobs cannot use a volume and how to recover, or an empty string if it is usable."""
     if not volume.has_data:
         return ""
     app, node = volume.app_name, volume.host_id
@@ -48,14 +48,14 @@ def problem_of(volume: VolumeRecord, node_state: NodeState) -> str:
     if node_state == "removed":
         return f"{subject} was on node {node}, which was removed. Join that machine again with its disk, {exits}"
     if volume.state == "missing":
-        return f"{subject} is missing from node {node}. Put back the disk that has it, {exits}"
+        return f"{subject} is missing from node {node}. Reattach its disk, {exits}"
     if node_state == "down":
         return f"{subject} is on node {node}, which is down. Start that node. If it is lost, {exits}"
     return ""
 
 
 def without_move(volume: VolumeRecord, error: str) -> VolumeRecord:
-    """Return the record after giving up its move. A copy that reached the target becomes obsolete."""
+    """Return the record with its move aborted. A copy that reached the target becomes obsolete."""
     if volume.move is None:
         return volume
     copy = str(VolumeName(volume.app_name, volume.name, volume.move.id))
@@ -63,7 +63,7 @@ def without_move(volume: VolumeRecord, error: str) -> VolumeRecord:
 
 
 def _renewed(volume: VolumeRecord, host_id: str, *, deletes_old: bool) -> VolumeRecord:
-    """Return the record of an empty volume that replaces `volume`. Without `deletes_old`, every older copy stays."""
+    """Return the record of an empty replacement for `volume`. Older copies are kept unless `deletes_old` is set."""
     old = {volume.name_on_host: volume.host_id} if volume.host_id else {}
     obsolete = volume.obsolete | old if deletes_old else {}
     return replace(volume, id=new_volume_id(), host_id=host_id, state="new", error="", obsolete=obsolete)
@@ -77,14 +77,14 @@ class Volumes:
         self._hosts = hosts
 
     def problem(self, records: Collection[VolumeRecord]) -> str:
-        """Return why one job cannot mount all of these volumes now; empty if it can."""
+        """Return why one job cannot mount all of these volumes now, or an empty string if it can."""
         for volume in records:
             if problem := problem_of(volume, self._hosts.node_state(volume.host_id)):
                 return problem
         placed = [each for each in records if each.has_data]
         if len({each.host_id for each in placed}) > 1:
             where = ", ".join(f"{each.name} on {each.host_id}" for each in placed)
-            return f"its volumes are on different nodes ({where}). Bring them together with `flynn volume move`"
+            return f"its volumes are on different nodes ({where}). Move them to one node with `flynn volume move`"
         return ""
 
     async def of_app(self, app: App) -> list[AppVolume]:
@@ -103,18 +103,19 @@ class Volumes:
             error=volume.error,
         )
 
-    # mounting
+    # Mounting
 
     async def attach(self, app: App, host_id: str, spec: JobSpec, names: Collection[str]) -> JobSpec:
-        """Return `spec` with the volumes `names` (`APPID.NAME`) under their names on the host; create new ones there.
+        """Return `spec` with the volumes `names` (`APPID.NAME`) mapped to their names on the host.
 
-        Raises `VolumeUnavailable`, or what the host or the store raised.
+        Volumes that do not exist yet are created on that host. Raises `VolumeUnavailable`, and propagates errors of the
+        host and the store.
         """
         if not names:
             return spec
         host = self._hosts.all.get(host_id)
         if host is None:
-            raise NotFound(f"host {host_id} is gone", retry=True)
+            raise NotFound(f"host {host_id} is no longer registered", retry=True)
         on_host = {name: (await self._ensure(app, name, host_id, host.client)).name_on_host for name in sorted(names)}
         mounts = tuple(replace(mount, name=on_host.get(mount.name, mount.name)) for mount in spec.volumes)
         return replace(spec, volumes=mounts)
@@ -138,14 +139,14 @@ class Volumes:
                 seen = replace(volume, state="missing") if volume.host_id == host_id else volume
                 elsewhere = f"volume {name} of app {app.name} is on node {volume.host_id}"
                 raise VolumeUnavailable(self.problem([seen]) or elsewhere)
-        raise Conflict(f"volume {name} of app {app.name} changes too fast", retry=True)
+        raise Conflict(f"volume {name} of app {app.name} is being modified concurrently", retry=True)
 
-    # checks before a release is created or deployed
+    # Checks before a release is created or deployed
 
     async def check_release(self, app: App, release: Release) -> None:
-        """Raise `Invalid` if a volume would be, or change between, one in the cluster and one per node.
+        """Raise `Invalid` if a volume would be both cluster-wide and per-node, or would switch between the two.
 
-        Either way, a process would find it empty.
+        In either case a process would find the volume empty.
         """
         current = await self._current(app)
         before, after = ownership.per_node_volumes(current), ownership.per_node_volumes(release)
@@ -155,7 +156,7 @@ class Volumes:
             name = min(changed).removeprefix(f"{app.id}.")
             raise Invalid(
                 f"volume {name} would start empty: a global process type has a separate volume on each node",
-                hint=f"flynn volume remove {name}, change the process type, then add a volume with another name",
+                hint=f"run `flynn volume remove {name}`, change the process type, then add a volume with another name",
             )
         for type, process in sorted(release.processes.items()):
             if not process.is_global and (shared := after & {mount.name for mount in process.volumes}):
@@ -163,11 +164,11 @@ class Volumes:
                 raise Invalid(
                     f"a global process type has a separate volume {name} on each node, "
                     f"so {type} would start on an empty one whenever it moves",
-                    hint="give each its own volume: flynn volume add NAME:PATH --type TYPE",
+                    hint="give each process type its own volume with `flynn volume add NAME:PATH --type TYPE`",
                 )
 
     async def check_deployable(self, app: App, release: Release, started: Mapping[str, int]) -> None:
-        """Raise `VolumeUnavailable` if a process that has to run needs a lost volume; waiting would not help."""
+        """Raise `VolumeUnavailable` if a process that must run needs a lost volume, because waiting would not help."""
         counts = (await self._store.formation(app.id, app.release_id)).processes | dict(started)
         volumes = await self._store.volumes(app.id)
         for type, process in release.processes.items():
@@ -179,26 +180,26 @@ class Volumes:
     async def _current(self, app: App) -> Release | None:
         return await self._store.release(app.id, app.release_id) if app.release_id else None
 
-    # operator commands
+    # Operator commands
 
     async def reset(self, app: App, name: str) -> None:
         """Replace a volume with an empty one. Raises `VolumeNotFound`, or `Conflict` during a move.
 
-        The old data is deleted only if it is reachable now. A copy that turns up later may be all that is left of it.
+        The old data is deleted only if it is reachable now. A copy that reappears later may be the only one left.
         """
         for _ in range(SWAP_TRIES):
             volume = _named(await self._store.volumes(app.id), app, name)
             if volume.move:
-                cancel = f"flynn volume move {name} {volume.host_id} cancels that"
+                cancel = f"run `flynn volume move {name} {volume.host_id}` to cancel the move"
                 raise Conflict(f"volume {name} is being moved to node {volume.move.host_id}", hint=cancel)
             is_reachable = volume.state != "missing" and self._hosts.node_state(volume.host_id) == "up"
             renewed = _renewed(volume, "", deletes_old=is_reachable or not volume.has_data)
             if await self._store.swap_volumes((volume, renewed)):
                 return
-        raise Conflict(f"volume {name} changes too fast", retry=True)
+        raise Conflict(f"volume {name} is being modified concurrently", retry=True)
 
     async def move(self, app: App, name: str, host_id: str) -> list[AppVolume]:
-        """Begin to move a volume, and all that share a process type with it; return those that are moving.
+        """Start moving a volume and all volumes that share a process type with it. Return the moving volumes.
 
         Raises `VolumeNotFound`, `VolumeUnavailable`, `NotFound` (no such node) or `Conflict`.
         """
@@ -212,7 +213,7 @@ class Volumes:
             changes = [(each, self._moved(each, host_id, users)) for each in group]
             if await self._store.swap_volumes(*changes):
                 return [self._shown(after) for _, after in changes if after.move]
-        raise Conflict(f"volume {name} changes too fast", retry=True)
+        raise Conflict(f"volume {name} is being modified concurrently", retry=True)
 
     def _moved(self, volume: VolumeRecord, host_id: str, users: Collection[ProcessType]) -> VolumeRecord:
         if volume.host_id == host_id:
@@ -222,21 +223,21 @@ class Volumes:
         if problem := self.problem([volume]):
             raise VolumeUnavailable(problem)
         if (state := self._hosts.node_state(host_id)) == "removed":
-            raise NotFound(f"no node {host_id[:80]!r}", hint="hostd nodes lists them")
+            raise NotFound(f"node {host_id[:80]!r} not found", hint="run `hostd nodes` to list the nodes")
         if state == "down":
-            raise Conflict(f"node {host_id[:80]} is down", hint="hostd nodes lists those that are up")
+            raise Conflict(f"node {host_id[:80]} is down", hint="run `hostd nodes` to see which nodes are up")
         facts = self._hosts.fleet.hosts[host_id].facts
         if facts.is_draining:
-            raise Conflict(f"node {host_id} is being drained", hint=f"hostd undrain {host_id}")
+            raise Conflict(f"node {host_id} is being drained", hint=f"run `hostd undrain {host_id}` first")
         if lacking := {tag for process in users for tag in process.tags.items()} - facts.tags.items():
             tag = "=".join(min(lacking))
-            raise Conflict(f"node {host_id} lacks the tag {tag}, which the volume's processes need", hint="hostd tag")
+            raise Conflict(f"node {host_id} lacks the tag {tag}, which the volume's processes need", hint="add the tag with `hostd tag`")
         return replace(volume, move=VolumeMove(host_id=host_id, id=new_volume_id()), error="")
 
 
 def _named(volumes: Mapping[str, VolumeRecord], app: App, name: str) -> VolumeRecord:
     if f"{app.id}.{name}" not in volumes:
-        raise VolumeNotFound(f"{app.name} has no volume {name[:80]!r} on any node", hint="flynn volume lists them")
+        raise VolumeNotFound(f"{app.name} has no volume {name[:80]!r} on any node", hint="run `flynn volume` to list the app's volumes")
     return volumes[f"{app.id}.{name}"]
 
 

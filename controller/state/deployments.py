@@ -1,7 +1,7 @@
-"""Keeps deployments in discovery's store, with their steps; a lock key allows one at a time for each app.
+"""Store deployments and their events. A lock key allows one deployment per app at a time.
 
-Every change that a deployment makes checks that lock, so of two controllers that both believe to lead only one
-gets further. Called by `deploy` and `api`.
+Every change that a deployment makes is guarded by that lock. If two controllers both believe that they lead, only one
+of them makes progress.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ PER_APP_MAX = 20
 
 
 class Deployments:
+    """The deployment records of all apps."""
+
     def __init__(self, store: ControllerStore) -> None:
         self._store = store
 
@@ -33,14 +35,14 @@ class Deployments:
         return sorted(found, key=lambda d: -d.created_at)
 
     async def get(self, deployment_id: str) -> Deployment:
-        """Raise `DeploymentNotFound` if there is none."""
+        """Return a deployment. Raises `DeploymentNotFound`."""
         found = await self._store.get(keyspace.deployment(deployment_id), Deployment)
         if found is None:
-            raise DeploymentNotFound(f"no deployment {deployment_id[:64]!r}", hint="flynn deployment lists them")
+            raise DeploymentNotFound(f"deployment {deployment_id[:64]!r} not found", hint="run `flynn deployment` to list deployments")
         return found[0]
 
     async def base_of(self, app_id: str, new_release_id: str) -> tuple[App, list[Formation], list[Compare]]:
-        """Return what a deployment is planned from, and the comparisons that hold while the plan is valid."""
+        """Return the app and formations to plan a deployment from, and guards that hold while they are unchanged."""
         app, revision = await self._store.app_at(app_id)
         found: list[Formation] = []
         unchanged = [compare_missing(keyspace.deploying(app_id)), compare_revision(keyspace.app(app_id), revision)]
@@ -51,9 +53,10 @@ class Deployments:
         return app, found, unchanged
 
     async def begin(self, app: App, deployment: Deployment, unchanged: Sequence[Compare]) -> bool:
-        """Record a deployment; `False` when `unchanged` does not hold.
+        """Record a deployment. Return `False` if the `unchanged` guards fail.
 
-        One for the deployer locks the app. One that had nothing to replace, and so has ended, moves it at once.
+        An unfinished deployment locks the app. One that had no jobs to replace is already finished, and switches the
+        app to the new release immediately.
         """
         writes: list[Operation] = [Put(keyspace.deploying(app.id), deployment.id.encode())]
         if deployment.finished_at:
@@ -73,18 +76,18 @@ class Deployments:
         return done.succeeded
 
     def event(self, deployment: Deployment, status: DeploymentStatus, **details: str) -> Put:
-        """Make the write that records one step of a deployment; `details` are further fields of its event."""
+        """Build the write that records a deployment event. `details` are additional fields of the event."""
         now = clock.now_s()
         event = DeploymentEvent(deployment_id=deployment.id, status=status, at=now, **details)
         name = f"{int(now * 1e6):017d}-{secrets.token_hex(2)}"
         return Put(keyspace.deployment_events(deployment.id) + name, encode(event))
 
     async def add_events(self, deployment: Deployment, events: Sequence[Put]) -> None:
-        """Record steps, unless the app was deleted meanwhile."""
+        """Record events, unless the app has been deleted."""
         await self._store.raw.txn([compare_exists(keyspace.deployment(deployment.id))], list(events))
 
     async def finish(self, deployment: Deployment, *, release_id: str = "", error: str = "") -> None:
-        """Record the end, unlock the app and, with `release_id`, make that release current; remove empty formations."""
+        """Record the result, unlock the app and remove empty formations. Make `release_id` current if it is set."""
         status: DeploymentStatus = "failed" if error else "complete"
         ended = msgspec.structs.replace(deployment, status=status, error=error, finished_at=clock.now_s())
         lock = keyspace.deploying(deployment.app_id)
@@ -108,10 +111,10 @@ class Deployments:
             if done.succeeded:
                 return
             await self._store.explain(app.id, deployment.id)
-        raise Conflict("this app changes too fast", retry=True)
+        raise Conflict("the app is being modified concurrently", retry=True)
 
     async def steps(self, deployment_id: str) -> AsyncIterator[DeploymentEvent]:
-        """Yield a deployment's events from the first; ends with the last."""
+        """Yield a deployment's events from the beginning until it completes or fails."""
         await self.get(deployment_id)
         async for change in self._store.raw.watch(keyspace.deployment_events(deployment_id)):
             if change.value is None:

@@ -1,7 +1,7 @@
-"""Names the keys of the controller's state in discovery's store.
+"""The layout of the controller's keys in the store.
 
-The scheduler and the deployer watch `/controller/wanted/`; what never changes (releases, artifacts), and what only
-people read, is beside it.
+The desired state is under `/controller/desired/`, so that one watch covers it. Immutable records (releases and
+artifacts) and informational records are outside that prefix.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from hostd.types import APP_VOLUMES, CONTROLLER_LEADER
 
 ROOT = "/controller/"
-WANTED = ROOT + "wanted/"
+WANTED = ROOT + "desired/"
 APPS = WANTED + "apps/"
 FORMATIONS = WANTED + "formations/"
 DEPLOYMENTS = WANTED + "deployments/"
@@ -29,7 +29,7 @@ EVENTS = ROOT + "events/"
 RESTORING = ROOT + "restoring/"
 LEADER = CONTROLLER_LEADER
 WAITING = ROOT + "waiting"
-"""By app and process type: why no node takes its jobs, as the leading controller saw it last."""
+"""The leader's latest reasons why jobs cannot be placed, by app ID and process type."""
 
 
 def app(app_id: str) -> str:
@@ -53,7 +53,7 @@ def release(app_id: str, release_id: str) -> str:
 
 
 def outcomes(app_id: str, release_id: str = "") -> str:
-    """The prefix of an app's outcomes, or of a release's two keys `served` and `failed`."""
+    """Return the prefix of an app's release outcomes, or of one release's `served` and `failed` keys."""
     return f"{OUTCOMES}{app_id}/" + (f"{release_id}/" if release_id else "")
 
 
@@ -82,7 +82,7 @@ def deployment(deployment_id: str) -> str:
 
 
 def deploying(app_id: str) -> str:
-    """The lock that lets one deployment per app run; its value is the deployment's id."""
+    """Return the key of an app's deployment lock. Its value is the ID of the running deployment."""
     return DEPLOYING + app_id
 
 
@@ -91,12 +91,12 @@ def deployment_events(deployment_id: str) -> str:
 
 
 def deleted(app_id: str) -> str:
-    """The mark of a deleted app, kept until its last job has ended."""
+    """Return the key of a deleted app's tombstone, which is kept until the app has been cleaned up."""
     return DELETED + app_id
 
 
 def restoring(app_id: str) -> str:
-    """The journal of an app's unfinished restore."""
+    """Return the key of the journal of an app's unfinished restore."""
     return RESTORING + app_id
 
 

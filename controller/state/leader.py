@@ -1,6 +1,6 @@
 """Elect the one controller that schedules and deploys, and fence everything that it does.
 
-The leader holds `keys.LEADER`, bound to a lease. A leader that stops releases the key. If it was killed, another
+The leader holds `keyspace.LEADER`, bound to a lease. A leader that stops releases the key. If it was killed, another
 controller takes the key as soon as the host reports that the leader's job has ended, or when the lease expires.
 
 The lease ID is the fencing token of the term. Every task started inside `Leadership.held` inherits the term through a
@@ -49,7 +49,7 @@ class Term:
     lost: asyncio.Event = field(default_factory=asyncio.Event)
 
     def end(self, reason: str) -> None:
-        """End the term for good. Only the first reason is logged."""
+        """End the term permanently. Only the first reason is logged."""
         if not self.lost.is_set():
             log.warning("stepping down as leader: %s", reason)
             self.lost.set()
@@ -126,7 +126,7 @@ class Leadership:
     async def held(self) -> AsyncIterator[Term]:
         """Wait until elected and yield the term. Tasks started in the block are fenced. Leaving releases the key."""
         term = await self._win()
-        log.info("%s leads", self._holder)
+        log.info("%s is now the leader", self._holder)
         try:
             async with asyncio.TaskGroup() as group:
                 upkeep = [
@@ -186,7 +186,7 @@ class Leadership:
         return Term(lease, sent_s + VALID_S)
 
     async def _renew(self, term: Term) -> None:
-        """Extend the term while it holds the key. After a failed write, that also takes a write that succeeds."""
+        """Extend the term while it holds the key. After a failed write, renewal also requires a successful write."""
         pause_s = RENEW_S
         while True:
             await asyncio.sleep(pause_s)
@@ -207,7 +207,7 @@ class Leadership:
                 pause_s = RETRY_S
 
     async def _supervise(self, term: Term) -> None:
-        """End the term when it runs out, even if a renewal hangs, or when a healthier controller can take over."""
+        """End the term when it expires, even if a renewal hangs, or when a healthier controller can take over."""
         keep_until_s = clock.monotonic_s() + (LAST_RESORT_S if self._reason_to_defer() else 0.0)
         while term.is_valid():
             if clock.monotonic_s() >= keep_until_s and (reason := self._reason_to_defer()):

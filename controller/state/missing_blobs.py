@@ -1,6 +1,6 @@
-"""Finds blobs that an app needs and no blob store has: its current slug, its git bundles and its Git LFS objects.
+"""Find blobs that an app needs and no blob store has: its current slug, its git bundles and its Git LFS objects.
 
-Slugs of older releases are not reported, because nothing could bring them back and the app works without them.
+Slugs of older releases are not reported, because nothing could restore them and the app works without them.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class _Repository(msgspec.Struct):
 
 
 def find_missing(records: Mapping[str, bytes], stored: Collection[str]) -> list[Condition]:
-    """Return one condition for each app and kind of blob that is not among the digests `stored`. Pure.
+    """Return one condition for each app and kind of blob that is not among the digests `stored`.
 
     `records` are keys of the store with their values: at least the apps, their current releases, the artifacts and
     the repositories.
@@ -64,7 +64,7 @@ def find_missing(records: Mapping[str, bytes], stored: Collection[str]) -> list[
 
 
 def needed_blobs(app: App, records: Mapping[str, bytes]) -> dict[str, list[str]]:
-    """Return the digests that an app needs, by kind: `slug`, `git repository` and `Git LFS objects`. Pure."""
+    """Return the digests that an app needs, by kind: `slug`, `git repository` and `Git LFS objects`."""
     needed: dict[str, list[str]] = {}
     if release := records.get(keyspace.release(app.id, app.release_id)):
         values = (records.get(keyspace.artifact(id)) for id in msgspec.json.decode(release, type=Release).artifact_ids)
@@ -89,7 +89,7 @@ async def read_records(store: Store) -> dict[str, bytes]:
 
 
 class MissingBlobs:
-    """Publishes the missing blobs for `hostd doctor`."""
+    """Publish the missing blobs for `hostd doctor`."""
 
     def __init__(self, store: Store, services: Services, tls: TlsFiles) -> None:
         self._store = store
@@ -106,11 +106,12 @@ class MissingBlobs:
                 log.info("failed to check for missing blobs: %s", error.message)
 
     async def check(self) -> None:
-        """Bring `PROBLEMS_KEY` up to date. Raises `ServiceError`: the store or a blob store does not answer."""
-        records = await read_records(self._store)  # first: a blob is stored before a record names it
+        """Update `PROBLEMS_KEY`. Raises `ServiceError` if the store or a blob store is unreachable."""
+        # Read the records first, because a blob is stored before a record refers to it.
+        records = await read_records(self._store)
         missing = find_missing(records, await self._stored())
         before = await self._store.get(PROBLEMS_KEY)
-        if missing:  # the lease keeps the report out of backups, and ends it if no controller checks any more
+        if missing:  # The lease excludes the report from backups, and expires it if the checks stop.
             lease = await self._store.lease_grant(int(4 * CHECK_INTERVAL_S))
             await self._store.put(PROBLEMS_KEY, msgspec.json.encode(missing), lease=lease)
         elif before:

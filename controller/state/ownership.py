@@ -1,8 +1,8 @@
-"""Says which app owns a volume or a service, by its name; pure.
+"""Determine from its name which app owns a volume or a service. All functions are pure.
 
-An app's volume is `APPID.NAME` in its releases, its service `APP-web` or `APP--NAME`, so no other app can name them.
-The service names of the platform's own apps are bare: they do not contain an owner.
-An app keeps the bare service names that its releases have.
+A volume is named `APPID.NAME` in releases, and a service `APP-web` or `APP--NAME`, so no other app can refer to them.
+The platform's own services have bare names, which do not identify an owner. An app may keep using the bare service
+names that its existing releases have.
 """
 
 from __future__ import annotations
@@ -17,26 +17,26 @@ from discovery.wire.errors import Invalid
 from hostd.types import VolumeMount
 
 SYSTEM_PORTS = frozenset({22, 53, 80, 443, 1111, 1113, 1114, 1115, 2222, 4001})
-"""Of the host: ssh, DNS, the router, discovery, hostd (API, joining, peers) and git."""
+"""Ports that the host uses: SSH, DNS, the router, discovery, hostd (API, join, peers) and git."""
 JOB_PORTS_LOW = 55000
 _NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
 
 
 def is_of(app_id: str, name: str) -> bool:
-    """Tell whether a volume has the name of one of the app's own."""
+    """Return whether a volume name belongs to the app."""
     return name.startswith(f"{app_id}.")
 
 
 def own_volumes(app_id: str, mounts: Iterable[VolumeMount], *, size_bytes: int = 0) -> tuple[VolumeMount, ...]:
-    """Return the mounts under the names of the app's own volumes, and with `size_bytes` where none is asked for.
+    """Return the mounts with app-qualified volume names. `size_bytes` is the default size.
 
-    Raises `Invalid`.
+    Raises `Invalid` for a malformed name.
     """
 
     def own(name: str) -> str:
         plain = name.removeprefix(f"{app_id}.")
         if not _NAME.fullmatch(plain):
-            raise Invalid(f"volume name {name[:80]!r}", hint="1 to 63 lowercase letters, digits, dots and dashes")
+            raise Invalid(f"invalid volume name {name[:80]!r}", hint="use 1 to 63 lowercase letters, digits, dots and dashes")
         return f"{app_id}.{plain}"
 
     return tuple(
@@ -58,15 +58,15 @@ def services_of(releases: Iterable[Release]) -> frozenset[str]:
 
 
 def is_own_service(app: App, name: str) -> bool:
-    """Tell whether the name can only be that of the app's service: no app's name has two dashes in a row."""
+    """Return whether a service name belongs to the app. This is unambiguous because app names cannot contain `--`."""
     return name == service_name(app.name, "web") or name.startswith(f"{app.name}--")
 
 
 def check_services(names: Iterable[str], app: App, bare: Collection[str]) -> None:
-    """Raise `Invalid` for a service that is neither the app's own nor among the `bare` ones that it had before."""
+    """Raise `Invalid` for a service name that neither belongs to the app nor is among its existing `bare` names."""
     for name in sorted(names):
         if not is_own_service(app, name) and name not in bare:
             raise Invalid(
-                f"service {name[:80]!r} is not one of {app.name}",
-                hint=f"its services are {service_name(app.name, 'web')} and {service_name(app.name, 'NAME')}",
+                f"service {name[:80]!r} does not belong to app {app.name}",
+                hint=f"use {service_name(app.name, 'web')} or {service_name(app.name, 'NAME')}",
             )

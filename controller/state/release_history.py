@@ -1,4 +1,4 @@
-"""Rollbacks and the history of releases; pure.
+"""Plan rollbacks and describe the differences between releases. All functions are pure.
 
 A rollback is a new release with the code and variables of an earlier one. Volumes, limits, health checks and
 placement belong to the app, so they are taken from its current release.
@@ -14,7 +14,7 @@ from controller.types import ProcessType, Release
 
 
 def target(releases: Iterable[Release], current: Release) -> Release | None:
-    """Return the last release that served before `current`. After a rollback, go on from the release it restored."""
+    """Return the last release that served before `current`, or before the release that `current` rolled back to."""
     limit = current.rollback_to or current.number
     served = [each for each in releases if each.outcome == "served" and each.artifact_ids and each.number < limit]
     return max(served, key=lambda each: each.number, default=None)
@@ -24,7 +24,7 @@ def processes(old: Release, current: Release) -> dict[str, ProcessType]:
     """Return the process types of `old` with the settings of `current`.
 
     A type that `current` lacks keeps its own limits and volumes, and gains the volumes that all current types share.
-    Global types are left out of that sharing, because their volumes are separate on each node.
+    Global types are excluded from that sharing, because their volumes are separate on each node.
     """
     first, *others = [process.volumes for process in current.processes.values() if not process.is_global] or [()]
     shared = tuple(mount for mount in first if all(mount in mounts for mounts in others))
@@ -56,7 +56,7 @@ def changed_variables(before: Release, after: Release) -> list[str]:
 
 
 def reason(release: Release, base: Release | None) -> str:
-    """Say why a release was created, from how it differs from the release that was current."""
+    """Describe why a release was created, based on how it differs from the release that was current."""
     base = base or replace(release, artifact_ids=(), env={}, processes={})
     if release.artifact_ids != base.artifact_ids:
         return "push" if "git.commit" in release.meta else "new code"

@@ -1,7 +1,7 @@
-"""Keeps the controller's records in discovery's store: typed reads, and writes by compare-and-swap.
+"""Read and write the controller's records in the store, with typed reads and compare-and-swap writes.
 
-A change and its `Event` are one transaction. Rules between records (no name twice) are checked here, single records
-before, by `admit`. Called by `api`, `deployments` and `scheduler.loop`.
+A change and its `Event` are written in one transaction. Constraints that span records, such as unique names, are
+enforced here. Individual records are checked beforehand by `validation`.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ T = TypeVar("T")
 EVENTS_MAX = 1000
 CACHE_MAX = 512
 VOLUME_BYTES = 10240 * MIB
-"""How much an app's volume can hold when its release does not say."""
+"""The size of an app's volume if its release does not specify one."""
 SWAP_TRIES = 20
 
 
@@ -51,12 +51,12 @@ encode = msgspec.json.encode
 
 
 def new_id() -> str:
-    """Make an identifier: 128 random bits, hex."""
+    """Return a new ID of 128 random bits in hex."""
     return secrets.token_hex(16)
 
 
 def event_put(kind: str, app_id: str = "", object_id: str = "", data: Any = None) -> Put:
-    """Make the write that records an event; its id is the store's revision, known only when read."""
+    """Build the write that records an event. The event's ID is the store revision, which is filled in on read."""
     now = clock.now_s()
     event = Event(
         id=0, at=now, kind=kind, app_id=app_id, object_id=object_id, data=msgspec.to_builtins(data) if data else {}
@@ -65,7 +65,7 @@ def event_put(kind: str, app_id: str = "", object_id: str = "", data: Any = None
 
 
 def outcome_put(app_id: str, release_id: str, error: str = "") -> Put:
-    """Make the write that records that a release served, or with `error` that it failed."""
+    """Build the write that records a release's outcome: failed if `error` is set, otherwise served."""
     key = keyspace.outcomes(app_id, release_id) + ("failed" if error else "served")
     return Put(key, encode(error.partition("\n")[0].removesuffix("; its last lines:")[:300]))
 
@@ -75,7 +75,7 @@ def event_from(value: bytes, revision: int) -> Event:
 
 
 def without_deployments(deployments: Iterable[Deployment]) -> list[Operation]:
-    """Make the writes that remove deployments with their events."""
+    """Build the writes that delete deployments and their events."""
     return [
         operation
         for each in deployments
@@ -87,14 +87,14 @@ def without_deployments(deployments: Iterable[Deployment]) -> list[Operation]:
 
 
 class ControllerStore:
-    """The records of one cluster."""
+    """Typed access to the controller's records of one cluster."""
 
     def __init__(self, store: Store, *, volume_bytes: int = VOLUME_BYTES) -> None:
         self.raw = store
         self._volume_bytes = volume_bytes
         self._cache: dict[str, Any] = {}
 
-    # reading
+    # Generic access
 
     async def get(self, key: str, into: type[T]) -> tuple[T, int] | None:
         """Return a record and the revision at which it was last written."""
@@ -117,32 +117,35 @@ class ControllerStore:
         return cached
 
     async def _add(self, key: str, record: Any, event: Put) -> bool:
-        """Write a new record with its event; `False`: there is one already."""
+        """Write a new record and its event. Return `False` if the key already exists."""
         return (await self.raw.txn([compare_missing(key)], [Put(key, encode(record)), event])).succeeded
 
-    # apps
+    # Apps
 
     async def apps(self) -> list[App]:
         return sorted(await self.list_of(keyspace.APPS, App), key=lambda app: app.name)
 
     async def app(self, app: str) -> App:
-        """Return an app by name or id. Raises `AppNotFound`."""
+        """Return an app by name or ID. Raises `AppNotFound`."""
         named = await self.raw.get(keyspace.app_name(app))
         found = await self.get(keyspace.app(named.value.decode() if named else app), App)
         if found is None:
             shown = app if len(app) <= 60 else app[:57] + "..."
-            raise AppNotFound(f"no app {shown!r}", hint="flynn apps lists them, flynn create NAME makes one")
+            raise AppNotFound(f"app {shown!r} not found", hint="run `flynn apps` to list apps, or `flynn create NAME` to create one")
         return found[0]
 
     async def app_at(self, app_id: str) -> tuple[App, int]:
-        """Return an app that was there a moment ago, and the revision of its record. Raises `AppNotFound`."""
+        """Return an app by ID, with the revision of its record. Raises `AppNotFound` if it has been deleted."""
         found = await self.get(keyspace.app(app_id), App)
         if found is None:
-            raise AppNotFound("the app was deleted meanwhile")
+            raise AppNotFound("the app has been deleted")
         return found
 
     async def create_app(self, app: App) -> App:
-        """Add an app; the same id and name again is the same app. Raises `AppExists`, also for another app's id."""
+        """Create an app. Repeating the call with the same ID and name returns the existing app.
+
+        Raises `AppExists` if another app uses the name or the ID, as either its name or its ID.
+        """
         done = await self.raw.txn(
             [compare_missing(key(text)) for key in (keyspace.app, keyspace.app_name) for text in (app.id, app.name)],
             [
@@ -156,12 +159,15 @@ class ControllerStore:
         known = await self.get(keyspace.app(app.id), App)
         if known is not None and known[0].name == app.name:
             return known[0]
-        raise AppExists(f"an app named {app.name} exists already", hint="choose another name, or use that app with -a")
+        raise AppExists(f"an app named {app.name} already exists", hint="choose another name, or use that app with -a")
 
     async def change_app(
         self, app_id: str, change: Callable[[App], App], *, is_between_deployments: bool = False
     ) -> App:
-        """Change an app by compare-and-swap. Raises `DeploymentInProgress` if it has to be between deployments."""
+        """Update an app by compare-and-swap.
+
+        With `is_between_deployments`, raises `DeploymentInProgress` if the app is being deployed.
+        """
         key = keyspace.app(app_id)
         guards = [compare_missing(keyspace.deploying(app_id))] if is_between_deployments else []
         for _ in range(SWAP_TRIES):
@@ -172,10 +178,10 @@ class ControllerStore:
                 return after
             if guards:
                 await self.explain(app_id, "")
-        raise Conflict(f"{key} changes too fast", retry=True)
+        raise Conflict(f"app {app_id} is being modified concurrently", retry=True)
 
     async def delete_app(self, app: App) -> int:
-        """Remove an app's records, but not its routes; its jobs end soon after. Return how many releases it had."""
+        """Delete an app's records, except its routes, and return its number of releases. Its jobs stop later."""
         releases = await self.releases(app.id)
         deployments = [d for d in await self.list_of(keyspace.DEPLOYMENTS, Deployment) if d.app_id == app.id]
         done = await self.raw.txn(
@@ -195,7 +201,7 @@ class ControllerStore:
             ],
         )
         if not done.succeeded:
-            raise AppNotFound(f"no app {app.name!r}")
+            raise AppNotFound(f"app {app.name!r} not found")
         return len(releases)
 
     async def reset_repository(self, app: App) -> None:
@@ -204,13 +210,13 @@ class ControllerStore:
         empty = Put(REPOSITORY_KEY_PREFIX + app.id, encode({"bundles": [], "head": "refs/heads/main"}))
         writes = [empty, event_put("repository_deleted", app.id, app.id)]
         if not (await self.raw.txn([compare_missing(PUSH_KEY_PREFIX + app.id)], writes)).succeeded:
-            raise Conflict(f"a push to {app.name} is in progress", hint="try again when it has ended")
+            raise Conflict(f"a push to {app.name} is in progress", hint="try again when it has finished")
 
     async def bury(self, app_id: str) -> None:
-        """Forget a deleted app: its last job has ended, its volumes are removed."""
+        """Remove a deleted app's tombstone and volume records, once its jobs and volumes are gone."""
         await self.raw.txn([], [Delete(keyspace.deleted(app_id)), Delete(keyspace.volumes(app_id), is_prefix=True)])
 
-    # artifacts and releases
+    # Artifacts and releases
 
     async def create_artifact(self, artifact: Artifact) -> Artifact:
         event = event_put("artifact", "", artifact.id, {"kind": artifact.kind})
@@ -218,17 +224,17 @@ class ControllerStore:
         return artifact if is_new else await self.artifact(artifact.id)
 
     async def artifact(self, artifact_id: str) -> Artifact:
-        """Raise `ArtifactNotFound` if there is none."""
+        """Return an artifact. Raises `ArtifactNotFound`."""
         found = await self._immutable(keyspace.artifact(artifact_id), Artifact)
         if found is None:
-            raise ArtifactNotFound(f"no artifact {artifact_id[:64]!r}")
+            raise ArtifactNotFound(f"artifact {artifact_id[:64]!r} not found")
         return found
 
     async def all_artifacts(self) -> list[Artifact]:
         return await self.list_of(keyspace.ARTIFACTS, Artifact)
 
     async def forget_slugs(self, candidates: Collection[str]) -> int:
-        """Forget those of the `candidates` that are slugs which no release uses; return how many."""
+        """Delete the `candidates` that are slugs and that no release uses. Return their number."""
         used = await self._used_artifacts()
         artifacts = await self.all_artifacts()
         gone = [a for a in artifacts if a.kind == "slug" and a.id not in used and a.id in candidates]
@@ -237,7 +243,8 @@ class ControllerStore:
             self._cache.pop(keyspace.artifact(artifact.id), None)
         used = await self._used_artifacts() if gone else used
         for artifact in gone:
-            if artifact.id in used:  # by a release made in between; a later one is refused
+            # A release was created concurrently. Any later one is rejected by `create_release`.
+            if artifact.id in used:
                 await self.raw.put(keyspace.artifact(artifact.id), encode(artifact))
         return len(gone)
 
@@ -266,16 +273,16 @@ class ControllerStore:
         return [with_outcome(release) for release in await self.releases(app_id)]
 
     def own_volumes(self, app_id: str, mounts: Sequence[VolumeMount]) -> tuple[VolumeMount, ...]:
-        """Return the mounts with the names of the app's own volumes, see `owned`. Raises `Invalid`."""
+        """Return the mounts with app-qualified volume names and default sizes. Raises `Invalid`."""
         return ownership.own_volumes(app_id, mounts, size_bytes=self._volume_bytes)
 
     async def check_services(self, app: App, names: Collection[str]) -> None:
-        """Refuse services of other apps: whoever registers a service receives its traffic. Raises `Invalid`."""
+        """Raise `Invalid` for another app's service name, because registering a service diverts its traffic."""
         has_bare = not all(ownership.is_own_service(app, name) for name in names)
         ownership.check_services(names, app, ownership.services_of(await self.releases(app.id)) if has_bare else ())
 
     async def release(self, app_id: str, release: str) -> Release:
-        """Return a release by id or `vN`. Raises `ReleaseNotFound`."""
+        """Return a release by ID or by version (`vN`). Raises `ReleaseNotFound`."""
         if release.startswith("v") and release[1:].isdecimal():
             number = int(release[1:])
             for candidate in await self.releases(app_id):
@@ -285,10 +292,10 @@ class ControllerStore:
             found = await self._immutable(keyspace.release(app_id, release), Release)
             if found is not None:
                 return found
-        raise ReleaseNotFound(f"no release {release[:64]!r}", hint="flynn release list shows them")
+        raise ReleaseNotFound(f"release {release[:64]!r} not found", hint="run `flynn release list` to list releases")
 
     async def create_release(self, release: Release) -> Release:
-        """Add a release under the app's next number; the same id again is the same release."""
+        """Create a release with the app's next number. Repeating the call with the same ID returns the same release."""
         key = keyspace.release(release.app_id, release.id)
         counter = keyspace.release_number(release.app_id)
         for _ in range(SWAP_TRIES):
@@ -315,11 +322,14 @@ class ControllerStore:
             await self.app_at(release.app_id)
             for id in release.artifact_ids:
                 if await self.raw.get(keyspace.artifact(id)) is None:
-                    raise ArtifactNotFound(f"artifact {id[:64]} was removed: no release had it", hint="push again")
-        raise Conflict("releases of this app come too fast", retry=True)
+                    raise ArtifactNotFound(f"artifact {id[:64]} was removed because no release used it", hint="push again")
+        raise Conflict("too many releases of this app are being created concurrently", retry=True)
 
     async def remove_release(self, app: App, release_id: str) -> bool:
-        """Remove a release, unless the app changed since, or runs or deploys it now; tell whether it is gone."""
+        """Delete a release and return whether it was deleted.
+
+        The release is kept if it is scaled up, if a deployment is in progress, or if `app` is out of date.
+        """
         now = await self.get(keyspace.app(app.id), App)
         formation, revision = await self.formation_at(app.id, release_id)
         if now is None or now[0] != app or formation.processes:
@@ -340,17 +350,17 @@ class ControllerStore:
         self._cache.pop(keyspace.release(app.id, release_id), None)
         return done.succeeded
 
-    # formations
+    # Formations
 
     async def formations(self, app_id: str) -> list[Formation]:
         return await self.list_of(keyspace.formations(app_id), Formation)
 
     async def formation(self, app_id: str, release_id: str) -> Formation:
-        """Return the formation of a release; one that was never scaled is empty."""
+        """Return the formation of a release. It is empty if the release was never scaled."""
         return (await self.formation_at(app_id, release_id))[0]
 
     async def formation_at(self, app_id: str, release_id: str) -> tuple[Formation, int]:
-        """Return it with the revision of its record, 0 if there is none."""
+        """Return a formation and the revision of its record, which is 0 if there is no record."""
         found = await self.get(keyspace.formation(app_id, release_id), Formation)
         return found or (Formation(app_id=app_id, release_id=release_id), 0)
 
@@ -362,7 +372,10 @@ class ControllerStore:
         *,
         deployment_id: str = "",
     ) -> Formation:
-        """Change counts by compare-and-swap: for the deployment that is in progress, or while none is."""
+        """Update process counts by compare-and-swap.
+
+        Raises `DeploymentInProgress` unless `deployment_id` holds the app's lock, or is empty and the app is unlocked.
+        """
         key, lock = keyspace.formation(app_id, release_id), keyspace.deploying(app_id)
         guard = compare_value(lock, deployment_id.encode()) if deployment_id else compare_missing(lock)
         for _ in range(SWAP_TRIES):
@@ -378,10 +391,10 @@ class ControllerStore:
             if done.succeeded:
                 return formation
             await self.explain(app_id, deployment_id)
-        raise Conflict("this formation changes too fast", retry=True)
+        raise Conflict("the formation is being modified concurrently", retry=True)
 
     async def set_waiting(self, waiting: dict[str, dict[str, str]]) -> None:
-        """Tell why jobs wait, by app and process type."""
+        """Publish why jobs are waiting, by app ID and process type."""
         await self.raw.put(keyspace.WAITING, encode(waiting))
 
     async def waiting(self, app_id: str) -> dict[str, str]:
@@ -390,13 +403,13 @@ class ControllerStore:
         return found[0].get(app_id, {}) if found else {}
 
     async def explain(self, app_id: str, deployment_id: str) -> None:
-        """Raise the reason why a guarded write failed; return if another write was merely faster."""
+        """Raise the error that explains a failed guarded write. Return if the write only lost a race."""
         lock = await self.raw.get(keyspace.deploying(app_id))
         holder = lock.value.decode() if lock else ""
         if holder != deployment_id:
             raise DeploymentInProgress(
-                "a deployment of this app is in progress" if holder else "this deployment is over",
-                hint="flynn deployment shows it; try again when it is done",
+                "a deployment of this app is in progress" if holder else "this deployment has already finished",
+                hint="check it with `flynn deployment`, and try again when it has finished",
                 deployment_id=holder,
             )
         await self.app_at(app_id)
@@ -416,20 +429,20 @@ class ControllerStore:
             found = await self.get(keyspace.ssh_key(fingerprint.lower().removeprefix("md5:")), SshKey)
             if found is not None:
                 return found[0]
-        raise SshKeyNotFound(f"no SSH key {fingerprint[:80]}", hint="flynn key list shows the registered ones")
+        raise SshKeyNotFound(f"SSH key {fingerprint[:80]} not found", hint="run `flynn key list` to list the registered keys")
 
     async def add_ssh_key(self, key: SshKey) -> SshKey:
-        """Raise `SshKeyExists` when it is registered already."""
+        """Register a key. Raises `SshKeyExists`."""
         event = event_put("key", "", key.fingerprint, {"comment": key.comment})
         if not await self._add(keyspace.ssh_key(key.fingerprint), key, event):
             raise SshKeyExists(
-                f"key {key.fingerprint} is registered already",
-                hint="to change its apps: flynn key remove it, then add it again",
+                f"key {key.fingerprint} is already registered",
+                hint="to change its apps, remove it with `flynn key remove` and add it again",
             )
         return key
 
     async def remove_ssh_key(self, fingerprint: str) -> None:
-        """Raise `SshKeyNotFound` if there is none."""
+        """Remove a key by fingerprint. Raises `SshKeyNotFound`."""
         key = await self.ssh_key(fingerprint)
         await self.raw.txn(
             [compare_exists(keyspace.ssh_key(key.fingerprint))],
@@ -437,7 +450,10 @@ class ControllerStore:
         )
 
     async def release_ssh_keys(self, app_id: str) -> None:
-        """Take a deleted app from the keys limited to it. A key without another app goes: no limit means all apps."""
+        """Remove a deleted app from the SSH keys that are restricted to it.
+
+        A key with no other app is deleted, because an empty list would grant access to all apps.
+        """
         for key in await self.ssh_keys():
             if app_id in key.apps:
                 left = tuple(id for id in key.apps if id != app_id)
@@ -445,7 +461,7 @@ class ControllerStore:
                 act = Put(name, encode(msgspec.structs.replace(key, apps=left))) if left else Delete(name)
                 await self.raw.txn([compare_exists(name)], [act])
 
-    # volumes and events
+    # Volumes and events
 
     async def volumes(self, app_id: str) -> dict[str, VolumeRecord]:
         """Return an app's volumes by the names that its releases use, `APPID.NAME`."""
@@ -476,7 +492,7 @@ class ControllerStore:
             await self.raw.txn([], surplus[start : start + 100])
 
     async def events(self, *, app_id: str = "", since: int | None = None) -> AsyncIterator[Event]:
-        """Yield the kept events after `since` (none if `None`), one of kind `current`, then every new one."""
+        """Yield the retained events after `since` (none if `None`), a `current` marker, and then every new event."""
 
         past = await self.raw.range(keyspace.EVENTS)
         if since is not None:

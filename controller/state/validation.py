@@ -1,7 +1,7 @@
-"""Checks requests to the controller before anything is stored, and returns the records; pure.
+"""Validate requests to the controller and build the records to store. Performs no I/O.
 
-Types were checked at the edge; here it is names, counts, environment, keys, and fields that only the platform's own
-apps may use. Raises `Invalid` or a subclass.
+Types are checked when a request is decoded. This module checks names, counts, environment variables, SSH keys, and
+fields that are reserved for system apps. Failures raise `Invalid` or a subclass unless stated otherwise.
 """
 
 from __future__ import annotations
@@ -63,22 +63,22 @@ _SECOND = ("brook", "cloud", "dawn", "field", "fog", "lake", "leaf", "meadow", "
 
 
 def is_system(app: App) -> bool:
-    """Return whether the app is one of the platform's own."""
+    """Return whether the app is part of the platform."""
     return app.meta.get(SYSTEM) == "true"
 
 
 def check_changeable(app: App) -> None:
-    """Raise `AppProtected` if the app is one of the platform's own: the cluster's key does not change these."""
+    """Raise `AppProtected` for a system app, which cannot be changed through the API."""
     if is_system(app):
         raise AppProtected(
-            f"{app.name} is part of the platform", hint="hostd bootstrap, as root on the host, keeps it up to date"
+            f"{app.name} is part of the platform", hint="to update it, run `hostd bootstrap` as root on a node"
         )
 
 
 def checked_id(text: str) -> str:
-    """Accept an id that a caller chose; empty makes a new one."""
+    """Validate an ID that the caller chose, or generate one if `text` is empty."""
     if text and not _ID.fullmatch(text):
-        raise Invalid(f"id {text[:80]!r}", hint="1 to 64 lowercase letters, digits and dashes")
+        raise Invalid(f"invalid ID {text[:80]!r}", hint="use 1 to 64 lowercase letters, digits and dashes")
     return text or secrets.token_hex(16)
 
 
@@ -88,18 +88,18 @@ def made_up_name() -> str:
 
 def _check_meta(meta: Mapping[str, str]) -> None:
     if len(meta) > META_MAX or any(len(key) > 256 or len(value) > 4096 for key, value in meta.items()):
-        raise Invalid("meta is too large", hint=f"at most {META_MAX} entries of 256 + 4096 letters")
+        raise Invalid("meta is too large", hint=f"use at most {META_MAX} entries, with keys up to 256 and values up to 4096 characters")
 
 
 def check_app_meta(meta: Mapping[str, str]) -> None:
-    """Refuse what an app's meta may not hold: the mark of the platform's own apps, which may have the host."""
+    """Reject oversized metadata and the `system` key, which would allow the app to access the host."""
     _check_meta(meta)
     if SYSTEM in meta:
-        raise Invalid(f"meta has {SYSTEM!r}, which marks the platform's own apps", hint="only hostd bootstrap sets it")
+        raise Invalid(f"meta key {SYSTEM!r} is reserved for system apps", hint="remove it; only `hostd bootstrap` sets it")
 
 
 def app(new: NewApp, now_s: float, *, is_system: bool = False) -> App:
-    """Check a new app; `is_system` makes it one of the platform's own. Raises `InvalidName`."""
+    """Validate a new app and return its record. `is_system` marks it as a system app. Raises `InvalidName`."""
     check_app_meta(new.meta)
     name = parse_app_name(new.name) if new.name else made_up_name()
     meta = {**new.meta, SYSTEM: "true"} if is_system else new.meta
@@ -107,27 +107,30 @@ def app(new: NewApp, now_s: float, *, is_system: bool = False) -> App:
 
 
 def artifact(new: NewArtifact, now_s: float) -> Artifact:
-    """Check a new artifact. Hosts fetch its layers and reach more than jobs do, so only services may serve them."""
+    """Validate a new artifact and return its record.
+
+    Layer URLs must point to cluster services, because hosts fetch them and have wider network access than jobs.
+    """
     _check_meta(new.meta)
     if not new.layers:
         raise Invalid("an artifact needs at least one layer")
     for layer in new.layers:
         if not _DIGEST.fullmatch(layer.digest) or layer.size_bytes < 0:
-            raise Invalid(f"layer digest {layer.digest[:80]!r}", hint="sha256: and 64 hex digits, size not negative")
+            raise Invalid(f"invalid digest or size of layer {layer.digest[:80]!r}", hint="use `sha256:` followed by 64 hex digits, and a size of at least 0")
         if not _LAYER_URL.fullmatch(layer.url):
             raise Invalid(
-                f"layer URL {layer.url[:80]!r}", hint="http://SERVICE.discoverd/PATH, of a service of the cluster"
+                f"invalid layer URL {layer.url[:80]!r}", hint="use the URL of a cluster service: http://SERVICE.discoverd/PATH"
             )
     return Artifact(**(msgspec.structs.asdict(new) | {"id": checked_id(new.id)}), created_at=now_s)
 
 
 def check_env(env: Mapping[str, str]) -> None:
-    """Refuse variables that a process cannot be given."""
+    """Reject environment variables that cannot be passed to a process."""
     for name, value in env.items():
         if not _ENV_NAME.fullmatch(name):
-            raise Invalid(f"environment variable name {name[:80]!r}", hint="letters, digits and _; no digit first")
+            raise Invalid(f"invalid environment variable name {name[:80]!r}", hint="use letters, digits and underscores, and do not start with a digit")
         if "\0" in value or len(value.encode("utf-8", "surrogateescape")) >= ENV_BYTES_MAX:
-            raise Invalid(f"value of {name} has a zero byte or is over {ENV_BYTES_MAX // 1024} KiB")
+            raise Invalid(f"the value of {name} contains a NUL byte or exceeds {ENV_BYTES_MAX // 1024} KiB")
 
 
 def _check_process(owner: App, name: str, process: ProcessType) -> None:
@@ -138,26 +141,26 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
     if is_privileged and not is_system(owner):
         raise Invalid(
             f"process type {name}: grants, store prefixes, added capabilities, and the host's network and users are "
-            "for the platform's own apps"
+            "reserved for system apps"
         )
     if unknown := sorted(set(process.grants) - {"discovery", "hostd", "tls"}):
-        raise Invalid(f"process type {name}: unknown grant {unknown[0]!r}", hint="discovery, hostd, tls")
+        raise Invalid(f"process type {name}: unknown grant {unknown[0]!r}", hint="use discovery, hostd or tls")
     if process.is_singleton and (process.is_global or process.restart != "never"):
-        raise Invalid(f"process type {name}: a singleton runs once, and only the scheduler starts it again")
+        raise Invalid(f"process type {name}: a singleton cannot be global or have a restart policy")
     for port in process.ports:
         if not 0 <= port.number < JOB_PORTS_LOW or (port.number in SYSTEM_PORTS and not is_system(owner)):
-            hint = f"0 (any) to {JOB_PORTS_LOW - 1}, none of the host's own"
-            raise Invalid(f"process type {name}: port {port.number}", hint=hint)
+            hint = f"use 0 (automatic) or a port below {JOB_PORTS_LOW} that the host does not use"
+            raise Invalid(f"process type {name}: port {port.number} is not allowed", hint=hint)
         if port.ranges:
-            raise Invalid(f"process type {name}: the scheduler assigns port ranges", hint="leave out `ranges`")
+            raise Invalid(f"process type {name}: the scheduler assigns port ranges", hint="omit `ranges`")
 
 
 def release(new: NewRelease, owner: App, now_s: float) -> Release:
-    """Check a new release; the caller checks that its artifacts exist."""
+    """Validate a new release and return its record. The caller must check that its artifacts exist."""
     _check_meta(new.meta)
     check_env(new.env)
     if len(new.processes) > PROCESS_TYPES_MAX:
-        raise Invalid(f"{len(new.processes)} process types", hint=f"at most {PROCESS_TYPES_MAX}")
+        raise Invalid(f"too many process types ({len(new.processes)})", hint=f"use at most {PROCESS_TYPES_MAX}")
     for name, process in new.processes.items():
         _check_process(owner, name, process)
     fields = msgspec.structs.asdict(new) | {"id": checked_id(new.id)}
@@ -167,11 +170,11 @@ def release(new: NewRelease, owner: App, now_s: float) -> Release:
 def check_base(ref: ReleaseRef, app: App) -> None:
     """Raise `ReleaseOutdated` if the release would undo a change that was made after its base."""
     if ref.base_id is not msgspec.UNSET and app.release_id not in (ref.base_id, ref.release_id):
-        raise ReleaseOutdated(f"{app.name} was changed meanwhile, so this change was not made", hint="try again")
+        raise ReleaseOutdated(f"{app.name} was modified concurrently, so this change was not applied", hint="try again")
 
 
 def public_release(release: Release, owner: App) -> Release:
-    """Return the release as it may be shown: without the environment of the platform's own apps, which has its keys."""
+    """Return the release for display. The environment values of system apps are hidden because they contain keys."""
     if not is_system(owner):
         return release
     processes = {
@@ -182,67 +185,67 @@ def public_release(release: Release, owner: App) -> Release:
 
 
 def route(new: NewRoute, owner: App, now_s: float) -> Route:
-    """Return the route that an app asks for."""
+    """Return the record of an app's new route. The service defaults to the app's web service."""
     fields = msgspec.structs.asdict(new) | {"service": new.service or service_name(owner.name, "web")}
     return Route(**fields, id=secrets.token_hex(16), owner=owner.id, created_at=now_s)
 
 
 def count_max(process: ProcessType) -> int:
-    """Return how far a process type can be scaled."""
+    """Return the maximum count that a process type can be scaled to."""
     return 1 if process.is_singleton or process.is_global else COUNT_MAX
 
 
 def counts(scale: Scale, of: Release, owner: App, before: Mapping[str, int]) -> dict[str, int]:
-    """Return the counts after scaling; types that are not named keep theirs.
+    """Return the process counts after scaling. Types that `scale` omits keep their count.
 
     Raises `NoRelease`, `Invalid` or `AppProtected`.
     """
     if not of.artifact_ids:
-        raise NoRelease(f"{owner.name} has nothing to run yet", hint="git push flynn main")
+        raise NoRelease(f"{owner.name} has nothing to run yet", hint="deploy it with `git push flynn main`")
     for name, count in scale.processes.items():
         if not 0 <= count <= COUNT_MAX:
-            raise Invalid(f"{name[:40]}={count} is not a count", hint=f"0 to {COUNT_MAX}")
+            raise Invalid(f"invalid count {name[:40]}={count}", hint=f"use 0 to {COUNT_MAX}")
         if name not in of.processes:
             known = ", ".join(sorted(of.processes)) or "none"
             raise UnknownProcessType(
-                f"release v{of.number} has no process type {name[:40]!r}", hint=f"it has: {known}; see the Procfile"
+                f"release v{of.number} has no process type {name[:40]!r}", hint=f"available types: {known} (see the Procfile)"
             )
         if count > count_max(of.processes[name]):
             how = "on each node" if of.processes[name].is_global else "in the cluster"
-            raise Invalid(f"{name[:40]}={count}: it runs once {how}", hint=f"{name[:40]}=1")
+            raise Invalid(f"invalid count {name[:40]}={count}: this process type runs once {how}", hint=f"use {name[:40]}=1")
     if is_system(owner) and (of.id != owner.release_id or 0 in scale.processes.values()):
-        raise AppProtected(f"{owner.name} is part of the platform", hint="its current release can be scaled from 1 up")
+        raise AppProtected(f"{owner.name} is part of the platform", hint="only its current release can be scaled, and not below 1")
     return {**before, **scale.processes}
 
 
 def job(new: NewJob) -> None:
-    """Check a one-off job."""
+    """Validate a one-off job."""
     check_env(new.env)
     if not new.args and not new.artifact_ids:
         raise Invalid("a one-off job needs a command")
     if any("\0" in arg for arg in new.args):
-        raise Invalid("an argument has a zero byte")
+        raise Invalid("an argument contains a NUL byte")
     if not (1 <= new.rows <= 65535 and 1 <= new.columns <= 65535):
-        raise Invalid(f"terminal of {new.rows} x {new.columns}")
+        raise Invalid(f"invalid terminal size {new.rows} x {new.columns}")
 
 
 def ssh_key(text: str, now_s: float) -> SshKey:
-    """Read a public key's line as in `id_ed25519.pub`: type, base64, comment. Raises `Invalid`."""
+    """Parse an OpenSSH public key line (`TYPE BASE64 [COMMENT]`). Raises `Invalid`."""
     if "PRIVATE KEY" in text:
-        raise Invalid("this is a private key", hint="register the .pub file beside it, and keep this one to yourself")
+        raise Invalid("this is a private key", hint="register the matching .pub file, and keep the private key secret")
     fields = text.strip().split(None, 2)
     if len(fields) < 2 or "\n" in text.strip():
-        raise Invalid("not an SSH public key", hint="one line: TYPE BASE64 [COMMENT], as in ~/.ssh/id_ed25519.pub")
+        raise Invalid("not an SSH public key", hint="expected one line: TYPE BASE64 [COMMENT], as in ~/.ssh/id_ed25519.pub")
     kind, encoded = fields[0], fields[1]
     if kind not in KEY_TYPES:
-        raise Invalid(f"SSH key type {kind[:60]!r}", hint="ssh-keygen -t ed25519 makes a good one")
+        raise Invalid(f"unsupported SSH key type {kind[:60]!r}", hint="generate a key with `ssh-keygen -t ed25519`")
     try:
         blob = base64.b64decode(encoded, validate=True)
     except binascii.Error as error:
-        raise Invalid("the SSH key is not base64", hint="copy the whole line again") from error
+        raise Invalid("the SSH key is not valid base64", hint="copy the whole line again") from error
     parts = _strings(blob)
     if len(parts) < 2 or parts[0] != kind.encode():
-        raise Invalid("the SSH key is damaged", hint="copy the whole line again")
+        raise Invalid("the SSH key is corrupt", hint="copy the whole line again")
     comment = fields[2][:200] if len(fields) > 2 else ""
     if not comment.isprintable():
         raise Invalid("the SSH key's comment has control characters", hint="remove the comment at the end of the line")
@@ -257,7 +260,7 @@ def ssh_key(text: str, now_s: float) -> SshKey:
 
 
 def _strings(blob: bytes) -> list[bytes]:
-    """Split the length-prefixed strings of an SSH blob (RFC 4253, 6.6); empty if it does not add up."""
+    """Split an SSH key blob into its length-prefixed strings (RFC 4253, 6.6). Return `[]` if it is truncated."""
     found: list[bytes] = []
     while blob:
         size = int.from_bytes(blob[:4], "big")
