@@ -1,7 +1,7 @@
 """How the scheduler grows: nodes, apps and jobs by simulation, through the functions that decide in the controller.
 
 `python -m bench.scheduler` measures up to 1,000 nodes, 10,000 apps and 50,000 jobs, prints a table and draws
-docs/scheduler.svg. A twentieth of it is in the test run.
+docs/scheduler.svg. It fails if the cost grows faster than `check_growth` allows.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from pathlib import Path
 from statistics import median
 
 from bench.plot import STYLE
-from controller.scheduler.diff import Group, SeenJob, diff
-from controller.scheduler.observed import Facts, Fleet, kind_of
-from controller.scheduler.placement import Need, place
+from controller.scheduler.diff import JobGroup, ObservedJob, diff
+from controller.scheduler.observed import Fleet, HostInfo, workload_of
+from controller.scheduler.placement import Constraints, place
 
 PLOT = Path(__file__).parent.parent / "docs" / "scheduler.svg"
 NODES, APPS, JOBS_PER_APP = 1000, 10_000, 5
@@ -36,8 +36,8 @@ class Simulation:
     def __init__(self, part: float) -> None:
         self.fleet = Fleet()
         for number in range(round(NODES * part)):
-            self.fleet.set_host(f"node-{number:04d}", Facts(memory_bytes=64 << 30, cpus=16))
-        groups = [Group(f"app-{number:05d}", "v1", "web") for number in range(round(APPS * part))]
+            self.fleet.set_host(f"node-{number:04d}", HostInfo(memory_bytes=64 << 30, cpus=16))
+        groups = [JobGroup(f"app-{number:05d}", "v1", "web") for number in range(round(APPS * part))]
         self.wanted = {group.app_id: {group: JOBS_PER_APP} for group in groups}
         self._numbers = itertools.count()
         self.compare(self.wanted)
@@ -47,11 +47,11 @@ class Simulation:
         started = 0
         for app_id in sorted(app_ids):
             jobs = self.fleet.jobs_of(app_id)
-            for start in diff(self.wanted[app_id], jobs, leaving=self.fleet.leaving(jobs)).starts:
+            for start in diff(self.wanted[app_id], jobs, evicted=self.fleet.evicted(jobs)).starts:
                 for _ in range(start.count):
-                    host_id = place(Need(kind_of(start.group)), self.fleet.by_load())
+                    host_id = place(Constraints(workload_of(start.group)), self.fleet.by_load())
                     assert host_id is not None
-                    self.fleet.put(SeenJob(str(next(self._numbers)), start.group, host_id, "up"))
+                    self.fleet.put(ObservedJob(str(next(self._numbers)), start.group, host_id, "up"))
                     started += 1
         self.fleet.changed.clear()
         return started
@@ -85,6 +85,17 @@ def measure(part: float) -> dict[str, float]:
     took["event"] = median(seconds(simulation.event) for _ in range(EVENTS))
     took["lose"] = seconds(simulation.lose)
     return took
+
+
+def check_growth() -> None:
+    """Assert that the cost of an event is independent of the cluster's size, and that the other costs are linear."""
+    factor = 8
+    rounds = [(measure(0.01), measure(0.01 * factor)) for _ in range(5)]
+    # The best of five rounds filters out changes of CPU frequency. Quadratic growth would show in all of them.
+    growth = {name: min(large[name] / small[name] for small, large in rounds) for name in SERIES}
+    assert growth["event"] < factor / 2, growth
+    assert growth["compare"] < factor * 3, growth  # quadratic growth would be factor * 8
+    assert growth["lose"] < factor * 4, growth
 
 
 def draw(found: dict[int, dict[str, float]]) -> str:
@@ -124,6 +135,7 @@ def draw(found: dict[int, dict[str, float]]) -> str:
 
 
 def main() -> None:
+    check_growth()
     found = {}
     for part in PARTS:
         jobs = round(APPS * part) * JOBS_PER_APP

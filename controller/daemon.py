@@ -33,8 +33,8 @@ from controller.apps.cron import Cron
 from controller.apps.jobs import AppJobs
 from controller.apps.rollout import Deployer
 from controller.auth.authenticator import Authenticator, parse_keys
-from controller.scheduler.desired import Wanted
-from controller.scheduler.hosts import Hosts
+from controller.scheduler.desired import DesiredState
+from controller.scheduler.hosts import HostTracker
 from controller.scheduler.loop import Scheduler
 from controller.scheduler.problems import AppProblems
 from controller.state.leader import FencedStore, Leadership
@@ -104,8 +104,8 @@ class Controller:
         self._missing_blobs = MissingBlobs(store, services, settings.tls) if settings.tls else None
         self.store = ControllerStore(store, volume_bytes=settings.volume_bytes)
         self.routes = Routes(store)
-        self.hosts = Hosts(services, Nodes(store), folder=settings.hosts_dir)
-        self.desired = Wanted(store)
+        self.hosts = HostTracker(services, Nodes(store), socket_dir=settings.hosts_dir)
+        self.desired = DesiredState(store)
         self.jobs = AppJobs(self.store, self.hosts)
         self.backend = ApiBackend(
             self.store,

@@ -24,9 +24,9 @@ from controller.apps.jobs import AppJobs
 from controller.apps.provisioning import AppProvisioner
 from controller.apps.reviews import ReviewApps
 from controller.auth.permissions import Permission, Principal
-from controller.scheduler.hosts import Hosts
-from controller.scheduler.volumes import Volumes
-from controller.state.deployments import Deployments
+from controller.scheduler.hosts import HostTracker
+from controller.scheduler.volumes import AppVolumes
+from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore
 from controller.types import App
 from discovery.wire.http.server import RequestContext
@@ -39,7 +39,14 @@ class ApiBackend:
     """The components and settings that handlers work with."""
 
     def __init__(
-        self, store: ControllerStore, hosts: Hosts, jobs: AppJobs, routes: Routes, *, domain: str, git_address: str
+        self,
+        store: ControllerStore,
+        hosts: HostTracker,
+        jobs: AppJobs,
+        routes: Routes,
+        *,
+        domain: str,
+        git_address: str,
     ) -> None:
         self.store = store
         self.hosts = hosts
@@ -47,11 +54,11 @@ class ApiBackend:
         self.routes = routes
         self.domain = domain
         self.git_address = git_address
-        self.deployments = Deployments(store)
+        self.deployments = DeploymentStore(store)
         self.provisioner = AppProvisioner(store, routes, domain)
         self.reviews = ReviewApps(store, self.provisioner.create_app)
         self.schedules = Schedules(store)
-        self.volumes = Volumes(store, hosts)
+        self.volumes = AppVolumes(store, hosts)
 
 
 @dataclass(frozen=True, kw_only=True)

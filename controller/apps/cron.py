@@ -23,8 +23,8 @@ from msgspec.structs import replace
 
 from controller.apps.jobs import HOSTS_TIMEOUT_S, AppJobs
 from controller.errors import ScheduleExists, ScheduleNotFound
-from controller.scheduler.desired import Wanted
-from controller.scheduler.hosts import Hosts
+from controller.scheduler.desired import DesiredState
+from controller.scheduler.hosts import HostTracker
 from controller.state import keyspace, validation
 from controller.state.store import ControllerStore, encode, event_put
 from controller.types import App, NewJob, NewSchedule, Schedule, ScheduleRun
@@ -163,7 +163,7 @@ class Schedules:
 class Cron:
     """Starts runs when they are due, and tracks them until they end."""
 
-    def __init__(self, store: ControllerStore, desired: Wanted, hosts: Hosts, jobs: AppJobs) -> None:
+    def __init__(self, store: ControllerStore, desired: DesiredState, hosts: HostTracker, jobs: AppJobs) -> None:
         self._store = store
         self._desired = desired
         self._hosts = hosts

@@ -16,10 +16,10 @@ from starlette.websockets import WebSocketDisconnect
 
 from controller.errors import AppJobNotFound, NoHosts, NoRelease, VolumeUnavailable
 from controller.scheduler import translate
-from controller.scheduler.hosts import Hosts
+from controller.scheduler.hosts import HostTracker
 from controller.scheduler.observed import claim_of
-from controller.scheduler.placement import Need, is_suspect, place, why_none
-from controller.scheduler.volumes import Volumes, homes_of
+from controller.scheduler.placement import Constraints, explain_unplaceable, is_last_resort, place
+from controller.scheduler.volumes import AppVolumes, volume_hosts_of
 from controller.state import ownership, validation
 from controller.state.store import ControllerStore
 from controller.types import App, AppJob, NewJob, Release
@@ -39,10 +39,10 @@ _CLOSE_ABNORMAL, _CLOSE_SERVICE_RESTART = 1006, 1012  # WebSocket close codes
 class AppJobs:
     """Operations on the jobs of an app."""
 
-    def __init__(self, store: ControllerStore, hosts: Hosts) -> None:
+    def __init__(self, store: ControllerStore, hosts: HostTracker) -> None:
         self._store = store
         self._hosts = hosts
-        self._volumes = Volumes(store, hosts)
+        self._volumes = AppVolumes(store, hosts)
 
     async def wait_for_hosts(self) -> None:
         """Wait until the hosts have reported their jobs, which takes a moment after the controller starts.
@@ -54,23 +54,23 @@ class AppJobs:
         def is_known() -> bool:
             return bool(self._hosts.all) and self._hosts.is_known(HOSTS_TIMEOUT_S)
 
-        if not await self._hosts.bell.until(is_known, HOSTS_TIMEOUT_S):
+        if not await self._hosts.notifier.until(is_known, HOSTS_TIMEOUT_S):
             raise NoHosts("no host in the cluster is responding", hint="run hostd status on each node")
 
     async def _wait_for_connected_host(self) -> None:
         """Wait for a connected host. Reconnecting to a host that has just restarted takes a second or two."""
         await self.wait_for_hosts()
-        await self._hosts.bell.until(lambda: any(h.is_current for h in self._hosts.all.values()), HOSTS_TIMEOUT_S)
+        await self._hosts.notifier.until(lambda: any(h.is_current for h in self._hosts.all.values()), HOSTS_TIMEOUT_S)
 
     async def of_app(self, app: App, *, include_ended: bool) -> list[AppJob]:
         """List an app's jobs, oldest first."""
         await self.wait_for_hosts()
         jobs = [job for job in self._hosts.jobs() if job.spec.labels.get("app") == app.id]
         jobs = [job for job in jobs if include_ended or job.status not in ENDED]
-        app_jobs = [translate.actual_job(job) for job in jobs]
+        app_jobs = [translate.app_job_of(job) for job in jobs]
         for job in self._hosts.jobs_on_down_nodes() if include_ended else ():
             if job.spec.labels.get("app") == app.id:
-                app_job = translate.actual_job(job)
+                app_job = translate.app_job_of(job)
                 app_jobs.append(app_job if job.status in ENDED else msgspec.structs.replace(app_job, state="lost"))
         return sorted(app_jobs, key=lambda job: (job.created_at, job.id))
 
@@ -105,8 +105,8 @@ class AppJobs:
         """
         for _ in range(len(self._hosts.all) - 1):
             with suppress(HostFull):  # The job did not start, and the next placement avoids this host.
-                return translate.actual_job(await self.start(*await self.place(app, new)))
-        return translate.actual_job(await self.start(*await self.place(app, new)))
+                return translate.app_job_of(await self.start(*await self.place(app, new)))
+        return translate.app_job_of(await self.start(*await self.place(app, new)))
 
     async def place(self, app: App, new: NewJob, *, name: str = "run") -> tuple[str, JobSpec]:
         """Return the host ID and spec for a one-off job whose ID includes `name`. Raises `NoRelease` or `NoHosts`."""
@@ -114,7 +114,7 @@ class AppJobs:
         release_id = new.release_id or app.release_id
         release = await self._store.release(app.id, release_id) if release_id else None
         volumes = new.volumes or (_shared_volumes(release) if release and not new.artifact_ids else ())
-        new = msgspec.structs.replace(new, volumes=self._store.own_volumes(app.id, volumes))
+        new = msgspec.structs.replace(new, volumes=self._store.qualify_volumes(app.id, volumes))
         artifact_ids = new.artifact_ids or (release.artifact_ids if release else ())
         if not artifact_ids:
             raise NoRelease(f"{app.name} has no release to run", hint="run git push flynn main to create one")
@@ -124,27 +124,31 @@ class AppJobs:
         records = [record for name, record in (await self._store.volumes(app.id)).items() if name in names]
         if problem := self._volumes.problem(records):
             raise VolumeUnavailable(problem)
-        pins = homes_of(records)
-        constraints = Need(
+        pins = volume_hosts_of(records)
+        constraints = Constraints(
             (app.id, ""),
             claim_of((), new.volumes, new.resources),
-            homes=pins,
+            volume_hosts=pins,
             failures=self._hosts.failures((app.id, "")),
         )
         cache_host = self._hosts.fleet.hosts.get(pins.get(f"{app.id}.{BUILD_CACHE}", ""))
-        avoids_cache = cache_host is not None and (cache_host.facts.is_draining or is_suspect(constraints, cache_host))
+        avoids_cache = cache_host is not None and (
+            cache_host.info.is_draining or is_last_resort(constraints, cache_host)
+        )
         host_id = place(constraints, self._hosts.fleet.by_load())
         if (host_id is None or avoids_cache) and pins.pop(f"{app.id}.{BUILD_CACHE}", ""):
             # The build cache is optional, so retry without it. `constraints` refers to the same `pins` dictionary.
             host_id = place(constraints, self._hosts.fleet.by_load()) or host_id
         if host_id is None:
-            raise NoHosts(why_none(constraints, self._hosts.fleet.by_load()), hint="run hostd status on each node")
+            raise NoHosts(
+                explain_unplaceable(constraints, self._hosts.fleet.by_load()), hint="run hostd status on each node"
+            )
         spec = translate.one_off_spec(
             app=app,
             release=release,
             new=new,
             artifacts=artifacts,
-            place=self._hosts.all[host_id].place,
+            host=self._hosts.all[host_id].target,
             id=translate.job_id(app.name, name, secrets.token_hex(5)),
         )
         return host_id, await self._volumes.attach(app, host_id, spec, names)
@@ -158,7 +162,7 @@ class AppJobs:
             except HostFull as error:
                 now = clock.now_s()
                 body = error.to_body()
-                self._hosts.refuse(
+                self._hosts.record_rejection(
                     Job(spec=spec, host_id=host_id, status="failed", created_at=now, ended_at=now, error=body)
                 )
                 raise HostFull(f"node {host_id}: {error.message}", hint=error.hint) from error
@@ -179,14 +183,14 @@ class AppJobs:
         job: Job | None = await self.find(app, job_id)
         previous: AppJob | None = None
         while job is not None:
-            version = self._hosts.bell.count
-            current = translate.actual_job(job)
+            version = self._hosts.notifier.version
+            current = translate.app_job_of(job)
             if current != previous:
                 previous = current
                 yield current
             if job.status in ENDED:
                 return
-            await self._hosts.bell.wait(version, _POLL_INTERVAL_S)
+            await self._hosts.notifier.wait(version, _POLL_INTERVAL_S)
             job = self._hosts.job(job_id) or await self._query_hosts(job_id)
 
     async def attach(self, app: App, job: Job, client: MessageSocket, *, replay_logs: bool) -> None:

@@ -12,7 +12,7 @@ import statistics
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 
-from controller.scheduler.hosts import Host, Hosts
+from controller.scheduler.hosts import HostTracker, TrackedHost
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from hostd.types import LogLine
@@ -48,11 +48,11 @@ def merge(sources: Sequence[tuple[float, Sequence[LogLine]]]) -> list[LogLine]:
     return [line for _, line in sorted(keyed, key=lambda pair: pair[0])]
 
 
-async def history(hosts: Hosts, labels: Mapping[str, str], lines: int | None) -> list[LogLine]:
+async def history(hosts: HostTracker, labels: Mapping[str, str], lines: int | None) -> list[LogLine]:
     """Return a warning for each missing node, then the last `lines` lines (all if `None`), oldest first."""
     missing = hosts.down_nodes()
 
-    async def read(host: Host) -> tuple[float, list[LogLine]] | None:
+    async def read(host: TrackedHost) -> tuple[float, list[LogLine]] | None:
         try:
             # This also detects a dead host before its lease expires.
             time_s = await host.client.time_s(timeout_s=_HOST_TIMEOUT_S)
@@ -68,7 +68,9 @@ async def history(hosts: Hosts, labels: Mapping[str, str], lines: int | None) ->
 
 
 @asynccontextmanager
-async def follow(hosts: Hosts, labels: Mapping[str, str], lines: int | None) -> AsyncIterator[AsyncIterator[LogLine]]:
+async def follow(
+    hosts: HostTracker, labels: Mapping[str, str], lines: int | None
+) -> AsyncIterator[AsyncIterator[LogLine]]:
     """Open an endless stream of stored and new lines, including those of jobs and hosts that appear later."""
     queue: asyncio.Queue[LogLine] = asyncio.Queue(_QUEUE_MAX)
     async with asyncio.TaskGroup() as group:
@@ -85,7 +87,7 @@ async def _drain(queue: asyncio.Queue[LogLine]) -> AsyncIterator[LogLine]:
 
 
 async def _follow_hosts(
-    hosts: Hosts,
+    hosts: HostTracker,
     labels: Mapping[str, str],
     lines: int | None,
     queue: asyncio.Queue[LogLine],
@@ -96,7 +98,7 @@ async def _follow_hosts(
     down: list[str] = []
     try:
         while True:
-            version = hosts.bell.count
+            version = hosts.notifier.version
             reported, down = down, hosts.down_nodes()
             for id in down:
                 if id not in reported:
@@ -104,14 +106,16 @@ async def _follow_hosts(
             for id, host in hosts.all.items():
                 if id not in tasks or tasks[id].done():
                     tasks[id] = group.create_task(_follow_host(host, labels, lines if id not in tasks else 0, queue))
-            await hosts.bell.wait(version, _HOST_POLL_INTERVAL_S)
+            await hosts.notifier.wait(version, _HOST_POLL_INTERVAL_S)
             await asyncio.sleep(0.5)
     finally:
         for task in tasks.values():
             task.cancel()
 
 
-async def _follow_host(host: Host, labels: Mapping[str, str], lines: int | None, queue: asyncio.Queue[LogLine]) -> None:
+async def _follow_host(
+    host: TrackedHost, labels: Mapping[str, str], lines: int | None, queue: asyncio.Queue[LogLine]
+) -> None:
     try:
         async for line in host.client.logs(labels, is_following=True, lines=lines):
             await queue.put(line)

@@ -50,7 +50,9 @@ def initial_release(app: App, template: Release, *, copy_env: bool) -> NewReleas
         volumes = [replace(item, name=item.name.removeprefix(f"{template.app_id}.")) for item in process.volumes]
         ports = [replace(item, number=0, service=service_name(app.name, type)) for item in process.ports[:1]]
         env = process.env if copy_env else {}
-        processes[type] = replace(process, volumes=ownership.own_volumes(app.id, volumes), ports=tuple(ports), env=env)
+        processes[type] = replace(
+            process, volumes=ownership.qualify_volumes(app.id, volumes), ports=tuple(ports), env=env
+        )
     env = {name: value for name, value in template.env.items() if copy_env or name in _INHERITED_VARIABLES}
     return NewRelease(artifact_ids=(), env=env, processes=processes)
 

@@ -19,12 +19,12 @@ import msgspec
 
 from controller.errors import AppNotFound, DeploymentInProgress, DeploymentNotFound
 from controller.scheduler import translate
-from controller.scheduler.desired import Wanted
-from controller.scheduler.diff import Group
-from controller.scheduler.hosts import Hosts, group_of
+from controller.scheduler.desired import DesiredState
+from controller.scheduler.diff import JobGroup
+from controller.scheduler.hosts import HostTracker, group_of
 from controller.scheduler.loop import Scheduler
-from controller.scheduler.observed import fixed_numbers
-from controller.state.deployments import Deployments
+from controller.scheduler.observed import fixed_ports
+from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore, new_id
 from controller.state.validation import check_base, count_max
 from controller.types import App, Deployment, Formation, NewDeployment, Release, is_web
@@ -83,7 +83,7 @@ async def begin(store: ControllerStore, app: App, release: Release, new: NewDepl
 
     Raises `DeploymentInProgress` or `ReleaseOutdated`.
     """
-    deployments, id = Deployments(store), new_id()
+    deployments, id = DeploymentStore(store), new_id()
     for _ in range(PLAN_ATTEMPTS):
         app, formations, preconditions = await deployments.base_of(app.id, release.id)
         check_base(new, app)
@@ -99,9 +99,9 @@ async def begin(store: ControllerStore, app: App, release: Release, new: NewDepl
 class Deployer:
     """Executes recorded deployments. Different apps deploy concurrently, and each app has one deployment at a time."""
 
-    def __init__(self, store: ControllerStore, desired: Wanted, hosts: Hosts, scheduler: Scheduler) -> None:
+    def __init__(self, store: ControllerStore, desired: DesiredState, hosts: HostTracker, scheduler: Scheduler) -> None:
         self._store = store
-        self._deployments = Deployments(store)
+        self._deployments = DeploymentStore(store)
         self._desired = desired
         self._hosts = hosts
         self._scheduler = scheduler
@@ -111,13 +111,13 @@ class Deployer:
         running: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
             while True:
-                version = self._desired.bell.count
-                for deployment in self._desired.unfinished() if self._desired.is_current else []:
+                version = self._desired.notifier.version
+                for deployment in self._desired.active_deployments() if self._desired.is_current else []:
                     if deployment.id not in running:
                         running[deployment.id] = group.create_task(self._execute(deployment), name="deployment")
                 for id in [id for id, task in running.items() if task.done() and id not in self._desired.deployments]:
                     del running[id]
-                await self._desired.bell.wait(version, 10.0)
+                await self._desired.notifier.wait(version, 10.0)
 
     async def _execute(self, deployment: Deployment) -> None:
         """Execute one deployment, retrying while the store or a host is unreachable."""
@@ -140,9 +140,11 @@ class Deployer:
 class Rollout:
     """The execution of one deployment."""
 
-    def __init__(self, store: ControllerStore, hosts: Hosts, scheduler: Scheduler, deployment: Deployment) -> None:
+    def __init__(
+        self, store: ControllerStore, hosts: HostTracker, scheduler: Scheduler, deployment: Deployment
+    ) -> None:
         self._store = store
-        self._deployments = Deployments(store)
+        self._deployments = DeploymentStore(store)
         self._hosts = hosts
         self._scheduler = scheduler
         self._deployment = deployment
@@ -185,7 +187,7 @@ class Rollout:
 
     async def _wait_ended(self, release_id: str, types: Collection[str], timeout_s: float) -> None:
         """Wait until all jobs of these types have ended, but no longer than `timeout_s`."""
-        await self._hosts.bell.until(
+        await self._hosts.notifier.until(
             lambda: all(job.status in ENDED for type in types for job in self._jobs(release_id, type)), timeout_s
         )
 
@@ -248,7 +250,7 @@ class Rollout:
         await self._store.set_formation(self._deployment.app_id, release_id, change, deployment_id=self._deployment.id)
 
     def _jobs(self, release_id: str, type: str) -> list[Job]:
-        group = Group(self._deployment.app_id, release_id, type)
+        group = JobGroup(self._deployment.app_id, release_id, type)
         return [job for job in self._hosts.jobs() if group_of(job) == group]
 
     async def _wait_up(self, release_id: str, type: str, count: int) -> None:
@@ -271,10 +273,10 @@ class Rollout:
             if clock.monotonic_s() >= deadline:
                 raise RolloutFailed(await self._describe_timeout(release_id, type))
             await self._report_waiting(release_id, type)
-            await self._hosts.bell.wait(self._hosts.bell.count, POLL_INTERVAL_S)
+            await self._hosts.notifier.wait(self._hosts.notifier.version, POLL_INTERVAL_S)
         await self._report_jobs(release_id, type, "up")
         if count and type not in self._stable_types and self._deployment.old_processes.get(type):
-            if await self._hosts.bell.until(lambda: not is_healthy(), MIN_UPTIME_S):
+            if await self._hosts.notifier.until(lambda: not is_healthy(), MIN_UPTIME_S):
                 await self._wait_up(release_id, type, count)
             self._stable_types.add(type)
 
@@ -289,12 +291,12 @@ class Rollout:
             for job in self._jobs(release_id, type)
             if job.status in ENDED
             and self._is_recent(job)
-            and not (job.is_stop_asked or self._hosts.was_told(job.spec.id))
+            and not (job.is_stop_asked or self._hosts.was_stop_requested(job.spec.id))
         ]
         failed_hosts: set[str] = set()
         for job in sorted(ended, key=lambda job: self._hosts.times(job).changed_s):
             host = self._hosts.fleet.hosts.get(job.host_id)
-            is_node_fault = job.status == "failed" or job.end_reason == "lost" or (host and host.facts.is_sick)
+            is_node_fault = job.status == "failed" or job.end_reason == "lost" or (host and host.info.is_unhealthy)
             if job.host_id in failed_hosts or not is_node_fault or len(self._hosts.all) == 1:
                 return job
             failed_hosts.add(job.host_id)
@@ -307,7 +309,7 @@ class Rollout:
 
     async def _report_waiting(self, release_id: str, type: str) -> None:
         """Record why the next job cannot be placed, whenever the reason changes."""
-        group = Group(self._deployment.app_id, release_id, type)
+        group = JobGroup(self._deployment.app_id, release_id, type)
         reason = self._scheduler.waiting.get(group.app_id, {}).get(group, "")
         if reason and reason != self._reported_waiting:
             event = self._deployments.event(self._deployment, "running", job_type=type, waiting=reason)
@@ -323,7 +325,7 @@ class Rollout:
                 for job in self._jobs(release_id, type)
             )
 
-        if not await self._hosts.bell.until(lambda: remaining() <= count, self._deployment.timeout_s):
+        if not await self._hosts.notifier.until(lambda: remaining() <= count, self._deployment.timeout_s):
             raise RolloutFailed(f"an old {type} job did not stop within {self._deployment.timeout_s:g} s")
         await self._report_jobs(release_id, type, "down")
 
@@ -343,7 +345,7 @@ class Rollout:
             await self._update_formation(
                 deployment.old_release_id, lambda processes: {**processes, **deployment.old_processes}
             )
-            await self._hosts.bell.until(self._is_old_up, ROLLBACK_TIMEOUT_S)
+            await self._hosts.notifier.until(self._is_old_up, ROLLBACK_TIMEOUT_S)
         await self._update_formation(deployment.new_release_id, lambda _: {})
         await self._deployments.finish(deployment, error=reason)
 
@@ -364,7 +366,7 @@ class Rollout:
             if state == "up":
                 return _is_up(job) and self._is_recent(job)
             ended_earlier = job.status in ENDED and not self._is_recent(job)
-            return self._hosts.was_told(job.spec.id) and not ended_earlier
+            return self._hosts.was_stop_requested(job.spec.id) and not ended_earlier
 
         ids = [job.spec.id for job in self._jobs(release_id, type) if has_reached_state(job)]
         unreported = [id for id in ids if (id, state) not in self._reported]
@@ -397,7 +399,7 @@ class Rollout:
 
     async def _describe_timeout(self, release_id: str, type: str) -> str:
         timeout_s = self._start_timeouts_s.get(type, self._deployment.timeout_s)
-        group = Group(self._deployment.app_id, release_id, type)
+        group = JobGroup(self._deployment.app_id, release_id, type)
         if reason := self._scheduler.waiting.get(group.app_id, {}).get(group):
             return f"no {type} job could start within {timeout_s:g} s: {reason}"
         starting = [job for job in self._jobs(release_id, type) if translate.state_of(job) == "starting"]
@@ -411,7 +413,7 @@ class Rollout:
 def _is_exclusive(type: str, releases: Iterable[Release | None]) -> bool:
     """Return whether an old and a new job of this type cannot run at the same time."""
     return any(
-        fixed_numbers(process.ports) or process.is_singleton
+        fixed_ports(process.ports) or process.is_singleton
         for release in releases
         if release is not None and (process := release.processes.get(type)) is not None
     )

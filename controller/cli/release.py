@@ -116,7 +116,7 @@ def rollback(session: Session, reference: str | None, is_confirmed: bool) -> Non
 
 def _previous_release(session: Session, current: Release | None) -> Release:
     releases = session.request("GET", session.app_path("releases"), list[Release])
-    previous = release_history.target(releases, current) if current else None
+    previous = release_history.rollback_target(releases, current) if current else None
     if previous is None:
         raise NotFound("no earlier release was deployed successfully", hint=_LIST_HINT)
     return previous

@@ -8,33 +8,33 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-STEADY_S = 300.0
-_STEPS = ((5, 0.0), (15, 10.0))
-_SLOWEST_S = 30.0
+RESET_AFTER_S = 300.0
+_DELAY_STEPS = ((5, 0.0), (15, 10.0))
+_MAX_DELAY_S = 30.0
 
 
 @dataclass(frozen=True)
-class Ends:
+class CrashHistory:
     """The number of unrequested exits in a job group, and the monotonic time of the last one."""
 
     count: int = 0
-    last_at: float = 0.0
+    last_exit_s: float = 0.0
 
 
 def delay_s(restarts: int) -> float:
     """Return the delay before restart number `restarts`, counted from 1."""
-    for below, delay in _STEPS:
-        if restarts < below:
+    for limit, delay in _DELAY_STEPS:
+        if restarts < limit:
             return delay
-    return _SLOWEST_S
+    return _MAX_DELAY_S
 
 
-def after_end(ends: Ends, *, up_s: float, at: float, is_lost: bool = False) -> Ends:
+def record_exit(history: CrashHistory, *, uptime_s: float, at_s: float, is_lost: bool = False) -> CrashHistory:
     """Return the history after one more exit. A job that was lost with its machine does not count as a crash."""
-    count = ends.count if is_lost else 1 if up_s >= STEADY_S else ends.count + 1
-    return Ends(count, max(at, ends.last_at))
+    count = history.count if is_lost else 1 if uptime_s >= RESET_AFTER_S else history.count + 1
+    return CrashHistory(count, max(at_s, history.last_exit_s))
 
 
-def ready_at(ends: Ends, wanted: int) -> float:
+def next_start_s(history: CrashHistory, desired_count: int) -> float:
     """Return the monotonic time at which the group may start jobs again."""
-    return ends.last_at + delay_s(ends.count // max(1, wanted))
+    return history.last_exit_s + delay_s(history.count // max(1, desired_count))

@@ -14,8 +14,8 @@ from typing import Any
 import msgspec
 from msgspec.json import Decoder
 
-from controller.scheduler.diff import Group
-from controller.scheduler.notifier import Bell
+from controller.scheduler.diff import JobGroup
+from controller.scheduler.notifier import ChangeNotifier
 from controller.state import keyspace
 from controller.types import App, Deployment, Formation, Schedule
 from discovery.client import Store
@@ -24,10 +24,10 @@ from discovery.wire.errors import ServiceError
 from hostd.types import VolumeRecord
 
 log = logging.getLogger(__name__)
-_RETRY_S = 0.5
+_RETRY_DELAY_S = 0.5
 
 
-class Wanted:
+class DesiredState:
     """An in-memory copy of the desired state, current as of the last watch event."""
 
     def __init__(self, store: Store) -> None:
@@ -42,7 +42,7 @@ class Wanted:
         """IDs of apps whose desired state has changed. The scheduler clears the set."""
         self.is_current = False
         self._formations_of: defaultdict[str, set[str]] = defaultdict(set)
-        self.bell = Bell()
+        self.notifier = ChangeNotifier()
         self._tables: Mapping[str, tuple[dict[str, Any], Callable[[bytes], Any]]] = {
             keyspace.APPS: (self.apps, Decoder(App).decode),
             keyspace.FORMATIONS: (self.formations, Decoder(Formation).decode),
@@ -56,17 +56,17 @@ class Wanted:
         names = self._formations_of.get(app_id, ())
         return [self.formations[name] for name in names if name in self.formations]  # skip undecodable records
 
-    def counts(self, app_id: str) -> dict[Group, int]:
+    def counts(self, app_id: str) -> dict[JobGroup, int]:
         """Return the desired number of jobs for each of an app's groups."""
         return {
-            Group(app_id, formation.release_id, type): count
+            JobGroup(app_id, formation.release_id, type): count
             for formation in (self.formations_of(app_id) if app_id in self.apps else ())
             for type, count in formation.processes.items()
             if count > 0
         }
 
-    def unfinished(self) -> list[Deployment]:
-        return [d for d in self.deployments.values() if d.status in ("pending", "running")]
+    def active_deployments(self) -> list[Deployment]:
+        return [deployment for deployment in self.deployments.values() if deployment.status in ("pending", "running")]
 
     async def run(self) -> None:
         """Load the state and watch it until cancelled. May be called again after cancellation."""
@@ -76,18 +76,18 @@ class Wanted:
                 table.clear()
             self._formations_of.clear()
             try:
-                async for event in self._store.watch(keyspace.WANTED):
+                async for event in self._store.watch(keyspace.DESIRED):
                     self._apply(event)
             except ServiceError as error:
                 log.warning("failed to watch the desired state: %s", error.message)
             finally:
                 self.is_current = False
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(_RETRY_DELAY_S)
 
     def _apply(self, event: WatchEvent) -> None:
         if event.is_current:
             self.is_current = True
-            self.bell.ring()
+            self.notifier.notify()
             return
         for prefix, (table, decode) in self._tables.items():
             if event.key.startswith(prefix):
@@ -105,4 +105,4 @@ class Wanted:
                 except (msgspec.MsgspecError, UnicodeDecodeError) as error:
                     log.error("failed to decode %s: %s", event.key, error)
         if self.is_current:
-            self.bell.ring()
+            self.notifier.notify()

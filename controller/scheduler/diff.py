@@ -13,11 +13,11 @@ from typing import Literal, NamedTuple
 
 from controller.types import JobState
 
-LIVING: frozenset[str] = frozenset({"pending", "starting", "up"})
+ACTIVE_STATES: frozenset[str] = frozenset({"pending", "starting", "up"})
 """States that count towards the desired number of jobs. A stopping job counts only if it is a singleton."""
 
 
-class Group(NamedTuple):
+class JobGroup(NamedTuple):
     """One process type of one release of one app. `type` is empty for one-off jobs."""
 
     app_id: str
@@ -25,73 +25,73 @@ class Group(NamedTuple):
     type: str
 
 
-class Claim(NamedTuple):
+class ResourceClaim(NamedTuple):
     """The host resources that a job occupies: fixed ports, volumes, memory and CPU."""
 
-    numbers: frozenset[int] = frozenset()
+    ports: frozenset[int] = frozenset()
     has_volumes: bool = False
     memory_bytes: int = 0
     cpu_millis: int = 1000
 
     @property
-    def is_bound(self) -> bool:
+    def is_pinned(self) -> bool:
         """Whether a volume or a fixed port ties the job to its host."""
-        return self.has_volumes or bool(self.numbers)
+        return self.has_volumes or bool(self.ports)
 
 
-class SeenJob(NamedTuple):
+class ObservedJob(NamedTuple):
     """A job that has not ended. `is_adoptable` is set if bootstrap started it before its app was registered."""
 
     id: str
-    group: Group
+    group: JobGroup
     host_id: str
     state: JobState
     created_at: float = 0
     is_adoptable: bool = False
     is_singleton: bool = False
-    claim: Claim = Claim()
+    claim: ResourceClaim = ResourceClaim()
 
 
 @dataclass(frozen=True)
-class Start:
+class StartAction:
     """An instruction to start `count` jobs. `host_id` is set only for a global process type."""
 
-    group: Group
+    group: JobGroup
     count: int
     host_id: str = ""
 
 
-Reason = Literal["surplus", "unwanted", "moved", "app deleted"]
+StopReason = Literal["surplus", "unwanted", "moved", "app deleted"]
 
 
 @dataclass(frozen=True)
-class Stop:
+class StopAction:
     job_id: str
     host_id: str
-    reason: Reason
+    reason: StopReason
 
 
-Surplus = list[tuple[SeenJob, Reason]]
+Surplus = list[tuple[ObservedJob, StopReason]]
 
 
 @dataclass(frozen=True)
-class Plan:
+class ReconcilePlan:
     """The actions of one reconciliation. `missing` also counts the jobs of groups that are backing off."""
 
-    starts: tuple[Start, ...]
-    stops: tuple[Stop, ...]
-    missing: Mapping[Group, int]
+    starts: tuple[StartAction, ...]
+    stops: tuple[StopAction, ...]
+    missing: Mapping[JobGroup, int]
 
 
 def diff(
-    wanted: Mapping[Group, int],
-    seen: Iterable[SeenJob],
+    desired: Mapping[JobGroup, int],
+    observed: Iterable[ObservedJob],
     *,
     deleted_apps: Collection[str] = (),
-    held: Collection[Group] = (),
-    leaving: Collection[str] = (),
-    everywhere: Mapping[Group, Collection[str]] | None = None,
-) -> Plan:
+    backing_off: Collection[JobGroup] = (),
+    evicted: Collection[str] = (),
+    global_hosts: Mapping[JobGroup, Collection[str]] | None = None,
+) -> ReconcilePlan:
     """Return the actions that turn the observed state into the desired state.
 
     Surplus jobs that are not up yet are stopped first, then the newest, so that the longest-serving jobs remain.
@@ -104,63 +104,65 @@ def diff(
         evicted: IDs of jobs to stop one by one, as their replacements come up.
         global_hosts: For each global group, the hosts that must run one job each, regardless of its count.
     """
-    living: defaultdict[Group, list[SeenJob]] = defaultdict(list)
-    for job in seen:
-        if job.state in LIVING or (job.is_singleton and job.state == "stopping"):
-            living[job.group].append(job)
-    formed = {group.app_id for group in wanted}
-    starts: list[Start] = []
-    stops: list[Stop] = []
-    missing: dict[Group, int] = {}
-    for group in sorted(wanted.keys() | living.keys()):
-        jobs = living[group]
+    active: defaultdict[JobGroup, list[ObservedJob]] = defaultdict(list)
+    for job in observed:
+        if job.state in ACTIVE_STATES or (job.is_singleton and job.state == "stopping"):
+            active[job.group].append(job)
+    apps_with_formation = {group.app_id for group in desired}
+    starts: list[StartAction] = []
+    stops: list[StopAction] = []
+    missing: dict[JobGroup, int] = {}
+    for group in sorted(desired.keys() | active.keys()):
+        jobs = active[group]
         if group.app_id in deleted_apps:
-            stops.extend(Stop(job.id, job.host_id, "app deleted") for job in _expendable_first(jobs))
+            stops.extend(StopAction(job.id, job.host_id, "app deleted") for job in _in_stop_order(jobs))
             continue
         if not group.type:
             continue
-        count = wanted.get(group, 0)
-        if count and everywhere and group in everywhere:
-            lacking, surplus = _on_each(group, jobs, everywhere[group])
+        count = desired.get(group, 0)
+        if count and global_hosts and group in global_hosts:
+            group_starts, surplus = _diff_global(group, jobs, global_hosts[group])
         else:
-            lacking, surplus = _in_all(group, jobs, count, leaving)
-        if lacking:
-            missing[group] = sum(start.count for start in lacking)
-            starts.extend(() if group in held else lacking)
-        is_formed = group.app_id in formed
-        stops.extend(Stop(job.id, job.host_id, why) for job, why in surplus if is_formed or not job.is_adoptable)
-    return Plan(tuple(starts), tuple(stops), missing)
+            group_starts, surplus = _diff_replicated(group, jobs, count, evicted)
+        if group_starts:
+            missing[group] = sum(start.count for start in group_starts)
+            starts.extend(() if group in backing_off else group_starts)
+        has_formation = group.app_id in apps_with_formation
+        stops.extend(
+            StopAction(job.id, job.host_id, reason) for job, reason in surplus if has_formation or not job.is_adoptable
+        )
+    return ReconcilePlan(tuple(starts), tuple(stops), missing)
 
 
-def _in_all(group: Group, jobs: list[SeenJob], count: int, leaving: Collection[str]) -> tuple[list[Start], Surplus]:
+def _diff_replicated(
+    group: JobGroup, jobs: list[ObservedJob], count: int, evicted: Collection[str]
+) -> tuple[list[StartAction], Surplus]:
     """Compare job counts across all hosts. A singleton must end before its replacement starts."""
-    staying = [job for job in jobs if job.id not in leaving]
-    moving = [job for job in jobs if job.id in leaving]
+    staying = [job for job in jobs if job.id not in evicted]
+    moving = [job for job in jobs if job.id in evicted]
     is_singleton = any(job.is_singleton for job in jobs)
-    lacking = count - len(jobs if is_singleton else staying)
+    shortfall = count - len(jobs if is_singleton else staying)
     needed = 0 if is_singleton else count - sum(job.state == "up" for job in staying)
-    surplus = sum(job.state in LIVING for job in staying) - count
-    stops: Surplus = [
-        (job, "surplus" if count else "unwanted") for job in _expendable_first(staying)[: max(0, surplus)]
-    ]
-    stops += [(job, "moved") for job in _expendable_first(moving)[: max(0, len(moving) - max(0, needed))]]
-    return ([Start(group, lacking)] if lacking > 0 else []), stops
+    surplus = sum(job.state in ACTIVE_STATES for job in staying) - count
+    stops: Surplus = [(job, "surplus" if count else "unwanted") for job in _in_stop_order(staying)[: max(0, surplus)]]
+    stops += [(job, "moved") for job in _in_stop_order(moving)[: max(0, len(moving) - max(0, needed))]]
+    return ([StartAction(group, shortfall)] if shortfall > 0 else []), stops
 
 
-def _on_each(group: Group, jobs: list[SeenJob], hosts: Collection[str]) -> tuple[list[Start], Surplus]:
+def _diff_global(group: JobGroup, jobs: list[ObservedJob], hosts: Collection[str]) -> tuple[list[StartAction], Surplus]:
     """Plan exactly one job on each of `hosts`, and none elsewhere."""
-    of_host: defaultdict[str, list[SeenJob]] = defaultdict(list)
+    by_host: defaultdict[str, list[ObservedJob]] = defaultdict(list)
     for job in jobs:
-        of_host[job.host_id].append(job)
-    starts = [Start(group, 1, host_id) for host_id in sorted(hosts) if host_id not in of_host]
+        by_host[job.host_id].append(job)
+    starts = [StartAction(group, 1, host_id) for host_id in sorted(hosts) if host_id not in by_host]
     stops: Surplus = []
-    for host_id in sorted(of_host):
-        there = _expendable_first(of_host[host_id])
-        stops += [(job, "surplus") for job in (there[:-1] if host_id in hosts else there)]
+    for host_id in sorted(by_host):
+        host_jobs = _in_stop_order(by_host[host_id])
+        stops += [(job, "surplus") for job in (host_jobs[:-1] if host_id in hosts else host_jobs)]
     return starts, stops
 
 
-def _expendable_first(jobs: Iterable[SeenJob]) -> list[SeenJob]:
+def _in_stop_order(jobs: Iterable[ObservedJob]) -> list[ObservedJob]:
     order = {"pending": 0, "starting": 1, "up": 2}
     return sorted(
         (job for job in jobs if job.state in order), key=lambda job: (order[job.state], -job.created_at, job.id)

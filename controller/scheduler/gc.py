@@ -11,8 +11,8 @@ import asyncio
 import logging
 from collections.abc import Collection, Iterable, Sequence
 
-from controller.scheduler.desired import Wanted
-from controller.scheduler.hosts import Hosts
+from controller.scheduler.desired import DesiredState
+from controller.scheduler.hosts import HostTracker
 from controller.state import keyspace, ownership, release_history
 from controller.state.store import ControllerStore
 from controller.types import App, Release
@@ -21,27 +21,29 @@ from discovery.wire.errors import ServiceError
 from hostd.types import ENDED, parse_volume_name
 
 log = logging.getLogger(__name__)
-TURN_S = 10.0
-SLUG_KEEP_S = 600.0
+INTERVAL_S = 10.0
+SLUG_MIN_AGE_S = 600.0
 """The minimum age of a slug or release before it is collected. During a push, both are briefly unused."""
 INACTIVE_SLUGS_MAX = 10
 """The number of slugs that an app keeps for rollbacks, unless `META_INACTIVE_SLUGS` overrides it."""
 META_INACTIVE_SLUGS = "gc.max_inactive_slug_releases"
 
 
-def stale(releases: Sequence[Release], slugs: Collection[str], active: Collection[str], kept_max: int) -> list[Release]:
+def stale_releases(
+    releases: Sequence[Release], slugs: Collection[str], active: Collection[str], max_idle: int
+) -> list[Release]:
     """Return the releases whose slug is idle and not among the `max_idle` newest idle slugs.
 
     `releases` are those of one app, newest first. `slugs` holds the IDs of all slugs, and `active` the IDs of the
     releases that must be kept.
     """
-    of = {release.id: next((id for id in release.artifact_ids if id in slugs), "") for release in releases}
-    running = {of[release.id] for release in releases if release.id in active}
-    idle = list(dict.fromkeys(slug for slug in of.values() if slug and slug not in running))
-    return [release for release in releases if of[release.id] in idle[kept_max:]]
+    slug_of = {release.id: next((id for id in release.artifact_ids if id in slugs), "") for release in releases}
+    running = {slug_of[release.id] for release in releases if release.id in active}
+    idle = list(dict.fromkeys(slug for slug in slug_of.values() if slug and slug not in running))
+    return [release for release in releases if slug_of[release.id] in idle[max_idle:]]
 
 
-class Ages:
+class AgeTracker:
     """Measure the age of objects on the local monotonic clock, because their timestamps come from other nodes."""
 
     def __init__(self) -> None:
@@ -54,42 +56,42 @@ class Ages:
         return {id for id, seen_s in self._first_seen_s.items() if now_s - seen_s >= age_s}
 
 
-class Removal:
+class GarbageCollector:
     """The garbage collector of the leading controller."""
 
-    def __init__(self, store: ControllerStore, wanted: Wanted, hosts: Hosts) -> None:
+    def __init__(self, store: ControllerStore, desired: DesiredState, hosts: HostTracker) -> None:
         self._store = store
-        self._wanted = wanted
+        self._desired = desired
         self._hosts = hosts
-        self._deleted_apps, self._releases, self._slugs = Ages(), Ages(), Ages()
+        self._deleted_apps, self._releases, self._slugs = AgeTracker(), AgeTracker(), AgeTracker()
 
     async def run(self) -> None:
         """Clean up after deleted apps until cancelled."""
         while True:
-            await asyncio.sleep(TURN_S)
+            await asyncio.sleep(INTERVAL_S)
             try:
-                if self._wanted.is_current:
-                    await self.turn()
+                if self._desired.is_current:
+                    await self.collect_deleted_apps()
             except ServiceError as error:
                 log.warning("failed to clean up deleted apps, will retry: %s", error.message)
 
-    async def turn(self) -> None:
+    async def collect_deleted_apps(self) -> None:
         """Remove the remaining data of every deleted app whose last job has ended."""
         await self._remove_logs()
-        living = {job.spec.labels.get("app") for job in self._hosts.jobs() if job.status not in ENDED}
-        for app_id in self._deleted_apps.older_than(TURN_S, self._wanted.deleted_apps):
-            if app_id not in living:
+        apps_with_jobs = {job.spec.labels.get("app") for job in self._hosts.jobs() if job.status not in ENDED}
+        for app_id in self._deleted_apps.older_than(INTERVAL_S, self._desired.deleted_apps):
+            if app_id not in apps_with_jobs:
                 if await self._remove_volumes(app_id):
-                    await self._store.release_ssh_keys(app_id)
-                    await self._store.bury(app_id)
+                    await self._store.remove_app_from_ssh_keys(app_id)
+                    await self._store.purge_deleted_app(app_id)
 
     async def _remove_logs(self) -> None:
         """Remove ended jobs of apps that do not exist, with their logs. This also covers a node that returns later."""
         for host in [host for host in self._hosts.all.values() if host.is_current]:
             for job in list(host.jobs.values()):
                 labels = job.spec.labels
-                is_ours = {"app", "app_name", "release"} <= labels.keys()
-                if not is_ours or job.status not in ENDED or labels["app"] in self._wanted.apps:
+                is_app_job = {"app", "app_name", "release"} <= labels.keys()
+                if not is_app_job or job.status not in ENDED or labels["app"] in self._desired.apps:
                     continue
                 try:
                     if await self._store.raw.get(keyspace.app(labels["app"])) is None:  # the watch may lag
@@ -101,37 +103,43 @@ class Removal:
     async def sweep(self) -> None:
         """Remove releases that are too old to roll back to, then the slugs that no release uses."""
         old = self._releases.older_than(
-            SLUG_KEEP_S, [each.id for each in await self._store.list_of(keyspace.RELEASES, Release)]
+            SLUG_MIN_AGE_S, [release.id for release in await self._store.list_of(keyspace.RELEASES, Release)]
         )
         slugs = {artifact.id for artifact in await self._store.all_artifacts() if artifact.kind == "slug"}
-        for app in list(self._wanted.apps.values()):
+        for app in list(self._desired.apps.values()):
             releases = await self._store.history(app.id)
             # Rejected pushes must not displace the release that a rollback would go to.
-            previous = [release_history.target(releases, each) for each in releases if each.id == app.release_id]
-            kept = self._active(app) | {each.id for each in previous if each}
-            for release in stale(releases, slugs, kept, _kept_max(app)):
+            previous = [
+                release_history.rollback_target(releases, release)
+                for release in releases
+                if release.id == app.release_id
+            ]
+            protected = self._active_release_ids(app) | {release.id for release in previous if release}
+            for release in stale_releases(releases, slugs, protected, _max_idle_slugs(app)):
                 if release.id in old and await self._store.remove_release(app, release.id):
                     log.info("removed old release v%d of %s", release.number, app.name)
-        await self._store.forget_slugs(self._slugs.older_than(SLUG_KEEP_S, slugs))
+        await self._store.delete_unused_slugs(self._slugs.older_than(SLUG_MIN_AGE_S, slugs))
 
-    def _active(self, app: App) -> set[str]:
-        formations = [each for each in self._wanted.formations_of(app.id) if each.processes]
-        deployments = [each for each in self._wanted.unfinished() if each.app_id == app.id]
-        found = {app.release_id, *(each.release_id for each in formations)}
-        return found | {id for each in deployments for id in (each.old_release_id, each.new_release_id)}
+    def _active_release_ids(self, app: App) -> set[str]:
+        formations = [formation for formation in self._desired.formations_of(app.id) if formation.processes]
+        deployments = [deployment for deployment in self._desired.active_deployments() if deployment.app_id == app.id]
+        release_ids = {app.release_id, *(formation.release_id for formation in formations)}
+        return release_ids | {
+            id for deployment in deployments for id in (deployment.old_release_id, deployment.new_release_id)
+        }
 
     async def _remove_volumes(self, app_id: str) -> bool:
         """Delete an app's volumes from all reachable hosts. Return whether none remains on a cluster member."""
         records = (await self._store.volumes(app_id)).values()
-        ids = {each.id for each in records} | {each.move.id for each in records if each.move}
-        obsolete = {name for each in records for name in each.obsolete}
-        homes = {each.host_id for each in records if each.host_id and each.state != "missing"}
-        is_done = all(self._hosts.node_state(home) != "down" for home in homes)
+        ids = {record.id for record in records} | {record.move.id for record in records if record.move}
+        obsolete = {name for record in records for name in record.obsolete}
+        host_ids = {record.host_id for record in records if record.host_id and record.state != "missing"}
+        is_done = all(self._hosts.node_state(host_id) != "down" for host_id in host_ids)
         for host in [host for host in self._hosts.all.values() if host.is_current]:
             try:
                 for name in [volume.name for volume in await host.client.volumes()]:
                     parsed = parse_volume_name(name)
-                    if name in obsolete or (parsed.id in ids if parsed else ownership.is_of(app_id, name)):
+                    if name in obsolete or (parsed.id in ids if parsed else ownership.is_own_volume(app_id, name)):
                         await host.client.remove_volume(name)
                         log.info("removed volume %s from %s", name, host.id)
             except ServiceError as error:
@@ -140,6 +148,6 @@ class Removal:
         return is_done
 
 
-def _kept_max(app: App) -> int:
+def _max_idle_slugs(app: App) -> int:
     text = app.meta.get(META_INACTIVE_SLUGS, "")
     return int(text) if text.isdecimal() else INACTIVE_SLUGS_MAX

@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from controller.errors import AppJobNotFound
-from controller.scheduler.diff import Group, SeenJob
-from controller.scheduler.notifier import Bell
-from controller.scheduler.observed import Facts, Fleet, Kind, claim_of, kind_of
-from controller.scheduler.translate import ORIGIN_BOOTSTRAP, Place, place_of, state_of
+from controller.scheduler.diff import JobGroup, ObservedJob
+from controller.scheduler.notifier import ChangeNotifier
+from controller.scheduler.observed import Fleet, HostInfo, Workload, claim_of, workload_of
+from controller.scheduler.translate import ORIGIN_BOOTSTRAP, TargetHost, state_of, target_host_of
 from controller.state.leader import fencing_token
 from controller.types import NodeState
 from discovery.client import Services
@@ -29,15 +29,15 @@ from hostd.types import ENDED, Condition, Job, JobSpec, Node, serious_conditions
 
 log = logging.getLogger(__name__)
 SERVICE = "hostd"
-_RETRY_S = (0.1, 0.2, 0.5, 1.0, 2.0)
-_REFUSED_MAX = 100
-STARTS_AT_ONCE = 8
+_RETRY_DELAYS_S = (0.1, 0.2, 0.5, 1.0, 2.0)
+_REJECTED_MAX = 100
+CONCURRENT_STARTS_MAX = 8
 FENCE_TIMEOUT_S = 2.0
-SETTLED_S = 4.0
+SINGLETON_GRACE_S = 4.0
 """How long a lost host may still run a singleton. hostd stops singletons shortly before its lease can expire."""
 
 
-FAILURE_MEMORY_S, FAILURE_MEMORY_MAX_S = 45.0, 600.0
+FAILURE_PENALTY_S, FAILURE_PENALTY_MAX_S = 45.0, 600.0
 """How long a failed start or an OOM kill counts against a host, for that app and process type only.
 
 The time doubles with each further failure, so a single one, such as during a reboot, does not keep a node empty.
@@ -45,7 +45,7 @@ The time doubles with each further failure, so a single one, such as during a re
 _FAILURES_MAX = 1000
 
 
-class Times(NamedTuple):
+class JobTimes(NamedTuple):
     """When a job was created and last changed, on this controller's monotonic clock.
 
     `is_live` is false if the job is known only from a host's first snapshot. The times are then derived from the job's
@@ -62,24 +62,24 @@ def may_be_node_fault(job: Job) -> bool:
     return job.status == "failed" or job.end_reason == "oom"
 
 
-class Host:
+class TrackedHost:
     """The last known state of one host.
 
     `is_current` is set while the event stream is connected and past its snapshot. `is_preexisting` is set if the host
     may already run jobs that this controller has not seen.
     """
 
-    def __init__(self, instance: Instance, client: HostClient, *, is_awaited: bool) -> None:
+    def __init__(self, instance: Instance, client: HostClient, *, is_preexisting: bool) -> None:
         self.instance = instance
-        self.is_awaited = is_awaited
-        self.place: Place = place_of(instance)
+        self.is_preexisting = is_preexisting
+        self.target: TargetHost = target_host_of(instance)
         self.client = client
         self.jobs: dict[str, Job] = {}
-        self.times: dict[str, Times] = {}
+        self.times: dict[str, JobTimes] = {}
         self.is_current = False
         self.was_current = False
-        self.since = clock.monotonic_s()
-        self.starts = asyncio.Semaphore(STARTS_AT_ONCE)
+        self.first_seen_s = clock.monotonic_s()
+        self.start_slots = asyncio.Semaphore(CONCURRENT_STARTS_MAX)
 
     @property
     def id(self) -> str:
@@ -90,29 +90,29 @@ class Host:
         """The conditions that block placement or report a wrong clock."""
         return serious_conditions(self.instance.meta)
 
-    def facts(self, node: Node | None) -> Facts:
+    def info(self, node: Node | None) -> HostInfo:
         """Return the host's scheduling attributes. A host without a node record has no tags."""
         meta = self.instance.meta
-        return Facts(
+        return HostInfo(
             memory_bytes=int(meta.get("memory_bytes", "0")),
             cpus=int(meta.get("cpus", "1")),
             tags=node.tags if node else {},
             is_draining=node is not None and node.is_draining,
             is_reachable=self.is_current,
-            is_sick=any(each.blocks_placement for each in self.conditions),
+            is_unhealthy=any(condition.blocks_placement for condition in self.conditions),
         )
 
 
-def group_of(job: Job) -> Group:
+def group_of(job: Job) -> JobGroup:
     """Return a job's group. All fields are empty for a job that was started directly through hostd."""
     labels = job.spec.labels
-    return Group(*(labels.get(name, "") if "app" in labels else "" for name in ("app", "release", "type")))
+    return JobGroup(*(labels.get(name, "") if "app" in labels else "" for name in ("app", "release", "type")))
 
 
-def seen(job: Job, host_id: str, created_s: float) -> SeenJob:
+def observed_job(job: Job, host_id: str, created_s: float) -> ObservedJob:
     """Convert a host's job to the scheduler's representation."""
     spec = job.spec
-    return SeenJob(
+    return ObservedJob(
         spec.id,
         group_of(job),
         host_id,
@@ -124,10 +124,10 @@ def seen(job: Job, host_id: str, created_s: float) -> SeenJob:
     )
 
 
-class Hosts:
+class HostTracker:
     """All hosts of the cluster and their jobs."""
 
-    def __init__(self, services: Services, nodes: Nodes, *, folder: str = "") -> None:
+    def __init__(self, services: Services, nodes: Nodes, *, socket_dir: str = "") -> None:
         """Create a tracker, which is idle until `run` is called.
 
         `socket_dir` holds a socket `HOST_ID.sock` for each host. If it is empty, each host's registered URL is used.
@@ -135,23 +135,23 @@ class Hosts:
         self.fleet = Fleet()
         self._services = services
         self._nodes = nodes
-        self._records: dict[str, Node] = {}
-        self._lost_at = clock.monotonic_s()
-        self._folder = folder
-        self.all: dict[str, Host] = {}
+        self._node_records: dict[str, Node] = {}
+        self._last_loss_s = clock.monotonic_s()
+        self._socket_dir = socket_dir
+        self.all: dict[str, TrackedHost] = {}
         self._last_jobs: dict[str, list[Job]] = {}
         self._is_listed = False
-        self._refused: deque[Job] = deque(maxlen=_REFUSED_MAX)
-        self._refused_times: dict[str, Times] = {}
-        self._failures: deque[tuple[float, Kind, str]] = deque(maxlen=_FAILURES_MAX)
-        self._told: set[str] = set()
-        self.bell = Bell()
+        self._rejected: deque[Job] = deque(maxlen=_REJECTED_MAX)
+        self._rejected_times: dict[str, JobTimes] = {}
+        self._failures: deque[tuple[float, Workload, str]] = deque(maxlen=_FAILURES_MAX)
+        self._stop_requested: set[str] = set()
+        self.notifier = ChangeNotifier()
         self.listener: Callable[[Job | None, Job, bool], None] | None = None
         """Called on each job change with the old job (or `None`), the new job, and `JobTimes.is_live`."""
 
     # Queries
 
-    def is_known(self, patience_s: float) -> bool:
+    def is_known(self, timeout_s: float) -> bool:
         """Return whether every host has reported its jobs, so that no job would be started twice.
 
         A registered host that never responds delays this for at most `timeout_s`. A host that joined after the first
@@ -159,71 +159,72 @@ class Hosts:
         """
         now = clock.monotonic_s()
         return self._is_listed and all(
-            host.was_current or not host.is_awaited or now - host.since >= patience_s for host in self.all.values()
+            host.was_current or not host.is_preexisting or now - host.first_seen_s >= timeout_s
+            for host in self.all.values()
         )
 
     def node_state(self, host_id: str) -> NodeState:
         """Return whether a node is reachable (`up`), an unreachable member (`down`) or no member (`removed`)."""
         if host_id in self.all and self.all[host_id].is_current:
             return "up"
-        node = self._records.get(host_id)
-        return "removed" if self._records and (node is None or node.is_superseded) else "down"
+        node = self._node_records.get(host_id)
+        return "removed" if self._node_records and (node is None or node.is_superseded) else "down"
 
-    def unsettled_s(self) -> float:
+    def singleton_delay_s(self) -> float:
         """Return how much longer a lost host may still run a singleton, even one lost before this term began."""
-        return max(0.0, self._lost_at + SETTLED_S - clock.monotonic_s())
+        return max(0.0, self._last_loss_s + SINGLETON_GRACE_S - clock.monotonic_s())
 
     def jobs(self) -> Iterator[Job]:
         """Yield every job that a host has a record of, then the most recently rejected jobs."""
         for host in self.all.values():
             yield from host.jobs.values()
-        yield from self._refused
+        yield from self._rejected
 
     def job(self, job_id: str) -> Job | None:
         for host in self.all.values():
-            if (found := host.jobs.get(job_id)) is not None:
-                return found
-        return next((job for job in self._refused if job.spec.id == job_id), None)
+            if (job := host.jobs.get(job_id)) is not None:
+                return job
+        return next((job for job in self._rejected if job.spec.id == job_id), None)
 
-    def host_of(self, job_id: str) -> Host:
+    def host_of(self, job_id: str) -> TrackedHost:
         """Return the host of a job. Raises `AppJobNotFound`."""
         for host in self.all.values():
             if job_id in host.jobs:
                 return host
         raise AppJobNotFound(f"job {job_id[:80]!r} not found", hint="run `flynn ps` to list the app's jobs")
 
-    def times(self, job: Job) -> Times:
+    def times(self, job: Job) -> JobTimes:
         """Return a job's local times. Its own timestamps use the host's wall clock and must not drive decisions."""
         host = self.all.get(job.host_id)
-        return (host.times.get(job.spec.id) if host else None) or self._refused_times.get(job.spec.id, Times())
+        return (host.times.get(job.spec.id) if host else None) or self._rejected_times.get(job.spec.id, JobTimes())
 
-    def failures(self, kind: Kind) -> Counter[str]:
+    def failures(self, workload: Workload) -> Counter[str]:
         """Count a workload's recent failed starts and OOM kills by host ID."""
         now_s = clock.monotonic_s()
         recent = sorted(
             (at_s, host_id)
-            for at_s, each, host_id in self._failures
-            if each == kind and now_s - at_s < FAILURE_MEMORY_MAX_S
+            for at_s, failed_workload, host_id in self._failures
+            if failed_workload == workload and now_s - at_s < FAILURE_PENALTY_MAX_S
         )
         counts = Counter(host_id for _, host_id in recent)
         for host_id, last_s in {host_id: at_s for at_s, host_id in recent}.items():
-            if now_s - last_s >= FAILURE_MEMORY_S * 2 ** (counts[host_id] - 1):
+            if now_s - last_s >= FAILURE_PENALTY_S * 2 ** (counts[host_id] - 1):
                 del counts[host_id]
         return counts
 
     def down_nodes(self) -> list[str]:
         """Return the nodes that belong to the cluster but are not registered."""
-        return sorted(self._records.keys() - self.all.keys())
+        return sorted(self._node_records.keys() - self.all.keys())
 
     def jobs_on_down_nodes(self) -> list[Job]:
         """Return the last known jobs of the nodes that are down."""
         return [job for id in self.down_nodes() for job in self._last_jobs.get(id, ())]
 
-    def was_told(self, job_id: str) -> bool:
+    def was_stop_requested(self, job_id: str) -> bool:
         """Return whether the job was observed in the `stopping` state."""
-        return job_id in self._told
+        return job_id in self._stop_requested
 
-    def forget_unseen(self) -> None:
+    def drop_unconfirmed_jobs(self) -> None:
         """Remove the jobs from the fleet that were requested but that no host has confirmed."""
         for job in list(self.fleet.jobs.values()):
             if job.id not in self.all[job.host_id].jobs:
@@ -237,7 +238,7 @@ class Hosts:
         An unreachable host still rejects earlier leaders (see `hostd.fencing`).
         """
 
-        async def fence_one(host: Host) -> None:
+        async def fence_one(host: TrackedHost) -> None:
             try:
                 jobs = await host.client.fence(timeout_s=FENCE_TIMEOUT_S)
             except ServiceError as error:
@@ -245,9 +246,9 @@ class Hosts:
                 return
             for job in jobs:
                 if job.spec.id not in host.jobs and self.all.get(host.id) is host:
-                    self._note(host, job)
+                    self._record_job(host, job)
 
-        self._lost_at = clock.monotonic_s()  # the list of hosts may be stale too, so singletons wait
+        self._last_loss_s = clock.monotonic_s()  # the list of hosts may be stale too, so singletons wait
         await asyncio.gather(*(fence_one(host) for host in self.all.values() if host.is_current))
 
     async def start(self, host_id: str, spec: JobSpec) -> Job:
@@ -255,10 +256,10 @@ class Hosts:
         host = self.all.get(host_id)
         if host is None:
             raise NotFound(f"host {host_id} is no longer registered", retry=True)
-        async with host.starts:
+        async with host.start_slots:
             job = await host.client.start(spec)
         if spec.id not in host.jobs:
-            self._note(host, job)
+            self._record_job(host, job)
         return self.job(spec.id) or job
 
     async def stop(self, job_id: str) -> None:
@@ -267,62 +268,66 @@ class Hosts:
         job = await host.client.stop(job_id)
         known = host.jobs.get(job_id)
         if known is not None and known.status not in ENDED and known.status != "stopping":
-            self._note(host, job)
+            self._record_job(host, job)
 
-    def refuse(self, job: Job) -> None:
+    def record_rejection(self, job: Job) -> None:
         """Record a job that its host rejected, so that users and rollouts can see the reason."""
-        if len(self._refused) == _REFUSED_MAX:
-            self._refused_times.pop(self._refused[0].spec.id, None)
-        self._refused.append(job)
-        self._refused_times[job.spec.id] = Times(clock.monotonic_s(), clock.monotonic_s(), True)
-        self._tell(None, job, is_live=True)
+        if len(self._rejected) == _REJECTED_MAX:
+            self._rejected_times.pop(self._rejected[0].spec.id, None)
+        self._rejected.append(job)
+        self._rejected_times[job.spec.id] = JobTimes(clock.monotonic_s(), clock.monotonic_s(), True)
+        self._publish_change(None, job, is_live=True)
 
     # Watches
 
     async def run(self) -> None:
         """Watch the hosts and their jobs until cancelled."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._follow_nodes(), name="nodes")
+            group.create_task(self._watch_nodes(), name="nodes")
             tasks: dict[str, asyncio.Task[None]] = {}
-            pause = iter(_RETRY_S)
+            delays_s = iter(_RETRY_DELAYS_S)
             while True:
                 try:
                     async for event in self._services.watch(SERVICE):
-                        pause = iter(_RETRY_S)
+                        delays_s = iter(_RETRY_DELAYS_S)
                         if event.kind == "current":
-                            self._is_listed, self._lost_at = True, clock.monotonic_s()
-                            self.bell.ring()
+                            self._is_listed, self._last_loss_s = True, clock.monotonic_s()
+                            self.notifier.notify()
                         elif event.instance is not None:
                             await self._host_changed(event.kind, event.instance, tasks, group)
                 except ServiceError as error:
                     log.warning("failed to watch the hosts: %s", error.message)
-                await asyncio.sleep(next(pause, _RETRY_S[-1]))
+                await asyncio.sleep(next(delays_s, _RETRY_DELAYS_S[-1]))
 
-    async def _follow_nodes(self) -> None:
+    async def _watch_nodes(self) -> None:
         async for nodes in self._nodes.watch():
-            self._records = nodes
+            self._node_records = nodes
             for host in self.all.values():
-                self._tell_facts(host)
+                self._update_host_info(host)
 
-    def _tell_facts(self, host: Host) -> None:
-        before, facts = self.fleet.hosts.get(host.id), host.facts(self._records.get(host.id))
-        if before is not None and before.facts.is_sick and not facts.is_sick:  # the cause of its failures has ended
-            self._failures = deque((each for each in self._failures if each[2] != host.id), maxlen=_FAILURES_MAX)
-        self.fleet.set_host(host.id, facts)
-        self.bell.ring()
+    def _update_host_info(self, host: TrackedHost) -> None:
+        before, info = self.fleet.hosts.get(host.id), host.info(self._node_records.get(host.id))
+        if (
+            before is not None and before.info.is_unhealthy and not info.is_unhealthy
+        ):  # the cause of its failures has ended
+            self._failures = deque(
+                (failure for failure in self._failures if failure[2] != host.id), maxlen=_FAILURES_MAX
+            )
+        self.fleet.set_host(host.id, info)
+        self.notifier.notify()
 
     async def _host_changed(
         self, kind: str, instance: Instance, tasks: dict[str, asyncio.Task[None]], group: asyncio.TaskGroup
     ) -> None:
         known = self.all.get(instance.id)
-        url = f"unix://{self._folder}/{instance.id}.sock" if self._folder else instance.meta.get("url", "")
+        url = f"unix://{self._socket_dir}/{instance.id}.sock" if self._socket_dir else instance.meta.get("url", "")
         if kind != "down" and known is not None and known.client.address == url:
-            known.instance, known.place = instance, place_of(instance)
-            self._tell_facts(known)
+            known.instance, known.target = instance, target_host_of(instance)
+            self._update_host_info(known)
             return
         if known is not None:
             log.info("host %s left", instance.id)
-            self._lost_at = clock.monotonic_s()
+            self._last_loss_s = clock.monotonic_s()
             tasks[instance.id].cancel()
             await asyncio.gather(tasks.pop(instance.id), return_exceptions=True)
             del self.all[instance.id]
@@ -331,17 +336,17 @@ class Hosts:
             await known.client.close()
         if kind != "down" and url:
             log.info("host %s registered at %s", instance.id, url)
-            host = Host(
+            host = TrackedHost(
                 instance,
                 HostClient(url, fencing_token=fencing_token),
-                is_awaited=not self._is_listed or known is not None,
+                is_preexisting=not self._is_listed or known is not None,
             )
             self.all[instance.id] = host
-            self._tell_facts(host)
-            tasks[instance.id] = group.create_task(self._follow(host), name=f"host {instance.id}")
-        self.bell.ring()
+            self._update_host_info(host)
+            tasks[instance.id] = group.create_task(self._watch_host(host), name=f"host {instance.id}")
+        self.notifier.notify()
 
-    async def _follow(self, host: Host) -> None:
+    async def _watch_host(self, host: TrackedHost) -> None:
         attempt = 0
         while True:
             missing = set(host.jobs)  # jobs absent from the snapshot were removed while disconnected
@@ -350,32 +355,32 @@ class Hosts:
                     attempt = 0
                     if event.kind == "current":
                         while missing:
-                            self._forget(host, missing.pop())
+                            self._remove_job(host, missing.pop())
                         host.is_current = host.was_current = True
-                        self._tell_facts(host)
+                        self._update_host_info(host)
                     elif event.job is not None and event.kind == "removed":
-                        self._forget(host, event.job.spec.id)
+                        self._remove_job(host, event.job.spec.id)
                     elif event.job is not None:
                         missing.discard(event.job.spec.id)
-                        self._note(host, event.job, is_live=host.was_current, host_now=event.at)
+                        self._record_job(host, event.job, is_live=host.was_current, host_now=event.at)
                 reason = "closed by the host"
             except ServiceError as error:
                 reason = error.message
             if host.is_current or attempt == 0:
                 log.warning("event stream of host %s failed: %s", host.id, reason)
             host.is_current = False
-            self._tell_facts(host)
-            await asyncio.sleep(_RETRY_S[min(attempt, len(_RETRY_S) - 1)])
+            self._update_host_info(host)
+            await asyncio.sleep(_RETRY_DELAYS_S[min(attempt, len(_RETRY_DELAYS_S) - 1)])
             attempt += 1
 
-    def _forget(self, host: Host, job_id: str) -> None:
+    def _remove_job(self, host: TrackedHost, job_id: str) -> None:
         host.jobs.pop(job_id, None)
         host.times.pop(job_id, None)
         self.fleet.remove(job_id)
-        self._told.discard(job_id)
-        self.bell.ring()
+        self._stop_requested.discard(job_id)
+        self.notifier.notify()
 
-    def _note(self, host: Host, job: Job, *, is_live: bool = True, host_now: float = 0.0) -> None:
+    def _record_job(self, host: TrackedHost, job: Job, *, is_live: bool = True, host_now: float = 0.0) -> None:
         if self.all.get(host.id) is not host:
             return  # the host left the cluster while a request to it was in flight
         before = host.jobs.get(job.spec.id)
@@ -385,18 +390,18 @@ class Hosts:
         now_s = clock.monotonic_s()
         created_s = host.times[job.spec.id].created_s if before else now_s - max(0.0, host_now - job.created_at)
         age_s = 0.0 if is_live else max(0.0, host_now - (job.ended_at or job.started_at or job.created_at))
-        host.times[job.spec.id] = Times(created_s, now_s - age_s, is_live)
+        host.times[job.spec.id] = JobTimes(created_s, now_s - age_s, is_live)
         if job.status in ENDED:
             self.fleet.remove(job.spec.id)
         else:
-            self.fleet.put(seen(job, host.id, created_s))
+            self.fleet.put(observed_job(job, host.id, created_s))
         if job.status == "stopping":
-            self._told.add(job.spec.id)
-        self._tell(before, job, is_live=is_live)
+            self._stop_requested.add(job.spec.id)
+        self._publish_change(before, job, is_live=is_live)
 
-    def _tell(self, before: Job | None, job: Job, *, is_live: bool) -> None:
+    def _publish_change(self, before: Job | None, job: Job, *, is_live: bool) -> None:
         if may_be_node_fault(job) and (before is None or before.status not in ENDED):
-            self._failures.append((self.times(job).changed_s, kind_of(group_of(job)), job.host_id))
+            self._failures.append((self.times(job).changed_s, workload_of(group_of(job)), job.host_id))
         if self.listener:
             self.listener(before, job, is_live)
-        self.bell.ring()
+        self.notifier.notify()

@@ -16,16 +16,23 @@ from typing import NamedTuple
 
 from controller.errors import VolumeUnavailable
 from controller.scheduler import backoff, translate
-from controller.scheduler.backoff import Ends
-from controller.scheduler.desired import Wanted
-from controller.scheduler.diff import Group, Plan, SeenJob, Start, Stop, diff
-from controller.scheduler.gc import Ages, Removal
-from controller.scheduler.hosts import Hosts, group_of
-from controller.scheduler.observed import Kind, claim_of, kind_of
-from controller.scheduler.placement import Need, crowded, evens_load, is_suspect, place, why_none
+from controller.scheduler.backoff import CrashHistory
+from controller.scheduler.desired import DesiredState
+from controller.scheduler.diff import JobGroup, ObservedJob, ReconcilePlan, StartAction, StopAction, diff
+from controller.scheduler.gc import AgeTracker, GarbageCollector
+from controller.scheduler.hosts import HostTracker, group_of
+from controller.scheduler.observed import Workload, claim_of, workload_of
+from controller.scheduler.placement import (
+    Constraints,
+    explain_unplaceable,
+    improves_balance,
+    is_last_resort,
+    job_to_spread,
+    place,
+)
 from controller.scheduler.ports import PortReservations
-from controller.scheduler.volume_manager import VolumeKeeper
-from controller.scheduler.volumes import Volumes, homes_of
+from controller.scheduler.volume_manager import VolumeManager
+from controller.scheduler.volumes import AppVolumes, volume_hosts_of
 from controller.state import ownership, validation
 from controller.state.store import ControllerStore, event_put, outcome_put
 from controller.types import App, Artifact, ProcessType, Release
@@ -38,27 +45,27 @@ from hostd.types import ENDED, Job, JobSpec
 from router.client import Routes
 
 log = logging.getLogger(__name__)
-COMPARE_S = 10.0
-SWEEP_S = 60.0
-UNKNOWN_HOST_PATIENCE_S = 30.0
+RESYNC_INTERVAL_S = 10.0
+SWEEP_INTERVAL_S = 60.0
+UNKNOWN_HOST_TIMEOUT_S = 30.0
 SELF_RESTART_S = 15.0
 """How long hostd has to restart a job with `restart="always"` before the scheduler replaces it."""
 START_ATTEMPTS_MAX = 4
-STOP_S = 10.0
+STOP_TIMEOUT_S = 10.0
 """How long a host may take to acknowledge a stop request."""
-AGAIN_S = 1.0
-SPREAD_S = 30.0
+RETRY_DELAY_S = 1.0
+STABLE_AFTER_S = 30.0
 """How long jobs and hosts must have been present before they take part in spreading or rebalancing."""
-REBALANCE_S = 3.0
+REBALANCE_INTERVAL_S = 3.0
 """The pause between two moves that even out the load across apps."""
 MOVE_TIMEOUT_S = 120.0
-MOVE_AGAIN_S = 600.0
+MOVE_COOLDOWN_S = 600.0
 """How long a workload is exempt from rebalancing after a move, whether or not the move succeeded."""
-EVENTS_AT_ONCE = 50
-EVENTS_WAITING_MAX = 2000
+EVENT_BATCH_MAX = 50
+EVENT_QUEUE_MAX = 2000
 
 
-class Source(NamedTuple):
+class JobTemplate(NamedTuple):
     """The records from which the job specs of a group are built."""
 
     app: App
@@ -70,18 +77,18 @@ class Source(NamedTuple):
 class Scheduler:
     """Start and stop jobs until the observed state matches the desired state."""
 
-    def __init__(self, store: ControllerStore, wanted: Wanted, hosts: Hosts, routes: Routes) -> None:
+    def __init__(self, store: ControllerStore, desired: DesiredState, hosts: HostTracker, routes: Routes) -> None:
         self._store = store
-        self._wanted = wanted
+        self._desired = desired
         self._hosts = hosts
         self._fleet = hosts.fleet
         self._routes = routes
-        self._removal = Removal(store, wanted, hosts)
-        self._volumes = Volumes(store, hosts)
+        self._gc = GarbageCollector(store, desired, hosts)
+        self._volumes = AppVolumes(store, hosts)
         self._ports = PortReservations(store.raw)
-        self._new_homes: dict[str, str] = {}
+        self._new_volume_hosts: dict[str, str] = {}
         """The hosts chosen for volumes that are being created, so that all jobs of a volume go to the same one."""
-        self._ends: defaultdict[str, dict[Group, Ends]] = defaultdict(dict)
+        self._crashes: defaultdict[str, dict[JobGroup, CrashHistory]] = defaultdict(dict)
         self._tasks = asyncio.TaskGroup()
         self._starting: dict[str, asyncio.Task[None]] = {}
         self._stopping: set[str] = set()
@@ -89,134 +96,147 @@ class Scheduler:
         self._rebalanced: tuple[str, float] = ("", 0.0)
         """The ID of the job that was last chosen for rebalancing, and the monotonic time of that choice."""
         self._rebalance_at = 0.0
-        self._moved_at: dict[Kind, float] = {}
-        self._usable_hosts = Ages()
-        self._orphan_routes = Ages()
-        self._later: dict[str, float] = {}
+        self._moved_at: dict[Workload, float] = {}
+        self._usable_hosts = AgeTracker()
+        self._orphan_routes = AgeTracker()
+        self._reconcile_at: dict[str, float] = {}
         """By app ID, the monotonic time at which to reconcile the app even if nothing changes."""
-        self._everything_at = 0.0
-        self._tags_if_global: dict[Group, Mapping[str, str] | None] = {}
+        self._resync_at = 0.0
+        self._tags_if_global: dict[JobGroup, Mapping[str, str] | None] = {}
         self._global_apps: set[str] = set()
         self._tcp_services: frozenset[str] | None = None
         """The services that TCP routes point to, cached for one pass."""
-        self._events: asyncio.Queue[Put] = asyncio.Queue(EVENTS_WAITING_MAX)
-        self.waiting: dict[str, dict[Group, str]] = {}
+        self._events: asyncio.Queue[Put] = asyncio.Queue(EVENT_QUEUE_MAX)
+        self.waiting: dict[str, dict[JobGroup, str]] = {}
         """By app ID, the groups that are short of jobs because no host is eligible, with the reason."""
-        self._told_waiting: dict[str, dict[str, str]] | None = None
+        self._published_waiting: dict[str, dict[str, str]] | None = None
 
     async def run(self) -> None:
         """Schedule until cancelled."""
         for job in self._hosts.jobs():
-            self._note_end(None, job)
+            self._record_exit(None, job)
         self._hosts.listener = self._job_changed
         try:
             async with self._tasks as group:
-                group.create_task(self._relay(), name="scheduler relay")
-                group.create_task(self._turns(), name="scheduler turns")
+                group.create_task(self._relay_desired_changes(), name="scheduler relay")
+                group.create_task(self._reconcile_loop(), name="scheduler reconcile")
                 group.create_task(self._write_events(), name="scheduler events")
-                group.create_task(self._sweeps(), name="scheduler sweeps")
-                group.create_task(self._removal.run(), name="removal")
-                group.create_task(VolumeKeeper(self._store, self._wanted, self._hosts).run(), name="volumes")
+                group.create_task(self._sweep_loop(), name="scheduler sweeps")
+                group.create_task(self._gc.run(), name="garbage collection")
+                group.create_task(VolumeManager(self._store, self._desired, self._hosts).run(), name="volumes")
         finally:
             self._hosts.listener = None
-            self._hosts.forget_unseen()  # a later term must not wait for this term's requests
+            self._hosts.drop_unconfirmed_jobs()  # a later term must not wait for this term's requests
 
-    async def _turns(self) -> None:
+    async def _reconcile_loop(self) -> None:
         while True:
-            seen = self._hosts.bell.count
+            version = self._hosts.notifier.version
             try:
-                pause = await self.turn()
+                delay_s = await self.reconcile()
             except ServiceError as error:
                 log.warning("reconciliation was interrupted: %s", error.message)
-                self._everything_at, pause = 0.0, AGAIN_S
+                self._resync_at, delay_s = 0.0, RETRY_DELAY_S
             except Exception:
                 log.exception("reconciliation failed")
-                self._everything_at, pause = 0.0, COMPARE_S
-            await self._hosts.bell.wait(seen, pause)
+                self._resync_at, delay_s = 0.0, RESYNC_INTERVAL_S
+            await self._hosts.notifier.wait(version, delay_s)
 
-    async def _relay(self) -> None:
+    async def _relay_desired_changes(self) -> None:
         """Forward changes of the desired state to the notifier that the loop waits on."""
         while True:
-            await self._wanted.bell.wait(self._wanted.bell.count, COMPARE_S)
-            self._hosts.bell.ring()
+            await self._desired.notifier.wait(self._desired.notifier.version, RESYNC_INTERVAL_S)
+            self._hosts.notifier.notify()
 
     # Reconciliation
 
-    async def turn(self) -> float:
+    async def reconcile(self) -> float:
         """Reconcile the apps that are due. Return the seconds until the next timer expires."""
-        if not self._wanted.is_current or not self._hosts.is_known(UNKNOWN_HOST_PATIENCE_S):
-            return AGAIN_S
+        if not self._desired.is_current or not self._hosts.is_known(UNKNOWN_HOST_TIMEOUT_S):
+            return RETRY_DELAY_S
         now = clock.monotonic_s()
         self._tcp_services = None
         if now >= self._rebalance_at:
             await self._rebalance(now)
-        for app_id in self._due(now):
-            await self._compare(app_id, now)
-        waiting = {app_id: {group.type: why for group, why in found.items()} for app_id, found in self.waiting.items()}
-        if waiting != self._told_waiting:
+        for app_id in self._due_apps(now):
+            await self._reconcile_app(app_id, now)
+        waiting = {
+            app_id: {group.type: reason for group, reason in reasons.items()}
+            for app_id, reasons in self.waiting.items()
+        }
+        if waiting != self._published_waiting:
             await self._store.set_waiting(waiting)
-            self._told_waiting = waiting
-        return max(0.05, min([self._everything_at, self._rebalance_at, *self._later.values()]) - clock.monotonic_s())
+            self._published_waiting = waiting
+        return max(0.05, min([self._resync_at, self._rebalance_at, *self._reconcile_at.values()]) - clock.monotonic_s())
 
-    def _due(self, now: float) -> list[str]:
+    def _due_apps(self, now: float) -> list[str]:
         """Return the apps to reconcile: changed apps, waiting apps if there is new capacity, and periodically all."""
-        fleet, wanted = self._fleet, self._wanted
-        due = fleet.changed | wanted.changed | {id for id, at in self._later.items() if at <= now}
-        if fleet.has_room:
+        fleet, desired = self._fleet, self._desired
+        due = fleet.changed | desired.changed | {id for id, at in self._reconcile_at.items() if at <= now}
+        if fleet.has_new_capacity:
             due |= self.waiting.keys() | self._global_apps
-        if now >= self._everything_at:
-            self._everything_at = now + COMPARE_S
+        if now >= self._resync_at:
+            self._resync_at = now + RESYNC_INTERVAL_S
             self._moving &= fleet.jobs.keys()
-            due |= wanted.apps.keys() | wanted.deleted_apps.keys() | fleet.apps()
+            due |= desired.apps.keys() | desired.deleted_apps.keys() | fleet.apps()
         fleet.changed.clear()
-        wanted.changed.clear()
-        fleet.has_room = False
+        desired.changed.clear()
+        fleet.has_new_capacity = False
         return sorted(due)
 
-    async def _compare(self, app_id: str, now: float) -> None:
+    async def _reconcile_app(self, app_id: str, now: float) -> None:
         """Start and stop the jobs of one app to match its desired state."""
-        self._later.pop(app_id, None)
-        counts = self._wanted.counts(app_id)
-        held, everywhere = await self._held(app_id, counts, now), await self._everywhere(counts)
+        self._reconcile_at.pop(app_id, None)
+        counts = self._desired.counts(app_id)
+        backing_off, global_hosts = (
+            await self._groups_backing_off(app_id, counts, now),
+            await self._global_hosts(counts),
+        )
 
-        def compare() -> Plan:
-            jobs, deleted_apps = self._fleet.jobs_of(app_id), self._wanted.deleted_apps
-            leaving = self._fleet.leaving(jobs) | self._moving
-            return diff(counts, jobs, deleted_apps=deleted_apps, held=held, leaving=leaving, everywhere=everywhere)
+        def make_plan() -> ReconcilePlan:
+            jobs, deleted_apps = self._fleet.jobs_of(app_id), self._desired.deleted_apps
+            evicted = self._fleet.evicted(jobs) | self._moving
+            return diff(
+                counts,
+                jobs,
+                deleted_apps=deleted_apps,
+                backing_off=backing_off,
+                evicted=evicted,
+                global_hosts=global_hosts,
+            )
 
-        plan = compare()
+        plan = make_plan()
         if plan.starts:
-            ready = {start.group: await self._load(start.group) for start in plan.starts}
+            templates = {start.group: await self._load_template(start.group) for start in plan.starts}
             # Jobs may have changed during the await. There is no further await until all starts are issued.
-            plan = compare()
-            self._place_all(app_id, [(start, ready.get(start.group)) for start in plan.starts])
+            plan = make_plan()
+            self._place_all(app_id, [(start, templates.get(start.group)) for start in plan.starts])
         else:
             self.waiting.pop(app_id, None)
             if not plan.missing and not plan.stops:
-                await self._spread(app_id, counts.keys() - everywhere.keys(), now)
+                await self._spread(app_id, counts.keys() - global_hosts.keys(), now)
         for stop in plan.stops:
-            self._ask_stop(stop)
-        if later := [at for group, at in held.items() if group in plan.missing]:
-            self._compare_at(app_id, min(later))
+            self._request_stop(stop)
+        if retry_times := [at for group, at in backing_off.items() if group in plan.missing]:
+            self._requeue(app_id, min(retry_times))
 
-    async def _spread(self, app_id: str, groups: Collection[Group], now: float) -> None:
+    async def _spread(self, app_id: str, groups: Collection[JobGroup], now: float) -> None:
         """Move one job of each group if a host has far fewer of them, for example after recovering from an outage."""
         if len({group.release_id for group in groups}) != 1:
             return  # a deployment is in progress
-        jobs_of: defaultdict[Group, list[SeenJob]] = defaultdict(list)
+        jobs_of: defaultdict[JobGroup, list[ObservedJob]] = defaultdict(list)
         for job in self._fleet.jobs_of(app_id):
             jobs_of[job.group].append(job)
         for group in groups:
             jobs = jobs_of[group]
-            is_steady = all(job.state == "up" and now - job.created_at > SPREAD_S for job in jobs)
-            if not is_steady or any(job.is_singleton or job.claim.is_bound for job in jobs):
+            is_steady = all(job.state == "up" and now - job.created_at > STABLE_AFTER_S for job in jobs)
+            if not is_steady or any(job.is_singleton or job.claim.is_pinned for job in jobs):
                 continue
             process = await self._process(group)
-            need = need_of(group, process, {}, self._hosts) if process else None
-            if need and (mover := crowded(jobs, need, self._fleet.by_load())):
-                log.info("moving %s from %s to a node with fewer jobs of its type", mover.id, mover.host_id)
-                self._moving.add(mover.id)
-                self._compare_at(app_id, now)
+            constraints = constraints_of(group, process, {}, self._hosts) if process else None
+            if constraints and (candidate := job_to_spread(jobs, constraints, self._fleet.by_load())):
+                log.info("moving %s from %s to a node with fewer jobs of its type", candidate.id, candidate.host_id)
+                self._moving.add(candidate.id)
+                self._requeue(app_id, now)
 
     async def _rebalance(self, now: float) -> None:
         """Move one job at a time, of any app, to a much less loaded host. It stops once its replacement is up."""
@@ -224,136 +244,144 @@ class Scheduler:
         usable = [
             host.id
             for host in fleet.hosts.values()
-            if host.facts.is_reachable and not host.facts.is_sick and not host.facts.is_draining
+            if host.info.is_reachable and not host.info.is_unhealthy and not host.info.is_draining
         ]
-        settled = self._usable_hosts.older_than(SPREAD_S, usable)  # excludes flapping nodes
-        self._rebalance_at = now + REBALANCE_S
+        stable_hosts = self._usable_hosts.older_than(STABLE_AFTER_S, usable)  # excludes flapping nodes
+        self._rebalance_at = now + REBALANCE_INTERVAL_S
         if (last := fleet.jobs.get(self._rebalanced[0])) and last.id in self._moving:
             if now - self._rebalanced[1] > MOVE_TIMEOUT_S:
                 self._moving.discard(last.id)  # its replacement did not come up and is now surplus
-                self._compare_at(last.group.app_id, now)
+                self._requeue(last.group.app_id, now)
             return
-        self._moved_at = {kind: at for kind, at in self._moved_at.items() if now - at < MOVE_AGAIN_S}
-        if len(settled) > 1 and (job := await self._job_to_rebalance(settled, now)):
+        self._moved_at = {kind: at for kind, at in self._moved_at.items() if now - at < MOVE_COOLDOWN_S}
+        if len(stable_hosts) > 1 and (job := await self._job_to_rebalance(stable_hosts, now)):
             log.info("moving %s from %s to a less loaded node", job.id, job.host_id)
             self._moving.add(job.id)
-            self._rebalanced, self._moved_at[kind_of(job.group)] = (job.id, now), now
-            self._compare_at(job.group.app_id, now)
+            self._rebalanced, self._moved_at[workload_of(job.group)] = (job.id, now), now
+            self._requeue(job.group.app_id, now)
         else:
-            self._rebalance_at = now + COMPARE_S
+            self._rebalance_at = now + RESYNC_INTERVAL_S
 
-    async def _job_to_rebalance(self, settled: Collection[str], now: float) -> SeenJob | None:
+    async def _job_to_rebalance(self, stable_hosts: Collection[str], now: float) -> ObservedJob | None:
         fleet, load = self._fleet, Counter[str]()
         jobs = [job for job in fleet.jobs.values() if job.group.type and job.state != "stopping"]
         for job in jobs:
             load[job.host_id] += job.claim.cpu_millis
-        per_cpu = {id: load[id] / fleet.hosts[id].facts.cpus for id in settled}
+        per_cpu = {id: load[id] / fleet.hosts[id].info.cpus for id in stable_hosts}
         lowest = min(per_cpu.values())
-        busy_apps = {each.app_id for each in self._wanted.unfinished()}
-        busy_apps |= {job.group.app_id for job in jobs if job.state != "up" or now - job.created_at < SPREAD_S}
+        busy_apps = {deployment.app_id for deployment in self._desired.active_deployments()}
+        busy_apps |= {job.group.app_id for job in jobs if job.state != "up" or now - job.created_at < STABLE_AFTER_S}
         for job in sorted(jobs, key=lambda job: (-per_cpu.get(job.host_id, 0), job.id)):
             if per_cpu.get(job.host_id, 0) <= lowest:
                 break
-            is_fixed = job.is_singleton or job.claim.is_bound or kind_of(job.group) in self._moved_at
+            is_fixed = job.is_singleton or job.claim.is_pinned or workload_of(job.group) in self._moved_at
             process = None if is_fixed or job.group.app_id in busy_apps else await self._process(job.group)
             if process is None or process.is_global or job.id not in fleet.jobs:
                 continue
-            need = need_of(job.group, process, {}, self._hosts)
-            target = fleet.hosts.get(place(need, fleet.by_load()) or "")
-            is_fit = target is not None and target.id in settled and not is_suspect(need, target)
-            if target and is_fit and evens_load(job, fleet.hosts[job.host_id], target, load):
+            constraints = constraints_of(job.group, process, {}, self._hosts)
+            target = fleet.hosts.get(place(constraints, fleet.by_load()) or "")
+            is_eligible = target is not None and target.id in stable_hosts and not is_last_resort(constraints, target)
+            if target and is_eligible and improves_balance(job, fleet.hosts[job.host_id], target, load):
                 return job
         return None
 
-    def _compare_at(self, app_id: str, at: float) -> None:
-        self._later[app_id] = min(at, self._later.get(app_id, at))
+    def _requeue(self, app_id: str, at: float) -> None:
+        self._reconcile_at[app_id] = min(at, self._reconcile_at.get(app_id, at))
 
-    async def _held(self, app_id: str, counts: Mapping[Group, int], now: float) -> dict[Group, float]:
+    async def _groups_backing_off(
+        self, app_id: str, counts: Mapping[JobGroup, int], now: float
+    ) -> dict[JobGroup, float]:
         """Return the groups of an app that must not start a job yet, with the time when they may."""
-        ends = self._ends.get(app_id, {})
-        for group in [group for group in ends if group not in counts]:
-            del ends[group]
-        held: dict[Group, float] = {}
-        for group, end in ends.items():
-            at = backoff.ready_at(end, counts[group])
+        crashes = self._crashes.get(app_id, {})
+        for group in [group for group in crashes if group not in counts]:
+            del crashes[group]
+        backing_off: dict[JobGroup, float] = {}
+        for group, history in crashes.items():
+            at = backoff.next_start_s(history, counts[group])
             process = await self._process(group)
             if process is not None and process.restart == "always":
-                at = max(at, end.last_at + SELF_RESTART_S)
+                at = max(at, history.last_exit_s + SELF_RESTART_S)
             if at > now:
-                held[group] = at
-        return held
+                backing_off[group] = at
+        return backing_off
 
-    async def _process(self, group: Group) -> ProcessType | None:
+    async def _process(self, group: JobGroup) -> ProcessType | None:
         try:
             return (await self._store.release(group.app_id, group.release_id)).processes.get(group.type)
         except NotFound:
             return None
 
-    async def _everywhere(self, counts: Mapping[Group, int]) -> dict[Group, list[str]]:
+    async def _global_hosts(self, counts: Mapping[JobGroup, int]) -> dict[JobGroup, list[str]]:
         """Return the global groups, each with the IDs of the hosts that must run it."""
-        found = {}
+        hosts_by_group = {}
         for group in counts:
             if group not in self._tags_if_global:  # releases are immutable
                 process = await self._process(group)
                 self._tags_if_global[group] = process.tags if process is not None and process.is_global else None
             if (tags := self._tags_if_global[group]) is not None:
                 self._global_apps.add(group.app_id)
-                found[group] = self._fleet.with_tags(tags)
-        return found
+                hosts_by_group[group] = self._fleet.with_tags(tags)
+        return hosts_by_group
 
     # Starting and stopping jobs
 
-    async def _load(self, group: Group) -> Source | None:
+    async def _load_template(self, group: JobGroup) -> JobTemplate | None:
         """Load a group's job template. Return `None` if the app, release, process type or an artifact is missing."""
         if self._tcp_services is None:
-            self._tcp_services = frozenset(r.service for r in await self._routes.list() if r.kind == "tcp")
+            self._tcp_services = frozenset(route.service for route in await self._routes.list() if route.kind == "tcp")
         try:
             release = await self._store.release(group.app_id, group.release_id)
             artifacts = await self._store.artifacts(release.artifact_ids)
-            return Source(self._wanted.apps[group.app_id], release, artifacts, release.processes[group.type])
+            return JobTemplate(self._desired.apps[group.app_id], release, artifacts, release.processes[group.type])
         except (KeyError, NotFound) as error:
             log.error("cannot start %s: %s", "/".join(group), error)
             return None
 
-    def _place_all(self, app_id: str, starts: list[tuple[Start, Source | None]]) -> None:
+    def _place_all(self, app_id: str, starts: list[tuple[StartAction, JobTemplate | None]]) -> None:
         """Start an app's missing jobs, and record the reason for each group that has to wait."""
-        waiting = {start.group: why for start, source in starts if source and (why := self._place(start, source))}
-        for group, why in waiting.items():
+        waiting = {
+            start.group: reason for start, template in starts if template and (reason := self._place(start, template))
+        }
+        for group, reason in waiting.items():
             if group not in self.waiting.get(app_id, ()):
-                log.warning("%s is waiting: %s", "/".join(group), why)
+                log.warning("%s is waiting: %s", "/".join(group), reason)
         self.waiting.pop(app_id, None)
         if waiting:
             self.waiting[app_id] = waiting
 
-    def _place(self, start: Start, source: Source) -> str:
+    def _place(self, start: StartAction, template: JobTemplate) -> str:
         """Choose a host for each missing job and start it. Return why a job has to wait, or an empty string."""
-        group, fleet, process = start.group, self._fleet, source.process
-        names = [each.name for each in process.volumes if each.name not in ownership.per_node_volumes(source.release)]
-        records = [self._wanted.volumes[name] for name in names if name in self._wanted.volumes]
+        group, fleet, process = start.group, self._fleet, template.process
+        names = [
+            mount.name for mount in process.volumes if mount.name not in ownership.per_node_volumes(template.release)
+        ]
+        records = [self._desired.volumes[name] for name in names if name in self._desired.volumes]
         if problem := self._volumes.problem(records):
             return problem
-        if process.is_singleton and (unsettled_s := self._hosts.unsettled_s()):
-            self._compare_at(group.app_id, clock.monotonic_s() + unsettled_s)
+        if process.is_singleton and (delay_s := self._hosts.singleton_delay_s()):
+            self._requeue(group.app_id, clock.monotonic_s() + delay_s)
             return "it may still be running on a recently lost node"
         for _ in range(start.count):
-            need = need_of(group, process, self._new_homes | homes_of(records), self._hosts)
-            host_id = place(need, fleet.by_load(start.host_id))
+            constraints = constraints_of(group, process, self._new_volume_hosts | volume_hosts_of(records), self._hosts)
+            host_id = place(constraints, fleet.by_load(start.host_id))
             if host_id is None:
-                return why_none(need, fleet.by_load(start.host_id))
-            self._new_homes.update(dict.fromkeys(names, host_id))
+                return explain_unplaceable(constraints, fleet.by_load(start.host_id))
+            self._new_volume_hosts.update(dict.fromkeys(names, host_id))
             spec = translate.job_spec(
-                app=source.app,
-                release=source.release,
+                app=template.app,
+                release=template.release,
                 type=group.type,
-                artifacts=source.artifacts,
-                place=self._hosts.all[host_id].place,
-                id=translate.job_id(source.app.name, group.type, secrets.token_hex(5)),
+                artifacts=template.artifacts,
+                host=self._hosts.all[host_id].target,
+                id=translate.job_id(template.app.name, group.type, secrets.token_hex(5)),
                 tcp_services=self._tcp_services or (),
             )
             fleet.put(
-                SeenJob(spec.id, group, host_id, "pending", clock.monotonic_s(), False, spec.is_singleton, need.claim)
+                ObservedJob(
+                    spec.id, group, host_id, "pending", clock.monotonic_s(), False, spec.is_singleton, constraints.claim
+                )
             )
-            self._starting[spec.id] = self._tasks.create_task(self._start(host_id, spec, source.app, names))
+            self._starting[spec.id] = self._tasks.create_task(self._start(host_id, spec, template.app, names))
         return ""
 
     async def _start(self, host_id: str, spec: JobSpec, app: App, volumes: Sequence[str]) -> None:
@@ -374,49 +402,51 @@ class Scheduler:
                 # Not a job failure. The job waits once the volume's record shows the problem.
                 except VolumeUnavailable as error:
                     log.warning("failed to start %s: %s", spec.id, error.message)
-                    await asyncio.sleep(AGAIN_S)
+                    await asyncio.sleep(RETRY_DELAY_S)
                     self._fleet.remove(spec.id)
-                    self._hosts.bell.ring()
+                    self._hosts.notifier.notify()
                 except ServiceError as error:
                     attempts += 1
                     # A singleton is retried indefinitely, because an unacknowledged attempt may have started it.
                     is_last = attempts >= START_ATTEMPTS_MAX and not spec.is_singleton
                     if spec.id in self._fleet.jobs and (is_last or not error.retry or isinstance(error, HostFull)):
-                        self._refused(host_id, spec, error)
+                        self._record_rejection(host_id, spec, error)
                         return
                     log.warning("failed to start %s: %s", spec.id, error.message)
                 await asyncio.sleep(0.5 * min(attempts, START_ATTEMPTS_MAX))
         finally:
             self._starting.pop(spec.id, None)
             for name in volumes:
-                self._new_homes.pop(name, None)
+                self._new_volume_hosts.pop(name, None)
 
     async def _with_ports(self, app: App, host_id: str, spec: JobSpec) -> JobSpec:
         """Confine an app's job to the ports reserved for it. The platform's services prove their identity instead."""
         if not spec.ports or validation.is_system(app):
             return spec
         host = self._fleet.hosts.get(host_id)
-        return await self._ports.assign(spec, host.by_kind.get((app.id, spec.labels["type"]), 1) if host else 1)
+        return await self._ports.assign(
+            spec, host.jobs_by_workload.get((app.id, spec.labels["type"]), 1) if host else 1
+        )
 
-    def _refused(self, host_id: str, spec: JobSpec, error: ServiceError) -> None:
+    def _record_rejection(self, host_id: str, spec: JobSpec, error: ServiceError) -> None:
         log.error("%s was rejected by its host: %s", spec.id, error.message)
         now = clock.now_s()
         self._fleet.remove(spec.id)
-        self._hosts.refuse(
+        self._hosts.record_rejection(
             Job(spec=spec, host_id=host_id, status="failed", created_at=now, ended_at=now, error=error.to_body())
         )
 
-    def _ask_stop(self, stop: Stop) -> None:
+    def _request_stop(self, stop: StopAction) -> None:
         host = self._fleet.hosts.get(stop.host_id)
-        if stop.job_id not in self._stopping and host is not None and host.facts.is_reachable:
+        if stop.job_id not in self._stopping and host is not None and host.info.is_reachable:
             self._stopping.add(stop.job_id)
             self._tasks.create_task(self._stop(stop))
 
-    async def _stop(self, stop: Stop) -> None:
+    async def _stop(self, stop: StopAction) -> None:
         log.info("stopping %s on %s: %s", stop.job_id, stop.host_id, stop.reason)
         job = self._fleet.jobs.get(stop.job_id)
         try:
-            async with asyncio.timeout(STOP_S):
+            async with asyncio.timeout(STOP_TIMEOUT_S):
                 if self._hosts.job(stop.job_id) is None:  # the host may have the job if only its response was lost
                     if start := self._starting.get(stop.job_id):
                         start.cancel()
@@ -429,41 +459,44 @@ class Scheduler:
         except (ServiceError, TimeoutError) as error:
             log.warning("failed to stop %s: %s", stop.job_id, error)
             if job is not None:
-                self._compare_at(job.group.app_id, clock.monotonic_s() + AGAIN_S)
+                self._requeue(job.group.app_id, clock.monotonic_s() + RETRY_DELAY_S)
         finally:
             self._stopping.discard(stop.job_id)
-            self._hosts.bell.ring()
+            self._hosts.notifier.notify()
 
     # Job events
 
     def _job_changed(self, before: Job | None, job: Job, is_live: bool) -> None:
-        self._note_end(before, job)
+        self._record_exit(before, job)
         if is_live and (before is None or translate.state_of(before) != translate.state_of(job)):
-            actual = translate.actual_job(job)
-            if actual.app_id and not self._events.full():
-                self._events.put_nowait(event_put("job", actual.app_id, actual.id, actual))
+            app_job = translate.app_job_of(job)
+            if app_job.app_id and not self._events.full():
+                self._events.put_nowait(event_put("job", app_job.app_id, app_job.id, app_job))
             has_failed = job.status in ENDED and job.exit_status != 0
             if has_failed and job.spec.labels.get("purpose") == "release" and not self._events.full():
-                self._events.put_nowait(outcome_put(actual.app_id, actual.release_id, "the release command failed"))
+                self._events.put_nowait(outcome_put(app_job.app_id, app_job.release_id, "the release command failed"))
 
-    def _note_end(self, before: Job | None, job: Job) -> None:
+    def _record_exit(self, before: Job | None, job: Job) -> None:
         """Add an unrequested exit to the group's crash history, once per job."""
         group = group_of(job)
         if not group.type or job.status not in ENDED or (before is not None and before.status in ENDED):
             return
         # The stop may also have been requested by another controller or by an operator on the host.
-        if job.is_stop_asked or self._hosts.was_told(job.spec.id):
+        if job.is_stop_asked or self._hosts.was_stop_requested(job.spec.id):
             return
-        up_s = job.ended_at - job.started_at if job.started_at else 0.0
-        ends = self._ends[group.app_id]
-        ends[group] = backoff.after_end(
-            ends.get(group, Ends()), up_s=up_s, at=self._hosts.times(job).changed_s, is_lost=job.end_reason == "lost"
+        uptime_s = job.ended_at - job.started_at if job.started_at else 0.0
+        crashes = self._crashes[group.app_id]
+        crashes[group] = backoff.record_exit(
+            crashes.get(group, CrashHistory()),
+            uptime_s=uptime_s,
+            at_s=self._hosts.times(job).changed_s,
+            is_lost=job.end_reason == "lost",
         )
 
     async def _write_events(self) -> None:
         while True:
             events = [await self._events.get()]
-            while len(events) < EVENTS_AT_ONCE and not self._events.empty():
+            while len(events) < EVENT_BATCH_MAX and not self._events.empty():
                 events.append(self._events.get_nowait())
             try:
                 await self._store.add_events(events)
@@ -472,9 +505,9 @@ class Scheduler:
 
     # Periodic cleanup
 
-    async def _sweeps(self) -> None:
+    async def _sweep_loop(self) -> None:
         while True:
-            await asyncio.sleep(SWEEP_S)
+            await asyncio.sleep(SWEEP_INTERVAL_S)
             try:
                 await self.sweep()
             except ServiceError as error:
@@ -483,27 +516,31 @@ class Scheduler:
     async def sweep(self) -> None:
         """Remove old events and releases, unused slugs, and the routes and port reservations of deleted apps."""
         await self._store.prune_events()
-        if not self._wanted.is_current:
+        if not self._desired.is_current:
             return
-        for group in [group for group in self._tags_if_global if group.app_id not in self._wanted.apps]:
+        for group in [group for group in self._tags_if_global if group.app_id not in self._desired.apps]:
             del self._tags_if_global[group]
-        await self._removal.sweep()
-        orphans = [each.id for each in await self._routes.list() if each.owner and each.owner not in self._wanted.apps]
-        for route_id in self._orphan_routes.older_than(SWEEP_S, orphans):
+        await self._gc.sweep()
+        orphans = [
+            route.id for route in await self._routes.list() if route.owner and route.owner not in self._desired.apps
+        ]
+        for route_id in self._orphan_routes.older_than(SWEEP_INTERVAL_S, orphans):
             log.info("removing route %s because its app no longer exists", route_id)
             await self._routes.remove(route_id)
         addresses = [node.address for node in await Nodes(self._store.raw).list()]
-        if self._wanted.is_current:
-            await self._ports.release_unused({*self._wanted.apps, *self._wanted.deleted_apps}, addresses)
+        if self._desired.is_current:
+            await self._ports.release_unused({*self._desired.apps, *self._desired.deleted_apps}, addresses)
 
 
-def need_of(group: Group, process: ProcessType, pins: Mapping[str, str], hosts: Hosts) -> Need:
+def constraints_of(
+    group: JobGroup, process: ProcessType, volume_hosts: Mapping[str, str], hosts: HostTracker
+) -> Constraints:
     """Return the placement constraints of a formation's job. `volume_hosts` maps volume names to host IDs."""
-    return Need(
-        kind_of(group),
+    return Constraints(
+        workload_of(group),
         claim_of(process.ports, process.volumes, process.resources, is_platform=bool(process.grants)),
         process.tags,
-        {volume.name: pins[volume.name] for volume in process.volumes if volume.name in pins},
+        {volume.name: volume_hosts[volume.name] for volume in process.volumes if volume.name in volume_hosts},
         process.is_global,
-        hosts.failures(kind_of(group)),
+        hosts.failures(workload_of(group)),
     )

@@ -12,39 +12,39 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from controller.scheduler.diff import Claim, Group, SeenJob
+from controller.scheduler.diff import JobGroup, ObservedJob, ResourceClaim
 from hostd.types import Port, Resources, VolumeMount
 
 T = TypeVar("T")
-Kind = tuple[str, str]
+Workload = tuple[str, str]
 """An app ID and a process type. Jobs are spread across hosts by workload, regardless of their release."""
 DEFAULT_MEMORY_BYTES = Resources().memory_bytes
 
 
-def kind_of(group: Group) -> Kind:
+def workload_of(group: JobGroup) -> Workload:
     return (group.app_id, group.type)
 
 
-def fixed_numbers(ports: Iterable[Port]) -> frozenset[int]:
+def fixed_ports(ports: Iterable[Port]) -> frozenset[int]:
     """Return the fixed port numbers that a job needs exclusively."""
     return frozenset(port.number for port in ports if port.number and not port.is_shared)
 
 
 def claim_of(
     ports: Iterable[Port], volumes: Collection[VolumeMount], resources: Resources, *, is_platform: bool = False
-) -> Claim:
+) -> ResourceClaim:
     """Return the host resources that a job occupies.
 
     Memory counts only if the limit was set explicitly, because few jobs come near the default limit. It does not count
     for platform jobs, which must run regardless, or for builds, which have their own queue.
     """
-    is_asked = resources.memory_bytes != DEFAULT_MEMORY_BYTES and not resources.is_batch and not is_platform
-    memory_bytes = resources.memory_bytes if is_asked else 0
-    return Claim(fixed_numbers(ports), bool(volumes), memory_bytes, resources.cpu_millis)
+    is_explicit = resources.memory_bytes != DEFAULT_MEMORY_BYTES and not resources.is_batch and not is_platform
+    memory_bytes = resources.memory_bytes if is_explicit else 0
+    return ResourceClaim(fixed_ports(ports), bool(volumes), memory_bytes, resources.cpu_millis)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Facts:
+class HostInfo:
     """A host's scheduling attributes. `memory_bytes` is 0 if unknown. `is_reachable` reflects its event stream."""
 
     memory_bytes: int = 0
@@ -52,18 +52,18 @@ class Facts:
     tags: Mapping[str, str] = field(default_factory=dict)
     is_draining: bool = False
     is_reachable: bool = True
-    is_sick: bool = False
+    is_unhealthy: bool = False
     """Set if the host reports a condition that blocks placement."""
 
 
 @dataclass
-class Host:
+class HostLoad:
     """A host and the totals of its jobs' claims: job counts by workload and by fixed port, memory and CPU."""
 
     id: str
-    facts: Facts = field(default_factory=Facts)
-    by_kind: dict[Kind, int] = field(default_factory=dict)
-    numbers: dict[int, int] = field(default_factory=dict)
+    info: HostInfo = field(default_factory=HostInfo)
+    jobs_by_workload: dict[Workload, int] = field(default_factory=dict)
+    ports: dict[int, int] = field(default_factory=dict)
     memory_bytes: int = 0
     cpu_millis: int = 0
     job_ids: set[str] = field(default_factory=set)
@@ -71,13 +71,13 @@ class Host:
     @property
     def rank(self) -> tuple[float, str]:
         """The sort key that puts the least loaded host first."""
-        return (self.cpu_millis / self.facts.cpus, self.id)
+        return (self.cpu_millis / self.info.cpus, self.id)
 
-    def count(self, job: SeenJob, sign: int) -> None:
+    def account(self, job: ObservedJob, sign: int) -> None:
         """Add a job's claim to the totals (`sign=1`) or subtract it (`sign=-1`)."""
-        _add(self.by_kind, kind_of(job.group), sign)
-        for number in job.claim.numbers:
-            _add(self.numbers, number, sign)
+        _add(self.jobs_by_workload, workload_of(job.group), sign)
+        for number in job.claim.ports:
+            _add(self.ports, number, sign)
         self.memory_bytes += sign * job.claim.memory_bytes
         self.cpu_millis += sign * job.claim.cpu_millis
         (self.job_ids.add if sign > 0 else self.job_ids.discard)(job.id)
@@ -96,66 +96,66 @@ class Fleet:
     because a waiting job may then fit. The scheduler resets both.
     """
 
-    def __init__(self, hosts: Iterable[Host] = ()) -> None:
+    def __init__(self, hosts: Iterable[HostLoad] = ()) -> None:
         self.hosts = {host.id: host for host in hosts}
-        self.jobs: dict[str, SeenJob] = {}
+        self.jobs: dict[str, ObservedJob] = {}
         self.changed: set[str] = set()
-        self.has_room = True
-        self._of_app: defaultdict[str, set[str]] = defaultdict(set)
+        self.has_new_capacity = True
+        self._job_ids_by_app: defaultdict[str, set[str]] = defaultdict(set)
         self._order = sorted(host.rank for host in self.hosts.values())
 
     # Queries
 
-    def by_load(self, only: str = "") -> Iterator[Host]:
+    def by_load(self, only: str = "") -> Iterator[HostLoad]:
         """Yield the hosts by ascending load. If `only` is set, yield only the host with that ID."""
         return (self.hosts[id] for _, id in self._order if only in ("", id))
 
-    def jobs_of(self, app_id: str) -> list[SeenJob]:
-        return [self.jobs[id] for id in self._of_app.get(app_id, ())]
+    def jobs_of(self, app_id: str) -> list[ObservedJob]:
+        return [self.jobs[id] for id in self._job_ids_by_app.get(app_id, ())]
 
     def apps(self) -> set[str]:
         """Return the IDs of the apps that have jobs."""
-        return set(self._of_app)
+        return set(self._job_ids_by_app)
 
-    def leaving(self, jobs: Iterable[SeenJob]) -> set[str]:
+    def evicted(self, jobs: Iterable[ObservedJob]) -> set[str]:
         """Return the IDs of the jobs that are on a draining host and are not pinned to it."""
-        return {job.id for job in jobs if self.hosts[job.host_id].facts.is_draining and not job.claim.is_bound}
+        return {job.id for job in jobs if self.hosts[job.host_id].info.is_draining and not job.claim.is_pinned}
 
     def with_tags(self, tags: Mapping[str, str], *, is_reachable: bool = False) -> list[str]:
         """Return the IDs of the hosts that have all `tags`. With `is_reachable`, omit unreachable hosts."""
-        facts = {host.id: host.facts for host in self.hosts.values()}
+        infos = {host.id: host.info for host in self.hosts.values()}
         return [
-            id for id, each in facts.items() if tags.items() <= each.tags.items() and each.is_reachable >= is_reachable
+            id for id, info in infos.items() if tags.items() <= info.tags.items() and info.is_reachable >= is_reachable
         ]
 
     # Updates
 
-    def set_host(self, id: str, facts: Facts) -> None:
+    def set_host(self, id: str, info: HostInfo) -> None:
         """Add a host or update its attributes."""
         host = self.hosts.get(id)
         if host is None:
-            host = self.hosts[id] = Host(id, facts)
+            host = self.hosts[id] = HostLoad(id, info)
             insort(self._order, host.rank)
-        elif host.facts != facts:
-            before, host.facts = host.rank, facts
+        elif host.info != info:
+            before, host.info = host.rank, info
             self._reorder(before, host)
             self.changed |= {self.jobs[id].group.app_id for id in host.job_ids}
         else:
             return
-        self.has_room = True
+        self.has_new_capacity = True
 
     def remove_host(self, id: str) -> None:
         """Remove a host and all its jobs."""
         for job_id in list(self.hosts[id].job_ids):
             self.remove(job_id)
         del self._order[bisect_left(self._order, self.hosts.pop(id).rank)]
-        self.has_room = True
+        self.has_new_capacity = True
 
-    def put(self, job: SeenJob) -> None:
+    def put(self, job: ObservedJob) -> None:
         """Add or update a job. Its host must have been added."""
         if job.id not in self.jobs:
-            self._of_app[job.group.app_id].add(job.id)
-            self._count(job, 1)
+            self._job_ids_by_app[job.group.app_id].add(job.id)
+            self._account(job, 1)
         self.jobs[job.id] = job
         self.changed.add(job.group.app_id)
 
@@ -164,21 +164,21 @@ class Fleet:
         job = self.jobs.pop(job_id, None)
         if job is None:
             return
-        self._count(job, -1)
-        ids = self._of_app[job.group.app_id]
+        self._account(job, -1)
+        ids = self._job_ids_by_app[job.group.app_id]
         ids.discard(job_id)
         if not ids:
-            del self._of_app[job.group.app_id]
+            del self._job_ids_by_app[job.group.app_id]
         self.changed.add(job.group.app_id)
-        self.has_room = True
+        self.has_new_capacity = True
 
-    def _count(self, job: SeenJob, sign: int) -> None:
+    def _account(self, job: ObservedJob, sign: int) -> None:
         host = self.hosts[job.host_id]
         before = host.rank
-        host.count(job, sign)
+        host.account(job, sign)
         self._reorder(before, host)
 
-    def _reorder(self, before: tuple[float, str], host: Host) -> None:
+    def _reorder(self, before: tuple[float, str], host: HostLoad) -> None:
         if host.rank != before:
             del self._order[bisect_left(self._order, before)]
             insort(self._order, host.rank)

@@ -11,103 +11,111 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from controller.scheduler.diff import Claim, SeenJob
-from controller.scheduler.observed import Host, Kind, kind_of
+from controller.scheduler.diff import ObservedJob, ResourceClaim
+from controller.scheduler.observed import HostLoad, Workload, workload_of
 from hostd.types import MIB
 
-NAMED_MAX = 3
+LISTED_HOSTS_MAX = 3
 """The maximum number of hosts listed for each rejection reason."""
 
 
 @dataclass(frozen=True)
-class Need:
+class Constraints:
     """A job's requirements on its host. `volume_hosts` maps volume names to host IDs."""
 
-    kind: Kind
-    claim: Claim = field(default_factory=Claim)
+    workload: Workload
+    claim: ResourceClaim = field(default_factory=ResourceClaim)
     tags: Mapping[str, str] = field(default_factory=dict)
-    homes: Mapping[str, str] = field(default_factory=dict)
+    volume_hosts: Mapping[str, str] = field(default_factory=dict)
     is_global: bool = False
     failures: Mapping[str, int] = field(default_factory=dict)
     """The number of recent failures of this workload, by host ID."""
 
 
-def refusal(need: Need, host: Host) -> str:
+def rejection_reason(constraints: Constraints, host: HostLoad) -> str:
     """Return why a host cannot run the job, or an empty string if it can."""
-    facts, claim = host.facts, need.claim
-    for volume, home in need.homes.items():
-        if home != host.id:
-            return f"volume {volume.removeprefix(need.kind[0] + '.')} is on {home}"
-    if not facts.is_reachable:
+    info, claim = host.info, constraints.claim
+    for volume, host_id in constraints.volume_hosts.items():
+        if host_id != host.id:
+            return f"volume {volume.removeprefix(constraints.workload[0] + '.')} is on {host_id}"
+    if not info.is_reachable:
         return "is unreachable"
-    if facts.is_draining and not need.is_global and not need.homes:  # neither kind can run elsewhere
+    if (
+        info.is_draining and not constraints.is_global and not constraints.volume_hosts
+    ):  # neither kind can run elsewhere
         return "is being drained"
-    for name, value in need.tags.items():
-        if facts.tags.get(name) != value:
+    for name, value in constraints.tags.items():
+        if info.tags.get(name) != value:
             return f"has no tag {name}={value}"
-    if claim.numbers and (taken := claim.numbers & host.numbers.keys()):
+    if claim.ports and (taken := claim.ports & host.ports.keys()):
         return f"port {min(taken)} is in use"
-    if claim.memory_bytes and 0 < facts.memory_bytes < host.memory_bytes + claim.memory_bytes:
+    if claim.memory_bytes and 0 < info.memory_bytes < host.memory_bytes + claim.memory_bytes:
         return f"has less than {claim.memory_bytes // MIB} MiB of memory available"
     return ""
 
 
-def place(need: Need, hosts: Iterable[Host]) -> str | None:
+def place(constraints: Constraints, hosts: Iterable[HostLoad]) -> str | None:
     """Return the ID of the best eligible host, or `None`. `hosts` must be sorted by ascending load."""
-    best: Host | None = None
+    best: HostLoad | None = None
     lowest = (False, 0, 0)
     for host in hosts:
-        cost = (host.facts.is_sick, need.failures.get(host.id, 0), host.by_kind.get(need.kind, 0))
-        if (best is None or cost < lowest) and not refusal(need, host):
+        cost = (
+            host.info.is_unhealthy,
+            constraints.failures.get(host.id, 0),
+            host.jobs_by_workload.get(constraints.workload, 0),
+        )
+        if (best is None or cost < lowest) and not rejection_reason(constraints, host):
             best, lowest = host, cost
             if not any(cost):
                 break
     return best.id if best is not None else None
 
 
-def is_suspect(need: Need, host: Host) -> bool:
+def is_last_resort(constraints: Constraints, host: HostLoad) -> bool:
     """Return whether a host is only a last resort for this job."""
-    return host.facts.is_sick or bool(need.failures.get(host.id))
+    return host.info.is_unhealthy or bool(constraints.failures.get(host.id))
 
 
-def evens_load(job: SeenJob, source: Host, target: Host, cpu_millis: Mapping[str, int]) -> bool:
+def improves_balance(job: ObservedJob, source: HostLoad, target: HostLoad, cpu_millis: Mapping[str, int]) -> bool:
     """Return whether moving a job improves the balance of two hosts. `cpu_millis` is the steady load by host ID.
 
     After the move, the source must still be ahead by one such job, because a deployment alone can leave a gap of two. A
     move never worsens the spread of the job's own workload. Each move lowers the sum of squared load per CPU, so moves
     cannot cycle.
     """
-    kind, weight = kind_of(job.group), job.claim.cpu_millis
-    if target.by_kind.get(kind, 0) >= source.by_kind.get(kind, 0):
+    workload, weight = workload_of(job.group), job.claim.cpu_millis
+    if target.jobs_by_workload.get(workload, 0) >= source.jobs_by_workload.get(workload, 0):
         return False
-    after = (cpu_millis.get(target.id, 0) + weight) / target.facts.cpus
-    return weight > 0 and after <= (cpu_millis[source.id] - 2 * weight) / source.facts.cpus
+    after = (cpu_millis.get(target.id, 0) + weight) / target.info.cpus
+    return weight > 0 and after <= (cpu_millis[source.id] - 2 * weight) / source.info.cpus
 
 
-def crowded(jobs: Sequence[SeenJob], need: Need, hosts: Iterable[Host]) -> SeenJob | None:
+def job_to_spread(
+    jobs: Sequence[ObservedJob], constraints: Constraints, hosts: Iterable[HostLoad]
+) -> ObservedJob | None:
     """Return the job of a group to move, if an eligible host runs at least two fewer of the group's jobs."""
     counts = Counter(job.host_id for job in jobs)
     if max(counts.values(), default=0) < 2:
         return None
     most, host_id = max((count, host_id) for host_id, count in counts.items())
-    better = place(need, (host for host in hosts if not is_suspect(need, host)))
-    if better is None or counts[better] > most - 2:
+    target_id = place(constraints, (host for host in hosts if not is_last_resort(constraints, host)))
+    if target_id is None or counts[target_id] > most - 2:
         return None
     return max((job for job in jobs if job.host_id == host_id), key=lambda job: (job.created_at, job.id))
 
 
-def why_none(need: Need, hosts: Iterable[Host]) -> str:
+def explain_unplaceable(constraints: Constraints, hosts: Iterable[HostLoad]) -> str:
     """Explain why no host is eligible, for example `no eligible node: port 80 is in use (one, two)`."""
-    refused: defaultdict[str, list[str]] = defaultdict(list)
+    rejected: defaultdict[str, list[str]] = defaultdict(list)
     hosts = list(hosts)
-    homes = [host for host in hosts if host.id in need.homes.values()]
-    if len(set(need.homes.values())) == len(homes) == 1:  # no other node is a candidate
-        names = ", ".join(sorted(name.removeprefix(need.kind[0] + ".") for name in need.homes))
-        return f"it needs volume {names} on node {homes[0].id}: {refusal(need, homes[0])}"
+    volume_hosts = [host for host in hosts if host.id in constraints.volume_hosts.values()]
+    if len(set(constraints.volume_hosts.values())) == len(volume_hosts) == 1:  # no other node is a candidate
+        names = ", ".join(sorted(name.removeprefix(constraints.workload[0] + ".") for name in constraints.volume_hosts))
+        return f"it needs volume {names} on node {volume_hosts[0].id}: {rejection_reason(constraints, volume_hosts[0])}"
     for host in hosts:
-        refused[refusal(need, host)].append(host.id)
+        rejected[rejection_reason(constraints, host)].append(host.id)
     parts = []
-    for why, ids in sorted(refused.items()):
-        more = f" and {len(ids) - NAMED_MAX} more" if len(ids) > NAMED_MAX else ""
-        parts.append(f"{why} ({', '.join(sorted(ids)[:NAMED_MAX])}{more})")
+    for reason, ids in sorted(rejected.items()):
+        more = f" and {len(ids) - LISTED_HOSTS_MAX} more" if len(ids) > LISTED_HOSTS_MAX else ""
+        parts.append(f"{reason} ({', '.join(sorted(ids)[:LISTED_HOSTS_MAX])}{more})")
     return f"no eligible node: {'; '.join(parts)}" if parts else "no nodes are available"

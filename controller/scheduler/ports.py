@@ -32,7 +32,7 @@ PREFIX = "/ports/"
 BLOCK_PORTS = 8
 
 
-class Reservation(msgspec.Struct, frozen=True, kw_only=True):
+class PortReservation(msgspec.Struct, frozen=True, kw_only=True):
     """The ports `first` to `last`, inclusive. `type` is the process type, or empty for a fixed port."""
 
     first: int
@@ -50,10 +50,10 @@ class PortReservations:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._cache: dict[int, Reservation] = {}
+        self._cache: dict[int, PortReservation] = {}
         self._lock = asyncio.Lock()
         self._request_id = ""
-        self._releasable: list[Reservation] = []
+        self._releasable: list[PortReservation] = []
 
     async def assign(self, spec: JobSpec, jobs_on_host: int) -> JobSpec:
         """Return the spec with its automatic ports confined to the blocks of its process type.
@@ -90,24 +90,34 @@ class PortReservations:
                 if replies.keys() >= set(node_addresses):
                     await self._release(app_ids, frozenset().union(*replies.values()))
             await self._load()
-            self._releasable = [each for each in self._cache.values() if each.app_id not in app_ids]
+            self._releasable = [
+                reservation for reservation in self._cache.values() if reservation.app_id not in app_ids
+            ]
             if self._releasable:
                 self._request_id = secrets.token_hex(8)
                 await request_backend_ports(self._store, self._request_id)
 
     async def _release(self, app_ids: Container[str], in_use: frozenset[int]) -> None:
-        for each in self._releasable:
-            if each.app_id not in app_ids and in_use.isdisjoint(range(each.first, each.last + 1)):
-                self._cache.pop(each.first, None)
-                await self._store.txn([compare_value(each.key, msgspec.json.encode(each))], [Delete(each.key)])
-                log.info("released ports %d to %d of deleted app %s", each.first, each.last, each.app_id)
+        for reservation in self._releasable:
+            if reservation.app_id not in app_ids and in_use.isdisjoint(range(reservation.first, reservation.last + 1)):
+                self._cache.pop(reservation.first, None)
+                await self._store.txn(
+                    [compare_value(reservation.key, msgspec.json.encode(reservation))], [Delete(reservation.key)]
+                )
+                log.info(
+                    "released ports %d to %d of deleted app %s", reservation.first, reservation.last, reservation.app_id
+                )
 
-    def _blocks(self, app_id: str, type: str) -> list[Reservation]:
-        return [each for each in self._cache.values() if (each.app_id, each.type) == (app_id, type)]
+    def _blocks(self, app_id: str, type: str) -> list[PortReservation]:
+        return [
+            reservation
+            for reservation in self._cache.values()
+            if (reservation.app_id, reservation.type) == (app_id, type)
+        ]
 
     async def _reserve_fixed(self, app_id: str, number: int) -> None:
         while number not in self._cache:
-            await self._reserve(Reservation(first=number, last=number, app_id=app_id))
+            await self._reserve(PortReservation(first=number, last=number, app_id=app_id))
         if self._cache[number].app_id != app_id:
             raise Conflict(
                 f"port {number} is reserved for another app",
@@ -122,9 +132,9 @@ class PortReservations:
                 f"all app ports ({APP_PORTS[0]} to {APP_PORTS[-1]}) are reserved",
                 hint="delete unused apps; their ports are released once every node is up or removed (hostd nodes)",
             )
-        await self._reserve(Reservation(first=first, last=first + BLOCK_PORTS - 1, app_id=app_id, type=type))
+        await self._reserve(PortReservation(first=first, last=first + BLOCK_PORTS - 1, app_id=app_id, type=type))
 
-    async def _reserve(self, new: Reservation) -> None:
+    async def _reserve(self, new: PortReservation) -> None:
         """Store a reservation. If its ports are taken, the cache was out of date and is reloaded instead."""
         if (await self._store.txn([compare_missing(new.key)], [Put(new.key, msgspec.json.encode(new))])).succeeded:
             self._cache[new.first] = new
@@ -132,5 +142,7 @@ class PortReservations:
             await self._load()
 
     async def _load(self) -> None:
-        stored = (msgspec.json.decode(item.value, type=Reservation) for item in (await self._store.range(PREFIX)).items)
-        self._cache = {each.first: each for each in stored}
+        stored = (
+            msgspec.json.decode(item.value, type=PortReservation) for item in (await self._store.range(PREFIX)).items
+        )
+        self._cache = {reservation.first: reservation for reservation in stored}

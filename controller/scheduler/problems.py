@@ -13,9 +13,9 @@ from collections.abc import Callable, Collection, Mapping
 
 import msgspec
 
-from controller.scheduler.desired import Wanted
-from controller.scheduler.diff import Group
-from controller.scheduler.hosts import Hosts, group_of
+from controller.scheduler.desired import DesiredState
+from controller.scheduler.diff import JobGroup
+from controller.scheduler.hosts import HostTracker, group_of
 from controller.scheduler.volumes import problem_of
 from controller.state.store import ControllerStore
 from discovery.wire import clock
@@ -40,26 +40,26 @@ class AppProblems:
     def __init__(
         self,
         store: ControllerStore,
-        wanted: Wanted,
-        hosts: Hosts,
-        waiting: Callable[[], Mapping[str, Mapping[Group, str]]],
+        desired: DesiredState,
+        hosts: HostTracker,
+        waiting: Callable[[], Mapping[str, Mapping[JobGroup, str]]],
     ) -> None:
         self._store = store
-        self._wanted = wanted
+        self._desired = desired
         self._hosts = hosts
         self._waiting = waiting
         self._ended: set[str] | None = None
-        self._failures: defaultdict[Group, list[tuple[float, Job]]] = defaultdict(list)
-        self._short_since_s: dict[Group, float] = {}
+        self._failures: defaultdict[JobGroup, list[tuple[float, Job]]] = defaultdict(list)
+        self._short_since_s: dict[JobGroup, float] = {}
 
     async def run(self) -> None:
         """Publish every change until cancelled."""
         published: list[Condition] | None = None
         while True:
             try:
-                if self._wanted.is_current and (found := await self._find(clock.monotonic_s())) != published:
-                    await self._store.raw.put(KEY, msgspec.json.encode(found))
-                    published = found
+                if self._desired.is_current and (problems := await self._find(clock.monotonic_s())) != published:
+                    await self._store.raw.put(KEY, msgspec.json.encode(problems))
+                    published = problems
             except ServiceError as error:
                 log.warning("failed to publish app problems: %s", error.message)
                 published = None
@@ -67,10 +67,10 @@ class AppProblems:
 
     async def _find(self, now_s: float) -> list[Condition]:
         self._count_failures(now_s)
-        found, short_since_s = [], {}
-        deploying = {each.app_id for each in self._wanted.unfinished()}
-        for app in list(self._wanted.apps.values()):
-            for group, count in self._wanted.counts(app.id).items():
+        problems, short_since_s = [], {}
+        deploying = {deployment.app_id for deployment in self._desired.active_deployments()}
+        for app in list(self._desired.apps.values()):
+            for group, count in self._desired.counts(app.id).items():
                 jobs = [job for job in self._hosts.fleet.jobs_of(app.id) if job.group == group]
                 up = sum(job.state == "up" for job in jobs)
                 waiting = self._waiting().get(app.id, {}).get(group, "")
@@ -84,27 +84,31 @@ class AppProblems:
                     kind, reason = "app-failing", f"keeps failing, most recently {_describe(failures[-1][1])}"
                 elif waiting and short_s >= WAITING_GRACE_S:
                     kind, reason = "app-waiting", f"is waiting: {waiting}"
-                elif app.id not in deploying and short_s > START_GRACE_S and short_s > await self._start_s(group):
+                elif (
+                    app.id not in deploying and short_s > START_GRACE_S and short_s > await self._start_timeout_s(group)
+                ):
                     kind, reason = "app-degraded", f"has only {up} of {desired} jobs up"
                 else:
                     continue
                 hint = f"See `flynn -a {app.name} ps -a` and `flynn -a {app.name} log -t {group.type}`."
-                found.append(Condition(kind, f"Process {group.type} of app {app.name} {reason}.", hint, app=app.name))
+                problems.append(
+                    Condition(kind, f"Process {group.type} of app {app.name} {reason}.", hint, app=app.name)
+                )
         self._short_since_s = short_since_s
-        return found + self._missing_volumes({each.app for each in found if each.kind == "app-waiting"})
+        return problems + self._missing_volumes({problem.app for problem in problems if problem.kind == "app-waiting"})
 
     def _missing_volumes(self, waiting_apps: Collection[str]) -> list[Condition]:
         """Report missing volumes that no job waits for, as when one was deleted under a running job."""
-        found = []
-        for volume in self._wanted.volumes.values():
-            if volume.state != "missing" or volume.app_id not in self._wanted.apps or volume.app_name in waiting_apps:
+        problems = []
+        for volume in self._desired.volumes.values():
+            if volume.state != "missing" or volume.app_id not in self._desired.apps or volume.app_name in waiting_apps:
                 continue
             if problem := problem_of(volume, self._hosts.node_state(volume.host_id)):
                 hint = "A job that is still running may hold the only copy. Save its data before that job ends."
-                found.append(Condition("volume-missing", f"The {problem}.", hint, app=volume.app_name))
-        return found
+                problems.append(Condition("volume-missing", f"The {problem}.", hint, app=volume.app_name))
+        return problems
 
-    async def _start_s(self, group: Group) -> float:
+    async def _start_timeout_s(self, group: JobGroup) -> float:
         """Return how long the group's health checks allow for a start."""
         process = (await self._store.release(group.app_id, group.release_id)).processes.get(group.type)
         return max((port.check.start_timeout_s for port in process.ports), default=0.0) if process else 0.0
@@ -118,7 +122,7 @@ class AppProblems:
                 self._failures[group_of(job)].append((now_s, job))
         self._ended = set(ended)
         for group, failures in list(self._failures.items()):
-            failures[:] = [each for each in failures[-FAILURES_MIN:] if now_s - each[0] < FAILURE_WINDOW_S]
+            failures[:] = [failure for failure in failures[-FAILURES_MIN:] if now_s - failure[0] < FAILURE_WINDOW_S]
             if not failures:
                 del self._failures[group]
 

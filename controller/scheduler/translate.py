@@ -40,9 +40,9 @@ DEFAULT_RUN_DIR = "/run/hostd"
 ORIGIN_BOOTSTRAP = "bootstrap"
 SLUG_RUNNER = ("/bin/sh", "/app/.hostd/start")
 """The launcher in every slug. It runs a process type (`TYPE`) or a command (`-- COMMAND`) in the app's environment."""
-_GRANTED = {"discovery": "discovery", "hostd": "api", "tls": f"tls/{SERVICES_DIR}/{{app}}"}
+_GRANT_PATHS = {"discovery": "discovery", "hostd": "api", "tls": f"tls/{SERVICES_DIR}/{{app}}"}
 PLATFORM_CODE = "/opt/hostd"
-_RESERVED = frozenset({"app", "app_name", "release", "type", "origin"})
+_RESERVED_LABELS = frozenset({"app", "app_name", "release", "type", "origin"})
 _STATES: Mapping[str, JobState] = {
     "pending": "pending",
     "starting": "starting",
@@ -55,7 +55,7 @@ _STATES: Mapping[str, JobState] = {
 
 
 @dataclass(frozen=True, kw_only=True)
-class Place:
+class TargetHost:
     """The host that a job spec is built for."""
 
     host_id: str
@@ -63,13 +63,13 @@ class Place:
     run_dir: str = DEFAULT_RUN_DIR
 
 
-def place_of(instance: Instance) -> Place:
+def target_host_of(instance: Instance) -> TargetHost:
     """Describe a registered host. Its run directory is taken from `run_dir`, or else from a Unix socket `url`."""
     run_dir = instance.meta.get("run_dir", "")
     parts = urlsplit(instance.meta.get("url", ""))
     if not run_dir and parts.scheme == "unix":
         run_dir = str(PurePosixPath(parts.path).parent.parent)
-    return Place(host_id=instance.id, host_ip=instance.host, run_dir=run_dir or DEFAULT_RUN_DIR)
+    return TargetHost(host_id=instance.id, host_ip=instance.host, run_dir=run_dir or DEFAULT_RUN_DIR)
 
 
 def ports_of(app_name: str, type: str, process: ProcessType, *, tcp_services: Collection[str] = ()) -> tuple[Port, ...]:
@@ -82,20 +82,20 @@ def ports_of(app_name: str, type: str, process: ProcessType, *, tcp_services: Co
         return process.ports
     return tuple(
         msgspec.structs.replace(port, check=msgspec.structs.replace(port.check, kind="answer"))
-        if _is_plain(port.check) and port.protocol == "tcp" and port.service not in tcp_services
+        if _is_default_check(port.check) and port.protocol == "tcp" and port.service not in tcp_services
         else port
         for port in process.ports or (Port(service=service_name(app_name, type)),)
     )
 
 
-def _with_target(ports: tuple[Port, ...], chosen: str) -> tuple[Port, ...]:
+def _with_target(ports: tuple[Port, ...], port_variable: str) -> tuple[Port, ...]:
     """Forward the first port to the number in the app's own `PORT` variable, if that is a valid port."""
-    if not ports or ports[0].number or not is_port(chosen):
+    if not ports or ports[0].number or not is_port(port_variable):
         return ports
-    return (msgspec.structs.replace(ports[0], target=int(chosen)), *ports[1:])
+    return (msgspec.structs.replace(ports[0], target=int(port_variable)), *ports[1:])
 
 
-def _is_plain(check: HealthCheck) -> bool:
+def _is_default_check(check: HealthCheck) -> bool:
     """Return whether a health check has only default settings, ignoring its start timeout."""
     return check == HealthCheck(start_timeout_s=check.start_timeout_s)
 
@@ -121,7 +121,7 @@ def config_of(artifacts: Sequence[Artifact]) -> ImageConfig:
 
 def has_runner(artifacts: Sequence[Artifact]) -> bool:
     """Return whether a slug contains `SLUG_RUNNER`. Slugs built from a Dockerfile do not, and always set a user."""
-    return any(each.kind == "slug" and not each.config.user for each in artifacts)
+    return any(artifact.kind == "slug" and not artifact.config.user for artifact in artifacts)
 
 
 def _process_args(type: str, process: ProcessType, artifacts: Sequence[Artifact]) -> tuple[str, ...]:
@@ -146,7 +146,7 @@ def job_id(app_name: str, type: str, random_hex: str) -> str:
     return f"{_label_part(app_name, 28)}-{_label_part(type or 'run', 16) or 'job'}-{random_hex}"
 
 
-def _platform_env(app: App, release_id: str, type: str, place: Place, process: ProcessType) -> dict[str, str]:
+def _platform_env(app: App, release_id: str, type: str, host: TargetHost, process: ProcessType) -> dict[str, str]:
     env = {
         "FLYNN_APP_ID": app.id,
         "FLYNN_APP_NAME": app.name,
@@ -154,22 +154,22 @@ def _platform_env(app: App, release_id: str, type: str, place: Place, process: P
         "FLYNN_PROCESS_TYPE": type,
     }
     if "discovery" in process.grants:
-        env["DISCOVERD"] = f"unix://{place.run_dir}/discovery/discovery.sock"
+        env["DISCOVERD"] = f"unix://{host.run_dir}/discovery/discovery.sock"
     if "hostd" in process.grants:
-        env["HOSTD_NODES"] = f"{place.run_dir}/api/nodes"
+        env["HOSTD_NODES"] = f"{host.run_dir}/api/nodes"
     if "tls" in process.grants:
-        env["TLS_DIR"] = _granted_path("tls", app, place)
+        env["TLS_DIR"] = _granted_path("tls", app, host)
     if process.has_host_network:
-        env["HOST_IP"] = place.host_ip
+        env["HOST_IP"] = host.host_ip
     return env
 
 
-def _granted_path(grant: str, app: App, place: Place) -> str:
-    return f"{place.run_dir}/{_GRANTED[grant].format(app=app.name)}"
+def _granted_path(grant: str, app: App, host: TargetHost) -> str:
+    return f"{host.run_dir}/{_GRANT_PATHS[grant].format(app=app.name)}"
 
 
-def _mounts(app: App, process: ProcessType, place: Place) -> tuple[BindMount, ...]:
-    paths = [_granted_path(grant, app, place) for grant in process.grants]
+def _mounts(app: App, process: ProcessType, host: TargetHost) -> tuple[BindMount, ...]:
+    paths = [_granted_path(grant, app, host) for grant in process.grants]
     return tuple(BindMount(source=path, path=path) for path in paths)
 
 
@@ -179,7 +179,7 @@ def job_spec(
     release: Release,
     type: str,
     artifacts: Sequence[Artifact],
-    place: Place,
+    host: TargetHost,
     id: str,
     origin: str = "",
     tcp_services: Collection[str] = (),
@@ -196,12 +196,12 @@ def job_spec(
         id=id,
         layers=layers_of(artifacts),
         args=_process_args(type, process, artifacts),
-        env=env | _platform_env(app, release.id, type, place, process),
+        env=env | _platform_env(app, release.id, type, host, process),
         working_dir=process.working_dir or config.working_dir or "/",
         user=process.user if process.user != "0" else config.user or "0",
         ports=ports if process.has_host_network else _with_target(ports, env.get("PORT", "")),
         volumes=process.volumes,
-        mounts=_mounts(app, process, place),
+        mounts=_mounts(app, process, host),
         read_only_paths=("/",) if is_system(app) else (),
         store_prefixes=process.store_prefixes,
         resources=process.resources,
@@ -216,14 +216,14 @@ def job_spec(
 
 
 def one_off_spec(
-    *, app: App, release: Release | None, new: NewJob, artifacts: Sequence[Artifact], place: Place, id: str
+    *, app: App, release: Release | None, new: NewJob, artifacts: Sequence[Artifact], host: TargetHost, id: str
 ) -> JobSpec:
     """Build the spec of a one-off job. The command is appended to the image's entrypoint or the slug's runner."""
     config = config_of(artifacts)
     release_id = release.id if release else ""
     inherited = dict(release.env) if release and new.inherits_env else {}
     terminal = {"TERM": "xterm-256color"} if new.has_tty else {}
-    labels = {key: value for key, value in new.labels.items() if key not in _RESERVED}
+    labels = {key: value for key, value in new.labels.items() if key not in _RESERVED_LABELS}
     return JobSpec(
         id=id,
         layers=layers_of(artifacts),
@@ -233,7 +233,7 @@ def one_off_spec(
         | inherited
         | terminal
         | new.env
-        | _platform_env(app, release_id, "", place, ProcessType()),
+        | _platform_env(app, release_id, "", host, ProcessType()),
         working_dir=new.working_dir or config.working_dir or "/",
         user=config.user or "0",
         has_tty=new.has_tty,
@@ -255,7 +255,7 @@ def state_of(job: Job) -> JobState:
     return "up" if job.status == "running" and job.is_up else _STATES[job.status]
 
 
-def actual_job(job: Job) -> AppJob:
+def app_job_of(job: Job) -> AppJob:
     """Convert a host's job to its representation in the controller's API."""
     labels = job.spec.labels
     return AppJob(

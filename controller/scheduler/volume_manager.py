@@ -21,8 +21,8 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from controller.scheduler.desired import Wanted
-from controller.scheduler.hosts import Host, Hosts
+from controller.scheduler.desired import DesiredState
+from controller.scheduler.hosts import HostTracker, TrackedHost
 from controller.scheduler.volumes import without_move
 from controller.state.store import ControllerStore
 from controller.types import NodeState
@@ -32,14 +32,16 @@ from hostd.errors import VolumeInUse
 from hostd.types import ENDED, Job, VolumeMove, VolumeName, VolumeRecord, VolumeSource, parse_volume_name
 
 log = logging.getLogger(__name__)
-SURVEY_S = 5.0
+INVENTORY_INTERVAL_S = 5.0
 """How often the hosts' volumes are listed. They are also listed whenever a host or a volume record changes."""
-PAUSE_S = 0.2
+POLL_INTERVAL_S = 0.2
 HOST_TIMEOUT_S = 5.0
-HOSTS_KNOWN_S = 30.0
+UNKNOWN_HOST_TIMEOUT_S = 30.0
 
 
-def located(volume: VolumeRecord, inventory: Mapping[str, Collection[str]], node_state: NodeState) -> VolumeRecord:
+def locate_volume(
+    volume: VolumeRecord, inventory: Mapping[str, Collection[str]], node_state: NodeState
+) -> VolumeRecord:
     """Return the record updated to match `inventory`, which holds the volume IDs of each responding host.
 
     A copy on another host is adopted only if the recorded copy is known to be lost. A host that is merely down may
@@ -65,63 +67,65 @@ def _is_replaced(job: Job, volumes: Mapping[str, VolumeRecord]) -> bool:
     return False
 
 
-class VolumeKeeper:
+class VolumeManager:
     """Reconcile the volume records with the volumes on the hosts."""
 
-    def __init__(self, store: ControllerStore, wanted: Wanted, hosts: Hosts) -> None:
+    def __init__(self, store: ControllerStore, desired: DesiredState, hosts: HostTracker) -> None:
         self._store = store
-        self._wanted = wanted
+        self._desired = desired
         self._hosts = hosts
         self._moves: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
         """Reconcile until cancelled."""
-        surveyed, surveyed_s = None, 0.0
+        checked_state, checked_s = None, 0.0
         async with asyncio.TaskGroup() as group:
             while True:
-                seen = self._hosts.bell.count
-                if self._wanted.is_current and self._wanted.volumes and self._hosts.is_known(HOSTS_KNOWN_S):
+                version = self._hosts.notifier.version
+                if self._desired.is_current and self._desired.volumes and self._hosts.is_known(UNKNOWN_HOST_TIMEOUT_S):
                     self._supervise_moves(group)
                     await self._stop_jobs_of_replaced_copies()
-                    state = (dict(self._wanted.volumes), self._answering())
-                    if state != surveyed or clock.monotonic_s() - surveyed_s >= SURVEY_S:
-                        surveyed, surveyed_s = state, clock.monotonic_s()
-                        await self._survey(*state)
-                await self._hosts.bell.wait(seen, SURVEY_S)
-                await asyncio.sleep(PAUSE_S)  # job events come in bursts
+                    state = (dict(self._desired.volumes), self._reachable_hosts())
+                    if state != checked_state or clock.monotonic_s() - checked_s >= INVENTORY_INTERVAL_S:
+                        checked_state, checked_s = state, clock.monotonic_s()
+                        await self._check_inventory(*state)
+                await self._hosts.notifier.wait(version, INVENTORY_INTERVAL_S)
+                await asyncio.sleep(POLL_INTERVAL_S)  # job events come in bursts
 
-    def _answering(self) -> list[Host]:
+    def _reachable_hosts(self) -> list[TrackedHost]:
         return [host for host in self._hosts.all.values() if host.is_current]
 
     async def _stop_jobs_of_replaced_copies(self) -> None:
-        for job in [job for host in self._answering() for job in host.jobs.values()]:
-            if job.status in ENDED or job.status == "stopping" or not _is_replaced(job, self._wanted.volumes):
+        for job in [job for host in self._reachable_hosts() for job in host.jobs.values()]:
+            if job.status in ENDED or job.status == "stopping" or not _is_replaced(job, self._desired.volumes):
                 continue
             try:
                 async with asyncio.timeout(HOST_TIMEOUT_S):
                     # The job may be newer than what the watch has delivered.
                     if _is_replaced(job, await self._store.volumes(job.spec.labels["app"])):
-                        log.info("stopping %s on %s: its volume is being moved or was replaced", job.spec.id, job.host_id)
+                        log.info(
+                            "stopping %s on %s: its volume is being moved or was replaced", job.spec.id, job.host_id
+                        )
                         await self._hosts.stop(job.spec.id)
             except (ServiceError, TimeoutError) as error:
                 log.warning("failed to stop %s: %s", job.spec.id, error)
 
     # Locating volumes
 
-    async def _survey(self, volumes: Mapping[str, VolumeRecord], hosts: Collection[Host]) -> None:
+    async def _check_inventory(self, volumes: Mapping[str, VolumeRecord], hosts: Collection[TrackedHost]) -> None:
         """Compare records with the hosts' volumes. The records were read first, so a new volume is not missed."""
-        answers = await asyncio.gather(*map(_names_on, hosts))
-        found = {host: names for host, names in zip(hosts, answers, strict=True) if names is not None}
-        inventory = {host.id: {name.id for name in names} for host, names in found.items()}
-        sealed = {name.id: (host, name) for host, names in found.items() for name in names if name.move_id}
+        responses = await asyncio.gather(*map(_list_volume_names, hosts))
+        names_by_host = {host: names for host, names in zip(hosts, responses, strict=True) if names is not None}
+        inventory = {host.id: {name.id for name in names} for host, names in names_by_host.items()}
+        sealed = {name.id: (host, name) for host, names in names_by_host.items() for name in names if name.move_id}
         for volume in volumes.values():
-            if volume.move or volume.app_id not in self._wanted.apps:
+            if volume.move or volume.app_id not in self._desired.apps:
                 continue
             try:
                 if volume.id in sealed:
                     await self._unseal(volume, *sealed[volume.id])
                 node_state = self._hosts.node_state(volume.host_id)
-                after = volume if volume.state == "new" else located(volume, inventory, node_state)
+                after = volume if volume.state == "new" else locate_volume(volume, inventory, node_state)
                 if volume.state == "new" or volume.id in inventory.get(after.host_id, ()):
                     after = replace(after, obsolete=await self._delete_obsolete(volume))
                 if after != volume and await self._store.swap_volumes((volume, after)):
@@ -129,19 +133,19 @@ class VolumeKeeper:
             except ServiceError as error:
                 log.warning("failed to reconcile volume %s: %s", volume.name_on_host, error.message)
 
-    async def _unseal(self, volume: VolumeRecord, host: Host, sealed: VolumeName) -> None:
+    async def _unseal(self, volume: VolumeRecord, host: TrackedHost, sealed: VolumeName) -> None:
         """Rename the original back if its move was aborted.
 
         A volume is sealed only after its move was recorded, and move IDs are not reused. So if a record read after
         the sealed name was seen has the same ID and not that move, the move can never commit.
         """
-        now = (await self._store.volumes(volume.app_id)).get(f"{volume.app_id}.{volume.name}")
-        if now and now.id == sealed.id and not (now.move and now.move.id == sealed.move_id):
-            await host.client.rename_volume(str(sealed), now.name_on_host)
+        current = (await self._store.volumes(volume.app_id)).get(f"{volume.app_id}.{volume.name}")
+        if current and current.id == sealed.id and not (current.move and current.move.id == sealed.move_id):
+            await host.client.rename_volume(str(sealed), current.name_on_host)
 
     async def _delete_obsolete(self, volume: VolumeRecord) -> dict[str, str]:
         """Delete replaced copies. Return those whose deletion must be retried."""
-        left = {}
+        remaining = {}
         for name, host_id in volume.obsolete.items():
             try:
                 if self._hosts.node_state(host_id) != "removed":
@@ -150,10 +154,10 @@ class VolumeKeeper:
             except NotFound:
                 pass
             except (ServiceError, TimeoutError):  # the host is down, or a job is still stopping
-                left[name] = host_id
-        return left
+                remaining[name] = host_id
+        return remaining
 
-    def _host(self, host_id: str) -> Host:
+    def _host(self, host_id: str) -> TrackedHost:
         if self._hosts.node_state(host_id) != "up":
             raise Unavailable(f"node {host_id} is down")
         return self._hosts.all[host_id]
@@ -162,9 +166,9 @@ class VolumeKeeper:
 
     def _supervise_moves(self, group: asyncio.TaskGroup) -> None:
         moving = {
-            each.move.id: each
-            for each in self._wanted.volumes.values()
-            if each.move and each.app_id in self._wanted.apps
+            volume.move.id: volume
+            for volume in self._desired.volumes.values()
+            if volume.move and volume.app_id in self._desired.apps
         }
         for id, task in list(self._moves.items()):
             if id not in moving or task.done():
@@ -196,7 +200,7 @@ class VolumeKeeper:
         """
         copying = asyncio.ensure_future(self._copy(volume, move, sealed))
         try:
-            while not (await asyncio.wait({copying}, timeout=PAUSE_S))[0]:
+            while not (await asyncio.wait({copying}, timeout=POLL_INTERVAL_S))[0]:
                 if lost := {volume.host_id, move.host_id} - self._hosts.all.keys():
                     return f"node {min(lost)} went down"
             copying.result()
@@ -218,10 +222,10 @@ class VolumeKeeper:
                     copy, VolumeSource(host_id=volume.host_id, name=sealed)
                 )
                 return
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def _names_on(host: Host) -> list[VolumeName] | None:
+async def _list_volume_names(host: TrackedHost) -> list[VolumeName] | None:
     """Return the names of a host's volumes that have an ID, or `None` if the host does not respond."""
     try:
         async with asyncio.timeout(HOST_TIMEOUT_S):

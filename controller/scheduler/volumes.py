@@ -14,9 +14,9 @@ from collections.abc import Collection, Iterable, Mapping
 from msgspec.structs import replace
 
 from controller.errors import VolumeNotFound, VolumeUnavailable
-from controller.scheduler.hosts import Hosts
+from controller.scheduler.hosts import HostTracker
 from controller.state import ownership
-from controller.state.store import SWAP_TRIES, ControllerStore
+from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore
 from controller.types import App, AppVolume, NodeState, ProcessType, Release
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from hostd.client import HostClient
@@ -28,9 +28,9 @@ def new_volume_id() -> str:
     return secrets.token_hex(8)
 
 
-def homes_of(records: Iterable[VolumeRecord]) -> dict[str, str]:
+def volume_hosts_of(records: Iterable[VolumeRecord]) -> dict[str, str]:
     """Return the host of each volume that has been created, by `APPID.NAME`."""
-    return {f"{each.app_id}.{each.name}": each.host_id for each in records if each.state != "new"}
+    return {f"{record.app_id}.{record.name}": record.host_id for record in records if record.state != "new"}
 
 
 def problem_of(volume: VolumeRecord, node_state: NodeState) -> str:
@@ -39,18 +39,18 @@ def problem_of(volume: VolumeRecord, node_state: NodeState) -> str:
         return ""
     app, node = volume.app_name, volume.host_id
     subject = f"volume {volume.name} of app {app}"
-    exits = (
+    remedies = (
         f"restore the app from a backup with `hostd restore --app {app} --overwrite FILE`, "
         f"or start empty with `flynn -a {app} volume reset {volume.name}`"
     )
     if volume.move:
         return f"{subject} is being moved from node {node} to {volume.move.host_id}"
     if node_state == "removed":
-        return f"{subject} was on node {node}, which was removed. Join that machine again with its disk, {exits}"
+        return f"{subject} was on node {node}, which was removed. Join that machine again with its disk, {remedies}"
     if volume.state == "missing":
-        return f"{subject} is missing from node {node}. Reattach its disk, {exits}"
+        return f"{subject} is missing from node {node}. Reattach its disk, {remedies}"
     if node_state == "down":
-        return f"{subject} is on node {node}, which is down. Start that node. If it is lost, {exits}"
+        return f"{subject} is on node {node}, which is down. Start that node. If it is lost, {remedies}"
     return ""
 
 
@@ -62,17 +62,17 @@ def without_move(volume: VolumeRecord, error: str) -> VolumeRecord:
     return replace(volume, move=None, error=error, obsolete=volume.obsolete | {copy: volume.move.host_id})
 
 
-def _renewed(volume: VolumeRecord, host_id: str, *, deletes_old: bool) -> VolumeRecord:
+def _empty_replacement(volume: VolumeRecord, host_id: str, *, deletes_old: bool) -> VolumeRecord:
     """Return the record of an empty replacement for `volume`. Older copies are kept unless `deletes_old` is set."""
     old = {volume.name_on_host: volume.host_id} if volume.host_id else {}
     obsolete = volume.obsolete | old if deletes_old else {}
     return replace(volume, id=new_volume_id(), host_id=host_id, state="new", error="", obsolete=obsolete)
 
 
-class Volumes:
+class AppVolumes:
     """The volumes of all apps. Any controller may call these methods; the leader carries out the moves."""
 
-    def __init__(self, store: ControllerStore, hosts: Hosts) -> None:
+    def __init__(self, store: ControllerStore, hosts: HostTracker) -> None:
         self._store = store
         self._hosts = hosts
 
@@ -81,17 +81,21 @@ class Volumes:
         for volume in records:
             if problem := problem_of(volume, self._hosts.node_state(volume.host_id)):
                 return problem
-        placed = [each for each in records if each.has_data]
-        if len({each.host_id for each in placed}) > 1:
-            where = ", ".join(f"{each.name} on {each.host_id}" for each in placed)
+        placed = [record for record in records if record.has_data]
+        if len({record.host_id for record in placed}) > 1:
+            where = ", ".join(f"{record.name} on {record.host_id}" for record in placed)
             return f"its volumes are on different nodes ({where}). Move them to one node with `flynn volume move`"
         return ""
 
     async def of_app(self, app: App) -> list[AppVolume]:
         """List an app's volumes, without its build cache."""
-        return [self._shown(each) for each in (await self._store.volumes(app.id)).values() if each.name != BUILD_CACHE]
+        return [
+            self._to_app_volume(record)
+            for record in (await self._store.volumes(app.id)).values()
+            if record.name != BUILD_CACHE
+        ]
 
-    def _shown(self, volume: VolumeRecord) -> AppVolume:
+    def _to_app_volume(self, volume: VolumeRecord) -> AppVolume:
         return AppVolume(
             name=volume.name,
             id=volume.id,
@@ -122,7 +126,7 @@ class Volumes:
 
     async def _ensure(self, app: App, full_name: str, host_id: str, client: HostClient) -> VolumeRecord:
         name = full_name.removeprefix(f"{app.id}.")
-        for _ in range(SWAP_TRIES):
+        for _ in range(CAS_ATTEMPTS_MAX):
             volume = (await self._store.volumes(app.id)).get(full_name)
             if volume is None:
                 await self._store.app_at(app.id)
@@ -134,11 +138,11 @@ class Volumes:
             elif volume.host_id == host_id and not volume.move and await _exists(client, volume):
                 return volume
             elif not volume.has_data:
-                await self._store.swap_volumes((volume, _renewed(volume, host_id, deletes_old=True)))
+                await self._store.swap_volumes((volume, _empty_replacement(volume, host_id, deletes_old=True)))
             else:
-                seen = replace(volume, state="missing") if volume.host_id == host_id else volume
+                observed = replace(volume, state="missing") if volume.host_id == host_id else volume
                 elsewhere = f"volume {name} of app {app.name} is on node {volume.host_id}"
-                raise VolumeUnavailable(self.problem([seen]) or elsewhere)
+                raise VolumeUnavailable(self.problem([observed]) or elsewhere)
         raise Conflict(f"volume {name} of app {app.name} is being modified concurrently", retry=True)
 
     # Checks before a release is created or deployed
@@ -148,9 +152,9 @@ class Volumes:
 
         In either case a process would find the volume empty.
         """
-        current = await self._current(app)
+        current = await self._current_release(app)
         before, after = ownership.per_node_volumes(current), ownership.per_node_volumes(release)
-        with_data = {name for name, each in (await self._store.volumes(app.id)).items() if each.has_data}
+        with_data = {name for name, record in (await self._store.volumes(app.id)).items() if record.has_data}
         mounted = {mount.name for process in release.processes.values() for mount in process.volumes}
         if changed := (after & with_data) | ((before - after) & mounted):
             name = min(changed).removeprefix(f"{app.id}.")
@@ -177,7 +181,7 @@ class Volumes:
                 if counts.get(type) and volume.has_data and is_lost:
                     raise VolumeUnavailable(f"{type} cannot start: {self.problem([volume])}")
 
-    async def _current(self, app: App) -> Release | None:
+    async def _current_release(self, app: App) -> Release | None:
         return await self._store.release(app.id, app.release_id) if app.release_id else None
 
     # Operator commands
@@ -187,14 +191,14 @@ class Volumes:
 
         The old data is deleted only if it is reachable now. A copy that reappears later may be the only one left.
         """
-        for _ in range(SWAP_TRIES):
-            volume = _named(await self._store.volumes(app.id), app, name)
+        for _ in range(CAS_ATTEMPTS_MAX):
+            volume = _find_volume(await self._store.volumes(app.id), app, name)
             if volume.move:
                 cancel = f"run `flynn volume move {name} {volume.host_id}` to cancel the move"
                 raise Conflict(f"volume {name} is being moved to node {volume.move.host_id}", hint=cancel)
             is_reachable = volume.state != "missing" and self._hosts.node_state(volume.host_id) == "up"
-            renewed = _renewed(volume, "", deletes_old=is_reachable or not volume.has_data)
-            if await self._store.swap_volumes((volume, renewed)):
+            replacement = _empty_replacement(volume, "", deletes_old=is_reachable or not volume.has_data)
+            if await self._store.swap_volumes((volume, replacement)):
                 return
         raise Conflict(f"volume {name} is being modified concurrently", retry=True)
 
@@ -203,19 +207,19 @@ class Volumes:
 
         Raises `VolumeNotFound`, `VolumeUnavailable`, `NotFound` (no such node) or `Conflict`.
         """
-        release = await self._current(app)
+        release = await self._current_release(app)
         names, users = _mounted_together(f"{app.id}.{name}", release.processes.values() if release else ())
-        for _ in range(SWAP_TRIES):
+        for _ in range(CAS_ATTEMPTS_MAX):
             volumes = await self._store.volumes(app.id)
-            if not _named(volumes, app, name).has_data:
+            if not _find_volume(volumes, app, name).has_data:
                 raise Conflict(f"volume {name} has no data to move", hint="it is created where its first process runs")
-            group = [each for key, each in volumes.items() if key in names and each.has_data]
-            changes = [(each, self._moved(each, host_id, users)) for each in group]
+            group = [record for key, record in volumes.items() if key in names and record.has_data]
+            changes = [(record, self._with_move(record, host_id, users)) for record in group]
             if await self._store.swap_volumes(*changes):
-                return [self._shown(after) for _, after in changes if after.move]
+                return [self._to_app_volume(after) for _, after in changes if after.move]
         raise Conflict(f"volume {name} is being modified concurrently", retry=True)
 
-    def _moved(self, volume: VolumeRecord, host_id: str, users: Collection[ProcessType]) -> VolumeRecord:
+    def _with_move(self, volume: VolumeRecord, host_id: str, users: Collection[ProcessType]) -> VolumeRecord:
         if volume.host_id == host_id:
             return without_move(volume, "it was cancelled")
         if volume.move and volume.move.host_id == host_id:
@@ -226,18 +230,23 @@ class Volumes:
             raise NotFound(f"node {host_id[:80]!r} not found", hint="run `hostd nodes` to list the nodes")
         if state == "down":
             raise Conflict(f"node {host_id[:80]} is down", hint="run `hostd nodes` to see which nodes are up")
-        facts = self._hosts.fleet.hosts[host_id].facts
-        if facts.is_draining:
+        info = self._hosts.fleet.hosts[host_id].info
+        if info.is_draining:
             raise Conflict(f"node {host_id} is being drained", hint=f"run `hostd undrain {host_id}` first")
-        if lacking := {tag for process in users for tag in process.tags.items()} - facts.tags.items():
-            tag = "=".join(min(lacking))
-            raise Conflict(f"node {host_id} lacks the tag {tag}, which the volume's processes need", hint="add the tag with `hostd tag`")
+        if missing_tags := {tag for process in users for tag in process.tags.items()} - info.tags.items():
+            tag = "=".join(min(missing_tags))
+            raise Conflict(
+                f"node {host_id} lacks the tag {tag}, which the volume's processes need",
+                hint="add the tag with `hostd tag`",
+            )
         return replace(volume, move=VolumeMove(host_id=host_id, id=new_volume_id()), error="")
 
 
-def _named(volumes: Mapping[str, VolumeRecord], app: App, name: str) -> VolumeRecord:
+def _find_volume(volumes: Mapping[str, VolumeRecord], app: App, name: str) -> VolumeRecord:
     if f"{app.id}.{name}" not in volumes:
-        raise VolumeNotFound(f"{app.name} has no volume {name[:80]!r} on any node", hint="run `flynn volume` to list the app's volumes")
+        raise VolumeNotFound(
+            f"{app.name} has no volume {name[:80]!r} on any node", hint="run `flynn volume` to list the app's volumes"
+        )
     return volumes[f"{app.id}.{name}"]
 
 
@@ -246,10 +255,10 @@ def _mounted_together(name: str, processes: Collection[ProcessType]) -> tuple[se
     names = {name}
     while True:
         users = [process for process in processes if any(mount.name in names for mount in process.volumes)]
-        found = {mount.name for process in users for mount in process.volumes}
-        if found <= names:
+        mounted = {mount.name for process in users for mount in process.volumes}
+        if mounted <= names:
             return names, users
-        names |= found
+        names |= mounted
 
 
 async def _exists(client: HostClient, volume: VolumeRecord) -> bool:

@@ -13,17 +13,17 @@ import msgspec
 
 from controller.errors import DeploymentNotFound
 from controller.state import keyspace
-from controller.state.store import SWAP_TRIES, ControllerStore, encode, event_put, outcome_put, without_deployments
+from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore, deployment_deletes, encode, event_put, outcome_put
 from controller.types import App, Deployment, DeploymentEvent, DeploymentStatus, Formation
 from discovery.client import compare_exists, compare_missing, compare_revision, compare_value
 from discovery.types import Compare, Delete, Operation, Put
 from discovery.wire import clock
 from discovery.wire.errors import Conflict
 
-PER_APP_MAX = 20
+RETAINED_PER_APP_MAX = 20
 
 
-class Deployments:
+class DeploymentStore:
     """The deployment records of all apps."""
 
     def __init__(self, store: ControllerStore) -> None:
@@ -31,26 +31,32 @@ class Deployments:
 
     async def of_app(self, app_id: str) -> list[Deployment]:
         """List an app's deployments, newest first."""
-        found = [d for d in await self._store.list_of(keyspace.DEPLOYMENTS, Deployment) if d.app_id == app_id]
-        return sorted(found, key=lambda d: -d.created_at)
+        deployments = [
+            deployment
+            for deployment in await self._store.list_of(keyspace.DEPLOYMENTS, Deployment)
+            if deployment.app_id == app_id
+        ]
+        return sorted(deployments, key=lambda deployment: -deployment.created_at)
 
     async def get(self, deployment_id: str) -> Deployment:
         """Return a deployment. Raises `DeploymentNotFound`."""
-        found = await self._store.get(keyspace.deployment(deployment_id), Deployment)
-        if found is None:
-            raise DeploymentNotFound(f"deployment {deployment_id[:64]!r} not found", hint="run `flynn deployment` to list deployments")
-        return found[0]
+        record = await self._store.get(keyspace.deployment(deployment_id), Deployment)
+        if record is None:
+            raise DeploymentNotFound(
+                f"deployment {deployment_id[:64]!r} not found", hint="run `flynn deployment` to list deployments"
+            )
+        return record[0]
 
     async def base_of(self, app_id: str, new_release_id: str) -> tuple[App, list[Formation], list[Compare]]:
         """Return the app and formations to plan a deployment from, and guards that hold while they are unchanged."""
         app, revision = await self._store.app_at(app_id)
-        found: list[Formation] = []
+        formations: list[Formation] = []
         unchanged = [compare_missing(keyspace.deploying(app_id)), compare_revision(keyspace.app(app_id), revision)]
         for release_id in sorted({app.release_id, new_release_id} - {""}):
             formation, revision = await self._store.formation_at(app_id, release_id)
             unchanged.append(compare_revision(keyspace.formation(app_id, release_id), revision))
-            found.append(formation)
-        return app, found, unchanged
+            formations.append(formation)
+        return app, formations, unchanged
 
     async def begin(self, app: App, deployment: Deployment, unchanged: Sequence[Compare]) -> bool:
         """Record a deployment. Return `False` if the `unchanged` guards fail.
@@ -68,12 +74,12 @@ class Deployments:
             Put(keyspace.deployment(deployment.id), encode(deployment)),
             self.event(deployment, status=deployment.status),
             event_put("deployment", app.id, deployment.id, deployment),
-            *without_deployments([each for each in await self.of_app(app.id) if each.finished_at][PER_APP_MAX:]),
+            *deployment_deletes([old for old in await self.of_app(app.id) if old.finished_at][RETAINED_PER_APP_MAX:]),
         ]
-        done = await self._store.raw.txn(unchanged, writes)
-        if not done.succeeded:
-            await self._store.explain(app.id, "")
-        return done.succeeded
+        result = await self._store.raw.txn(unchanged, writes)
+        if not result.succeeded:
+            await self._store.raise_guard_failure(app.id, "")
+        return result.succeeded
 
     def event(self, deployment: Deployment, status: DeploymentStatus, **details: str) -> Put:
         """Build the write that records a deployment event. `details` are additional fields of the event."""
@@ -91,26 +97,30 @@ class Deployments:
         status: DeploymentStatus = "failed" if error else "complete"
         ended = msgspec.structs.replace(deployment, status=status, error=error, finished_at=clock.now_s())
         lock = keyspace.deploying(deployment.app_id)
-        for _ in range(SWAP_TRIES):
+        for _ in range(CAS_ATTEMPTS_MAX):
             app, revision = await self._store.app_at(deployment.app_id)
             after = msgspec.structs.replace(app, release_id=release_id or app.release_id, updated_at=clock.now_s())
-            keep = release_id or deployment.old_release_id
-            spent = [f for f in await self._store.formations(app.id) if not f.processes and f.release_id != keep]
-            done = await self._store.raw.txn(
+            current_release_id = release_id or deployment.old_release_id
+            empty_formations = [
+                formation
+                for formation in await self._store.formations(app.id)
+                if not formation.processes and formation.release_id != current_release_id
+            ]
+            result = await self._store.raw.txn(
                 [compare_revision(keyspace.app(app.id), revision), compare_value(lock, deployment.id.encode())],
                 [
                     Put(keyspace.app(app.id), encode(after)),
                     Put(keyspace.deployment(ended.id), encode(ended)),
                     Delete(lock),
                     outcome_put(app.id, deployment.new_release_id, error),
-                    *(Delete(keyspace.formation(app.id, formation.release_id)) for formation in spent),
+                    *(Delete(keyspace.formation(app.id, formation.release_id)) for formation in empty_formations),
                     self.event(ended, status=status, error=error),
                     event_put("deployment", app.id, ended.id, ended),
                 ],
             )
-            if done.succeeded:
+            if result.succeeded:
                 return
-            await self._store.explain(app.id, deployment.id)
+            await self._store.raise_guard_failure(app.id, deployment.id)
         raise Conflict("the app is being modified concurrently", retry=True)
 
     async def steps(self, deployment_id: str) -> AsyncIterator[DeploymentEvent]:

@@ -9,13 +9,13 @@ from __future__ import annotations
 from hostd.types import APP_VOLUMES, CONTROLLER_LEADER
 
 ROOT = "/controller/"
-WANTED = ROOT + "desired/"
-APPS = WANTED + "apps/"
-FORMATIONS = WANTED + "formations/"
-DEPLOYMENTS = WANTED + "deployments/"
-DELETED = WANTED + "deleted/"
+DESIRED = ROOT + "desired/"
+APPS = DESIRED + "apps/"
+FORMATIONS = DESIRED + "formations/"
+DEPLOYMENTS = DESIRED + "deployments/"
+DELETED = DESIRED + "deleted/"
 VOLUMES = APP_VOLUMES
-SCHEDULES = WANTED + "schedules/"
+SCHEDULES = DESIRED + "schedules/"
 
 APP_NAMES = ROOT + "app_names/"
 ARTIFACTS = ROOT + "artifacts/"

@@ -31,8 +31,8 @@ log = logging.getLogger(__name__)
 TTL_S = 10
 VALID_S = 8.0
 """How long the leader acts after it sent a successful renewal. The rest of `TTL_S` allows for clock drift."""
-RENEW_S = 3.0
-RETRY_S = 0.4
+RENEW_INTERVAL_S = 3.0
+RETRY_DELAY_S = 0.4
 DEFER_S = 5.0
 """How long a controller on an unhealthy node leaves the leader key to the others."""
 LAST_RESORT_S = 60.0
@@ -103,8 +103,8 @@ class FencedStore(Store):
 
 
 async def _holds_key(store: Store, term: Term) -> bool:
-    held = await store.get(keyspace.LEADER)
-    return held is not None and held.lease == term.lease
+    entry = await store.get(keyspace.LEADER)
+    return entry is not None and entry.lease == term.lease
 
 
 class Leadership:
@@ -125,26 +125,26 @@ class Leadership:
     @contextlib.asynccontextmanager
     async def held(self) -> AsyncIterator[Term]:
         """Wait until elected and yield the term. Tasks started in the block are fenced. Leaving releases the key."""
-        term = await self._win()
+        term = await self._campaign()
         log.info("%s is now the leader", self._holder)
         try:
             async with asyncio.TaskGroup() as group:
-                upkeep = [
+                background_tasks = [
                     group.create_task(self._renew(term), name="leader lease"),
                     group.create_task(self._supervise(term), name="leader health"),
                 ]
-                outside = _term.set(term)
+                context_token = _term.set(term)
                 try:
                     yield term
                 finally:
-                    _term.reset(outside)
-                for task in upkeep:
+                    _term.reset(context_token)
+                for task in background_tasks:
                     task.cancel()
         finally:
             term.lost.set()
             await self._release(term)
 
-    async def _win(self) -> Term:
+    async def _campaign(self) -> Term:
         """Campaign until elected. Winning takes a write, so a controller that cannot write never wins."""
         vacant_since_s, last_error = math.inf, ""
         while True:
@@ -159,18 +159,18 @@ class Leadership:
                 if error.message != last_error:
                     log.warning("cannot take part in the election: %s", error.message)
                 last_error = error.message
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(RETRY_DELAY_S)
 
     async def _vacate(self) -> bool:
         """Return whether the key is free, after removing one left by an ended job or by our earlier term."""
-        held = await self._store.get(keyspace.LEADER)
-        if held is None:
+        entry = await self._store.get(keyspace.LEADER)
+        if entry is None:
             return True
-        holder = held.value.decode()
+        holder = entry.value.decode()
         if holder != self._holder and not self._has_ended(holder):
             return False
         try:
-            await self._store.remove(keyspace.LEADER, mod_revision=held.mod_revision)
+            await self._store.remove(keyspace.LEADER, mod_revision=entry.mod_revision)
         except TransactionFailed:
             return False
         return True
@@ -187,9 +187,9 @@ class Leadership:
 
     async def _renew(self, term: Term) -> None:
         """Extend the term while it holds the key. After a failed write, renewal also requires a successful write."""
-        pause_s = RENEW_S
+        delay_s = RENEW_INTERVAL_S
         while True:
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(delay_s)
             sent_s = clock.monotonic_s()
             try:
                 if term.has_failed_write:
@@ -199,12 +199,12 @@ class Leadership:
                 await self._store.lease_keep_alive(term.lease)
                 if not await _holds_key(self._store, term):
                     return term.end("it no longer holds the leader key")
-                term.valid_until_s, pause_s = sent_s + VALID_S, RENEW_S
+                term.valid_until_s, delay_s = sent_s + VALID_S, RENEW_INTERVAL_S
             except LeaseNotFound:
                 return term.end("the lease has expired")
             except ServiceError as error:
                 log.warning("failed to renew the leader's lease: %s", error.message)
-                pause_s = RETRY_S
+                delay_s = RETRY_DELAY_S
 
     async def _supervise(self, term: Term) -> None:
         """End the term when it expires, even if a renewal hangs, or when a healthier controller can take over."""

@@ -50,17 +50,17 @@ def find_missing(records: Mapping[str, bytes], stored: Collection[str]) -> list[
     `records` are keys of the store with their values: at least the apps, their current releases, the artifacts and
     the repositories.
     """
-    found = []
+    problems = []
     for app in (
         msgspec.json.decode(value, type=App) for key, value in records.items() if key.startswith(keyspace.APPS)
     ):
-        for what, needed in needed_blobs(app, records).items():
+        for kind, needed in needed_blobs(app, records).items():
             if missing := sorted(digest for digest in set(needed) if digest not in stored):
                 more = f" and {len(missing) - _DIGESTS_SHOWN} more" if len(missing) > _DIGESTS_SHOWN else ""
                 digests = ", ".join(missing[:_DIGESTS_SHOWN]) + more
-                message = f"no reachable blob store has the {what} of app {app.name} ({digests})"
-                found.append(Condition("blob", message, f"{_IF_DOWN}{_HINTS[what]}.", app=app.name))
-    return found
+                message = f"no reachable blob store has the {kind} of app {app.name} ({digests})"
+                problems.append(Condition("blob", message, f"{_IF_DOWN}{_HINTS[kind]}.", app=app.name))
+    return problems
 
 
 def needed_blobs(app: App, records: Mapping[str, bytes]) -> dict[str, list[str]]:
@@ -109,7 +109,7 @@ class MissingBlobs:
         """Update `PROBLEMS_KEY`. Raises `ServiceError` if the store or a blob store is unreachable."""
         # Read the records first, because a blob is stored before a record refers to it.
         records = await read_records(self._store)
-        missing = find_missing(records, await self._stored())
+        missing = find_missing(records, await self._stored_digests())
         before = await self._store.get(PROBLEMS_KEY)
         if missing:  # The lease excludes the report from backups, and expires it if the checks stop.
             lease = await self._store.lease_grant(int(4 * CHECK_INTERVAL_S))
@@ -117,12 +117,12 @@ class MissingBlobs:
         elif before:
             await self._store.delete(PROBLEMS_KEY)
 
-    async def _stored(self) -> set[str]:
-        kept, instances = await self._store.get(BLOBSTORE_KEY), await self._services.instances("blobstore")
-        if kept is None or not instances:
+    async def _stored_digests(self) -> set[str]:
+        key_record, instances = await self._store.get(BLOBSTORE_KEY), await self._services.instances("blobstore")
+        if key_record is None or not instances:
             raise Unavailable("the blob store is not running")
-        key, digests = msgspec.json.decode(kept.value, type=dict[str, str])["value"], set[str]()
+        key, digests = msgspec.json.decode(key_record.value, type=dict[str, str])["value"], set[str]()
         for instance in instances:
-            async with HttpClient(f"https://{instance.host}:{instance.port}", key=key, peer=self._peer) as caller:
-                digests |= {blob.digest for blob in await caller.request("GET", "/sha256", into=list[_Blob])}
+            async with HttpClient(f"https://{instance.host}:{instance.port}", key=key, peer=self._peer) as client:
+                digests |= {blob.digest for blob in await client.request("GET", "/sha256", into=list[_Blob])}
         return digests

@@ -22,25 +22,27 @@ JOB_PORTS_LOW = 55000
 _NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
 
 
-def is_of(app_id: str, name: str) -> bool:
+def is_own_volume(app_id: str, name: str) -> bool:
     """Return whether a volume name belongs to the app."""
     return name.startswith(f"{app_id}.")
 
 
-def own_volumes(app_id: str, mounts: Iterable[VolumeMount], *, size_bytes: int = 0) -> tuple[VolumeMount, ...]:
+def qualify_volumes(app_id: str, mounts: Iterable[VolumeMount], *, size_bytes: int = 0) -> tuple[VolumeMount, ...]:
     """Return the mounts with app-qualified volume names. `size_bytes` is the default size.
 
     Raises `Invalid` for a malformed name.
     """
 
-    def own(name: str) -> str:
-        plain = name.removeprefix(f"{app_id}.")
-        if not _NAME.fullmatch(plain):
-            raise Invalid(f"invalid volume name {name[:80]!r}", hint="use 1 to 63 lowercase letters, digits, dots and dashes")
-        return f"{app_id}.{plain}"
+    def qualify(name: str) -> str:
+        short_name = name.removeprefix(f"{app_id}.")
+        if not _NAME.fullmatch(short_name):
+            raise Invalid(
+                f"invalid volume name {name[:80]!r}", hint="use 1 to 63 lowercase letters, digits, dots and dashes"
+            )
+        return f"{app_id}.{short_name}"
 
     return tuple(
-        msgspec.structs.replace(mount, name=own(mount.name), size_bytes=mount.size_bytes or size_bytes)
+        msgspec.structs.replace(mount, name=qualify(mount.name), size_bytes=mount.size_bytes or size_bytes)
         for mount in mounts
     )
 

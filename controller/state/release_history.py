@@ -13,14 +13,18 @@ from msgspec.structs import replace
 from controller.types import ProcessType, Release
 
 
-def target(releases: Iterable[Release], current: Release) -> Release | None:
+def rollback_target(releases: Iterable[Release], current: Release) -> Release | None:
     """Return the last release that served before `current`, or before the release that `current` rolled back to."""
     limit = current.rollback_to or current.number
-    served = [each for each in releases if each.outcome == "served" and each.artifact_ids and each.number < limit]
-    return max(served, key=lambda each: each.number, default=None)
+    served = [
+        release
+        for release in releases
+        if release.outcome == "served" and release.artifact_ids and release.number < limit
+    ]
+    return max(served, key=lambda release: release.number, default=None)
 
 
-def processes(old: Release, current: Release) -> dict[str, ProcessType]:
+def rollback_processes(old: Release, current: Release) -> dict[str, ProcessType]:
     """Return the process types of `old` with the settings of `current`.
 
     A type that `current` lacks keeps its own limits and volumes, and gains the volumes that all current types share.
@@ -28,18 +32,18 @@ def processes(old: Release, current: Release) -> dict[str, ProcessType]:
     """
     first, *others = [process.volumes for process in current.processes.values() if not process.is_global] or [()]
     shared = tuple(mount for mount in first if all(mount in mounts for mounts in others))
-    found = {}
+    process_types = {}
     for type, process in old.processes.items():
-        if now := current.processes.get(type):
-            found[type] = replace(
-                now, args=process.args, env=process.env, user=process.user, working_dir=process.working_dir
+        if current_process := current.processes.get(type):
+            process_types[type] = replace(
+                current_process, args=process.args, env=process.env, user=process.user, working_dir=process.working_dir
             )
         elif process.is_global:
-            found[type] = process
+            process_types[type] = process
         else:
-            own = tuple(mount for mount in process.volumes if all(mount.path != each.path for each in shared))
-            found[type] = replace(process, volumes=shared + own)
-    return found
+            own = tuple(mount for mount in process.volumes if all(mount.path != other.path for other in shared))
+            process_types[type] = replace(process, volumes=shared + own)
+    return process_types
 
 
 def changed_variables(before: Release, after: Release) -> list[str]:

@@ -44,7 +44,7 @@ EVENTS_MAX = 1000
 CACHE_MAX = 512
 VOLUME_BYTES = 10240 * MIB
 """The size of an app's volume if its release does not specify one."""
-SWAP_TRIES = 20
+CAS_ATTEMPTS_MAX = 20
 
 
 encode = msgspec.json.encode
@@ -74,14 +74,14 @@ def event_from(value: bytes, revision: int) -> Event:
     return msgspec.structs.replace(msgspec.json.decode(value, type=Event), id=revision)
 
 
-def without_deployments(deployments: Iterable[Deployment]) -> list[Operation]:
+def deployment_deletes(deployments: Iterable[Deployment]) -> list[Operation]:
     """Build the writes that delete deployments and their events."""
     return [
         operation
-        for each in deployments
+        for deployment in deployments
         for operation in (
-            Delete(keyspace.deployment(each.id)),
-            Delete(keyspace.deployment_events(each.id), is_prefix=True),
+            Delete(keyspace.deployment(deployment.id)),
+            Delete(keyspace.deployment_events(deployment.id), is_prefix=True),
         )
     ]
 
@@ -98,21 +98,21 @@ class ControllerStore:
 
     async def get(self, key: str, into: type[T]) -> tuple[T, int] | None:
         """Return a record and the revision at which it was last written."""
-        found = await self.raw.get(key)
-        return None if found is None else (msgspec.json.decode(found.value, type=into), found.mod_revision)
+        stored = await self.raw.get(key)
+        return None if stored is None else (msgspec.json.decode(stored.value, type=into), stored.mod_revision)
 
     async def list_of(self, prefix: str, into: type[T]) -> list[T]:
-        found = await self.raw.range(prefix)
-        return [msgspec.json.decode(item.value, type=into) for item in found.items]
+        stored = await self.raw.range(prefix)
+        return [msgspec.json.decode(item.value, type=into) for item in stored.items]
 
     async def _immutable(self, key: str, into: type[T]) -> T | None:
         if key not in self._cache:
-            found = await self.get(key, into)
-            if found is None:
+            stored = await self.get(key, into)
+            if stored is None:
                 return None
             if len(self._cache) >= CACHE_MAX:
                 self._cache.pop(next(iter(self._cache)))
-            self._cache[key] = found[0]
+            self._cache[key] = stored[0]
         cached: T = self._cache[key]
         return cached
 
@@ -127,26 +127,28 @@ class ControllerStore:
 
     async def app(self, app: str) -> App:
         """Return an app by name or ID. Raises `AppNotFound`."""
-        named = await self.raw.get(keyspace.app_name(app))
-        found = await self.get(keyspace.app(named.value.decode() if named else app), App)
-        if found is None:
-            shown = app if len(app) <= 60 else app[:57] + "..."
-            raise AppNotFound(f"app {shown!r} not found", hint="run `flynn apps` to list apps, or `flynn create NAME` to create one")
-        return found[0]
+        name_entry = await self.raw.get(keyspace.app_name(app))
+        stored = await self.get(keyspace.app(name_entry.value.decode() if name_entry else app), App)
+        if stored is None:
+            label = app if len(app) <= 60 else app[:57] + "..."
+            raise AppNotFound(
+                f"app {label!r} not found", hint="run `flynn apps` to list apps, or `flynn create NAME` to create one"
+            )
+        return stored[0]
 
     async def app_at(self, app_id: str) -> tuple[App, int]:
         """Return an app by ID, with the revision of its record. Raises `AppNotFound` if it has been deleted."""
-        found = await self.get(keyspace.app(app_id), App)
-        if found is None:
+        stored = await self.get(keyspace.app(app_id), App)
+        if stored is None:
             raise AppNotFound("the app has been deleted")
-        return found
+        return stored
 
     async def create_app(self, app: App) -> App:
         """Create an app. Repeating the call with the same ID and name returns the existing app.
 
         Raises `AppExists` if another app uses the name or the ID, as either its name or its ID.
         """
-        done = await self.raw.txn(
+        result = await self.raw.txn(
             [compare_missing(key(text)) for key in (keyspace.app, keyspace.app_name) for text in (app.id, app.name)],
             [
                 Put(keyspace.app(app.id), encode(app)),
@@ -154,11 +156,11 @@ class ControllerStore:
                 event_put("app", app.id, app.id, app),
             ],
         )
-        if done.succeeded:
+        if result.succeeded:
             return app
-        known = await self.get(keyspace.app(app.id), App)
-        if known is not None and known[0].name == app.name:
-            return known[0]
+        existing = await self.get(keyspace.app(app.id), App)
+        if existing is not None and existing[0].name == app.name:
+            return existing[0]
         raise AppExists(f"an app named {app.name} already exists", hint="choose another name, or use that app with -a")
 
     async def change_app(
@@ -170,21 +172,25 @@ class ControllerStore:
         """
         key = keyspace.app(app_id)
         guards = [compare_missing(keyspace.deploying(app_id))] if is_between_deployments else []
-        for _ in range(SWAP_TRIES):
+        for _ in range(CAS_ATTEMPTS_MAX):
             before, revision = await self.app_at(app_id)
             after = msgspec.structs.replace(change(before), updated_at=clock.now_s())
             writes = [Put(key, encode(after)), event_put("app", app_id, app_id, after)]
             if (await self.raw.txn([compare_revision(key, revision), *guards], writes)).succeeded:
                 return after
             if guards:
-                await self.explain(app_id, "")
+                await self.raise_guard_failure(app_id, "")
         raise Conflict(f"app {app_id} is being modified concurrently", retry=True)
 
     async def delete_app(self, app: App) -> int:
         """Delete an app's records, except its routes, and return its number of releases. Its jobs stop later."""
         releases = await self.releases(app.id)
-        deployments = [d for d in await self.list_of(keyspace.DEPLOYMENTS, Deployment) if d.app_id == app.id]
-        done = await self.raw.txn(
+        deployments = [
+            deployment
+            for deployment in await self.list_of(keyspace.DEPLOYMENTS, Deployment)
+            if deployment.app_id == app.id
+        ]
+        result = await self.raw.txn(
             [compare_exists(keyspace.app(app.id))],
             [
                 Delete(keyspace.app(app.id)),
@@ -197,10 +203,10 @@ class ControllerStore:
                 Delete(keyspace.deploying(app.id)),
                 Put(keyspace.deleted(app.id), encode(clock.now_s())),
                 event_put("app_deleted", app.id, app.id, {"name": app.name}),
-                *without_deployments(deployments),
+                *deployment_deletes(deployments),
             ],
         )
-        if not done.succeeded:
+        if not result.succeeded:
             raise AppNotFound(f"app {app.name!r} not found")
         return len(releases)
 
@@ -212,7 +218,7 @@ class ControllerStore:
         if not (await self.raw.txn([compare_missing(PUSH_KEY_PREFIX + app.id)], writes)).succeeded:
             raise Conflict(f"a push to {app.name} is in progress", hint="try again when it has finished")
 
-    async def bury(self, app_id: str) -> None:
+    async def purge_deleted_app(self, app_id: str) -> None:
         """Remove a deleted app's tombstone and volume records, once its jobs and volumes are gone."""
         await self.raw.txn([], [Delete(keyspace.deleted(app_id)), Delete(keyspace.volumes(app_id), is_prefix=True)])
 
@@ -225,28 +231,32 @@ class ControllerStore:
 
     async def artifact(self, artifact_id: str) -> Artifact:
         """Return an artifact. Raises `ArtifactNotFound`."""
-        found = await self._immutable(keyspace.artifact(artifact_id), Artifact)
-        if found is None:
+        stored = await self._immutable(keyspace.artifact(artifact_id), Artifact)
+        if stored is None:
             raise ArtifactNotFound(f"artifact {artifact_id[:64]!r} not found")
-        return found
+        return stored
 
     async def all_artifacts(self) -> list[Artifact]:
         return await self.list_of(keyspace.ARTIFACTS, Artifact)
 
-    async def forget_slugs(self, candidates: Collection[str]) -> int:
+    async def delete_unused_slugs(self, candidates: Collection[str]) -> int:
         """Delete the `candidates` that are slugs and that no release uses. Return their number."""
         used = await self._used_artifacts()
         artifacts = await self.all_artifacts()
-        gone = [a for a in artifacts if a.kind == "slug" and a.id not in used and a.id in candidates]
-        for artifact in gone:
+        unused = [
+            artifact
+            for artifact in artifacts
+            if artifact.kind == "slug" and artifact.id not in used and artifact.id in candidates
+        ]
+        for artifact in unused:
             await self.raw.delete(keyspace.artifact(artifact.id))
             self._cache.pop(keyspace.artifact(artifact.id), None)
-        used = await self._used_artifacts() if gone else used
-        for artifact in gone:
+        used = await self._used_artifacts() if unused else used
+        for artifact in unused:
             # A release was created concurrently. Any later one is rejected by `create_release`.
             if artifact.id in used:
                 await self.raw.put(keyspace.artifact(artifact.id), encode(artifact))
-        return len(gone)
+        return len(unused)
 
     async def _used_artifacts(self) -> set[str]:
         return {id for release in await self.list_of(keyspace.RELEASES, Release) for id in release.artifact_ids}
@@ -256,7 +266,7 @@ class ControllerStore:
 
     async def releases(self, app_id: str) -> list[Release]:
         """List an app's releases, newest first."""
-        return sorted(await self.list_of(keyspace.releases(app_id), Release), key=lambda r: -r.number)
+        return sorted(await self.list_of(keyspace.releases(app_id), Release), key=lambda release: -release.number)
 
     async def history(self, app_id: str) -> list[Release]:
         """List an app's releases with their outcomes, newest first. One that has ever served counts as served."""
@@ -272,9 +282,9 @@ class ControllerStore:
 
         return [with_outcome(release) for release in await self.releases(app_id)]
 
-    def own_volumes(self, app_id: str, mounts: Sequence[VolumeMount]) -> tuple[VolumeMount, ...]:
+    def qualify_volumes(self, app_id: str, mounts: Sequence[VolumeMount]) -> tuple[VolumeMount, ...]:
         """Return the mounts with app-qualified volume names and default sizes. Raises `Invalid`."""
-        return ownership.own_volumes(app_id, mounts, size_bytes=self._volume_bytes)
+        return ownership.qualify_volumes(app_id, mounts, size_bytes=self._volume_bytes)
 
     async def check_services(self, app: App, names: Collection[str]) -> None:
         """Raise `Invalid` for another app's service name, because registering a service diverts its traffic."""
@@ -289,20 +299,20 @@ class ControllerStore:
                 if candidate.number == number:
                     return candidate
         else:
-            found = await self._immutable(keyspace.release(app_id, release), Release)
-            if found is not None:
-                return found
+            stored = await self._immutable(keyspace.release(app_id, release), Release)
+            if stored is not None:
+                return stored
         raise ReleaseNotFound(f"release {release[:64]!r} not found", hint="run `flynn release list` to list releases")
 
     async def create_release(self, release: Release) -> Release:
         """Create a release with the app's next number. Repeating the call with the same ID returns the same release."""
         key = keyspace.release(release.app_id, release.id)
         counter = keyspace.release_number(release.app_id)
-        for _ in range(SWAP_TRIES):
+        for _ in range(CAS_ATTEMPTS_MAX):
             last = await self.raw.get(counter)
             number = int(last.value) + 1 if last else 1
             numbered = msgspec.structs.replace(release, number=number)
-            done = await self.raw.txn(
+            result = await self.raw.txn(
                 [
                     compare_missing(key),
                     compare_exists(keyspace.app(release.app_id)),
@@ -315,14 +325,16 @@ class ControllerStore:
                     event_put("release", release.app_id, release.id, {"number": number}),
                 ],
             )
-            if done.succeeded:
+            if result.succeeded:
                 return numbered
-            if (known := await self.get(key, Release)) is not None:
-                return known[0]
+            if (existing := await self.get(key, Release)) is not None:
+                return existing[0]
             await self.app_at(release.app_id)
             for id in release.artifact_ids:
                 if await self.raw.get(keyspace.artifact(id)) is None:
-                    raise ArtifactNotFound(f"artifact {id[:64]} was removed because no release used it", hint="push again")
+                    raise ArtifactNotFound(
+                        f"artifact {id[:64]} was removed because no release used it", hint="push again"
+                    )
         raise Conflict("too many releases of this app are being created concurrently", retry=True)
 
     async def remove_release(self, app: App, release_id: str) -> bool:
@@ -330,13 +342,13 @@ class ControllerStore:
 
         The release is kept if it is scaled up, if a deployment is in progress, or if `app` is out of date.
         """
-        now = await self.get(keyspace.app(app.id), App)
+        current = await self.get(keyspace.app(app.id), App)
         formation, revision = await self.formation_at(app.id, release_id)
-        if now is None or now[0] != app or formation.processes:
+        if current is None or current[0] != app or formation.processes:
             return False
-        done = await self.raw.txn(
+        result = await self.raw.txn(
             [
-                compare_revision(keyspace.app(app.id), now[1]),
+                compare_revision(keyspace.app(app.id), current[1]),
                 compare_revision(keyspace.formation(app.id, release_id), revision),
                 compare_missing(keyspace.deploying(app.id)),
             ],
@@ -348,7 +360,7 @@ class ControllerStore:
             ],
         )
         self._cache.pop(keyspace.release(app.id, release_id), None)
-        return done.succeeded
+        return result.succeeded
 
     # Formations
 
@@ -361,8 +373,8 @@ class ControllerStore:
 
     async def formation_at(self, app_id: str, release_id: str) -> tuple[Formation, int]:
         """Return a formation and the revision of its record, which is 0 if there is no record."""
-        found = await self.get(keyspace.formation(app_id, release_id), Formation)
-        return found or (Formation(app_id=app_id, release_id=release_id), 0)
+        stored = await self.get(keyspace.formation(app_id, release_id), Formation)
+        return stored or (Formation(app_id=app_id, release_id=release_id), 0)
 
     async def set_formation(
         self,
@@ -378,19 +390,19 @@ class ControllerStore:
         """
         key, lock = keyspace.formation(app_id, release_id), keyspace.deploying(app_id)
         guard = compare_value(lock, deployment_id.encode()) if deployment_id else compare_missing(lock)
-        for _ in range(SWAP_TRIES):
+        for _ in range(CAS_ATTEMPTS_MAX):
             before, revision = await self.formation_at(app_id, release_id)
             after = {name: count for name, count in change(dict(before.processes)).items() if count > 0}
             if revision and before.processes == after:
                 return before
             formation = msgspec.structs.replace(before, processes=after, updated_at=clock.now_s())
-            done = await self.raw.txn(
+            result = await self.raw.txn(
                 [guard, compare_revision(key, revision), compare_exists(keyspace.app(app_id))],
                 [Put(key, encode(formation)), event_put("scale", app_id, release_id, {"processes": after})],
             )
-            if done.succeeded:
+            if result.succeeded:
                 return formation
-            await self.explain(app_id, deployment_id)
+            await self.raise_guard_failure(app_id, deployment_id)
         raise Conflict("the formation is being modified concurrently", retry=True)
 
     async def set_waiting(self, waiting: dict[str, dict[str, str]]) -> None:
@@ -399,10 +411,10 @@ class ControllerStore:
 
     async def waiting(self, app_id: str) -> dict[str, str]:
         """Return why an app's jobs wait, by process type."""
-        found = await self.get(keyspace.WAITING, dict[str, dict[str, str]])
-        return found[0].get(app_id, {}) if found else {}
+        stored = await self.get(keyspace.WAITING, dict[str, dict[str, str]])
+        return stored[0].get(app_id, {}) if stored else {}
 
-    async def explain(self, app_id: str, deployment_id: str) -> None:
+    async def raise_guard_failure(self, app_id: str, deployment_id: str) -> None:
         """Raise the error that explains a failed guarded write. Return if the write only lost a race."""
         lock = await self.raw.get(keyspace.deploying(app_id))
         holder = lock.value.decode() if lock else ""
@@ -426,10 +438,12 @@ class ControllerStore:
                 if key.sha256.removeprefix("SHA256:") == fingerprint[7:].rstrip("="):
                     return key
         else:
-            found = await self.get(keyspace.ssh_key(fingerprint.lower().removeprefix("md5:")), SshKey)
-            if found is not None:
-                return found[0]
-        raise SshKeyNotFound(f"SSH key {fingerprint[:80]} not found", hint="run `flynn key list` to list the registered keys")
+            stored = await self.get(keyspace.ssh_key(fingerprint.lower().removeprefix("md5:")), SshKey)
+            if stored is not None:
+                return stored[0]
+        raise SshKeyNotFound(
+            f"SSH key {fingerprint[:80]} not found", hint="run `flynn key list` to list the registered keys"
+        )
 
     async def add_ssh_key(self, key: SshKey) -> SshKey:
         """Register a key. Raises `SshKeyExists`."""
@@ -449,23 +463,27 @@ class ControllerStore:
             [Delete(keyspace.ssh_key(key.fingerprint)), event_put("key_deleted", "", key.fingerprint)],
         )
 
-    async def release_ssh_keys(self, app_id: str) -> None:
+    async def remove_app_from_ssh_keys(self, app_id: str) -> None:
         """Remove a deleted app from the SSH keys that are restricted to it.
 
         A key with no other app is deleted, because an empty list would grant access to all apps.
         """
         for key in await self.ssh_keys():
             if app_id in key.apps:
-                left = tuple(id for id in key.apps if id != app_id)
+                remaining = tuple(id for id in key.apps if id != app_id)
                 name = keyspace.ssh_key(key.fingerprint)
-                act = Put(name, encode(msgspec.structs.replace(key, apps=left))) if left else Delete(name)
-                await self.raw.txn([compare_exists(name)], [act])
+                operation = (
+                    Put(name, encode(msgspec.structs.replace(key, apps=remaining))) if remaining else Delete(name)
+                )
+                await self.raw.txn([compare_exists(name)], [operation])
 
     # Volumes and events
 
     async def volumes(self, app_id: str) -> dict[str, VolumeRecord]:
         """Return an app's volumes by the names that its releases use, `APPID.NAME`."""
-        return {f"{app_id}.{each.name}": each for each in await self.list_of(keyspace.volumes(app_id), VolumeRecord)}
+        return {
+            f"{app_id}.{record.name}": record for record in await self.list_of(keyspace.volumes(app_id), VolumeRecord)
+        }
 
     async def swap_volumes(self, *changes: tuple[VolumeRecord | None, VolumeRecord]) -> bool:
         """Replace volume records atomically, each pair being (expected or `None`, new).
@@ -485,9 +503,9 @@ class ControllerStore:
 
     async def prune_events(self) -> None:
         """Drop the oldest events beyond `EVENTS_MAX`."""
-        found = await self.raw.range(keyspace.EVENTS)
-        oldest_first = sorted(found.items, key=lambda item: item.mod_revision)
-        surplus = [Delete(item.key) for item in oldest_first[: max(0, len(found.items) - EVENTS_MAX)]]
+        stored = await self.raw.range(keyspace.EVENTS)
+        oldest_first = sorted(stored.items, key=lambda item: item.mod_revision)
+        surplus = [Delete(item.key) for item in oldest_first[: max(0, len(stored.items) - EVENTS_MAX)]]
         for start in range(0, len(surplus), 100):
             await self.raw.txn([], surplus[start : start + 100])
 

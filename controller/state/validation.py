@@ -58,8 +58,22 @@ KEY_TYPES = frozenset(
         "sk-ecdsa-sha2-nistp256@openssh.com",
     }
 )
-_FIRST = ("amber", "bold", "calm", "dusty", "early", "fresh", "green", "hidden", "icy", "late", "mild", "quiet", "wild")
-_SECOND = ("brook", "cloud", "dawn", "field", "fog", "lake", "leaf", "meadow", "moon", "pine", "river", "snow", "star")
+_ADJECTIVES = (
+    "amber",
+    "bold",
+    "calm",
+    "dusty",
+    "early",
+    "fresh",
+    "green",
+    "hidden",
+    "icy",
+    "late",
+    "mild",
+    "quiet",
+    "wild",
+)
+_NOUNS = ("brook", "cloud", "dawn", "field", "fog", "lake", "leaf", "meadow", "moon", "pine", "river", "snow", "star")
 
 
 def is_system(app: App) -> bool:
@@ -82,26 +96,31 @@ def checked_id(text: str) -> str:
     return text or secrets.token_hex(16)
 
 
-def made_up_name() -> str:
-    return f"{secrets.choice(_FIRST)}-{secrets.choice(_SECOND)}-{secrets.randbelow(9000) + 1000}"
+def random_app_name() -> str:
+    return f"{secrets.choice(_ADJECTIVES)}-{secrets.choice(_NOUNS)}-{secrets.randbelow(9000) + 1000}"
 
 
 def _check_meta(meta: Mapping[str, str]) -> None:
     if len(meta) > META_MAX or any(len(key) > 256 or len(value) > 4096 for key, value in meta.items()):
-        raise Invalid("meta is too large", hint=f"use at most {META_MAX} entries, with keys up to 256 and values up to 4096 characters")
+        raise Invalid(
+            "meta is too large",
+            hint=f"use at most {META_MAX} entries, with keys up to 256 and values up to 4096 characters",
+        )
 
 
 def check_app_meta(meta: Mapping[str, str]) -> None:
     """Reject oversized metadata and the `system` key, which would allow the app to access the host."""
     _check_meta(meta)
     if SYSTEM in meta:
-        raise Invalid(f"meta key {SYSTEM!r} is reserved for system apps", hint="remove it; only `hostd bootstrap` sets it")
+        raise Invalid(
+            f"meta key {SYSTEM!r} is reserved for system apps", hint="remove it; only `hostd bootstrap` sets it"
+        )
 
 
 def app(new: NewApp, now_s: float, *, is_system: bool = False) -> App:
     """Validate a new app and return its record. `is_system` marks it as a system app. Raises `InvalidName`."""
     check_app_meta(new.meta)
-    name = parse_app_name(new.name) if new.name else made_up_name()
+    name = parse_app_name(new.name) if new.name else random_app_name()
     meta = {**new.meta, SYSTEM: "true"} if is_system else new.meta
     return App(id=checked_id(new.id), name=name, meta=meta, created_at=now_s, updated_at=now_s)
 
@@ -116,10 +135,14 @@ def artifact(new: NewArtifact, now_s: float) -> Artifact:
         raise Invalid("an artifact needs at least one layer")
     for layer in new.layers:
         if not _DIGEST.fullmatch(layer.digest) or layer.size_bytes < 0:
-            raise Invalid(f"invalid digest or size of layer {layer.digest[:80]!r}", hint="use `sha256:` followed by 64 hex digits, and a size of at least 0")
+            raise Invalid(
+                f"invalid digest or size of layer {layer.digest[:80]!r}",
+                hint="use `sha256:` followed by 64 hex digits, and a size of at least 0",
+            )
         if not _LAYER_URL.fullmatch(layer.url):
             raise Invalid(
-                f"invalid layer URL {layer.url[:80]!r}", hint="use the URL of a cluster service: http://SERVICE.discoverd/PATH"
+                f"invalid layer URL {layer.url[:80]!r}",
+                hint="use the URL of a cluster service: http://SERVICE.discoverd/PATH",
             )
     return Artifact(**(msgspec.structs.asdict(new) | {"id": checked_id(new.id)}), created_at=now_s)
 
@@ -128,7 +151,10 @@ def check_env(env: Mapping[str, str]) -> None:
     """Reject environment variables that cannot be passed to a process."""
     for name, value in env.items():
         if not _ENV_NAME.fullmatch(name):
-            raise Invalid(f"invalid environment variable name {name[:80]!r}", hint="use letters, digits and underscores, and do not start with a digit")
+            raise Invalid(
+                f"invalid environment variable name {name[:80]!r}",
+                hint="use letters, digits and underscores, and do not start with a digit",
+            )
         if "\0" in value or len(value.encode("utf-8", "surrogateescape")) >= ENV_BYTES_MAX:
             raise Invalid(f"the value of {name} contains a NUL byte or exceeds {ENV_BYTES_MAX // 1024} KiB")
 
@@ -195,26 +221,31 @@ def count_max(process: ProcessType) -> int:
     return 1 if process.is_singleton or process.is_global else COUNT_MAX
 
 
-def counts(scale: Scale, of: Release, owner: App, before: Mapping[str, int]) -> dict[str, int]:
+def counts(scale: Scale, release: Release, owner: App, before: Mapping[str, int]) -> dict[str, int]:
     """Return the process counts after scaling. Types that `scale` omits keep their count.
 
     Raises `NoRelease`, `Invalid` or `AppProtected`.
     """
-    if not of.artifact_ids:
+    if not release.artifact_ids:
         raise NoRelease(f"{owner.name} has nothing to run yet", hint="deploy it with `git push flynn main`")
     for name, count in scale.processes.items():
         if not 0 <= count <= COUNT_MAX:
             raise Invalid(f"invalid count {name[:40]}={count}", hint=f"use 0 to {COUNT_MAX}")
-        if name not in of.processes:
-            known = ", ".join(sorted(of.processes)) or "none"
+        if name not in release.processes:
+            known = ", ".join(sorted(release.processes)) or "none"
             raise UnknownProcessType(
-                f"release v{of.number} has no process type {name[:40]!r}", hint=f"available types: {known} (see the Procfile)"
+                f"release v{release.number} has no process type {name[:40]!r}",
+                hint=f"available types: {known} (see the Procfile)",
             )
-        if count > count_max(of.processes[name]):
-            how = "on each node" if of.processes[name].is_global else "in the cluster"
-            raise Invalid(f"invalid count {name[:40]}={count}: this process type runs once {how}", hint=f"use {name[:40]}=1")
-    if is_system(owner) and (of.id != owner.release_id or 0 in scale.processes.values()):
-        raise AppProtected(f"{owner.name} is part of the platform", hint="only its current release can be scaled, and not below 1")
+        if count > count_max(release.processes[name]):
+            scope = "on each node" if release.processes[name].is_global else "in the cluster"
+            raise Invalid(
+                f"invalid count {name[:40]}={count}: this process type runs once {scope}", hint=f"use {name[:40]}=1"
+            )
+    if is_system(owner) and (release.id != owner.release_id or 0 in scale.processes.values()):
+        raise AppProtected(
+            f"{owner.name} is part of the platform", hint="only its current release can be scaled, and not below 1"
+        )
     return {**before, **scale.processes}
 
 
@@ -235,7 +266,9 @@ def ssh_key(text: str, now_s: float) -> SshKey:
         raise Invalid("this is a private key", hint="register the matching .pub file, and keep the private key secret")
     fields = text.strip().split(None, 2)
     if len(fields) < 2 or "\n" in text.strip():
-        raise Invalid("not an SSH public key", hint="expected one line: TYPE BASE64 [COMMENT], as in ~/.ssh/id_ed25519.pub")
+        raise Invalid(
+            "not an SSH public key", hint="expected one line: TYPE BASE64 [COMMENT], as in ~/.ssh/id_ed25519.pub"
+        )
     kind, encoded = fields[0], fields[1]
     if kind not in KEY_TYPES:
         raise Invalid(f"unsupported SSH key type {kind[:60]!r}", hint="generate a key with `ssh-keygen -t ed25519`")
@@ -243,7 +276,7 @@ def ssh_key(text: str, now_s: float) -> SshKey:
         blob = base64.b64decode(encoded, validate=True)
     except binascii.Error as error:
         raise Invalid("the SSH key is not valid base64", hint="copy the whole line again") from error
-    parts = _strings(blob)
+    parts = _split_strings(blob)
     if len(parts) < 2 or parts[0] != kind.encode():
         raise Invalid("the SSH key is corrupt", hint="copy the whole line again")
     comment = fields[2][:200] if len(fields) > 2 else ""
@@ -259,13 +292,13 @@ def ssh_key(text: str, now_s: float) -> SshKey:
     )
 
 
-def _strings(blob: bytes) -> list[bytes]:
+def _split_strings(blob: bytes) -> list[bytes]:
     """Split an SSH key blob into its length-prefixed strings (RFC 4253, 6.6). Return `[]` if it is truncated."""
-    found: list[bytes] = []
+    strings: list[bytes] = []
     while blob:
         size = int.from_bytes(blob[:4], "big")
         if len(blob) < 4 + size:
             return []
-        found.append(blob[4 : 4 + size])
+        strings.append(blob[4 : 4 + size])
         blob = blob[4 + size :]
-    return found
+    return strings

@@ -10,8 +10,7 @@ import pytest
 from controller.apps import logs
 from controller.daemon import Controller
 from controller.errors import AppJobNotFound
-from controller.scheduler import gc as removal
-from controller.scheduler import problems
+from controller.scheduler import gc, problems
 from controller.types import NewRoute
 from discovery.client import Store
 from hostd.client import Nodes
@@ -20,13 +19,13 @@ from router.errors import InvalidRoute
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import DiscoveryDaemon, running_app
 from tests.controller.fake_host import FakeHost
-from tests.controller.scheduler.test_many_hosts import running
+from tests.controller.scheduler.test_many_hosts import deploy_app
 from tests.support.waiting import async_wait_until
 
 
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(removal, "TURN_S", 0.1)
+    monkeypatch.setattr(gc, "INTERVAL_S", 0.1)
     monkeypatch.setattr(problems, "INTERVAL_S", 0.05)
     monkeypatch.setattr(problems, "WAITING_GRACE_S", 0.5)
 
@@ -42,8 +41,8 @@ async def test_failing_and_waiting_apps_are_published_as_conditions(
                     return
 
     await running_app(client, host)
-    await running(client, "picky", 1, tags={"ssd": "true"})
-    await running(client, "broken", 1, args=("crash", "7"))
+    await deploy_app(client, "picky", 1, tags={"ssd": "true"})
+    await deploy_app(client, "broken", 1, args=("crash", "7"))
     await wait_for_conditions({("app-waiting", "picky"), ("app-failing", "broken")})
     await client.delete_app("picky")
     await client.delete_app("broken")
@@ -61,7 +60,7 @@ async def test_down_node_is_reported_and_drops_logs_of_a_deleted_app_when_it_ret
             await async_wait_until(
                 "both hosts are reachable", lambda: len(controller.hosts.fleet.with_tags({}, is_reachable=True)) == 2
             )
-            app = await running(client, "example", 2)
+            app = await deploy_app(client, "example", 2)
             await async_wait_until("each host runs a job", lambda: host.up() and other.up())
             job_id = other.up()[0].spec.id
         await async_wait_until("the controller has dropped host two", lambda: "two" not in controller.hosts.all)

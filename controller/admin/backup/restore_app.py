@@ -42,7 +42,7 @@ from controller.scheduler import ports
 from controller.scheduler.volumes import new_volume_id
 from controller.state import keyspace, ownership
 from controller.state.missing_blobs import find_missing, needed_blobs
-from controller.state.store import SWAP_TRIES, ControllerStore, encode, event_put
+from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore, encode, event_put
 from controller.types import (
     PUSH_KEY_PREFIX,
     REPOSITORY_KEY_PREFIX,
@@ -273,7 +273,7 @@ class AppRestore:
 
     async def _check_fixed_ports(self, names: dict[str, str]) -> None:
         for port in (port for process in self._saved.processes for port in process.ports):
-            reservation = await self._records.get(f"{ports.PREFIX}{port.number}", ports.Reservation)
+            reservation = await self._records.get(f"{ports.PREFIX}{port.number}", ports.PortReservation)
             if reservation and port.protocol == "tcp" and reservation[0].app_id != self._app.id:
                 holder = names.get(reservation[0].app_id)
                 raise Conflict(
@@ -364,7 +364,7 @@ class AppRestore:
         app, saved = self._app, self._saved
         needed = [keyspace.release(app.id, app.release_id)] if saved.release else []
         needed += [keyspace.artifact(id) for id in (saved.release.artifact_ids if saved.release else ())]
-        for _ in range(SWAP_TRIES):
+        for _ in range(CAS_ATTEMPTS_MAX):
             guards = await self._check(available)  # again, because staging can take hours
             await self._write_journal(self._journal.staged)
             guards += [compare_revision(self._journal_key, self._revision), compare_missing(keyspace.deleted(app.id))]

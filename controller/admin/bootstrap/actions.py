@@ -43,7 +43,7 @@ from controller.client import ControllerClient
 from controller.errors import AppNotFound, AppProtected, DeploymentInProgress, StepFailed
 from controller.scheduler import translate
 from controller.state import validation
-from controller.state.deployments import Deployments
+from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore
 from controller.types import App, Artifact, NewApp, NewArtifact, NewDeployment, NewRelease, Release
 from discovery.types import Instance
@@ -184,7 +184,7 @@ class Bootstrapper:
             running = []
         if not [job for job in running if job.status != "stopping"]:
             app, release, artifact = await self._prepare_release(new, plan)
-            place = replace(translate.place_of(await self._host_instance()), host_ip=self.status.host_ip)
+            place = replace(translate.target_host_of(await self._host_instance()), host_ip=self.status.host_ip)
             for type, count in plan.scale.items():
                 for _ in range(count):
                     spec = translate.job_spec(
@@ -192,7 +192,7 @@ class Bootstrapper:
                         release=release,
                         type=type,
                         artifacts=[artifact],
-                        place=place,
+                        host=place,
                         id=translate.job_id(app.name, type, dice.token_hex(5)),
                         origin=translate.ORIGIN_BOOTSTRAP,
                     )
@@ -245,7 +245,7 @@ class Bootstrapper:
         with contextlib.suppress(AppNotFound, DeploymentInProgress):
             app = await self._records.app(app_id)
             await self._records.set_formation(app.id, app.release_id, lambda _: {})
-        nodes = Path(translate.place_of(await self._host_instance()).run_dir) / "api" / "nodes"
+        nodes = Path(translate.target_host_of(await self._host_instance()).run_dir) / "api" / "nodes"
         others = [path for path in nodes.glob("*.sock") if path.stem != self.status.host_id]
         for path in others:
             async with HostClient(f"unix://{path}") as host:
@@ -355,7 +355,7 @@ class Bootstrapper:
             new = NewDeployment(release_id=release.id)
             deployment = await rollout.begin(self._records, app, release, new)
         except DeploymentInProgress as error:  # of a bootstrap that was cut short: it must end first
-            deployment = await Deployments(self._records).get(error.detail["deployment_id"])
+            deployment = await DeploymentStore(self._records).get(error.detail["deployment_id"])
         while not deployment.finished_at:
             await asyncio.sleep(POLL_INTERVAL_S)
             id = deployment.id

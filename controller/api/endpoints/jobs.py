@@ -6,7 +6,7 @@ from starlette.responses import Response
 
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
-from controller.scheduler.translate import actual_job
+from controller.scheduler.translate import app_job_of
 from controller.types import (
     AppJob,
     NewJob,
@@ -33,7 +33,7 @@ async def run_job(request: ApiRequest[NewJob]) -> AppJob:
 @endpoints.add("GET", "/apps/{app}/jobs/{job}", Permission.JOB_READ)
 async def get_job(request: ApiRequest[None]) -> AppJob:
     """Get a job."""
-    return actual_job(await request.backend.jobs.find(request.app, request.http.path["job"]))
+    return app_job_of(await request.backend.jobs.find(request.app, request.http.path["job"]))
 
 
 @endpoints.add("DELETE", "/apps/{app}/jobs/{job}", Permission.JOB_STOP)

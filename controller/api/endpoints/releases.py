@@ -36,7 +36,7 @@ async def create_release(request: ApiRequest[NewRelease]) -> Release:
     await store.artifacts(release.artifact_ids)  # Raises ArtifactNotFound.
     await store.check_services(app, ownership.services_of([release]))
     processes = {
-        type: replace(process, volumes=store.own_volumes(app.id, process.volumes))
+        type: replace(process, volumes=store.qualify_volumes(app.id, process.volumes))
         for type, process in release.processes.items()
     }
     release = replace(release, processes=processes)
@@ -104,7 +104,7 @@ async def prepare_release(backend: ApiBackend, app: App, ref: ReleaseRef) -> Rel
     copy = replace(
         release,
         id=new_id(),
-        processes=release_history.processes(release, current),
+        processes=release_history.rollback_processes(release, current),
         reason=f"rollback to v{release.number}",
         rollback_to=release.rollback_to or release.number,
         created_at=clock.now_s(),

@@ -19,7 +19,7 @@ from controller.admin.backup.encryption import encrypting
 from controller.admin.backup.restore import IN_PROGRESS_KEY, ClusterRestore
 from controller.admin.backup.save import BackupRecord, portable_records, volumes_of
 from controller.admin.rootcommand import RootClients
-from controller.scheduler import gc as removal
+from controller.scheduler import gc
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
 from controller.types import Artifact, NewApp
@@ -145,7 +145,7 @@ async def test_repeating_a_restore_deletes_its_uploads_but_not_the_original_volu
     store: ControllerStore,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(removal, "TURN_S", 0.1)
+    monkeypatch.setattr(gc, "INTERVAL_S", 0.1)
     app = await client.create_app(NewApp(name="shop"))
     original = VolumeRecord(app_id=app.id, app_name="shop", name="data", id="0" * 16, host_id=host.id, state="ready")
     saved = msgspec.structs.replace(original, name="logs", id="1" * 16)

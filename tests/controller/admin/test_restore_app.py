@@ -12,9 +12,7 @@ from controller.admin.backup.blobs import Blobs
 from controller.admin.backup.restore_app import AppRestore, SavedApp
 from controller.admin.backup.save import BackupRecord, portable_records
 from controller.admin.rootcommand import RootClients
-from controller.scheduler import gc as removal
-from controller.scheduler import ports
-from controller.scheduler import volume_manager as keeper
+from controller.scheduler import gc, ports, volume_manager
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
 from controller.types import Deployment, NewApp, NewDeployment, ProcessType
@@ -73,8 +71,8 @@ async def backup(
 
 @pytest.fixture(autouse=True)
 def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keeper, "SURVEY_S", 0.2)
-    monkeypatch.setattr(removal, "TURN_S", 0.1)
+    monkeypatch.setattr(volume_manager, "INVENTORY_INTERVAL_S", 0.2)
+    monkeypatch.setattr(gc, "INTERVAL_S", 0.1)
 
 
 def mounted(host: FakeHost) -> set[str]:
@@ -147,7 +145,7 @@ async def test_deleted_app_is_restored_below_the_domain_of_this_cluster(
 
 
 async def test_fixed_port_of_another_app_is_refused(backup: Backup, client: ControllerClient, raw: Store) -> None:
-    taken = ports.Reservation(first=5432, last=5432, app_id=(await client.create_app(NewApp(name="other"))).id)
+    taken = ports.PortReservation(first=5432, last=5432, app_id=(await client.create_app(NewApp(name="other"))).id)
     await raw.put(taken.key, encode(taken))
     with pytest.raises(Conflict, match="needs port 5432, which is now reserved for app other"):
         await backup.restore()

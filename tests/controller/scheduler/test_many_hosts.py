@@ -1,4 +1,4 @@
-"""Several hosts: drained, tagged, lost, slow, new; jobs that run on each of them, and such that never run twice."""
+"""Tests for scheduling on several hosts: draining, tags, host failures, global process types and singletons."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from controller.daemon import Controller
 from controller.errors import VolumeUnavailable
 from controller.scheduler import loop
-from controller.scheduler.hosts import SETTLED_S
+from controller.scheduler.hosts import SINGLETON_GRACE_S
 from controller.types import App, NewApp, NewDeployment, NewJob, ProcessType, Scale
 from discovery.client import Store
 from discovery.wire import clock
@@ -34,276 +34,292 @@ async def nodes(raw: Store) -> Nodes:
 
 
 @pytest.fixture
-async def gone(host: FakeHost, controller: Controller, discovery: DiscoveryDaemon) -> AsyncIterator[AsyncExitStack]:
-    """Closing this takes host `two` out of discovery, as the end of its lease does; its jobs run on."""
+async def registration(
+    host: FakeHost, controller: Controller, discovery: DiscoveryDaemon
+) -> AsyncIterator[AsyncExitStack]:
+    """Hold the registration of host `two`. Closing it simulates lease expiry, while the host's jobs keep running."""
     async with AsyncExitStack() as stack:
         yield stack
 
 
 @pytest.fixture
-async def other(controller: Controller, discovery: DiscoveryDaemon, gone: AsyncExitStack) -> AsyncIterator[FakeHost]:
+async def other(
+    controller: Controller, discovery: DiscoveryDaemon, registration: AsyncExitStack
+) -> AsyncIterator[FakeHost]:
     other = FakeHost("two", discovery.directory / "two", discovery.address)
     async with other.served():
-        await gone.enter_async_context(other.registered())
+        await registration.enter_async_context(other.registered())
         await async_wait_until(
-            "both are known", lambda: len(controller.hosts.fleet.with_tags({}, is_reachable=True)) == 2
+            "both hosts are reachable", lambda: len(controller.hosts.fleet.with_tags({}, is_reachable=True)) == 2
         )
         yield other
-        await gone.aclose()
+        await registration.aclose()
 
 
-async def running(client: ControllerClient, name: str, count: int, **how: object) -> App:
+async def deploy_app(client: ControllerClient, name: str, count: int, **process_fields: object) -> App:
     app = await client.create_app(NewApp(name=name))
-    process = msgspec.structs.replace(ProcessType(args=("serve",)), **how)
+    process = msgspec.structs.replace(ProcessType(args=("serve",)), **process_fields)
     release = await new_release(client, app, processes={"job": process})
     await client.create_deployment(name, NewDeployment(release_id=release.id))
     await client.scale(name, Scale(processes={"job": count}))
     return app
 
 
-def ups(*hosts: FakeHost) -> tuple[int, ...]:
+def up_counts(*hosts: FakeHost) -> tuple[int, ...]:
     return tuple(len(host.up()) for host in hosts)
 
 
-async def test_the_jobs_of_a_drained_node_move_and_are_never_fewer(
+async def test_draining_moves_jobs_without_reducing_capacity(
     client: ControllerClient, host: FakeHost, other: FakeHost, nodes: Nodes
 ) -> None:
-    await running(client, "example", 4)
-    await async_wait_until("two on each", lambda: ups(host, other) == (2, 2))
+    await deploy_app(client, "example", 4)
+    await async_wait_until("each host runs two jobs", lambda: up_counts(host, other) == (2, 2))
     stopped: list[int] = []
     emit = other.emit
 
-    def watched(kind: str, job: object) -> None:
+    def recording_emit(kind: str, job: object) -> None:
         if kind == "stopping":
             stopped.append(len(host.up()))
         emit(kind, job)  # type: ignore[arg-type]
 
-    other.emit = watched  # type: ignore[method-assign]
+    other.emit = recording_emit  # type: ignore[method-assign]
     await nodes.change("two", lambda node: msgspec.structs.replace(node, is_draining=True))
-    await async_wait_until("all are on the other", lambda: ups(host, other) == (4, 0))
+    await async_wait_until("host one runs all jobs", lambda: up_counts(host, other) == (4, 0))
     assert [up + 1 - number for number, up in enumerate(stopped, 1)] >= [3, 3]
     assert (len(host.starts), len(other.starts)) == (4, 2)
     await nodes.change("two", lambda node: msgspec.structs.replace(node, is_draining=False))
     await client.scale("example", Scale(processes={"job": 5}))
-    await async_wait_until("it has jobs again", lambda: ups(host, other) == (4, 1))
+    await async_wait_until("host two runs a job again", lambda: up_counts(host, other) == (4, 1))
 
 
-async def test_a_volume_and_a_fixed_port_stay_on_a_drained_node(
+async def test_jobs_with_a_volume_or_fixed_port_stay_on_a_drained_node(
     client: ControllerClient, host: FakeHost, other: FakeHost, nodes: Nodes
 ) -> None:
-    await running(client, "data", 2, volumes=(VolumeMount(name="data", path="/data"),))
-    await running(client, "port", 2, ports=(Port(number=8080),))
-    await async_wait_until("all are up", lambda: sum(ups(host, other)) == 4)
-    before = ups(host, other)
+    await deploy_app(client, "data", 2, volumes=(VolumeMount(name="data", path="/data"),))
+    await deploy_app(client, "port", 2, ports=(Port(number=8080),))
+    await async_wait_until("all jobs are up", lambda: sum(up_counts(host, other)) == 4)
+    before = up_counts(host, other)
     for id in ("one", "two"):
         await nodes.change(id, lambda node: msgspec.structs.replace(node, is_draining=True))
-    await asyncio.sleep(1.0)  # what must not happen has this long to happen
-    assert ups(host, other) == before
+    await asyncio.sleep(1.0)  # allow time for an unexpected move
+    assert up_counts(host, other) == before
     assert host.stops == other.stops == []
 
 
-async def test_a_build_goes_on_elsewhere_without_its_cache_and_data_does_not(
+async def test_build_cache_is_recreated_on_another_node_but_a_data_volume_is_not(
     client: ControllerClient,
     host: FakeHost,
     other: FakeHost,
     nodes: Nodes,
     controller: Controller,
-    gone: AsyncExitStack,
+    registration: AsyncExitStack,
 ) -> None:
-    app = await running(client, "example", 0)
+    app = await deploy_app(client, "example", 0)
 
     async def run(volume: str) -> str:
         job = NewJob(args=("x",), volumes=(VolumeMount(name=volume, path="/v"),))
         return (await client.run_job(app.id, job)).host_id
 
     await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=True))
-    await async_wait_until("it is known", lambda: controller.hosts.fleet.hosts["one"].facts.is_draining)
+    await async_wait_until(
+        "the controller sees the drain", lambda: controller.hosts.fleet.hosts["one"].info.is_draining
+    )
     assert [await run("build-cache"), await run("data")] == ["two", "two"]
     await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=False))
-    await async_wait_until("it is known", lambda: not controller.hosts.fleet.hosts["one"].facts.is_draining)
+    await async_wait_until(
+        "the controller sees the drain end", lambda: not controller.hosts.fleet.hosts["one"].info.is_draining
+    )
     assert await run("build-cache") == "two"
-    await gone.aclose()
-    await async_wait_until("it is gone", lambda: "two" not in controller.hosts.all)
+    await registration.aclose()
+    await async_wait_until("host two has left", lambda: "two" not in controller.hosts.all)
     assert await run("build-cache") == "one"
     with pytest.raises(VolumeUnavailable, match="volume data of app example is on node two, which is down"):
         await run("data")
 
 
-async def test_a_job_waits_for_a_node_with_its_tags_and_people_read_why(
+async def test_job_waits_for_a_node_with_its_tags_and_reports_the_reason(
     client: ControllerClient, host: FakeHost, other: FakeHost, nodes: Nodes, controller: Controller
 ) -> None:
-    await running(client, "example", 2, tags={"ssd": "true"})
-    await async_wait_until("it waits", lambda: controller.hosts.fleet.hosts and not host.starts)
-    async with asyncio.timeout(10):
-        while not (why := await client.waiting("example")):
-            await asyncio.sleep(0.02)
-    assert why == {"job": "no node can take it: has no tag ssd=true (one, two)"}
+    await deploy_app(client, "example", 2, tags={"ssd": "true"})
+    await async_wait_until(
+        "the hosts are known and no job has started", lambda: controller.hosts.fleet.hosts and not host.starts
+    )
+    reasons = await async_wait_until("the reason is published", lambda: client.waiting("example"), 10)
+    assert reasons == {"job": "no eligible node: has no tag ssd=true (one, two)"}
     await nodes.change("two", lambda node: msgspec.structs.replace(node, tags={"ssd": "true"}))
-    await async_wait_until("both are there", lambda: ups(host, other) == (0, 2))
-    async with asyncio.timeout(10):
-        while await client.waiting("example"):
-            await asyncio.sleep(0.02)
+    await async_wait_until("the tagged host runs both jobs", lambda: up_counts(host, other) == (0, 2))
+
+    async def is_reason_cleared() -> bool:
+        return not await client.waiting("example")
+
+    await async_wait_until("the reason is cleared", is_reason_cleared, 10)
 
 
-async def test_a_global_type_runs_once_on_each_node_also_on_one_that_comes_later(
+async def test_global_type_runs_once_on_each_node_including_new_ones(
     client: ControllerClient, host: FakeHost, other: FakeHost, discovery: DiscoveryDaemon
 ) -> None:
-    app = await running(client, "agent", 1, is_global=True)
-    await async_wait_until("one on each", lambda: ups(host, other) == (1, 1))
+    app = await deploy_app(client, "agent", 1, is_global=True)
+    await async_wait_until("each host runs one job", lambda: up_counts(host, other) == (1, 1))
     late = FakeHost("three", discovery.directory / "three", discovery.address)
     async with late.served(), late.registered():
-        await async_wait_until("the new one has it, too", lambda: ups(host, other, late) == (1, 1, 1))
+        await async_wait_until("the new host also runs one job", lambda: up_counts(host, other, late) == (1, 1, 1))
         process = ProcessType(args=("serve", "2"), is_global=True)
         release = await new_release(client, app, processes={"job": process})
         deployment = await client.create_deployment("agent", NewDeployment(release_id=release.id))
         async with asyncio.timeout(30):
             async for event in client.deployment_events(deployment.id):
                 assert event.status != "failed", event.error
-        assert {job.spec.labels["release"] for each in (host, other, late) for job in each.up()} == {release.id}
-        assert ups(host, other, late) == (1, 1, 1)
+        assert {job.spec.labels["release"] for fake in (host, other, late) for job in fake.up()} == {release.id}
+        assert up_counts(host, other, late) == (1, 1, 1)
     with pytest.raises(Invalid, match="once on each node"):
         await client.scale("agent", Scale(processes={"job": 2}))
     await client.scale("agent", Scale(processes={"job": 0}))
-    await async_wait_until("none", lambda: ups(host, other) == (0, 0))
+    await async_wait_until("all jobs have stopped", lambda: up_counts(host, other) == (0, 0))
 
 
-async def test_a_singleton_starts_elsewhere_only_when_the_lost_host_has_surely_ended_it(
-    client: ControllerClient, host: FakeHost, other: FakeHost, gone: AsyncExitStack, nodes: Nodes
+@pytest.mark.timing
+async def test_singleton_of_a_lost_host_is_replaced_only_after_the_grace_period(
+    client: ControllerClient, host: FakeHost, other: FakeHost, registration: AsyncExitStack, nodes: Nodes
 ) -> None:
     await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=True))
-    await running(client, "clock", 1, is_singleton=True)
-    await running(client, "plain", 1)
-    await async_wait_until("both are up", lambda: ups(host, other) == (0, 2))
+    await deploy_app(client, "clock", 1, is_singleton=True)
+    await deploy_app(client, "plain", 1)
+    await async_wait_until("both jobs are up", lambda: up_counts(host, other) == (0, 2))
     await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=False))
-    await gone.aclose()
+    await registration.aclose()
     lost_at = clock.monotonic_s()
-    await async_wait_until("the plain one is replaced", lambda: ups(host) == (1,))
-    assert clock.monotonic_s() - lost_at < SETTLED_S / 2
-    async with asyncio.timeout(SETTLED_S):
-        while "may still run" not in (await client.waiting("clock")).get("job", ""):
-            await asyncio.sleep(0.02)
-    await async_wait_until("and then the singleton", lambda: ups(host) == (2,))
-    assert clock.monotonic_s() - lost_at > SETTLED_S - 0.5
+    await async_wait_until("the ordinary job is replaced", lambda: up_counts(host) == (1,))
+    assert clock.monotonic_s() - lost_at < SINGLETON_GRACE_S / 2
+
+    async def is_singleton_waiting() -> bool:
+        return "may still be running" in (await client.waiting("clock")).get("job", "")
+
+    await async_wait_until("the singleton is reported as waiting", is_singleton_waiting, SINGLETON_GRACE_S)
+    await async_wait_until("the singleton is replaced", lambda: up_counts(host) == (2,))
+    assert clock.monotonic_s() - lost_at > SINGLETON_GRACE_S - 0.5
 
 
-async def test_a_singleton_is_not_replaced_while_it_still_stops(
+async def test_singleton_is_not_replaced_while_it_is_stopping(
     client: ControllerClient, host: FakeHost, other: FakeHost
 ) -> None:
-    await running(client, "clock", 1, is_singleton=True)
-    await async_wait_until("it is up", lambda: sum(ups(host, other)) == 1)
+    await deploy_app(client, "clock", 1, is_singleton=True)
+    await async_wait_until("the job is up", lambda: sum(up_counts(host, other)) == 1)
     first = (host.up() or other.up())[0]
     host.stop_delay_s = other.stop_delay_s = 1.0
     await client.stop_job("clock", first.spec.id)
 
     def alive() -> int:
-        return sum(job.status not in ENDED for each in (host, other) for job in each.jobs.values())
+        return sum(job.status not in ENDED for fake in (host, other) for job in fake.jobs.values())
 
-    most = 0
+    max_alive = 0
     async with asyncio.timeout(10):
-        while first.spec.id in {job.spec.id for job in (*host.up(), *other.up())} or not sum(ups(host, other)):
-            most = max(most, alive())
+        while first.spec.id in {job.spec.id for job in (*host.up(), *other.up())} or not sum(up_counts(host, other)):
+            max_alive = max(max_alive, alive())
             await asyncio.sleep(0.01)
-    assert most == 1
+    assert max_alive == 1
 
 
-async def test_a_host_that_does_not_answer_holds_up_nobody(
-    client: ControllerClient, host: FakeHost, other: FakeHost, gone: AsyncExitStack
+async def test_unresponsive_host_does_not_delay_other_hosts(
+    client: ControllerClient, host: FakeHost, other: FakeHost, registration: AsyncExitStack
 ) -> None:
     other.start_delay_s = 60.0
-    await running(client, "example", 4)
-    await async_wait_until("its half is up", lambda: ups(host) == (2,), 5)
-    await running(client, "second", 1)
-    await gone.aclose()
-    await async_wait_until("and the rest, once it is gone", lambda: ups(host) == (5,), 5)
+    await deploy_app(client, "example", 4)
+    await async_wait_until("the responsive host runs its two jobs", lambda: up_counts(host) == (2,), 5)
+    await deploy_app(client, "second", 1)
+    await registration.aclose()
+    await async_wait_until("the responsive host runs all jobs", lambda: up_counts(host) == (5,), 5)
 
 
-async def test_a_host_that_returns_with_its_old_jobs_ends_what_is_too_much(
-    client: ControllerClient, host: FakeHost, other: FakeHost, gone: AsyncExitStack
+async def test_surplus_jobs_are_stopped_when_a_lost_host_returns(
+    client: ControllerClient, host: FakeHost, other: FakeHost, registration: AsyncExitStack
 ) -> None:
-    await running(client, "example", 4)
-    await async_wait_until("two on each", lambda: ups(host, other) == (2, 2))
-    await gone.aclose()
-    await async_wait_until("all on the one that is left", lambda: ups(host) == (4,))
-    assert ups(other) == (2,)
-    await gone.enter_async_context(other.registered())
-    await async_wait_until("four in all", lambda: sum(ups(host, other)) == 4)
+    await deploy_app(client, "example", 4)
+    await async_wait_until("each host runs two jobs", lambda: up_counts(host, other) == (2, 2))
+    await registration.aclose()
+    await async_wait_until("the remaining host runs all jobs", lambda: up_counts(host) == (4,))
+    assert up_counts(other) == (2,)
+    await registration.enter_async_context(other.registered())
+    await async_wait_until("four jobs remain", lambda: sum(up_counts(host, other)) == 4)
     await asyncio.sleep(0.3)
-    assert sum(ups(host, other)) == 4
+    assert sum(up_counts(host, other)) == 4
 
 
-async def test_a_host_that_returns_empty_gets_its_share_again(
+async def test_jobs_are_spread_to_a_host_that_returns_empty(
     client: ControllerClient,
     host: FakeHost,
     other: FakeHost,
-    gone: AsyncExitStack,
+    registration: AsyncExitStack,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(loop, "SPREAD_S", 0.5)
-    monkeypatch.setattr(loop, "COMPARE_S", 0.5)
-    await gone.aclose()
-    await running(client, "example", 4)
-    await async_wait_until("all on one", lambda: ups(host, other) == (4, 0))
-    await gone.enter_async_context(other.registered())
-    await async_wait_until("two on each", lambda: ups(host, other) == (2, 2))
-    await asyncio.sleep(1.5)  # nothing moves to and fro
-    assert ups(host, other) == (2, 2)
+    monkeypatch.setattr(loop, "STABLE_AFTER_S", 0.5)
+    monkeypatch.setattr(loop, "RESYNC_INTERVAL_S", 0.5)
+    await registration.aclose()
+    await deploy_app(client, "example", 4)
+    await async_wait_until("host one runs all jobs", lambda: up_counts(host, other) == (4, 0))
+    await registration.enter_async_context(other.registered())
+    await async_wait_until("each host runs two jobs", lambda: up_counts(host, other) == (2, 2))
+    await asyncio.sleep(1.5)  # allow time for an unexpected move
+    assert up_counts(host, other) == (2, 2)
     assert (len(host.starts), len(other.starts)) == (4, 2)
 
 
-async def test_jobs_avoid_a_sick_node_unless_all_are_sick(
+async def test_jobs_avoid_an_unhealthy_node_unless_all_are_unhealthy(
     client: ControllerClient, host: FakeHost, other: FakeHost, controller: Controller
 ) -> None:
-    for each, name, expected in ((host, "first", (0, 2)), (other, "second", (1, 3))):
-        await each.report(Condition("disk", "the disk is full", blocks_placement=True))
-        await async_wait_until("it is known", lambda id=each.id: controller.hosts.all[id].conditions)  # type: ignore[misc]
-        await running(client, name, 2)
-        await async_wait_until("they are up", lambda expected=expected: ups(host, other) == expected)  # type: ignore[misc]
+    for fake, name, expected in ((host, "first", (0, 2)), (other, "second", (1, 3))):
+        await fake.report(Condition("disk", "the disk is full", blocks_placement=True))
+        await async_wait_until(
+            "the controller sees the condition",
+            lambda id=fake.id: controller.hosts.all[id].conditions,  # type: ignore[misc]
+        )
+        await deploy_app(client, name, 2)
+        await async_wait_until("the jobs are up", lambda expected=expected: up_counts(host, other) == expected)  # type: ignore[misc]
 
 
 async def test_failed_starts_are_retried_on_another_node_and_affect_no_other_app(
     client: ControllerClient, host: FakeHost, other: FakeHost
 ) -> None:
     host.is_full = True
-    app = await running(client, "example", 2)
-    await async_wait_until("both are on the other", lambda: ups(host, other) == (0, 2), 10)
+    app = await deploy_app(client, "example", 2)
+    await async_wait_until("host two runs both jobs", lambda: up_counts(host, other) == (0, 2), 10)
     assert (await client.run_job(app.id, NewJob(args=("exit",), is_detached=True))).host_id == "two"
     host.is_full = False
-    await running(client, "second", 2)
-    await async_wait_until("another app uses both", lambda: ups(host, other) == (1, 3))
+    await deploy_app(client, "second", 2)
+    await async_wait_until("another app uses both hosts", lambda: up_counts(host, other) == (1, 3))
 
 
 async def test_a_node_is_used_again_soon_after_a_single_failed_start(
     client: ControllerClient, host: FakeHost, other: FakeHost, controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host.is_full = True
-    app = await running(client, "example", 1)
-    await async_wait_until("it is on the other", lambda: ups(host, other) == (0, 1), 10)
+    app = await deploy_app(client, "example", 1)
+    await async_wait_until("host two runs the job", lambda: up_counts(host, other) == (0, 1), 10)
     host.is_full = False
-    monkeypatch.setattr("controller.scheduler.hosts.FAILURE_MEMORY_S", 1.0)
-    await async_wait_until("the failure is forgotten", lambda: not controller.hosts.failures((app.id, "job")))
+    monkeypatch.setattr("controller.scheduler.hosts.FAILURE_PENALTY_S", 1.0)
+    await async_wait_until("the failure has expired", lambda: not controller.hosts.failures((app.id, "job")))
     await client.scale(app.id, Scale(processes={"job": 2}))
-    await async_wait_until("both are used", lambda: ups(host, other) == (1, 1), 10)
+    await async_wait_until("both hosts run a job", lambda: up_counts(host, other) == (1, 1), 10)
 
 
-async def test_failures_on_a_sick_node_are_forgotten_when_it_recovers(
+async def test_failures_on_an_unhealthy_node_are_cleared_when_it_recovers(
     client: ControllerClient, host: FakeHost, other: FakeHost, controller: Controller
 ) -> None:
     host.is_full = True
-    app = await running(client, "example", 1)
-    await async_wait_until("it is on the other", lambda: ups(host, other) == (0, 1), 10)
+    app = await deploy_app(client, "example", 1)
+    await async_wait_until("host two runs the job", lambda: up_counts(host, other) == (0, 1), 10)
     await host.report(Condition("disk", "the disk is full", blocks_placement=True))
-    await async_wait_until("it is known", lambda: controller.hosts.all["one"].conditions)
+    await async_wait_until("the controller sees the condition", lambda: controller.hosts.all["one"].conditions)
     assert controller.hosts.failures((app.id, "job"))
     await host.report()
-    await async_wait_until("the failure is forgotten", lambda: not controller.hosts.failures((app.id, "job")), 10)
+    await async_wait_until("the failure is cleared", lambda: not controller.hosts.failures((app.id, "job")), 10)
 
 
 async def test_a_reply_from_a_host_that_has_left_is_ignored(
-    controller: Controller, other: FakeHost, gone: AsyncExitStack
+    controller: Controller, other: FakeHost, registration: AsyncExitStack
 ) -> None:
-    slots = controller.hosts.all["two"].starts = asyncio.Semaphore(0)
+    slots = controller.hosts.all["two"].start_slots = asyncio.Semaphore(0)
     starting = asyncio.ensure_future(controller.hosts.start("two", JobSpec(id="late", layers=(), args=("slow",))))
-    await gone.aclose()
+    await registration.aclose()
     await async_wait_until("the host has left", lambda: "two" not in controller.hosts.all)
     slots.release()
     await starting
@@ -311,40 +327,46 @@ async def test_a_reply_from_a_host_that_has_left_is_ignored(
 
 
 async def test_a_host_whose_clock_is_ahead_does_not_delay_restarts(client: ControllerClient, host: FakeHost) -> None:
-    await running(client, "example", 1)
-    await async_wait_until("it is up", host.up)
+    await deploy_app(client, "example", 1)
+    await async_wait_until("the job is up", host.up)
     ended_at = clock.now_s() + 2 * 86400
     host.emit("ended", msgspec.structs.replace(host.up()[0], status="crashed", is_up=False, ended_at=ended_at))
-    await async_wait_until("it is replaced", host.up, 10)
+    await async_wait_until("the job is replaced", host.up, 10)
 
 
 async def test_an_app_with_a_volume_restarts_and_runs_commands_on_its_drained_node(
     client: ControllerClient, host: FakeHost, nodes: Nodes, controller: Controller
 ) -> None:
-    app = await running(client, "data", 1, volumes=(VolumeMount(name="data", path="/data"),))
-    await async_wait_until("it is up", host.up)
+    app = await deploy_app(client, "data", 1, volumes=(VolumeMount(name="data", path="/data"),))
+    await async_wait_until("the job is up", host.up)
     await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=True))
-    await async_wait_until("it is known", lambda: controller.hosts.fleet.hosts["one"].facts.is_draining)
+    await async_wait_until(
+        "the controller sees the drain", lambda: controller.hosts.fleet.hosts["one"].info.is_draining
+    )
     host.end(host.up()[0].spec.id)
-    await async_wait_until("it is replaced", host.up, 10)
+    await async_wait_until("the job is replaced", host.up, 10)
     assert (await client.run_job(app.id, NewJob(args=("exit",), is_detached=True))).host_id == "one"
 
 
 async def test_apps_with_one_job_spread_over_a_node_that_returns(
-    client: ControllerClient, host: FakeHost, other: FakeHost, gone: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+    client: ControllerClient,
+    host: FakeHost,
+    other: FakeHost,
+    registration: AsyncExitStack,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    for name in ("SPREAD_S", "COMPARE_S", "REBALANCE_S"):
+    for name in ("STABLE_AFTER_S", "RESYNC_INTERVAL_S", "REBALANCE_INTERVAL_S"):
         monkeypatch.setattr(loop, name, 0.2)
-    await gone.aclose()
-    await running(client, "data", 1, volumes=(VolumeMount(name="data", path="/data"),))
+    await registration.aclose()
+    await deploy_app(client, "data", 1, volumes=(VolumeMount(name="data", path="/data"),))
     for number in range(7):
-        await running(client, f"app{number}", 1)
-    await async_wait_until("all on one", lambda: ups(host, other) == (8, 0))
-    await gone.enter_async_context(other.registered())
+        await deploy_app(client, f"app{number}", 1)
+    await async_wait_until("host one runs all jobs", lambda: up_counts(host, other) == (8, 0))
+    await registration.enter_async_context(other.registered())
     async with asyncio.timeout(30):
-        while ups(host, other) != (5, 3):
-            assert sum(ups(host, other)) in (8, 9)
+        while up_counts(host, other) != (5, 3):
+            assert sum(up_counts(host, other)) in (8, 9)
             await asyncio.sleep(0.005)
-    await asyncio.sleep(1.5)  # nothing moves back
+    await asyncio.sleep(1.5)  # allow time for an unexpected move
     assert (len(host.starts), len(other.starts)) == (8, 3)
     assert not any(spec.volumes for spec in other.starts)

@@ -1,4 +1,4 @@
-"""Placement: even, bound by what a job needs, the same every time, and with a reason where there is no place."""
+"""Tests for placement: spreading, constraints, determinism and rejection reasons."""
 
 from __future__ import annotations
 
@@ -8,151 +8,157 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.scheduler.diff import Claim, Group, SeenJob
-from controller.scheduler.observed import Facts, Fleet, Host, claim_of, kind_of
-from controller.scheduler.placement import Need, crowded, place, refusal, why_none
+from controller.scheduler.diff import JobGroup, ObservedJob, ResourceClaim
+from controller.scheduler.observed import Fleet, HostInfo, HostLoad, claim_of, workload_of
+from controller.scheduler.placement import Constraints, explain_unplaceable, job_to_spread, place, rejection_reason
 from hostd.types import MIB, Port, Resources
 
-GROUP = Group("app", "v1", "web")
-KIND = kind_of(GROUP)
-hosts_of = st.lists(
+GROUP = JobGroup("app", "v1", "web")
+WORKLOAD = workload_of(GROUP)
+host_lists = st.lists(
     st.builds(
-        Host,
+        HostLoad,
         id=st.text("abcdef", min_size=1, max_size=3),
-        by_kind=st.dictionaries(st.just(KIND), st.integers(0, 5)),
+        jobs_by_workload=st.dictionaries(st.just(WORKLOAD), st.integers(0, 5)),
         cpu_millis=st.integers(5, 20),
-        numbers=st.dictionaries(st.integers(80, 83), st.just(1)),
+        ports=st.dictionaries(st.integers(80, 83), st.just(1)),
     ),
     unique_by=lambda host: host.id,
     max_size=5,
 )
 
 
-def placed(need: Need, hosts: list[Host]) -> str | None:
-    return place(need, Fleet(hosts).by_load())
+def choose_host(constraints: Constraints, hosts: list[HostLoad]) -> str | None:
+    return place(constraints, Fleet(hosts).by_load())
 
 
-@given(hosts_of)
-def test_the_host_with_the_fewest_of_the_kind_is_taken(hosts: list[Host]) -> None:
-    chosen = placed(Need(KIND), hosts)
+@given(host_lists)
+def test_host_with_the_fewest_jobs_of_the_workload_is_chosen(hosts: list[HostLoad]) -> None:
+    chosen = choose_host(Constraints(WORKLOAD), hosts)
     if not hosts:
         assert chosen is None
         return
-    fewest = min(host.by_kind.get(KIND, 0) for host in hosts)
-    assert next(h for h in hosts if h.id == chosen).by_kind.get(KIND, 0) == fewest
+    fewest = min(host.jobs_by_workload.get(WORKLOAD, 0) for host in hosts)
+    assert next(host for host in hosts if host.id == chosen).jobs_by_workload.get(WORKLOAD, 0) == fewest
 
 
-@given(hosts_of, st.frozensets(st.integers(80, 83)))
-def test_a_fixed_port_goes_where_it_is_free(hosts: list[Host], numbers: frozenset[int]) -> None:
-    chosen = placed(Need(KIND, Claim(numbers)), hosts)
-    free = {host.id for host in hosts if not host.numbers.keys() & numbers}
+@given(host_lists, st.frozensets(st.integers(80, 83)))
+def test_job_with_a_fixed_port_is_placed_where_the_port_is_free(hosts: list[HostLoad], ports: frozenset[int]) -> None:
+    chosen = choose_host(Constraints(WORKLOAD, ResourceClaim(ports)), hosts)
+    free = {host.id for host in hosts if not host.ports.keys() & ports}
     assert chosen in free if free else chosen is None
 
 
-@given(hosts_of, st.text("abcdef", min_size=1, max_size=3))
-def test_a_volume_binds_to_its_host_even_if_that_one_is_away(hosts: list[Host], home: str) -> None:
-    chosen = placed(Need(KIND, homes={"data": home}), hosts)
-    assert chosen == (home if home in {host.id for host in hosts} else None)
+@given(host_lists, st.text("abcdef", min_size=1, max_size=3))
+def test_volume_pins_a_job_to_its_host_even_if_the_host_is_absent(hosts: list[HostLoad], volume_host: str) -> None:
+    chosen = choose_host(Constraints(WORKLOAD, volume_hosts={"data": volume_host}), hosts)
+    assert chosen == (volume_host if volume_host in {host.id for host in hosts} else None)
 
 
-@given(hosts_of)
-def test_the_order_of_hosts_does_not_matter(hosts: list[Host]) -> None:
-    assert placed(Need(KIND), hosts) == placed(Need(KIND), hosts[::-1])
+@given(host_lists)
+def test_the_order_of_hosts_does_not_matter(hosts: list[HostLoad]) -> None:
+    assert choose_host(Constraints(WORKLOAD), hosts) == choose_host(Constraints(WORKLOAD), hosts[::-1])
 
 
 @given(st.integers(1, 5), st.integers(0, 40))
 def test_a_batch_spreads_evenly(host_count: int, jobs: int) -> None:
-    fleet = Fleet(Host(str(number)) for number in range(host_count))
+    fleet = Fleet(HostLoad(str(number)) for number in range(host_count))
     for number in range(jobs):
-        chosen = place(Need(KIND), fleet.by_load())
+        chosen = place(Constraints(WORKLOAD), fleet.by_load())
         assert chosen is not None
-        fleet.put(SeenJob(str(number), GROUP, chosen, "pending"))
+        fleet.put(ObservedJob(str(number), GROUP, chosen, "pending"))
     counts = Counter({host.id: len(host.job_ids) for host in fleet.hosts.values()}).values()
     assert max(counts) - min(counts) <= 1
 
 
 def test_a_host_with_more_cpus_gets_more_jobs() -> None:
-    fleet = Fleet([Host("large", Facts(cpus=6)), Host("small", Facts(cpus=2))])
+    fleet = Fleet([HostLoad("large", HostInfo(cpus=6)), HostLoad("small", HostInfo(cpus=2))])
     for number in range(8):
-        chosen = place(Need((str(number), "web")), fleet.by_load())
+        chosen = place(Constraints((str(number), "web")), fleet.by_load())
         assert chosen is not None
-        fleet.put(SeenJob(str(number), Group(str(number), "v1", "web"), chosen, "up"))
+        fleet.put(ObservedJob(str(number), JobGroup(str(number), "v1", "web"), chosen, "up"))
     assert {host.id: len(host.job_ids) for host in fleet.hosts.values()} == {"large": 6, "small": 2}
 
 
 @given(st.lists(st.integers(0, 6), min_size=1, max_size=5))
 def test_jobs_move_one_by_one_until_they_are_spread(counts: list[int]) -> None:
-    fleet = Fleet(Host(str(number)) for number in range(len(counts)))
+    fleet = Fleet(HostLoad(str(number)) for number in range(len(counts)))
     for host, count in enumerate(counts):
         for number in range(count):
-            fleet.put(SeenJob(f"{host}-{number}", GROUP, str(host), "up"))
+            fleet.put(ObservedJob(f"{host}-{number}", GROUP, str(host), "up"))
     moves = 0
-    while job := crowded(list(fleet.jobs.values()), Need(KIND), fleet.by_load()):
+    while job := job_to_spread(list(fleet.jobs.values()), Constraints(WORKLOAD), fleet.by_load()):
         fleet.remove(job.id)
-        chosen = place(Need(KIND), fleet.by_load())
+        chosen = place(Constraints(WORKLOAD), fleet.by_load())
         assert chosen is not None
         fleet.put(job._replace(host_id=chosen))
         moves += 1
         assert moves <= sum(counts)
-    found = [len(host.job_ids) for host in fleet.hosts.values()]
-    assert sum(found) == sum(counts)
-    assert max(found) - min(found) <= 1
+    final_counts = [len(host.job_ids) for host in fleet.hosts.values()]
+    assert sum(final_counts) == sum(counts)
+    assert max(final_counts) - min(final_counts) <= 1
 
 
 @pytest.mark.parametrize(
-    ("need", "facts", "why"),
+    ("constraints", "info", "reason"),
     [
-        (Need(KIND), Facts(is_reachable=False), "does not answer"),
-        (Need(KIND), Facts(is_draining=True), "is being drained"),
-        (Need(KIND, is_global=True), Facts(is_draining=True), ""),
-        (Need(KIND, homes={"app.data": "two"}), Facts(), "volume data is on two"),
-        (Need(KIND, tags={"ssd": "true"}), Facts(tags={"ssd": "false"}), "has no tag ssd=true"),
-        (Need(KIND, tags={"ssd": "true"}), Facts(tags={"ssd": "true", "zone": "a"}), ""),
-        (Need(KIND, Claim(memory_bytes=513 * MIB)), Facts(memory_bytes=1024 * MIB), "has no 513 MiB of memory left"),
-        (Need(KIND, Claim(memory_bytes=512 * MIB)), Facts(memory_bytes=1024 * MIB), ""),
-        (Need(KIND, Claim(memory_bytes=513 * MIB)), Facts(), ""),
-        (Need(KIND, Claim(frozenset({80, 81}))), Facts(), "port 80 is taken"),
+        (Constraints(WORKLOAD), HostInfo(is_reachable=False), "is unreachable"),
+        (Constraints(WORKLOAD), HostInfo(is_draining=True), "is being drained"),
+        (Constraints(WORKLOAD, is_global=True), HostInfo(is_draining=True), ""),
+        (Constraints(WORKLOAD, volume_hosts={"app.data": "two"}), HostInfo(), "volume data is on two"),
+        (Constraints(WORKLOAD, tags={"ssd": "true"}), HostInfo(tags={"ssd": "false"}), "has no tag ssd=true"),
+        (Constraints(WORKLOAD, tags={"ssd": "true"}), HostInfo(tags={"ssd": "true", "zone": "a"}), ""),
+        (
+            Constraints(WORKLOAD, ResourceClaim(memory_bytes=513 * MIB)),
+            HostInfo(memory_bytes=1024 * MIB),
+            "has less than 513 MiB of memory available",
+        ),
+        (Constraints(WORKLOAD, ResourceClaim(memory_bytes=512 * MIB)), HostInfo(memory_bytes=1024 * MIB), ""),
+        (Constraints(WORKLOAD, ResourceClaim(memory_bytes=513 * MIB)), HostInfo(), ""),
+        (Constraints(WORKLOAD, ResourceClaim(frozenset({80, 81}))), HostInfo(), "port 80 is in use"),
     ],
 )
-def test_a_host_says_why_it_refuses(need: Need, facts: Facts, why: str) -> None:
-    host = Host("one", facts)
-    host.count(SeenJob("there", GROUP, "one", "up", claim=Claim(frozenset({80}), memory_bytes=512 * MIB)), 1)
-    assert refusal(need, host) == why
+def test_rejection_reason_names_the_failed_constraint(constraints: Constraints, info: HostInfo, reason: str) -> None:
+    host = HostLoad("one", info)
+    host.account(
+        ObservedJob("existing", GROUP, "one", "up", claim=ResourceClaim(frozenset({80}), memory_bytes=512 * MIB)), 1
+    )
+    assert rejection_reason(constraints, host) == reason
 
 
-def test_reasons_are_told_together() -> None:
-    draining = [Host(f"n{number}", Facts(is_draining=True)) for number in range(5)]
-    hosts = [*draining, Host("far", Facts(is_reachable=False))]
-    said = "no node can take it: does not answer (far); is being drained (n0, n1, n2 and 2 more)"
-    assert why_none(Need(KIND), hosts) == said
-    assert why_none(Need(KIND), []) == "there is no node"
+def test_rejection_reasons_are_grouped() -> None:
+    draining = [HostLoad(f"n{number}", HostInfo(is_draining=True)) for number in range(5)]
+    hosts = [*draining, HostLoad("far", HostInfo(is_reachable=False))]
+    expected = "no eligible node: is unreachable (far); is being drained (n0, n1, n2 and 2 more)"
+    assert explain_unplaceable(Constraints(WORKLOAD), hosts) == expected
+    assert explain_unplaceable(Constraints(WORKLOAD), []) == "no nodes are available"
 
 
-def test_only_memory_that_somebody_asked_for_counts() -> None:
-    asked = Resources(memory_bytes=512 * MIB)
-    assert claim_of((), (), asked).memory_bytes == 512 * MIB
+def test_only_explicit_memory_limits_count() -> None:
+    explicit = Resources(memory_bytes=512 * MIB)
+    assert claim_of((), (), explicit).memory_bytes == 512 * MIB
     assert claim_of((), (), Resources()).memory_bytes == 0
-    assert claim_of((), (), asked, is_platform=True).memory_bytes == 0
+    assert claim_of((), (), explicit, is_platform=True).memory_bytes == 0
     assert claim_of((), (), Resources(memory_bytes=2048 * MIB, is_batch=True)).memory_bytes == 0
     ports = (Port(number=80), Port(number=81, is_shared=True), Port())
-    assert claim_of(ports, (), asked).numbers == {80}
+    assert claim_of(ports, (), explicit).ports == {80}
 
 
-claims = st.builds(Claim, st.frozensets(st.integers(80, 82)), memory_bytes=st.integers(0, 9))
+claims = st.builds(ResourceClaim, st.frozensets(st.integers(80, 82)), memory_bytes=st.integers(0, 9))
 changes = st.lists(
     st.tuples(st.sampled_from("abcdefgh"), st.sampled_from(["one", "two", "three"]), claims, st.booleans()), max_size=40
 )
 
 
 @given(changes)
-def test_what_is_counted_job_by_job_is_what_a_fresh_count_gives(changes: list[tuple[str, str, Claim, bool]]) -> None:
-    fleet = Fleet(Host(id) for id in ("one", "two", "three"))
+def test_incremental_totals_match_a_full_recount(changes: list[tuple[str, str, ResourceClaim, bool]]) -> None:
+    fleet = Fleet(HostLoad(id) for id in ("one", "two", "three"))
     for job_id, host_id, claim, is_up in changes:
         if is_up and job_id not in fleet.jobs:
-            fleet.put(SeenJob(job_id, GROUP, host_id, "up", claim=claim))
+            fleet.put(ObservedJob(job_id, GROUP, host_id, "up", claim=claim))
         else:
             fleet.remove(job_id)
-    fresh = Fleet(Host(id) for id in ("one", "two", "three"))
+    fresh = Fleet(HostLoad(id) for id in ("one", "two", "three"))
     for job in fleet.jobs.values():
         fresh.put(job)
     assert fleet.hosts == fresh.hosts

@@ -1,4 +1,4 @@
-"""A host port belongs to one app in the whole cluster, so a stale router table cannot lead to another app."""
+"""Tests for cluster-wide port reservations, which keep a stale router table from reaching another app."""
 
 from __future__ import annotations
 
@@ -79,9 +79,11 @@ async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped
 
     async def is_reusable(*node_addresses: str) -> bool:
         await reservations.release_unused({"new"}, node_addresses)
-        async with asyncio.timeout(20):
-            while await raw.get(ports.PREFIX + "57000") and not await raw.get(PORTS_REPLIES + "127.0.0.1"):
-                await asyncio.sleep(0.02)
+
+        async def is_replied_or_released() -> bool:
+            return not await raw.get(ports.PREFIX + "57000") or bool(await raw.get(PORTS_REPLIES + "127.0.0.1"))
+
+        await async_wait_until("the router has replied or the block is released", is_replied_or_released, 20)
         await reservations.release_unused({"new"}, node_addresses)
         try:
             return numbers_of(await reservations.assign(job("new"), 1)) == only_block
@@ -93,7 +95,7 @@ async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped
         await services.register(Instance(id="one", service="deleted-web", host="127.0.0.1", port=57003))
         router = Router(settings, raw, services, "127.0.0.1")
         running = group.create_task(router.run())
-        assert not await is_reusable("127.0.0.1"), "the router still knows an instance on such a port"
+        assert not await is_reusable("127.0.0.1"), "the router still has an instance on a reserved port"
         await services.deregister("deleted-web", "one")
         await async_wait_until("the router has dropped the instance", lambda: not router._instances)
         assert not await is_reusable("127.0.0.1", "192.0.2.9"), "the router of another node has not replied"

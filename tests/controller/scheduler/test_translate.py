@@ -1,4 +1,4 @@
-"""A process type of a formation as the job that a host is told to run."""
+"""Tests for the translation of process types to job specs."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from hypothesis import strategies as st
 
 from controller.errors import InvalidName
 from controller.scheduler.translate import (
-    Place,
-    actual_job,
+    TargetHost,
+    app_job_of,
     job_id,
     job_spec,
     one_off_spec,
-    place_of,
     ports_of,
     state_of,
+    target_host_of,
 )
 from controller.types import App, Artifact, NewJob, ProcessType, Release, parse_app_name
 from discovery.types import Instance
 from hostd.types import BindMount, HealthCheck, ImageConfig, Job, JobSpec, Layer, Port, Resources, parse_job_id
 
 APP = App(id="app1", name="example")
-PLACE = Place(host_id="one", host_ip="10.0.0.1", run_dir="/run/lab")
+HOST = TargetHost(host_id="one", host_ip="10.0.0.1", run_dir="/run/lab")
 STACK = Artifact(
     id="s",
     kind="image",
@@ -39,29 +39,41 @@ SLUG = Artifact(
 
 def spec(process: ProcessType, type: str = "web", artifacts: tuple[Artifact, ...] = (STACK, SLUG)) -> JobSpec:
     release = Release(
-        id="r1", app_id="app1", number=1, artifact_ids=("s", "g"), env={"LANG": "de", "A": "release"},
+        id="r1",
+        app_id="app1",
+        number=1,
+        artifact_ids=("s", "g"),
+        env={"LANG": "de", "A": "release"},
         processes={type: process},
-    )  # fmt: skip
-    return job_spec(app=APP, release=release, type=type, artifacts=artifacts, place=PLACE, id="job-1")
+    )
+    return job_spec(app=APP, release=release, type=type, artifacts=artifacts, host=HOST, id="job-1")
 
 
 def test_layers_are_stacked_and_the_later_environment_wins() -> None:
-    made = spec(ProcessType(args=("a",), env={"A": "process", "FLYNN_APP_ID": "forged"}))
-    assert [layer.digest[-1] for layer in made.layers] == ["1", "2"]
-    assert made.env == {
-        "PATH": "/bin", "LANG": "de", "HOME": "/app", "A": "process",
-        "FLYNN_APP_ID": "app1", "FLYNN_APP_NAME": "example", "FLYNN_RELEASE_ID": "r1", "FLYNN_PROCESS_TYPE": "web",
-    }  # fmt: skip
-    assert made.working_dir == "/app"
-    assert made.labels == {"app": "app1", "app_name": "example", "release": "r1", "type": "web"}
+    built = spec(ProcessType(args=("a",), env={"A": "process", "FLYNN_APP_ID": "forged"}))
+    assert [layer.digest[-1] for layer in built.layers] == ["1", "2"]
+    assert built.env == {
+        "PATH": "/bin",
+        "LANG": "de",
+        "HOME": "/app",
+        "A": "process",
+        "FLYNN_APP_ID": "app1",
+        "FLYNN_APP_NAME": "example",
+        "FLYNN_RELEASE_ID": "r1",
+        "FLYNN_PROCESS_TYPE": "web",
+    }
+    assert built.working_dir == "/app"
+    assert built.labels == {"app": "app1", "app_name": "example", "release": "r1", "type": "web"}
 
 
-@pytest.mark.parametrize(("type", "services"), [("web", ["example-web"]), ("api-web", ["example--api-web"]), ("clock", [])])  # fmt: skip  # noqa: E501
-def test_web_types_get_a_port_and_a_service_others_none(type: str, services: list[str]) -> None:
+@pytest.mark.parametrize(
+    ("type", "services"), [("web", ["example-web"]), ("api-web", ["example--api-web"]), ("clock", [])]
+)
+def test_only_web_types_get_a_default_port_and_service(type: str, services: list[str]) -> None:
     assert [port.service for port in ports_of("example", type, ProcessType())] == services
 
 
-def test_no_process_type_answers_for_another_app() -> None:
+def test_service_names_of_different_apps_cannot_collide() -> None:
     assert ports_of("a", "b-web", ProcessType()) != ports_of("a-b", "web", ProcessType())
     with pytest.raises(InvalidName):
         parse_app_name("a--b")
@@ -73,14 +85,14 @@ def test_ports_of_the_process_type_are_kept() -> None:
     assert ports_of("router", "web", ProcessType(ports=ports)) == ports
 
 
-def test_a_web_process_has_to_answer_unless_its_release_or_a_tcp_route_says_otherwise() -> None:
+def test_web_check_defaults_to_answer_unless_overridden_or_tcp_routed() -> None:
     def kind(process: ProcessType, *tcp_services: str, type: str = "web") -> str:
         return ports_of("example", type, process, tcp_services=tcp_services)[0].check.kind
 
-    port = Port(service="example-web")
+    port = Port(service="example-web")  # an explicit port with the default check
     assert kind(ProcessType()) == kind(ProcessType(ports=(port,))) == kind(ProcessType(), "other-web") == "answer"
-    patient = Port(service="example-web", check=HealthCheck(start_timeout_s=300))
-    assert ports_of("example", "web", ProcessType(ports=(patient,)))[0].check == HealthCheck(
+    slow_port = Port(service="example-web", check=HealthCheck(start_timeout_s=300))
+    assert ports_of("example", "web", ProcessType(ports=(slow_port,)))[0].check == HealthCheck(
         kind="answer", start_timeout_s=300
     )
     assert kind(ProcessType(), "example-web") == kind(ProcessType(ports=(port,)), "example-web") == "tcp"
@@ -88,13 +100,13 @@ def test_a_web_process_has_to_answer_unless_its_release_or_a_tcp_route_says_othe
     assert kind(ProcessType(ports=(Port(service="example-web", check=HealthCheck(kind="http")),))) == "http"
 
 
-def test_a_grant_mounts_the_hosts_own_directory_at_the_same_path() -> None:
-    made = spec(ProcessType(args=("a",), grants=("discovery", "hostd")))
-    assert made.mounts == (
+def test_grant_mounts_the_host_directory_at_the_same_path() -> None:
+    built = spec(ProcessType(args=("a",), grants=("discovery", "hostd")))
+    assert built.mounts == (
         BindMount(source="/run/lab/discovery", path="/run/lab/discovery"),
         BindMount(source="/run/lab/api", path="/run/lab/api"),
     )
-    assert made.env["DISCOVERD"] == "unix:///run/lab/discovery/discovery.sock"
+    assert built.env["DISCOVERD"] == "unix:///run/lab/discovery/discovery.sock"
     assert "DISCOVERD" not in spec(ProcessType(args=("a",))).env
 
 
@@ -103,7 +115,7 @@ def test_an_app_may_declare_batch_work() -> None:
     assert not spec(ProcessType(args=("a",))).resources.is_batch
 
 
-def test_prefixes_of_the_store_are_for_the_host_to_grant() -> None:
+def test_store_prefixes_are_passed_to_the_host() -> None:
     assert spec(ProcessType(args=("a",), store_prefixes=("/x/",))).store_prefixes == ("/x/",)
     assert spec(ProcessType(args=("a",))).store_prefixes == ()
 
@@ -112,42 +124,45 @@ def test_a_slug_runs_through_its_runner() -> None:
     assert spec(ProcessType()).args == ("/bin/sh", "/app/.hostd/start", "web")
     assert spec(ProcessType(args=("node",))).args == ("node",)
     release = Release(id="r1", app_id="app1", number=1, artifact_ids=())
-    made = one_off_spec(
-        app=APP, release=release, new=NewJob(args=("ls",)), artifacts=[STACK, SLUG], place=PLACE, id="job-1"
+    built = one_off_spec(
+        app=APP, release=release, new=NewJob(args=("ls",)), artifacts=[STACK, SLUG], host=HOST, id="job-1"
     )
-    assert made.args == ("/bin/sh", "/app/.hostd/start", "--", "ls")
+    assert built.args == ("/bin/sh", "/app/.hostd/start", "--", "ls")
 
 
 def test_an_app_has_30_s_to_stop() -> None:
     assert spec(ProcessType()).stop_grace_s == 30
 
 
-def test_an_image_of_a_dockerfile_runs_without_the_slugs_runner() -> None:
+def test_dockerfile_image_runs_without_the_slug_runner() -> None:
     image = Artifact(id="i", kind="slug", layers=SLUG.layers, config=ImageConfig(cmd=("serve",), user="5:6"))
     new = NewJob(args=("id",), has_own_mounts=True)
-    made = one_off_spec(app=APP, release=None, new=new, artifacts=[image], place=PLACE, id="job-1")
-    assert (made.args, made.user, made.has_own_mounts) == (("id",), "5:6", True)
+    built = one_off_spec(app=APP, release=None, new=new, artifacts=[image], host=HOST, id="job-1")
+    assert (built.args, built.user, built.has_own_mounts) == (("id",), "5:6", True)
 
 
 def test_a_one_off_waits_for_its_client_unless_detached_and_cannot_forge_labels() -> None:
     new = NewJob(args=("bash",), has_tty=True, rows=50, columns=100, labels={"app": "other", "why": "x"})
-    made = one_off_spec(app=APP, release=None, new=new, artifacts=[STACK], place=PLACE, id="job-1")
-    assert (made.has_stdin, made.has_tty, made.rows, made.columns) == (True, True, 50, 100)
-    assert made.env["TERM"] == "xterm-256color"
-    assert made.labels == {"app": "app1", "app_name": "example", "release": "", "type": "", "why": "x"}
-    assert made.args == ("bash",)
+    built = one_off_spec(app=APP, release=None, new=new, artifacts=[STACK], host=HOST, id="job-1")
+    assert (built.has_stdin, built.has_tty, built.rows, built.columns) == (True, True, 50, 100)
+    assert built.env["TERM"] == "xterm-256color"
+    assert built.labels == {"app": "app1", "app_name": "example", "release": "", "type": "", "why": "x"}
+    assert built.args == ("bash",)
 
 
-def test_a_host_says_where_its_sockets_are() -> None:
-    def told(**meta: str) -> str:
-        return place_of(Instance(id="one", service="hostd", host="10.0.0.1", port=1113, meta=meta)).run_dir
+def test_run_directory_is_read_from_the_host_registration() -> None:
+    def run_dir(**meta: str) -> str:
+        return target_host_of(Instance(id="one", service="hostd", host="10.0.0.1", port=1113, meta=meta)).run_dir
 
-    assert told(url="unix:///run/lab/api/hostd.sock") == "/run/lab"
-    assert told(url="https://10.0.0.1:1113", run_dir="/run/x") == "/run/x"
-    assert told(url="https://10.0.0.1:1113") == "/run/hostd"
+    assert run_dir(url="unix:///run/lab/api/hostd.sock") == "/run/lab"
+    assert run_dir(url="https://10.0.0.1:1113", run_dir="/run/x") == "/run/x"
+    assert run_dir(url="https://10.0.0.1:1113") == "/run/hostd"
 
 
-@given(st.from_regex(r"[a-z](?:[a-z0-9-]{0,38}[a-z0-9])?", fullmatch=True), st.from_regex(r"(?:[A-Za-z0-9](?:[A-Za-z0-9_-]{0,30}[A-Za-z0-9])?)?", fullmatch=True))  # fmt: skip  # noqa: E501
+@given(
+    st.from_regex(r"[a-z](?:[a-z0-9-]{0,38}[a-z0-9])?", fullmatch=True),
+    st.from_regex(r"(?:[A-Za-z0-9](?:[A-Za-z0-9_-]{0,30}[A-Za-z0-9])?)?", fullmatch=True),
+)
 def test_job_ids_are_always_accepted_by_hosts(app_name: str, type: str) -> None:
     assert parse_job_id(job_id(app_name, type, "0123456789"))
 
@@ -156,6 +171,6 @@ def test_job_ids_are_always_accepted_by_hosts(app_name: str, type: str) -> None:
     ("status", "is_up", "state"),
     [("running", False, "starting"), ("running", True, "up"), ("done", False, "down"), ("crashed", False, "crashed")],
 )
-def test_a_job_is_up_only_when_it_serves(status: str, is_up: bool, state: str) -> None:
+def test_job_is_up_only_when_healthy(status: str, is_up: bool, state: str) -> None:
     job = Job(spec=spec(ProcessType(args=("a",))), host_id="one", status=status, is_up=is_up)  # type: ignore[arg-type]
-    assert state_of(job) == actual_job(job).state == state
+    assert state_of(job) == app_job_of(job).state == state

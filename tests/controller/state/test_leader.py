@@ -1,4 +1,4 @@
-"""Leader election and fencing, with a real store and the hosts' real fencing check."""
+"""Tests for leader election and fencing, with a real store and the hosts' real fencing check."""
 
 from __future__ import annotations
 
@@ -32,12 +32,14 @@ async def leading(store: Store, holder: str = "old", reason_to_defer: str = "") 
 
 
 async def until_leader_is(raw: Store, holder: str) -> None:
-    async with asyncio.timeout(30):
-        while (held := await raw.get(keyspace.LEADER)) is None or held.value.decode() != holder:
-            await asyncio.sleep(0.05)
+    async def is_leader() -> bool:
+        entry = await raw.get(keyspace.LEADER)
+        return entry is not None and entry.value.decode() == holder
+
+    await async_wait_until(f"{holder} is the leader", is_leader)
 
 
-async def test_a_host_that_never_heard_of_the_new_leader_rejects_the_old_one(
+async def test_host_unaware_of_the_new_leader_rejects_the_old_one(
     discovery: DiscoveryDaemon, host: FakeHost, raw: Store
 ) -> None:
     host.volumes.add("data")
@@ -93,7 +95,7 @@ async def test_a_leader_sends_nothing_once_its_lease_may_have_expired(raw: Store
 
 
 class _ReadOnly(Store):
-    """Fails writes on demand while reads and lease renewals work, which a store on one machine cannot do."""
+    """A store whose writes fail on demand while reads and lease renewals work. A real local store cannot do this."""
 
     is_read_only = False
 
@@ -110,7 +112,7 @@ class _FencedReadOnly(FencedStore, _ReadOnly):
 async def test_a_leader_that_cannot_write_steps_down_until_it_can(
     discovery: DiscoveryDaemon, raw: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(leader, "RENEW_S", 0.1)
+    monkeypatch.setattr(leader, "RENEW_INTERVAL_S", 0.1)
     monkeypatch.setattr(leader, "VALID_S", 2.0)
 
     async def campaign() -> None:
@@ -122,12 +124,12 @@ async def test_a_leader_that_cannot_write_steps_down_until_it_can(
             store.is_read_only = True
             with pytest.raises(Unavailable):
                 await store.put("/key", b"")
-            await async_wait_until("it steps down", term.lost.is_set, 10)
-        again = asyncio.ensure_future(campaign())
-        assert not (await asyncio.wait([again], timeout=1.0))[0]
+            await async_wait_until("the leader steps down", term.lost.is_set, 10)
+        next_campaign = asyncio.ensure_future(campaign())
+        assert not (await asyncio.wait([next_campaign], timeout=1.0))[0]
         assert await raw.get(keyspace.LEADER) is None
         store.is_read_only = False
-        await asyncio.wait_for(again, 10)
+        await asyncio.wait_for(next_campaign, 10)
 
 
 @pytest.mark.parametrize("condition", [Condition("clock", "2 days ahead"), Condition("disk", "full", "", True)])
@@ -136,10 +138,10 @@ async def test_a_controller_on_an_unhealthy_node_leads_only_if_no_other_can(
 ) -> None:
     monkeypatch.setattr(leader, "DEFER_S", 2.0)
     other = FakeHost("two", discovery.directory / "two", discovery.address)
-    for each in (host, other):
+    for fake in (host, other):
         labels = {"app": "controller", "type": "web", "origin": "bootstrap"}
-        spec = JobSpec(id=f"on-{each.id}", layers=(), args=("serve",), labels=labels)
-        each.emit("up", Job(spec=spec, host_id=each.id, status="running", is_up=True))
+        spec = JobSpec(id=f"on-{fake.id}", layers=(), args=("serve",), labels=labels)
+        fake.emit("up", Job(spec=spec, host_id=fake.id, status="running", is_up=True))
     async with other.served(), other.registered(), running_controller(discovery, "on-one"):
         await until_leader_is(raw, "on-one")
         async with running_controller(discovery, "on-two"):

@@ -1,4 +1,4 @@
-"""What belongs to one app no other app can have, and the platform's own belongs to root on the host."""
+"""Tests that apps cannot use each other's volumes, services or routes, and that the API cannot change system apps."""
 
 from __future__ import annotations
 
@@ -56,12 +56,12 @@ async def two_apps(client: ControllerClient) -> tuple[App, App]:
     return await client.create_app(NewApp(name="owner")), await client.create_app(NewApp(name="other"))
 
 
-# the platform's own apps
+# System apps
 
 
 @pytest.fixture
-async def system(client: ControllerClient, store: ControllerStore) -> App:
-    """An app of the platform, as bootstrap makes them: by the store."""
+async def system_app(client: ControllerClient, store: ControllerStore) -> App:
+    """Create a system app directly in the store, as bootstrap does."""
     app = await store.create_app(validation.app(NewApp(name="router"), 1, is_system=True))
     artifact = (await new_release(client, await client.create_app(NewApp(name="template")))).artifact_ids
     for id in ("old", "new"):
@@ -71,7 +71,7 @@ async def system(client: ControllerClient, store: ControllerStore) -> App:
     return await store.change_app(app.id, lambda app: msgspec.structs.replace(app, release_id="new"))
 
 
-async def test_nobody_calls_an_app_the_platforms_own(client: ControllerClient) -> None:
+async def test_api_cannot_mark_an_app_as_a_system_app(client: ControllerClient) -> None:
     with pytest.raises(Invalid):
         await client.create_app(NewApp(name="mine", meta={"system": "true"}))
     app = await client.create_app(NewApp(name="mine"))
@@ -80,8 +80,8 @@ async def test_nobody_calls_an_app_the_platforms_own(client: ControllerClient) -
     assert await client.app("mine") == app
 
 
-async def test_the_cluster_key_changes_nothing_of_the_platforms_own(
-    client: ControllerClient, controller: Controller, system: App
+async def test_cluster_key_cannot_change_system_apps(
+    client: ControllerClient, controller: Controller, system_app: App
 ) -> None:
     bodies: dict[tuple[str, str], Any] = {
         ("POST", "/apps/{app}"): AppChange(meta={}),
@@ -104,51 +104,52 @@ async def test_the_cluster_key_changes_nothing_of_the_platforms_own(
         ("DELETE", "/apps/{app}/routes/{route}"): None,
     }
     table = [endpoint for endpoint in ENDPOINTS if "{app}" in endpoint.path]
-    assert {(e.method, e.path) for e in table if e.method != "GET" or e.kind == "websocket"} == bodies.keys()
-    async with HttpClient(client.address, key=KEY) as caller:
+    mutating = [endpoint for endpoint in table if endpoint.method != "GET" or endpoint.kind == "websocket"]
+    assert {(endpoint.method, endpoint.path) for endpoint in mutating} == bodies.keys()
+    async with HttpClient(client.address, key=KEY) as http:
         for (method, path), body in bodies.items():
             with pytest.raises(AppProtected):
-                await caller.request(
+                await http.request(
                     method, path.format(app="router", job="x", route="x", schedule="x", volume="x"), body=body
                 )
 
 
-async def test_the_platforms_own_may_be_scaled_up_only_in_their_current_release(
-    client: ControllerClient, host: FakeHost, system: App
+async def test_system_app_can_be_scaled_only_above_zero_and_in_its_current_release(
+    client: ControllerClient, host: FakeHost, system_app: App
 ) -> None:
     await client.scale("router", Scale(processes={"web": 2}))
-    await async_wait_until("both are up", lambda: len(host.up()) == 2)
+    await async_wait_until("both jobs are up", lambda: len(host.up()) == 2)
     for scale in (Scale(processes={"web": 0}), Scale(processes={"web": 1}, release_id="old")):
         with pytest.raises(AppProtected):
             await client.scale("router", scale)
     assert len(host.up()) == 2
 
 
-async def test_the_keys_of_the_platforms_own_are_not_shown(client: ControllerClient, system: App) -> None:
-    shown = [await client.current_release("router"), await client.release("router", "v1")]
-    shown += await client.releases("router")
-    assert [release.env for release in shown] == [{"KEY": "(hidden)"}] * 4
-    assert b"secret" not in msgspec.json.encode(shown)
+async def test_environment_of_system_apps_is_hidden(client: ControllerClient, system_app: App) -> None:
+    releases = [await client.current_release("router"), await client.release("router", "v1")]
+    releases += await client.releases("router")
+    assert [release.env for release in releases] == [{"KEY": "(hidden)"}] * 4
+    assert b"secret" not in msgspec.json.encode(releases)
 
 
-async def test_no_key_is_taken_that_came_to_the_router_in_clear(client: ControllerClient) -> None:
-    """The header is the router's own, `tests/router` has it; a caller inside the cluster sends none."""
+async def test_key_sent_to_the_router_over_plain_http_is_rejected(client: ControllerClient) -> None:
+    """The router sets `X-Forwarded-Proto`. Callers inside the cluster do not send it."""
     key = {"Authorization": "Basic " + base64.b64encode(f":{KEY}".encode()).decode()}
     for scheme, status in (("http", 401), ("https", 200)):
-        async with Session().get(f"{client.address}/apps", headers=key | {"X-Forwarded-Proto": scheme}) as answer:
-            assert answer.status == status
-            assert (TlsRequired.code in await answer.text()) is (scheme == "http")
+        async with Session().get(f"{client.address}/apps", headers=key | {"X-Forwarded-Proto": scheme}) as response:
+            assert response.status == status
+            assert (TlsRequired.code in await response.text()) is (scheme == "http")
 
 
-# volumes and services
+# Volumes and services
 
 
-async def test_no_app_can_name_the_volume_of_another(client: ControllerClient, host: FakeHost) -> None:
+async def test_app_cannot_mount_another_apps_volume(client: ControllerClient, host: FakeHost) -> None:
     owner, other = await two_apps(client)
-    made = await new_release(client, owner, processes=with_volume("data"))
-    assert volumes(made) == [f"{owner.id}.data"]
-    copied = NewRelease(artifact_ids=made.artifact_ids, processes=made.processes)
-    assert volumes(await client.create_release(owner.id, copied)) == volumes(made)
+    original = await new_release(client, owner, processes=with_volume("data"))
+    assert volumes(original) == [f"{owner.id}.data"]
+    copied = NewRelease(artifact_ids=original.artifact_ids, processes=original.processes)
+    assert volumes(await client.create_release(owner.id, copied)) == volumes(original)
     for name in ("data", f"{owner.id}.data", "gitreceive"):
         release = await new_release(client, other, processes=with_volume(name))
         assert volumes(release) == [f"{other.id}.{name}"]
@@ -165,7 +166,7 @@ def with_service(name: str, number: int = 0) -> dict[str, ProcessType]:
     return {"web": ProcessType(args=("serve",), ports=(Port(service=name, number=number),))}
 
 
-async def test_no_app_answers_for_a_service_of_another(client: ControllerClient) -> None:
+async def test_app_cannot_register_another_apps_service(client: ControllerClient) -> None:
     _, other = await two_apps(client)
     for name in ("controller", "blobstore", "owner-web", "owner--db", "other", "other-db"):
         with pytest.raises(Invalid):
@@ -177,26 +178,26 @@ async def test_no_app_answers_for_a_service_of_another(client: ControllerClient)
             await new_release(client, other, processes=with_service("other-web", number))
 
 
-async def test_names_from_before_they_had_owners_stay_with_the_app_that_has_them(
+async def test_bare_service_name_stays_with_the_app_that_already_has_it(
     client: ControllerClient, store: ControllerStore
 ) -> None:
     owner, other = await two_apps(client)
     template = await new_release(client, owner)
     web = msgspec.structs.replace(with_volume("data")["web"], ports=(Port(service="postgres"),))
     await store.create_release(msgspec.structs.replace(template, id="old", processes={"web": web}))
-    again = await new_release(client, owner, processes={"web": web})
-    assert (volumes(again), again.processes["web"].ports) == ([f"{owner.id}.data"], web.ports)
+    second_release = await new_release(client, owner, processes={"web": web})
+    assert (volumes(second_release), second_release.processes["web"].ports) == ([f"{owner.id}.data"], web.ports)
     assert volumes(await new_release(client, other, processes=with_volume("data"))) == [f"{other.id}.data"]
     assert (await client.add_route("owner", NewRoute(domain="a.test", service="postgres"))).service == "postgres"
-    for refused in (with_service("postgres"), {"web": web}):
+    for rejected in (with_service("postgres"), {"web": web}):
         with pytest.raises(Invalid):
-            await new_release(client, other, processes=refused)
+            await new_release(client, other, processes=rejected)
 
 
-# routes
+# Routes
 
 
-async def test_who_has_a_host_name_has_all_its_paths(client: ControllerClient) -> None:
+async def test_owner_of_a_domain_owns_all_its_paths(client: ControllerClient) -> None:
     await two_apps(client)
     await client.add_route("owner", NewRoute(domain="www.a.test", path="/shop"))
     await client.add_route("owner", NewRoute(domain="*.b.test"))
@@ -209,17 +210,17 @@ async def test_who_has_a_host_name_has_all_its_paths(client: ControllerClient) -
         await client.add_route("other", NewRoute(domain=domain))
 
 
-async def test_two_apps_that_want_a_name_at_the_same_time_do_not_both_get_it(client: ControllerClient) -> None:
+async def test_concurrent_claims_of_overlapping_domains_have_one_winner(client: ControllerClient) -> None:
     await two_apps(client)
-    wanted = [("owner", "*.a.test"), ("other", "x.a.test"), ("owner", "y.a.test"), ("other", "*.x.a.test")]
-    adds = (client.add_route(app, NewRoute(domain=domain)) for app, domain in wanted)
-    done = await asyncio.gather(*adds, return_exceptions=True)
-    assert {type(result) for result in done} <= {RouteExists, type(done[0]), type(done[1])}
+    claims = [("owner", "*.a.test"), ("other", "x.a.test"), ("owner", "y.a.test"), ("other", "*.x.a.test")]
+    adds = (client.add_route(app, NewRoute(domain=domain)) for app, domain in claims)
+    results = await asyncio.gather(*adds, return_exceptions=True)
+    assert {type(result) for result in results} <= {RouteExists, type(results[0]), type(results[1])}
     owners = {route.owner for route in await client.all_routes() if route.domain.endswith("a.test")}
     assert len(owners) == 1
 
 
-async def test_a_domain_that_two_apps_had_before_is_still_both_apps_own(client: ControllerClient, raw: Store) -> None:
+async def test_domain_already_shared_by_two_apps_stays_usable_by_both(client: ControllerClient, raw: Store) -> None:
     owner, other = await two_apps(client)
     for app, path in ((owner, "/"), (other, "/api/")):
         route = validation.route(NewRoute(domain="a.test", path=path), app, 1)
@@ -231,7 +232,7 @@ async def test_a_domain_that_two_apps_had_before_is_still_both_apps_own(client: 
         await client.add_route("third", NewRoute(domain="a.test", path="third"))
 
 
-async def test_a_wildcard_of_the_clusters_domain_from_before_hinders_no_new_app(
+async def test_existing_wildcard_of_the_cluster_domain_does_not_block_new_apps(
     client: ControllerClient, raw: Store
 ) -> None:
     owner, _ = await two_apps(client)
@@ -242,12 +243,14 @@ async def test_a_wildcard_of_the_clusters_domain_from_before_hinders_no_new_app(
     assert len(await client.routes("third")) == 2
 
 
-async def test_names_ports_and_services_of_the_platform_are_nobodys_to_take(
-    client: ControllerClient, raw: Store, system: App
+async def test_platform_domains_ports_and_services_are_reserved(
+    client: ControllerClient, raw: Store, system_app: App
 ) -> None:
     await two_apps(client)
-    await Routes(raw).add(validation.route(NewRoute(domain=f"controller.{DOMAIN}", service="controller"), system, 1))
-    await Routes(raw).add(validation.route(NewRoute(kind="tcp", port=2222, service="gitreceive"), system, 1))
+    await Routes(raw).add(
+        validation.route(NewRoute(domain=f"controller.{DOMAIN}", service="controller"), system_app, 1)
+    )
+    await Routes(raw).add(validation.route(NewRoute(kind="tcp", port=2222, service="gitreceive"), system_app, 1))
     for domain in (f"controller.{DOMAIN}", f"*.{DOMAIN}", f"router.{DOMAIN}", f"owner.{DOMAIN}", f"x.owner.{DOMAIN}"):
         with pytest.raises(RouteExists):
             await client.add_route("other", NewRoute(domain=domain, path="/x"))
@@ -260,7 +263,7 @@ async def test_names_ports_and_services_of_the_platform_are_nobodys_to_take(
     await client.add_route("other", NewRoute(kind="tcp", service="other--db"))
 
 
-async def test_a_default_domain_that_another_app_has_is_said_at_once(client: ControllerClient) -> None:
+async def test_app_creation_fails_if_its_default_domain_is_taken(client: ControllerClient) -> None:
     await client.create_app(NewApp(name="first"))
     await client.add_route("first", NewRoute(domain=f"second.{DOMAIN}"))
     with pytest.raises(RouteExists, match=rf"second\.{DOMAIN} is routed already, to first"):

@@ -1,4 +1,4 @@
-"""What people may ask for, without a store."""
+"""Tests for request validation."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ KEY = "k" * 32
     ],
     ids=["ed25519", "rsa", "ecdsa"],
 )
-def test_every_usual_kind_of_key_is_read_with_opensshs_fingerprints(private: ed25519.Ed25519PrivateKey) -> None:
+def test_common_key_types_are_parsed_with_openssh_fingerprints(private: ed25519.Ed25519PrivateKey) -> None:
     formats = serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
     line = private.public_key().public_bytes(*formats).decode()
     key = validation.ssh_key(line + " me@laptop\n", 5.0)
@@ -40,38 +40,38 @@ def test_every_usual_kind_of_key_is_read_with_opensshs_fingerprints(private: ed2
 
 
 @given(st.text())
-def test_any_other_text_is_refused_not_crashed_on(text: str) -> None:
+def test_arbitrary_text_is_rejected_as_invalid(text: str) -> None:
     with pytest.raises(Invalid):
         validation.ssh_key(text, 0)
 
 
 @given(st.binary())
-def test_any_blob_under_a_known_type_is_refused_or_read(blob: bytes) -> None:
+def test_arbitrary_blob_is_parsed_or_rejected_as_invalid(blob: bytes) -> None:
     try:
         validation.ssh_key("ssh-ed25519 " + base64.b64encode(blob).decode(), 0)
     except Invalid:
         pass
 
 
-def test_made_up_names_are_names() -> None:
+def test_random_app_names_are_valid() -> None:
     for _ in range(50):
-        assert parse_app_name(validation.made_up_name())
+        assert parse_app_name(validation.random_app_name())
 
 
 @given(st.text())
-def test_no_header_breaks_the_door(header: str) -> None:
+def test_arbitrary_authorization_header_does_not_raise(header: str) -> None:
     password_of(header)
 
 
-def test_hosts_fetch_layers_from_services_of_the_cluster_only() -> None:
-    """They ask as the host: its own services and the cloud's metadata would answer."""
+def test_layer_urls_must_point_to_cluster_services() -> None:
+    """A host could otherwise be made to fetch from its local services or from a cloud metadata endpoint."""
 
-    def admitted(url: str) -> str:
+    def validated_url(url: str) -> str:
         layer = Layer(digest="sha256:" + "1" * 64, size_bytes=1, url=url)
         return validation.artifact(NewArtifact(kind="image", layers=(layer,)), 0).layers[0].url
 
     for url in ("", "http://blobstore.discoverd/sha256/11"):
-        assert admitted(url) == url
+        assert validated_url(url) == url
     for host in ("127.0.0.1:9200", "169.254.169.254", "blobstore.discoverd:22", "x@127.0.0.1", "a.b.discoverd"):
         with pytest.raises(Invalid, match="layer URL"):
-            admitted(f"http://{host}/")
+            validated_url(f"http://{host}/")
