@@ -78,7 +78,7 @@ class Canary:
             return
         if reason:
             message = f"Node {self._node} cannot start jobs: {reason}."
-            hint = f"Check `hostd status` and hostd's log on {self._node}. It takes jobs again once a test job starts."
+            hint = f"Check `hostd status` and hostd's log on {self._node}. It accepts jobs once a test job starts."
             self._conditions.set("starts", Condition("starts", message, hint, blocks_placement=True))
         else:
             self._conditions.set("starts", None)

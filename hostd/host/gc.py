@@ -1,14 +1,17 @@
-"""Says what takes the host's disk, and gives back what nobody needs: by age, and more of it when the disk gets full.
+"""Measure the host's disk usage and collect garbage.
 
-    always, by age      ended jobs' records and logs; unpacked layers that neither a job nor a stored image needs; blobs
-                        of the store that no image names
-    above the mark      the same whatever their age (jobs that ended in the last ten minutes stay), then images that no
-                        job uses, the longest unused first, until the disk is below the lower mark; never those
-                        that `hostd image build` makes
+A regular collection removes, once they are old enough:
 
-`gc` and its dry run ask the same questions. What a start in flight uses is asked last, on the loop, right before the
-removal; every removal is a rename or an entry of an index first, so a crash leaves no half of anything that counts.
-Never volumes or snapshots. Made by `host`. Source of the marks: Docker's and kubelet's image GC (85 %).
+- the records and logs of ended jobs,
+- unpacked layers that no job or stored image needs,
+- blobs that no image references.
+
+Above the high watermark, layers are removed regardless of age, and ended jobs after ten minutes. Then unused images are
+removed, least recently used first, until usage is below the low watermark. Platform images, volumes and snapshots are
+never removed. The watermarks follow kubelet's image garbage collection (85 %).
+
+A dry run uses the same selection. The layers of launches in progress are checked last, on the event loop, immediately
+before removal. Each removal begins with a rename or an index update, so a crash leaves no partial object in use.
 """
 
 from __future__ import annotations
@@ -32,15 +35,15 @@ log = logging.getLogger(__name__)
 
 PERIOD_S = 60.0
 BLOB_KEEP_S = 3600.0
-"""How long a blob stays that somebody brought or asked for: the image that names it may still come."""
+"""How long to keep a blob after it was uploaded or requested. The image that references it may arrive later."""
 _OF_PUSHES = ("blobstore", "gitreceive")
 PRESSED_KEEP_S = 600.0
-"""How long the log of an ended job stays on a full disk: why it ended is asked just then."""
+"""How long to keep an ended job under disk pressure. That is when an operator most needs its log."""
 _BLOCK_BYTES = 512
 
 
 class Space:
-    """The disk of one node."""
+    """Reports and reclaims the disk space of one node."""
 
     def __init__(self, config: Config, files: FilesStep, jobs: Jobs) -> None:
         self._config = config
@@ -48,10 +51,10 @@ class Space:
         self._jobs = jobs
         self._one = asyncio.Lock()
 
-    # --- what there is
+    # Disk usage
 
     async def df(self) -> list[DiskUse]:
-        """Measure all that we keep on the disk; `reclaimable_bytes` is what a `gc` would free now."""
+        """Return disk usage by category. `reclaimable_bytes` is what `gc` would free now."""
         doomed: dict[str, int] = {}
         for removed in await self.gc(is_dry_run=True):
             doomed[removed.kind] = doomed.get(removed.kind, 0) + removed.size_bytes
@@ -74,7 +77,7 @@ class Space:
         return found
 
     async def _volumes_by_kind(self) -> list[DiskUse]:
-        """Measure what pushes leave apart from the data of apps."""
+        """Measure volumes, separating app data from the volumes that pushes fill."""
         store = self._files.volumes
         sizes: dict[str, list[int]] = {"volumes": [], "slugs and git": [], "build caches": []}
         for name in store.names():
@@ -84,7 +87,7 @@ class Space:
         return [DiskUse(kind=kind, count=len(each), size_bytes=sum(each)) for kind, each in sizes.items()]
 
     async def df_volumes(self) -> list[DiskUse]:
-        """Measure each volume and each snapshot (which may share blocks with its volume)."""
+        """Return the disk usage of each volume and snapshot. A snapshot may share blocks with its volume."""
         store = self._files.volumes
         places = [(name, store.path_of(name)) for name in store.names()]
         places += [(f"{each.volume}@{each.name}", store.path_of(each.volume, each.name)) for each in store.snapshots()]
@@ -92,10 +95,13 @@ class Space:
             DiskUse(kind=kind, count=1, size_bytes=await asyncio.to_thread(tree_bytes, place)) for kind, place in places
         ]
 
-    # --- what nobody needs
+    # Collection
 
     async def gc(self, *, is_dry_run: bool = False, is_pressed: bool = False) -> list[Removed]:
-        """Remove what nobody needs (or only say what that is); `is_pressed` does not ask for its age."""
+        """Remove garbage and return what was removed, or with `is_dry_run` what would be removed.
+
+        `has_disk_pressure` applies the rules for a disk above the high watermark.
+        """
         async with self._one:
             found = await self._gc_ended(is_dry_run=is_dry_run, is_pressed=is_pressed)
             found += await self._gc_layers(is_dry_run=is_dry_run, is_pressed=is_pressed)
@@ -117,7 +123,7 @@ class Space:
         return found
 
     def _needed(self) -> set[str]:
-        """Return the layers of all jobs that live or come back."""
+        """Return the layer digests of all jobs that are active or due for a restart."""
         records = [each for each in self._jobs.records if each.job.status not in ENDED or has_to_restart(each)]
         return {layer.digest for record in records for layer in record.job.spec.layers} | self._files.in_use()
 
@@ -128,7 +134,7 @@ class Space:
         unneeded = set(layers.digests()) - stored - self._needed()
         old = [digest for digest in sorted(unneeded) if clock.now_s() - layers.used_at(digest) >= keep_s]
         sizes = {digest: await asyncio.to_thread(tree_bytes, layers.path_of(digest)) for digest in old}
-        if not is_dry_run:  # measuring took its time: who uses what is asked once more
+        if not is_dry_run:  # Measuring took time, so check again which layers are in use.
             keep = {digest for digest in layers.digests() if digest not in sizes} | self._needed()
             sizes = {digest: size for digest, size in sizes.items() if digest not in keep}
             await layers.collect(keep)
@@ -140,18 +146,18 @@ class Space:
             freed = await asyncio.to_thread(
                 store.collect, self._needed(), unused_for_s=BLOB_KEEP_S, is_dry_run=is_dry_run
             )
-        except StoreBusy:  # an image is coming in: the next turn looks again
+        except StoreBusy:  # An image is being imported. The next collection tries again.
             return []
-        return [Removed(kind="images", name="blobs that no image names", size_bytes=freed)] if freed else []
+        return [Removed(kind="images", name="unreferenced blobs", size_bytes=freed)] if freed else []
 
     async def _gc_images(self, *, is_dry_run: bool) -> list[Removed]:
-        """Remove unused images, the longest unused first, until the disk is below the lower mark."""
+        """Remove unused images, least recently used first, until usage is below the low watermark."""
         found: list[Removed] = []
         to_free = used_bytes(self._config.state_dir, self._config.gc_disk_low_percent)
         for image in self._unused(await asyncio.to_thread(self._files.images.images)):
             if sum(each.size_bytes for each in found) >= to_free:
                 break
-            if image.layers[-1].digest in self._needed():  # since we looked
+            if image.layers[-1].digest in self._needed():  # A job has started using it in the meantime.
                 continue
             found.append(await self._drop(image, is_dry_run=is_dry_run))
         return found
@@ -179,7 +185,7 @@ class Space:
             if layers.has(layer.digest):
                 size += await asyncio.to_thread(tree_bytes, layers.path_of(layer.digest))
         if not is_dry_run:
-            log.info("image %s is removed, the disk is full and no job uses it", image.name)
+            log.info("removing unused image %s to free disk space", image.name)
             await asyncio.to_thread(store.remove_image, image.name)
             needed = self._needed()
             doomed = {layer.digest for layer in own} - needed
@@ -188,36 +194,36 @@ class Space:
                 await asyncio.to_thread(store.remove_blob, digest)
         return Removed(kind="images", name=image.name, size_bytes=size)
 
-    # --- by itself
+    # Periodic collection
 
     async def run(self) -> None:
-        """Look after the disk, for ever."""
+        """Collect garbage periodically until cancelled."""
         while True:
             await asyncio.sleep(PERIOD_S)
             try:
                 await self.turn()
-            except OSError as error:  # one turn; a full disk refuses even this
-                log.warning("garbage collection: %s", error)
+            except OSError as error:  # A full disk can make even a removal fail.
+                log.warning("garbage collection failed: %s", error)
 
     async def turn(self) -> list[Removed]:
-        """Collect by age, and by pressure if the disk is above the upper mark."""
+        """Run one collection, under disk pressure if usage is above the high watermark."""
         is_pressed = used_bytes(self._config.state_dir, self._config.gc_disk_high_percent) > 0
         removed = await self.gc(is_pressed=is_pressed)
         if removed:
             freed = sum(each.size_bytes for each in removed)
-            log.info("garbage collection: %d things, %d MiB", len(removed), freed >> 20)
+            log.info("garbage collection removed %d objects (%d MiB)", len(removed), freed >> 20)
         return removed
 
 
 def used_bytes(path: Path, percent: int) -> int:
-    """Return how many bytes more than `percent` of a file system are used, at least 0; as df(1) counts."""
+    """Return by how many bytes a file system's usage exceeds `percent`, or 0. Usage is computed as in df(1)."""
     found = os.statvfs(path)
     used = found.f_blocks - found.f_bfree
     return max(0, used - (used + found.f_bavail) * percent // 100) * found.f_frsize
 
 
 def tree_bytes(path: Path) -> int:
-    """Return what a file or a tree takes on the disk; what has two names counts once, what vanishes meanwhile not."""
+    """Return the bytes allocated to a file or tree. Hard links count once, and files that vanish are skipped."""
     if path.is_file():
         return path.stat().st_blocks * _BLOCK_BYTES
     total, seen, waiting = 0, set(), [str(path)]
@@ -239,6 +245,6 @@ def tree_bytes(path: Path) -> int:
         except (FileNotFoundError, NotADirectoryError):
             continue
         except OSError as error:
-            if error.errno != errno.ENAMETOOLONG:  # a job may nest its directories deeper than any path is long
+            if error.errno != errno.ENAMETOOLONG:  # A job can nest directories beyond PATH_MAX.
                 raise
     return total

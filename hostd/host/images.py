@@ -1,4 +1,4 @@
-"""The host's images as people ask about them; none goes that a job uses. Called by `hostd.api`."""
+"""List, copy and remove the images of this host."""
 
 from __future__ import annotations
 
@@ -25,37 +25,38 @@ _COPY_RETRY_S = 2.0
 
 
 class Images:
-    """The images of one host, and the jobs that use them."""
+    """The image operations of the host API. An image that a job uses cannot be removed."""
 
     def __init__(self, files: FilesStep, records: Records) -> None:
         self._files = files
         self._records = records
 
     async def list(self) -> list[Image]:
+        """Return all stored images."""
         found = await asyncio.to_thread(self._files.images.images)
         return [msgspec.convert(image, Image, from_attributes=True) for image in found]
 
     async def get(self, name: str) -> Image:
-        """Return one image.
-
-        Raises:
-            ImageNotFound
-        """
+        """Return one image. Raises `ImageNotFound`."""
         try:
             found = await asyncio.to_thread(self._files.images.image, name)
         except RootfsError as error:
-            hint = "`hostd image list` shows them, `hostd image build` makes them"
+            hint = "list images with `hostd image list`, or build them with `hostd image build`"
             raise ImageNotFound(f"no image {name[:80]!r}", hint=hint) from error
         return msgspec.convert(found, Image, from_attributes=True)
 
     def blob(self, digest: str) -> Path:
-        """Return the file of a layer. Raises `ImageNotFound`."""
+        """Return the path of a layer's blob. Raises `ImageNotFound`."""
         if not self._files.images.has_blob(digest):
-            raise ImageNotFound(f"no image here has {digest[:80]!r}")
+            raise ImageNotFound(f"no image on this host has the layer {digest[:80]!r}")
         return self._files.images.blob(digest)
 
     async def copy_from(self, others: Callable[[], Iterable[str]]) -> None:
-        """Unpack the platform's images once all are here: from other hosts after a join, or from `make up`."""
+        """Wait until all platform images are stored, then unpack them.
+
+        Missing images are copied from the hosts whose addresses `peer_addresses` returns. On the first node, `make up`
+        builds them instead.
+        """
         store = self._files.images
         while missing := PLATFORM_IMAGES - {image.name for image in await asyncio.to_thread(store.images)}:
             for address in list(others()):
@@ -67,7 +68,7 @@ class Images:
                                     await self._copy(image)
                                     missing -= {image.name}
                 except (ServiceError, RootfsError) as error:
-                    log.warning("the images of another host cannot be copied yet: %s", error)
+                    log.warning("failed to copy images from another host, will retry: %s", error)
             await asyncio.sleep(_COPY_RETRY_S)
         await self._files.unpack_images()
 
@@ -78,15 +79,15 @@ class Images:
         layers = msgspec.convert(image.layers, tuple[StoredLayer, ...], from_attributes=True)
         config = msgspec.convert(image.config, StoredConfig, from_attributes=True)
         await asyncio.to_thread(store.set_image, image.name, layers, config)
-        log.info("image %s is here now", image.name)
+        log.info("copied image %s from another host", image.name)
 
     async def user(self, name: str, user: str) -> ImageUser:
-        """Return whom a name means in an image (empty: the image's own `User`)."""
+        """Resolve a user in an image. An empty `user` selects the image's `User`."""
         image = await self.get(name)
         return await self._files.resolve_user(image.layers, user or image.config.user or "0")
 
     async def remove(self, name: str) -> None:
-        """Forget an image. Raises `Conflict`: a job uses it."""
+        """Remove an image. Raises `ImageNotFound`, or `Conflict` if a job uses it."""
         image = await self.get(name)
         digests = [layer.digest for layer in image.layers]
         for record in self._records.active():
@@ -96,7 +97,7 @@ class Images:
         await asyncio.to_thread(self._files.images.remove_image, image.name)
 
     async def prune(self) -> Pruned:
-        """Remove what no image and no job needs."""
+        """Remove the blobs and layers that no image or job needs. Raises `Conflict` if the image store is busy."""
         digests = {layer.digest for record in self._records for layer in record.job.spec.layers}
         try:
             freed_bytes = await asyncio.to_thread(self._files.images.collect, digests)

@@ -1,6 +1,6 @@
-"""Collect what `hostd doctor` and `hostd nodes` show: a report of this node, and the reports of all nodes.
+"""Collect the node and cluster reports for `hostd doctor` and `hostd nodes`.
 
-Every wait is short and all nodes are asked in parallel, so a frozen node or a store without quorum delays the answer
+Timeouts are short and all nodes are queried in parallel, so a frozen node or a store without quorum delays the result
 by a few seconds at most.
 """
 
@@ -42,7 +42,7 @@ async def node_report(parts: Parts) -> NodeReport:
             async with asyncio.timeout(STORE_TIMEOUT_S):
                 store = await _store_view(f"unix://{config.discovery_socket}")
         except TimeoutError:
-            store_error = f"no answer in {STORE_TIMEOUT_S:g} s"
+            store_error = f"no response in {STORE_TIMEOUT_S:g} s"
         except ServiceError as error:
             store_error = error.message
     disk, memory = os.statvfs(config.state_dir), parts.checks.memory()
@@ -67,8 +67,8 @@ async def _store_view(address: str) -> StoreView:
     async with Store(address) as store, Services(address) as services, HttpClient(address) as caller:
         leader = await store.get(CONTROLLER_LEADER)  # linearizable, so what follows is current
         status = await caller.request("GET", "/status", into=StoreStatus)
-        if not status.is_connected:  # an agent answers reads from its copy
-            raise ServiceError(f"the external store at {status.follows} does not answer")
+        if not status.is_connected:  # An agent serves reads from its cache.
+            raise ServiceError(f"the external store at {status.follows} is not responding")
         instances = {name: await services.instances(name) for name in ("hostd", *PLATFORM_SERVICES)}
         problems = [each for item in (await store.range(PROBLEMS)).items for each in _decode(item.key, item.value)]
     leader_job = leader.value.decode() if leader else None
@@ -94,7 +94,7 @@ def _decode(key: str, value: bytes) -> list[Condition]:
 
 
 async def cluster_report(parts: Parts) -> ClusterReport:
-    """Ask every node that this one knows for its report."""
+    """Request a report from every known node. Nodes that do not respond are left out of `reports`."""
     config = parts.config
     nodes = {config.host_id: Node(id=config.host_id, address=config.host_ip)}
     nodes |= parts.cluster.membership.roster.nodes if parts.cluster else {}

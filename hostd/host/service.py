@@ -1,4 +1,4 @@
-"""The host as its API speaks of it besides the jobs: what it is and can, what it measures, and when it ends."""
+"""The host-level operations of the API: status, reports, metrics and shutdown."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from hostd.types import ClusterReport, HostStatus, NodeReport, Stats
 
 
 class Host:
-    """One host; `ending` is done when it has to shut down, and says whether the jobs go, too."""
+    """One host. `shutdown_requested` completes when hostd must exit, with True if the jobs must stop as well."""
 
     def __init__(self, parts: Parts, jobs: Jobs) -> None:
         self.images = Images(parts.files, parts.records)
         self.volumes = Volumes(parts.files, parts.cgroups)
         self.space = Space(parts.config, parts.files, jobs)
-        self.counts = metrics.Counts()
+        self.counts = metrics.JobCounters()
         self.conditions = parts.conditions
         self.is_ready = False
         self.ending: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
@@ -36,40 +36,44 @@ class Host:
 
     @property
     def cluster(self) -> ClusterView:
-        """Return the cluster. Raises `Unavailable`: this host is in none."""
+        """The host's cluster. Raises `Unavailable` if the host is not in one."""
         if (retirement := self._parts.retirement) is not None:
             raise Unavailable(retirement.message, hint=retirement.hint)
         if self._parts.cluster is None:
-            raise Unavailable("this host has no discovery, and so no cluster", hint="has_discovery = true")
+            raise Unavailable(
+                "this host is not in a cluster because discovery is disabled", hint="set has_discovery = true"
+            )
         return self._parts.cluster
 
     @property
     def joining(self) -> JoinServer:
-        """Return what lets others into the cluster. Raises `Unavailable`, as `cluster`."""
+        """The server that admits new nodes. Raises `Unavailable` if the host is not in a cluster."""
         assert self.cluster
         assert self._parts.joining
         return self._parts.joining
 
     async def enter_mesh(self) -> None:
-        """Put a cluster of one node on a mesh: hostd opens everything again, at its address there.
+        """Move a single-node cluster onto a mesh. hostd then reopens its components with its mesh address.
 
-        Raises `Conflict` (there are other nodes) or `Unavailable`.
+        Raises `Conflict` if the cluster has other nodes, or `Unavailable`.
         """
         if await mesh.create(self.config, self.cluster.nodes):
             self.shut_down(has_jobs=False)
 
     def shut_down(self, *, has_jobs: bool) -> None:
-        """Begin to shut down."""
+        """Request a shutdown. With `stop_jobs`, the jobs are stopped as well."""
         if not self.ending.done():
             self.ending.set_result(has_jobs)
 
     async def stats(self, *, has_pressure: bool) -> Stats:
-        """Measure the machine and every living job."""
+        """Measure the resource usage of the machine and of each active job."""
         return await usage.measure(self._parts, self._jobs.met, has_pressure=has_pressure)
 
-    async def metrics(self) -> str:
-        """Say the same, and what has happened so far, in Prometheus' text format."""
-        return metrics.text(await self.stats(has_pressure=True), self.counts)
+    async def metrics(self) -> bytes:
+        """Return resource usage and job counters in the Prometheus text format."""
+        stats = await self.stats(has_pressure=True)
+        # Hundreds of jobs have thousands of samples, and formatting them would block the event loop.
+        return await asyncio.to_thread(metrics.render, stats, self.counts)
 
     def _check_ready(self) -> None:
         if not self.is_ready:
@@ -86,7 +90,7 @@ class Host:
         return await report.cluster_report(self._parts)
 
     async def status(self) -> HostStatus:
-        """Return the state of the host. Raises `Unavailable`: it is starting up."""
+        """Return the host's status. Raises `Unavailable` while hostd starts."""
         self._check_ready()
         config, parts = self.config, self._parts
         return HostStatus(

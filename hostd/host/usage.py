@@ -1,7 +1,7 @@
-"""Measure what every living job and the machine use at this moment, from plain files of the kernel.
+"""Measure the resource usage of the machine and its jobs from the kernel's files.
 
-One turn over 500 jobs costs some 30 ms of CPU, in slices between which the loop serves others. Nothing is kept: rates
-are for who asks twice. What the kernel or the machine cannot say is 0. Called by `hostd.api` and `hostd.host.metrics`.
+Measuring 500 jobs takes about 30 ms of CPU, so it yields to the event loop between batches. No history is kept, and
+clients compute rates from two samples. Values that the kernel does not provide are 0.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 async def measure(parts: Parts, met: Callable[[str], LimitEvents], *, has_pressure: bool) -> Stats:
-    """Measure the machine and its living jobs; the pressure of each job costs half as much again as all the rest."""
+    """Measure the machine and its active jobs. `has_pressure` adds per-job PSI, which costs about 50 % more."""
     links = link_bytes(read_all("/proc/self/net/dev"))
     found = []
     for count, record in enumerate(parts.records.active(), 1):
@@ -40,7 +40,7 @@ def _job(
 ) -> JobStats:
     spec = record.job.spec
     name = record.network.netns_name if record.network is not None else None
-    sent, received = links.get(name or "", (0, 0))  # what the host's end receives, the job has sent
+    sent, received = links.get(name or "", (0, 0))  # The host's end receives what the job sends.
     log, disk = parts.logs.opened(spec.id), parts.files.usage(spec.id)
     usage = parts.cgroups.usage(spec.id, has_quota=spec.resources.cpu_quota_millis > 0)
     return JobStats(
@@ -83,7 +83,7 @@ def _node(parts: Parts) -> NodeStats:
 
 
 def read_all(file: str) -> str:
-    """Return a whole file of any length, nothing if it is not there."""
+    """Return the contents of a file of any length, or an empty string if it cannot be read."""
     try:
         return Path(file).read_text()
     except OSError:
@@ -91,7 +91,7 @@ def read_all(file: str) -> str:
 
 
 def link_bytes(text: str) -> dict[str, tuple[int, int]]:
-    """Read /proc/net/dev: what each link received and sent, in bytes."""
+    """Parse /proc/net/dev into (received bytes, sent bytes) per link."""
     found = {}
     for line in text.splitlines()[2:]:
         name, _, numbers = line.partition(":")
@@ -101,14 +101,14 @@ def link_bytes(text: str) -> dict[str, tuple[int, int]]:
 
 
 def busy_s(text: str) -> float:
-    """Read /proc/stat: user, nice, system, irq, softirq and stolen time of all cores; guests are part of user."""
+    """Parse /proc/stat into the total user, nice, system, irq, softirq and steal time. User includes guest time."""
     words = text.partition("\n")[0].split()[1:]
     times = [int(word) for word in words]
     return (sum(times[:3]) + sum(times[5:8])) * _TICK_S
 
 
 def process(pid: int) -> tuple[int, float]:
-    """Return the resident bytes and the CPU time of a process; zeros when it is gone."""
+    """Return a process's resident memory in bytes and CPU time in seconds, or zeros if it has exited."""
     words = read_file(f"/proc/{pid}/stat").rpartition(")")[2].split()
     if len(words) < 22:
         return 0, 0.0

@@ -1,4 +1,4 @@
-"""The host's volumes as people ask about them, and copies of those that jobs write to. Called by `hostd.api`."""
+"""List, resize, snapshot and transfer the volumes of this host."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 class Volumes:
-    """The volumes of one host; `store` does what needs no look at the jobs, blocking."""
+    """The volume operations of the host API. `store` has the blocking operations that do not involve jobs."""
 
     def __init__(self, files: FilesStep, cgroups: CgroupStep) -> None:
         self.store = files.volumes
@@ -42,6 +42,7 @@ class Volumes:
         self._cgroups = cgroups
 
     def list(self) -> list[Volume]:
+        """Return all volumes."""
         found = []
         for name in self.store.names():
             with contextlib.suppress(NotFound, FileNotFoundError):  # removed meanwhile
@@ -55,19 +56,22 @@ class Volumes:
         return Volume(name=name, path=path, used_by=self.store.users(name), size_bytes=size_bytes, app=app)
 
     async def resize(self, name: str, size_bytes: int) -> Volume:
-        """Let a volume that no job uses hold more. Raises `Unavailable`: this kernel has no file systems in files."""
+        """Grow an unused volume. Raises `Unavailable` if this host cannot mount file system images."""
         if self._files.disks.unavailable_reason:
-            raise Unavailable(f"volumes have no bound here: {self._files.disks.unavailable_reason}")
+            raise Unavailable(f"this host cannot limit volume sizes: {self._files.disks.unavailable_reason}")
         await asyncio.to_thread(self.store.resize, name, size_bytes)
         return self.get(name)
 
     async def snapshot(self, name: str, snapshot: str, *, may_freeze: bool) -> Snapshot:
-        """Copy a volume; jobs that write to it are held still meanwhile, if that is allowed. Raises `VolumeInUse`."""
+        """Snapshot a volume, freezing the jobs that use it during the copy.
+
+        Raises `VolumeInUse` if jobs use the volume and `may_freeze` is false.
+        """
         users = self.store.users(name)
         if users and not may_freeze:
             raise VolumeInUse(
                 f"volume {name} is in use by {', '.join(users)}",
-                hint="stop these jobs, or have them held still while it is copied: --freeze",
+                hint="stop these jobs, or pass --freeze to pause them during the copy",
             )
         try:
             for job_id in users:
@@ -79,7 +83,10 @@ class Volumes:
         return msgspec.structs.replace(made, frozen=users)
 
     async def send(self, call: RequestContext, name: str) -> Response:
-        """Answer with a volume as it is now, as a tar of `data`; see `snapshot` for its jobs."""
+        """Respond with a tar archive that has the volume's contents under `data`.
+
+        Jobs that use the volume are frozen while a temporary snapshot is taken.
+        """
         if call.query_flag("unused"):  # needs no snapshot, so a volume can leave a full disk
             # The app is stopped until this ends. Without a limit, a receiver that lost power holds it for 15 minutes.
             limit_retransmission(call.transport.get_extra_info("socket"), MOVE_STALL_S)
@@ -90,11 +97,14 @@ class Volumes:
             await self.snapshot(name, copy, may_freeze=True)
             return await tarstream.send(call, self.store.path_of(name, copy).parent, DATA, *_TAR)
         finally:
-            with contextlib.suppress(NotFound):  # it was never made
+            with contextlib.suppress(NotFound):  # The snapshot was never created.
                 await _to_its_end(self.store.remove_snapshot, name, copy)
 
     async def receive(self, call: RequestContext, name: str) -> None:
-        """Make a volume what `send` has sent. Raises `Invalid` (it is not that, or not whole) or `VolumeInUse`."""
+        """Store an archive from `send` as the volume `name`.
+
+        Raises `Invalid` if the archive is malformed or truncated, or `VolumeInUse`.
+        """
         staging = self.store.stage()
         try:
             await _extract(name, iter_body(call), staging)
@@ -157,7 +167,7 @@ async def _extract(name: str, content: AsyncIterator[bytes], staging: Path) -> N
 
 
 async def _to_its_end(function: Callable[P, T], *arguments: P.args, **named: P.kwargs) -> T:
-    """Run a function in a thread; who is cancelled, as when the client has left, waits for its end all the same."""
+    """Run a function in a thread. If the caller is cancelled, wait for the function before propagating that."""
     running = asyncio.ensure_future(asyncio.to_thread(function, *arguments, **named))
     try:
         return await asyncio.shield(running)

@@ -1,9 +1,10 @@
-"""Serve one attached client: what a job (or a program beside it) prints, live (and before), and what the client types.
+"""Serve WebSocket clients that attach to a job or execute a command in one.
 
-Any number of clients may be attached to one job, and all may type. The first one releases a job
-that waits. The last frame tells how the job ended: `EXIT` with its status, or `ERROR` if it never
-ran. A program that was started for a client ends when the client goes. Called by `api`; the frames are drawn in
-`wire.attach`.
+Any number of clients may attach to one job, and all of them may write to its stdin. The first client releases a job
+that is waiting for one. The last frame is `EXIT` with the exit status, or `ERROR` if the job never ran. A command
+that was executed for a client is terminated when that client disconnects.
+
+The frame format is defined in `discovery.wire.attach.frames`.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _FIRST_MESSAGE_S = 10.0
 
 
 async def _send(websocket: WebSocket, stream: int, data: bytes) -> None:
-    """Send in as many frames as it takes; no bytes are one empty frame, which says that the stream has ended."""
+    """Send `data` in as many frames as needed. Empty data becomes one empty frame, which marks end of stream."""
     for start in range(0, len(data) or 1, _PAYLOAD_BYTES_MAX):
         await websocket.send_bytes(attach.encode(attach.Data(stream, data[start : start + _PAYLOAD_BYTES_MAX])))
 
@@ -53,7 +54,7 @@ async def _say_end(job: Job, websocket: WebSocket) -> None:
 
 
 async def _guard(act: Awaitable[None]) -> ServiceError | None:
-    """Return a refusal rather than raise it, so that the group hands it on bare."""
+    """Return a `ServiceError` instead of raising it, so that the task group does not wrap it in a group."""
     try:
         await act
     except ServiceError as error:
@@ -64,7 +65,7 @@ async def _guard(act: Awaitable[None]) -> ServiceError | None:
 
 
 async def _both_ways(receive: Awaitable[None], send: Awaitable[None]) -> None:
-    """Receive and send until either is done: it has ended, or the client has gone."""
+    """Run both directions until one finishes, because the process has ended or the client has disconnected."""
     async with asyncio.TaskGroup() as group:
         receiving = group.create_task(_guard(receive))
         sending = group.create_task(_guard(send))
@@ -100,7 +101,7 @@ async def _hear(heard: JobRun | Exec, signal: Callable[[int], Awaitable[None]], 
 
 
 async def _serve(jobs: Jobs, run: JobRun, websocket: WebSocket, *, has_logs: bool) -> None:
-    """Serve a client of a job that has not ended, until it has or the client goes."""
+    """Serve a client of an active job until the job ends or the client disconnects."""
     job_id = run.spec.id
 
     async def signal(number: int) -> None:
@@ -126,7 +127,7 @@ async def _serve(jobs: Jobs, run: JobRun, websocket: WebSocket, *, has_logs: boo
 
 
 async def attach_client(jobs: Jobs, call: serve.RequestContext) -> Response:
-    """Answer `GET /jobs/{id}/attach`."""
+    """Handle `GET /jobs/{id}/attach`."""
     job_id, has_logs = call.path["id"], call.query_flag("logs")
     run = jobs.run_of(job_id)  # before the upgrade, so that an unknown job is an ordinary 404
     async with serve.open_websocket(call) as websocket:
@@ -141,7 +142,7 @@ async def attach_client(jobs: Jobs, call: serve.RequestContext) -> Response:
 
 
 async def exec_client(execs: Execs, call: serve.RequestContext) -> Response:
-    """Answer `GET /jobs/{id}/exec`: run what the first message asks for, for as long as the client stays."""
+    """Handle `GET /jobs/{id}/exec`: run the `ExecSpec` in the first message while the client stays connected."""
     job_id = call.path["id"]
     execs.check(job_id)  # before the upgrade, so that an unknown job is an ordinary 404
     async with serve.open_websocket(call) as websocket:
@@ -159,13 +160,13 @@ async def _first_message(websocket: WebSocket) -> ExecSpec:
         async with asyncio.timeout(_FIRST_MESSAGE_S):
             message = await websocket.receive()
     except TimeoutError:
-        raise Invalid(f"no ExecSpec came within {_FIRST_MESSAGE_S:g} s") from None
+        raise Invalid(f"the client sent no ExecSpec within {_FIRST_MESSAGE_S:g} s") from None
     if (text := message.get("text")) is None:
-        raise Invalid("the first message has to be an ExecSpec, as text")
+        raise Invalid("the first message must be a text message that contains an ExecSpec")
     try:
         return msgspec.json.decode(text, type=ExecSpec)
     except msgspec.MsgspecError as error:
-        raise Invalid(f"ExecSpec: {error}", hint="see /openapi.json for the fields") from error
+        raise Invalid(f"invalid ExecSpec: {error}", hint="see /openapi.json for the fields") from error
 
 
 async def _tell_all(run: Exec, websocket: WebSocket) -> None:

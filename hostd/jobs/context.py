@@ -1,4 +1,4 @@
-"""The parts of a node that all its jobs share, opened by `hostd.daemon`."""
+"""The node components that all jobs share."""
 
 from __future__ import annotations
 
@@ -26,13 +26,16 @@ from hostd.types import Condition
 
 @dataclass(frozen=True, kw_only=True)
 class Parts:
-    """`starts` bounds how many jobs are launched at once. A host without discovery lacks the last four."""
+    """The open components of one node.
+
+    `launch_slots` limits concurrent launches. The last four fields are `None` on a host without discovery.
+    """
 
     config: Config
     conditions: Conditions
     checks: NodeChecks
     retirement: Condition | None
-    """Set on a node that is no longer a member: it runs no jobs and has no cluster."""
+    """Set if the node was removed from its cluster. Such a node runs no jobs."""
     store: Store
     records: Records
     logs: Logs

@@ -1,8 +1,7 @@
-"""Look at a job's sockets: wait until nobody speaks to it any more, before it is told to stop; see it listen.
+"""Inspect a job's TCP sockets, and wait for its connections to close before it is stopped.
 
-The job is out of discovery by then, so no new connection should come; what is open may finish.
-Read from the job's own `/proc/<pid>/net/tcp{,6}`, because only there its connections appear (the
-host's table shows none of what NAT sent on). Called by `lifecycle`.
+A job is deregistered before it is drained, so no new connections are expected. Sockets are read from the job's own
+`/proc/<pid>/net/tcp{,6}`, because connections forwarded by NAT do not appear in the host's table.
 """
 
 from __future__ import annotations
@@ -17,18 +16,18 @@ from pathlib import Path
 from discovery.wire import clock
 
 LEAST_S = 0.3
-"""Time for discovery's watchers to hear of it: a connection that the router opens meanwhile counts."""
+"""Time for discovery watchers to see the deregistration. Until then the router may still open connections."""
 _POLL_S = 0.05
 _ESTABLISHED, _LISTEN = "01", "0A"
 
 
 def connections(pid: int, ports: Collection[int]) -> int:
-    """Count the established TCP connections to these ports of the process's network; 0 if it is gone."""
+    """Count established TCP connections to `ports` in the network namespace of `pid`, or 0 if it has exited."""
     return sum(state == _ESTABLISHED and port in ports for state, _, port, _ in _sockets(pid))
 
 
 def listens(pids: Iterable[int], port: int) -> bool:
-    """Tell whether one of these processes holds a socket that listens on the port of its network."""
+    """Return whether one of the processes holds a socket that listens on `port`. They must share a namespace."""
     links: set[str] | None = None
     for pid in pids:
         if links is None:
@@ -41,10 +40,10 @@ def listens(pids: Iterable[int], port: int) -> bool:
 
 
 def addresses(pid: int) -> list[str]:
-    """Return where something listens for TCP in the process's network, as `ADDRESS:PORT`."""
+    """Return the TCP listening addresses in the network namespace of `pid`, each as `ADDRESS:PORT`."""
     found = set()
     for state, words, port, _ in _sockets(pid):
-        if state == _LISTEN:  # words of 32 bits, each in the machine's own order
+        if state == _LISTEN:  # The address consists of 32-bit words in host byte order.
             packed = b"".join(struct.pack("=I", int(words[at : at + 8], 16)) for at in range(0, len(words), 8))
             address = str(ip_address(packed))
             found.add(f"{f'[{address}]' if ':' in address else address}:{port}")
@@ -52,7 +51,7 @@ def addresses(pid: int) -> list[str]:
 
 
 def _sockets(pid: int) -> Iterator[tuple[str, str, int, str]]:
-    """Yield state, local address, port and inode of each TCP socket in a process's network; none if it is gone."""
+    """Yield (state, local address, port, inode) for each TCP socket in the network namespace of `pid`."""
     for table in ("tcp", "tcp6"):
         with contextlib.suppress(OSError):
             for line in Path(f"/proc/{pid}/net/{table}").read_text().splitlines()[1:]:
@@ -62,7 +61,10 @@ def _sockets(pid: int) -> Iterator[tuple[str, str, int, str]]:
 
 
 async def drain(pid: int, ports: Collection[int], timeout_s: float) -> int:
-    """Wait for the connections to end, at least `LEAST_S`, at most `timeout_s`; return how many are left."""
+    """Wait until the connections to `ports` have closed, and return how many remain open.
+
+    Waits for at least `MIN_DRAIN_S` and at most `timeout_s`.
+    """
     began = clock.monotonic_s()
     least = min(LEAST_S, timeout_s)
     while True:

@@ -1,10 +1,8 @@
-"""Run one more program inside a living job, beside its own: for `hostd exec` and for health checks by command.
+"""Execute additional processes in a running job, for `hostd exec` and for command health checks.
 
-Such a process has no record and no log. It belongs to whoever asked for it: a client that goes takes it along
-(SIGHUP, then SIGKILL after `HANGUP_GRACE_S`, to its whole process group), a detached one belongs to the job. All of
-them end with the job, and with hostd: the next one ends those that it finds, for nobody reads them any more.
-
-Called by `attach`, `api`, `health` and `daemon`. Refuses jobs that do not run.
+An exec process has no record and no log. When its client disconnects, its process group gets SIGHUP, and SIGKILL after
+`HANGUP_GRACE_S`. A detached process has no client and keeps running. All exec processes end with their job. A
+restarted hostd kills the ones that it finds, because their output no longer has a reader.
 """
 
 from __future__ import annotations
@@ -31,16 +29,16 @@ log = logging.getLogger(__name__)
 
 HANGUP_GRACE_S = 3.0
 OUTPUT_END_S = 1.0
-"""How long we read on after the process has ended, if somebody else holds its output open."""
+"""How long to keep reading after the process has exited, if another process holds its output open."""
 
 
 class Exec:
-    """One process beside a job's own, running or just ended."""
+    """One exec process. `output`, `input` and `subscriber` are set by `open`."""
 
     output: Output
     input: Input
     listener: Listener
-    """What it prints, from its first byte on. All three are there once it is open."""
+    """Receives the process's output from the first byte."""
 
     def __init__(self, request: ExecRequest, spawner: Spawner) -> None:
         self.id = request.id
@@ -55,32 +53,35 @@ class Exec:
         self._stack = contextlib.ExitStack()
 
     def open(self, fds: Spawned) -> None:
-        """Begin to read what it prints: all of it goes to the one listener."""
+        """Start reading the process's output into `subscriber`."""
         self.pid = fds.pid
         self.output, self.input = Output(fds, None), Input(fds)
         self.listener = self._stack.enter_context(self.output.listen())
 
     async def signal(self, number: int) -> None:
-        """Send a signal; an ended process is fine."""
+        """Send a signal. Does nothing if the process has exited."""
         with contextlib.suppress(JobNotFound):
             await self._spawner.signal(self.id, number)
 
     async def close_stdin(self) -> None:
-        """Have the spawner drop its write end as well, so that the process reads end of file."""
+        """Close the spawner's copy of stdin, so that the process reads end of file."""
         await self._spawner.close_stdin(self.id)
 
     def detach(self) -> None:
-        """Read no more of it: what it prints from now on is dropped."""
+        """Unsubscribe from the output. Further output is discarded."""
         self._stack.close()
 
     def leave(self, *, is_patient: bool = True) -> None:
-        """Say that its client has gone: it is ended, at once unless `is_patient`; an ended process is fine."""
+        """Terminate the process because its client has disconnected. Does nothing if it has exited.
+
+        With `is_graceful` it gets SIGHUP and a grace period before SIGKILL.
+        """
         self._is_patient = self._is_patient and is_patient
         self.is_left.set()
         self.detach()
 
     async def live(self) -> None:
-        """See it to its end, or bring it there when its client goes."""
+        """Wait for the process to exit and release its resources. Carries out `terminate` in the meantime."""
         async with asyncio.TaskGroup() as group:
             hanging_up = group.create_task(self._hang_up_when_left())
             await asyncio.wait({self.exited})
@@ -104,14 +105,14 @@ class Exec:
 
 
 def _signal_group(pid: int, number: int) -> None:
-    """Send a signal to all that a process has started and that has not left its group."""
+    """Send a signal to the process group that `pid` leads."""
     with contextlib.suppress(ProcessLookupError):
-        if os.getpgid(pid) == pid:  # it leads a group of its own, unless it has just ended
+        if os.getpgid(pid) == pid:  # An exec process leads its own group, unless it has just exited.
             os.killpg(pid, number)
 
 
 class Execs:
-    """All such processes of this host."""
+    """The exec processes of this host."""
 
     def __init__(self, parts: Parts, group: asyncio.TaskGroup) -> None:
         self._parts = parts
@@ -120,11 +121,11 @@ class Execs:
         self._running: dict[str, Exec] = {}
 
     async def open(self, listing: Listing) -> None:
-        """End what an earlier hostd has left."""
+        """Kill the exec processes left by the previous hostd."""
         for child in listing.children:
             if not admission.is_exec(child.id):
                 continue
-            log.info("process %s has lost its client: ended", child.id)
+            log.info("killing exec process %s: its client was connected to the previous hostd", child.id)
             with contextlib.suppress(JobNotFound):
                 if child.state != "exited":
                     _signal_group(child.pid, signal.SIGKILL)
@@ -132,22 +133,25 @@ class Execs:
                 await self._spawner.ack(child.id)
 
     def on_exit(self, exited: Exited) -> None:
-        """Take note that a process has ended."""
+        """Handle the exit of a process. Ignores processes that are not exec processes."""
         if (run := self._running.get(exited.id)) and not run.exited.done():
             run.exited.set_result(exited)
 
     def check(self, job_id: str) -> Job:
-        """Return a job that something can be run in. Raises `JobNotFound`, `JobNotRunning`."""
+        """Return the job if commands can be executed in it. Raises `JobNotFound` or `JobNotRunning`."""
         job = self._parts.records.get(job_id).job
         if job.status not in ("running", "stopping"):
-            raise JobNotRunning(f"job {job_id} is {job.status}", hint="only a running job can be executed in")
+            raise JobNotRunning(f"job {job_id} is {job.status}", hint="exec needs a running job")
         return job
 
     async def start(self, job_id: str, spec: ExecSpec) -> Exec:
-        """Run a program in a job. Whoever asked says `leave` when it has gone, or the process runs until it ends.
+        """Execute a command in a job. It runs until it exits or the caller calls `Exec.terminate`.
 
-        Raises `JobNotFound`, `JobNotRunning`, `Invalid` (as their names say) or `LaunchFailed` (the program could not
-        be run; `detail` says why).
+        Raises:
+            JobNotFound: The job does not exist.
+            JobNotRunning: The job is not running.
+            Invalid: The spec is invalid.
+            LaunchFailed: The command could not be executed. `detail` has the reason.
         """
         job = self.check(job_id)
         if spec.user:
@@ -159,13 +163,13 @@ class Execs:
         request = self._parts.launcher.exec_request(process_id, job.spec, job.ports, spec)
         run = self._running[request.id] = Exec(request, self._spawner)
         started: asyncio.Future[Exec] = asyncio.get_running_loop().create_future()
-        # its own task from the beginning: a client that goes away must not leave a process that nobody knows
+        # Start in a separate task, so that cancelling the caller cannot leave an untracked process.
         self._group.create_task(self._run(run, request, started))
         try:
             return await asyncio.shield(started)
         except asyncio.CancelledError:
             run.is_left.set()
-            started.add_done_callback(lambda done: done.cancelled() or done.exception())  # nobody hears of it
+            started.add_done_callback(lambda done: done.cancelled() or done.exception())  # Mark as retrieved.
             raise
 
     async def _run(self, run: Exec, request: ExecRequest, started: asyncio.Future[Exec]) -> None:
@@ -182,7 +186,7 @@ class Execs:
 
     def _refusal(self, job_id: str, error: ServiceError) -> ServiceError:
         try:
-            self.check(job_id)  # it may have ended meanwhile
+            self.check(job_id)  # The job may have ended in the meantime.
         except ServiceError as ended:
             return ended
         return error

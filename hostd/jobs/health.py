@@ -1,12 +1,13 @@
-"""Look whether a job's ports serve, and say so in discovery: first success registers, three failures take back.
+"""Check the health of a job's service ports and keep their discovery registrations up to date.
 
-With the check `answer` a port comes up when it answers a request, because many servers open their port before they have
-loaded the app behind it. It stays up as long as it takes connections, so that a busy app keeps its visitors.
-Where another instance of the service answers better, the status 500 is no answer: a new release that fails at every
-page takes no visitors from the old one.
+The first successful probe registers a port, and `failures_until_down` consecutive failures deregister it. A probe
+either connects from the host to the job's address or executes a command in the job. Probes are frequent at first, so
+that a job is up milliseconds after it starts listening. After that there is one every `interval_s`.
 
-One watch per service port, from the host to the job's own address, or by a command inside the job. First looks are
-quick (a job is up milliseconds after it listens), then one each `interval_s`. Started and ended by `lifecycle`.
+With the check kind `answer`, a port comes up once it responds to a request, because many servers listen before they
+have loaded the app. It then stays up as long as it accepts connections, so that a busy app keeps receiving traffic.
+Status 500 counts as a failure only if another instance of the service passes the check. This keeps a broken release
+from taking traffic from the previous one.
 """
 
 from __future__ import annotations
@@ -33,23 +34,23 @@ log = logging.getLogger(__name__)
 
 FIRST_S = 0.005
 _PAUSE_SHARE = 0.05
-"""Of the time that a port has been waited for: so much later, at most, it is seen to serve."""
+"""The delay after a refused connection, as a fraction of the time waited so far."""
 _REPORT_S = 8.0
-"""When a job's log first says why its port does not serve; a deployment may give up before `start_timeout_s`."""
+"""When a failing port is first reported in the job's log. A deployment may give up before `start_timeout_s`."""
 _KILLED_S = 5.0
 _ANSWER_BYTES = 65536
 _WORDS_BYTES_MAX = 500
 _ASK_AGAIN_S = 0.05
 _REFUSED = "the connection was refused"
-_SILENT = "the connection was closed without an answer"
-_FAULTY = "it answers with the status 500"
+_SILENT = "the connection was closed without a response"
+_FAULTY = "the job responds with status 500"
 _FAULTY_S = 5.0
-"""How long a new job may do so while others of its service do better."""
+"""How long a new job may respond with status 500 while other instances of its service are healthy."""
 _OTHERS_MAX = 3
 
 
 async def probe(host: str, port: int, check: HealthCheck) -> str:
-    """Look once; return what is wrong, nothing if all is well."""
+    """Probe a port once. Return the reason for the failure, or an empty string if the port is healthy."""
     timeout_s = check.start_timeout_s if check.kind == "answer" else check.timeout_s
     try:
         async with asyncio.timeout(timeout_s):
@@ -60,7 +61,7 @@ async def probe(host: str, port: int, check: HealthCheck) -> str:
                 writer.close()
             return ""
     except TimeoutError:
-        return f"no answer in {timeout_s:g} s"
+        return f"no response in {timeout_s:g} s"
     except ConnectionRefusedError:
         return _REFUSED
     except OSError as error:
@@ -76,10 +77,11 @@ def _any_tls() -> ssl.SSLContext:
 
 
 async def _ask(host: str, port: int, check: HealthCheck) -> str:
-    """Ask over HTTP, on a connection of its own, as a client does that has never been here.
+    """Send an HTTP request on a new connection. Return the reason for the failure, or an empty string.
 
-    With GET, because some WebSocket servers hang up on HEAD. The kind `answer` takes anything, also another protocol:
-    HTTP/2 servers speak first. What follows is read, too: many programs complain of clients that leave in the middle.
+    The method is GET, because some WebSocket servers close the connection on HEAD. The kind `answer` also accepts other
+    protocols, since an HTTP/2 server sends its preface first. It reads the response to the end, because many servers
+    log an error when a client disconnects early.
     """
     reader, writer = await asyncio.open_connection(host, port, ssl=_any_tls() if check.kind == "https" else None)
     try:
@@ -89,10 +91,10 @@ async def _ask(host: str, port: int, check: HealthCheck) -> str:
         if check.kind in ("http", "https"):
             words = (await reader.readline()).split(maxsplit=2)
             if len(words) < 2 or not words[0].startswith(b"HTTP/") or not words[1].isdigit():
-                return "the answer is not HTTP" if words else _SILENT
+                return "the response is not HTTP" if words else _SILENT
             status = int(words[1])
             is_good = status == check.status if check.status else status < 400
-            return "" if is_good else f"GET {check.path} answered {status}"
+            return "" if is_good else f"GET {check.path} returned {status}"
         answered = await reader.read(_ANSWER_BYTES)
         if not answered:
             return _SILENT
@@ -108,7 +110,10 @@ async def _ask(host: str, port: int, check: HealthCheck) -> str:
 
 
 class CommandLook:
-    """Looks by a command inside the job: well is what ends with 0 in time. What hangs is killed before the next."""
+    """Probe a job by executing a command in it.
+
+    The job is healthy if the command exits 0 before the timeout. A command that hangs is killed before the next probe.
+    """
 
     def __init__(self, execs: Execs, job_id: str) -> None:
         self._execs = execs
@@ -116,9 +121,9 @@ class CommandLook:
         self._last: Exec | None = None
 
     async def __call__(self, check: HealthCheck) -> str:
-        """Look once; return what is wrong, nothing if all is well."""
+        """Probe once. Return the reason for the failure, or an empty string if the job is healthy."""
         if self._last is not None and not self._last.ended.is_set():
-            return "the last command was killed and does not die"
+            return "the previous command was killed but has not exited"
         try:
             self._last = await self._execs.start(self._job_id, ExecSpec(args=check.command))
         except ServiceError as error:
@@ -138,7 +143,7 @@ class CommandLook:
         return "" if status == 0 else f"exit status {'unknown' if status is None else status}" + (said and f": {said}")
 
     async def _last_words(self, run: Exec) -> str:
-        """Return the last line that it prints, once it has ended."""
+        """Wait for the process to exit and return its last non-empty line of output."""
         tail = b""
         async for _, data in run.listener:
             tail = (tail + data)[-_WORDS_BYTES_MAX:]
@@ -149,7 +154,7 @@ class CommandLook:
 
 @dataclass(frozen=True, kw_only=True)
 class PortWatch:
-    """Watches one service port of one job; `is_up` is how it was when the watch began."""
+    """Monitors one service port of one job. `is_up` is the port's initial state."""
 
     host: str
     port: int
@@ -163,7 +168,7 @@ class PortWatch:
     look_inside: Callable[[HealthCheck], Awaitable[str]] | None = None
 
     async def run(self) -> None:
-        """Watch until cancelled; calls `on_change(is_up, why)` after discovery knows."""
+        """Monitor the port until cancelled. `on_change(is_up, reason)` is called after discovery is updated."""
         if self.check.kind == "none":
             await self.registry.register(self.instance)
             self.on_change(True, "")
@@ -175,9 +180,9 @@ class PortWatch:
             await self._until_up()
 
     async def _look(self, check: HealthCheck) -> str:
-        """Look once; on a shared port another job would answer as well, so the listener has to be ours."""
+        """Probe once. On a shared port another job could respond, so first check that this job listens."""
         if not self.listens():
-            return "it does not listen"
+            return "the job is not listening"
         if check.kind == "command" and self.look_inside is not None:
             return await self.look_inside(check)
         return await probe(self.host, self.port, check)
@@ -199,7 +204,7 @@ class PortWatch:
                 faulty_at = faulty_at or now
                 if now - faulty_at > _FAULTY_S and not has_been_up:
                     faulty_at = now
-                    self.on_change(False, f"{problem}, others of {self.instance.service} do not")
+                    self.on_change(False, f"{problem}, unlike other instances of {self.instance.service}")
                     self.on_late("start-timeout")
             if waited > self.check.start_timeout_s and not has_complained:
                 has_complained = True
@@ -211,7 +216,7 @@ class PortWatch:
                 self.on_change(False, f"not up yet after {waited:.0f} s: {problem}")
             if 0 < self.check.down_timeout_s < waited:
                 self.on_late("down-timeout")
-            # A refused connection costs the job nothing; requests and commands do, and fill its log.
+            # A refused connection costs the job nothing. Requests and commands do, and they fill its log.
             pause_s = waited * _PAUSE_SHARE if problem == _REFUSED else _ASK_AGAIN_S + waited / 3
             await asyncio.sleep(max(FIRST_S, min(pause_s, self.check.interval_s)))
         await self.registry.register(self.instance)

@@ -1,10 +1,11 @@
-"""The jobs of this host: who is let in, who follows whom, who is forgotten.
+"""Start, restart, stop and remove the jobs of this host.
 
-Takes specs, records them, and keeps one `JobRun` for each job that has not ended. After a restart
-`open` compares three lists, the records, what the spawner holds, and what the kernel holds, and
-makes them one: the living are adopted, also those that a dead spawner left behind, the dead reported, the
-rest removed; what has to come back does so in the order in which it was first started. Called by `api` and
-`daemon`. Refuses new jobs while the host starts up or shuts down.
+`JobManager` records each accepted spec and keeps one `JobRun` per active job. A restart creates a new job, called the
+successor. A job and its successors form a restart chain.
+
+When hostd starts, `JobManager.open` reconciles the records with the spawner's children and the kernel's state. It
+adopts running jobs, including those of a spawner that died, records the end of dead ones, and removes everything else.
+Jobs that went down with the host are restarted in their original order.
 """
 
 from __future__ import annotations
@@ -37,14 +38,14 @@ log = logging.getLogger(__name__)
 RESTART_FIRST_S, RESTART_MAX_S, RESTART_RESET_S = 0.1, 5.0, 60.0
 SWEEP_S = 60.0
 LOOK_S = 5
-"""Every job is looked at once in so many seconds."""
+"""The limit events of each job are polled once per interval."""
 SHUTDOWN_DRAIN_S = 1.0
 _STOPS_AT_ONCE = 8
 _NEXT_S = 2.0
-"""How long a job that comes back waits for the one before it to be launched."""
+"""How long a resumed job waits for the launch of the previous one."""
 _ID_ROOT_MAX = 54
-_LOST_OUTPUT = "it ended just as it was found again: what it printed while neither hostd nor the spawner ran is lost"
-"""Its pipes went with it, before anybody else had their other ends."""
+_LOST_OUTPUT = "the job ended during recovery; its output from while hostd and the spawner were down is lost"
+"""The job's pipes were destroyed with it, before they could be reopened."""
 
 
 def restart_delay_s(restarts: int) -> float:
@@ -53,38 +54,38 @@ def restart_delay_s(restarts: int) -> float:
 
 
 def restarts_after(record: Record) -> int:
-    """Return how many quick restarts lead to the successor: none if the job was up for long."""
+    """Return the successor's count of consecutive quick restarts. It resets after `RESTART_RESET_S` of uptime."""
     lived_s = record.job.ended_at - record.job.started_at if record.job.started_at else 0.0
     return 0 if lived_s >= RESTART_RESET_S else record.restarts + 1
 
 
 def has_to_restart(record: Record) -> bool:
-    """Tell whether an ended job still needs its successor."""
+    """Return whether the job has ended and still needs a successor."""
     if record.job.status not in ENDED or record.is_stop_asked or record.successor:
         return False
-    has_failed = record.job.status != "done" or record.job.end_reason == "stopped"  # by a host that went down
+    has_failed = record.job.status != "done" or record.job.end_reason == "stopped"  # "stopped": by a host shutdown
     return record.job.spec.restart == "always" or (record.job.spec.restart == "on-failure" and has_failed)
 
 
 def place_of(record: Record) -> int:
-    """Return where a job stands when all come back: where the first of its chain did."""
+    """Return the job's position in the resume order, which is that of the first job in its restart chain."""
     return record.order or record.number
 
 
 def successor_id(record: Record, token: str) -> str:
-    """Return the id of a job's successor: the first id of the chain and a token."""
+    """Return the ID for a job's successor: the first ID of the restart chain, followed by `token`."""
     return f"{(record.root or record.job.spec.id)[:_ID_ROOT_MAX]}-{token}"
 
 
 def to_forget(records: Iterable[Record], *, now: float, keep_count: int, keep_s: float) -> list[str]:
-    """Return the ended jobs that are old enough to forget: all but the newest `keep_count` and the last `keep_s`."""
+    """Return the IDs of ended jobs that are neither among the newest `keep_count` nor younger than `keep_s`."""
     ended = [record for record in records if record.job.status in ENDED and not has_to_restart(record)]
     ended.sort(key=lambda record: record.job.ended_at, reverse=True)
     return [record.job.spec.id for record in ended[keep_count:] if now - record.job.ended_at > keep_s]
 
 
 class Jobs:
-    """All jobs of this host."""
+    """The jobs of this host. New jobs are rejected while the host is starting or shutting down."""
 
     def __init__(self, parts: Parts, execs: Execs, group: asyncio.TaskGroup) -> None:
         self.records = parts.records
@@ -98,14 +99,17 @@ class Jobs:
         self._is_closing = False
         self._why_closed = "this host is shutting down"
 
-    # after a start of hostd
+    # Recovery
 
     async def find_living(self, held: Collection[str]) -> None:
-        """Have the spawner adopt the jobs that live and that it does not know: the one that started them is dead."""
+        """Make the spawner adopt running jobs whose original spawner has died.
+
+        `child_ids` are the processes that the current spawner already tracks.
+        """
         for record in self.records.active():
             job_id = record.job.spec.id
             place = self._place_of(record)
-            if record.job.spec.is_singleton:  # nobody has fenced it meanwhile: it has to end
+            if record.job.spec.is_singleton:  # It was not fenced in the meantime, so it must end.
                 continue
             if job_id in held or place is None or (living := self._parts.launcher.find(job_id)) is None:
                 continue
@@ -116,19 +120,19 @@ class Jobs:
             adopted.close()
 
     def places(self, held: Collection[str]) -> dict[str, tuple[NetworkState, int]]:
-        """Return the network and the user ids of the jobs that are held by the spawner."""
+        """Return the network state and UID base of each active job in `child_ids`."""
         found = {record.job.spec.id: self._place_of(record) for record in self.records.active()}
         return {job_id: place for job_id, place in found.items() if place is not None and job_id in held}
 
     def _place_of(self, record: Record) -> tuple[NetworkState, int] | None:
-        """Return what a job got for its life, from its record or, if it had just begun, from its launch's note."""
+        """Return a job's network state and UID base, from its launch record if the job record lacks them."""
         if record.network is not None:
             return record.network, record.uid_base
         note = self._parts.launcher.read_record(record.job.spec.id)
         return None if note is None else (note.network, note.uid_base)
 
     async def open(self, listing: Listing, leftovers: Iterable[str], *, is_new_boot: bool = False) -> None:
-        """Adopt the living, report the dead, remove what belongs to nobody, start what has to come back."""
+        """Adopt running jobs, record the end of dead ones, clean up `leftovers` and schedule restarts."""
         held = {child.id: child for child in listing.children if admission.is_job(child.id)}
         back: list[Record] = []
         for record in self.records.active():
@@ -147,7 +151,7 @@ class Jobs:
         self._is_open = True
 
     async def _come_back(self, records: list[Record]) -> None:
-        """Start the jobs that went down with the host, in order, each once the one before it is launched."""
+        """Start the jobs that went down with the host in order, each after the previous one has launched."""
         for record in records:
             run = self._runs.get(record.job.spec.id)
             if run is not None:
@@ -160,13 +164,13 @@ class Jobs:
                         await run.launched_or_ended.wait()
 
     async def _take_up(self, record: Record, child: Child | None, *, is_new_boot: bool) -> bool:
-        """Go on with one job; tell whether it has yet to be launched, its run is made then."""
+        """Recover one active job. Return True if it has a new `JobRun` that the caller must still start."""
         job, place = record.job, self._place_of(record)
         note = self._parts.launcher.read_record(job.spec.id)
         if child is not None and place is not None:
             try:
                 fds = await self._parts.spawner.take(job.spec.id)
-            except JobNotFound:  # it was being started, and has failed
+            except JobNotFound:  # The launch was in progress and has failed.
                 return await self._take_up(record, None, is_new_boot=is_new_boot)
             run = self._make_run(record.full_spec())
             run.adopt(fds, *place, is_waiting=child.state == "waiting")
@@ -185,9 +189,9 @@ class Jobs:
         return False
 
     async def _report_lost(self, job: Job, *, is_new_boot: bool) -> None:
-        """Record the end of a job that nobody has seen; one that had been told to end has just done so."""
-        why = "the machine went down" if is_new_boot else "it ended while neither hostd nor the spawner ran"
-        self.logs.say(job.spec.id, f"{why}: how it ended is unknown")
+        """Record the end of a job whose exit was not observed. A job that was stopping counts as stopped."""
+        why = "the machine went down" if is_new_boot else "the job ended while hostd and the spawner were down"
+        self.logs.say(job.spec.id, f"{why}; the exit status is unknown")
         is_stopped = job.status == "stopping"
         reason = "stopped" if is_stopped else "lost" if is_new_boot else "unknown"
         await self.records.change(
@@ -202,7 +206,7 @@ class Jobs:
         )
 
     async def _end_stranger(self, child: Child) -> None:
-        log.info("process %s belongs to no job: removed", child.id)
+        log.info("removing process %s, which belongs to no job", child.id)
         with contextlib.suppress(JobNotFound):
             if child.state != "exited":
                 await self._parts.spawner.kill(child.id)
@@ -211,16 +215,16 @@ class Jobs:
             await undo(self._parts.launcher, child.id)
 
     def belongings(self, job_id: str) -> AdoptionInfo | None:
-        """Return what a new spawner has to know of a process; None if there is nothing to hand over."""
+        """Return what a new spawner needs to adopt a process, or `None` if it must not be adopted."""
         run = self._runs.get(job_id)
         return AdoptionInfo() if run is None else run.belongings()
 
     def on_exit(self, exited: Exited) -> None:
-        """Pass on that a process of the spawner has ended."""
+        """Forward the exit of a process to its job."""
         if run := self._runs.get(exited.id):
             run.on_exit(exited)
 
-    # one job's life, and what follows
+    # Running and restarting
 
     def _make_run(self, spec: JobSpec) -> JobRun:
         run = self._runs[spec.id] = JobRun(self._parts, self._execs, spec)
@@ -249,7 +253,7 @@ class Jobs:
         if not has_to_restart(record):
             return None
         spec = msgspec.structs.replace(record.full_spec(), id=successor_id(record, secrets.token_hex(4)))
-        if spec.has_host_network and spec.env.get("HOST_IP") == record.job.host_ip:  # the address may have changed
+        if spec.has_host_network and spec.env.get("HOST_IP") == record.job.host_ip:  # The address may have changed.
             spec = msgspec.structs.replace(spec, env=spec.env | {"HOST_IP": self._parts.config.host_ip})
         await self._start(spec, predecessor=record, restarts=restarts_after(record))
         return self._runs.get(spec.id)
@@ -276,11 +280,11 @@ class Jobs:
             recorded.set_result(record.job)
             await self._live(run)
 
-        # its own task from the beginning: a client that goes away must not take a half recorded job with it
+        # Record in a separate task, so that cancelling the caller cannot leave a partly recorded job.
         self._group.create_task(record_and_live(self._make_run(spec)))
         return await asyncio.shield(recorded)
 
-    # what the API asks
+    # API operations
 
     def _check_open(self) -> None:
         if not self._is_open:
@@ -294,48 +298,53 @@ class Jobs:
         return [record.job for record in records if has_labels(record.job, labels)]
 
     async def start(self, spec: JobSpec) -> Job:
-        """Record a job and have it started; the same spec again is answered with the same job.
+        """Record a job and schedule its launch. Repeating the call with the same spec returns the same job.
 
         Raises:
-            Invalid, JobExists, Unavailable
+            Invalid: The spec is invalid.
+            JobExists: The ID is in use with a different spec.
+            Unavailable: The host is starting or shutting down, or the record cannot be saved.
         """
         self._check_open()
         admission.check(spec)
         if spec.is_singleton:
             await self._parts.registry.fence()
-        while spec.id in self._recording:  # somebody asks the same at the same time: answer when it is on disk
+        while spec.id in self._recording:  # Wait until a concurrent request for the same ID is on disk.
             await asyncio.wait({self._recording[spec.id]})
         if spec.id in self.records:
             known = self.records.get(spec.id)
             if known.full_spec() == spec:
                 return known.job
-            raise JobExists(f"job {spec.id} exists with another spec", hint="choose another id")
+            raise JobExists(f"job {spec.id} already exists with a different spec", hint="choose another ID")
         return await self._start(spec)
 
     def run_of(self, job_id: str) -> JobRun | None:
-        """Return the job's run if it has not ended. Raises `JobNotFound`."""
+        """Return the job's run, or `None` if the job has ended. Raises `JobNotFound`."""
         self.records.get(job_id)
         return self._runs.get(job_id)
 
     async def stop(self, job_id: str, *, is_waiting: bool = False) -> Job:
-        """Have a job end, without a successor; an ended one is fine."""
+        """Stop a job and prevent its restart. The job may already have ended.
+
+        Returns once the job is stopping, or with `is_waiting` once it has ended. Raises `JobNotFound`.
+        """
         run = self.run_of(job_id)
         if run is None:
             if has_to_restart(self.records.get(job_id)):
-                await self.records.change(job_id, None, record={"is_stop_asked": True})
+                await self.records.change(job_id, None, record={"is_stop_requested": True})
             return self.records.get(job_id).job
         run.ask_stop()
         await (run.ended if is_waiting else run.stopping_or_ended).wait()
         return self.records.get(job_id).job
 
     async def wait(self, job_id: str) -> Job:
-        """Return a job once it has ended."""
+        """Wait for a job to end and return it. Raises `JobNotFound`."""
         if run := self.run_of(job_id):
             await run.ended.wait()
         return self.records.get(job_id).job
 
     async def signal(self, job_id: str, number: int) -> None:
-        """Send a signal to a job's program. Raises `JobNotRunning`: it is not running."""
+        """Send a signal to a job's process. Raises `JobNotFound` or `JobNotRunning`."""
         job = self.records.get(job_id).job
         if job.status not in ("running", "stopping"):
             raise JobNotRunning(f"job {job_id} is {job.status}")
@@ -345,7 +354,7 @@ class Jobs:
             raise JobNotRunning(f"job {job_id} has ended") from None
 
     async def forget(self, job_id: str) -> None:
-        """Remove an ended job and its log. Raises `Conflict`: it has not ended."""
+        """Remove an ended job and its log. Raises `Conflict` if the job is still active."""
         job = self.records.get(job_id).job
         if job.status not in ENDED:
             raise Conflict(f"job {job_id} is {job.status}", hint="stop it first")
@@ -354,10 +363,10 @@ class Jobs:
         self.logs.remove(job_id)
         await self.records.remove([job_id])
 
-    # the host's own work
+    # Background tasks and shutdown
 
     async def sweep(self, leftovers: Callable[[], Iterable[str]]) -> None:
-        """Remove logs of nobody, and undo what an earlier undo could not, for ever."""
+        """Periodically remove orphaned logs and retry failed launch cleanups, until cancelled."""
         while True:
             await asyncio.sleep(SWEEP_S)
             for job_id in set(self.logs.names()):
@@ -368,30 +377,30 @@ class Jobs:
                     await undo(self._parts.launcher, job_id)
 
     async def watch_limits(self) -> None:
-        """Have each running job's log say which limits it meets, for ever; a part of them in each second."""
+        """Poll each job's limit events until cancelled. The jobs are spread evenly over the poll interval."""
         for turn in itertools.count():
             await asyncio.sleep(1)
             for run in list(self._runs.values())[turn % LOOK_S :: LOOK_S]:
                 run.look_at_limits()
 
     def met(self, job_id: str) -> LimitEvents:
-        """Return how often a job had met its limits when it was last looked at."""
+        """Return a job's limit event counts as of the last poll."""
         run = self._runs.get(job_id)
         return LimitEvents() if run is None else run.met
 
     async def forget_old(self, *, keep_count: int, keep_s: float) -> None:
-        """Remove what `to_forget` says, with the logs; `hostd.host.gc` says when."""
+        """Remove the jobs selected by `expired_job_ids`, and their logs."""
         gone = to_forget(self.records, now=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
         for job_id in gone:
             self.logs.remove(job_id)
         await self.records.remove(gone)
 
     def refuse_all(self, reason: str) -> None:
-        """Start and restart no job from now on; callers get `reason`."""
+        """Stop starting and restarting jobs. Further requests fail with `reason`."""
         self._is_closing, self._why_closed = True, reason
 
     async def stop_all(self) -> None:
-        """Stop every job, the youngest first; those that restart come back with the next start of hostd."""
+        """Stop all jobs, newest first. Jobs with a restart policy are resumed when hostd next starts."""
         self._is_closing = True
         turn = asyncio.Semaphore(_STOPS_AT_ONCE)
 

@@ -1,10 +1,9 @@
-"""One job from its record to its end: launch, release, watch, stop, clean up.
+"""The lifecycle of one job: launch, release, monitor, stop and clean up.
 
     pending -> starting -> running -> stopping -> done | crashed      (failed: never ran)
 
-`JobRun.live` is read top to bottom; each state is recorded before what follows from it is done. A
-restarted hostd makes a `JobRun` for every job that the spawner still holds and goes on in the
-middle. Made and kept by `jobs`; refuses nothing, because `admission` and the steps did.
+`JobRun.run` goes through these states in order, and records each one before acting on it. A restarted hostd creates a
+`JobRun` for every job that the spawner still tracks, and resumes from the recorded state.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ _KILLED = 128 + 9
 
 
 class JobRun:
-    """A job that has not ended."""
+    """Drives one active job to its end."""
 
     def __init__(self, parts: Parts, execs: Execs, spec: JobSpec) -> None:
         self.spec = spec
@@ -70,20 +69,20 @@ class JobRun:
         self._error: ErrorBody | None = None
         self._recording: asyncio.Future[None] | None = None
         self.met = LimitEvents()
-        """How often it had met its limits when `look_at_limits` was last called."""
+        """The counts as of the last call to `poll_limits`."""
         self._is_disk_full = False
         self._up: dict[int, bool] = {}
         self._health: asyncio.Queue[tuple[int, bool, str] | None] = asyncio.Queue()
 
     @property
     def _job(self) -> Job:
-        """The job as it is recorded now."""
+        """The job's current record."""
         return self._parts.records.get(self.spec.id).job
 
-    # what others tell it
+    # Commands and events
 
     def adopt(self, fds: Spawned, network: NetworkState, uid_base: int, *, is_waiting: bool) -> None:
-        """Go on with a process that the spawner held while hostd was away."""
+        """Take over a process that the spawner kept while hostd was down."""
         self._network, self._uid_base = network, uid_base
         self.met = self._parts.cgroups.limit_events(self.spec.id)
         self._launched, self._is_waiting, self._is_adopted = fds, is_waiting, True
@@ -92,14 +91,15 @@ class JobRun:
                 self._parts.registry.register_nowait(self.instance(index, port))
 
     def on_exit(self, exited: Exited) -> None:
-        """Take note that the process has ended."""
+        """Handle the exit of the job's process."""
         if not self._exited.done():
             self._exited.set_result(exited)
 
     def belongings(self) -> AdoptionInfo | None:
-        """Return what a new spawner has to know of our process; None if that waited for its start, and so is dead.
+        """Return what a new spawner needs to adopt the job's process.
 
-        Such a job is launched again: its program has not run.
+        Returns `None` if the process was still waiting for its release, because it then died with the old spawner. Its
+        command has not run, so the job is launched again.
         """
         if self._launched is None:
             return AdoptionInfo()
@@ -113,27 +113,30 @@ class JobRun:
         return AdoptionInfo(netns, self._uid_base, self._began_at, streams)
 
     def release(self) -> None:
-        """Let a job that waits for its first client begin."""
+        """Start a job that is waiting for its first client."""
         self._has_client.set()
 
     def ask_stop(self, *, is_final: bool = True, drain_s: float | None = None) -> None:
-        """Have the job deregistered, drained and ended, without a successor if `is_final`."""
+        """Request that the job is deregistered, drained and stopped.
+
+        `is_final` prevents a restart. `drain_s` can only shorten the job's drain timeout.
+        """
         self._is_final = self._is_final or is_final
         if drain_s is not None:
             self._drain_s = min(self._drain_s, drain_s)
         self._stop.set()
 
     def leave(self) -> None:
-        """Let go of the pipes; the job lives on without us."""
+        """Close hostd's ends of the job's pipes. The job keeps running."""
         if self.output is not None:
             self.output.close()
         if self.input is not None:
             self.input.close()
 
-    # its life
+    # Lifecycle
 
     async def live(self) -> None:
-        """Run the job to its end, which is recorded when this returns."""
+        """Run the job until its end has been recorded."""
         try:
             while True:
                 if self._launched is None and not await self._launch():
@@ -151,7 +154,7 @@ class JobRun:
             self.gone.set()
 
     async def _give_up_launch(self) -> None:
-        log.warning("job %s was waiting when the spawner died: it is launched again", self.spec.id)
+        log.warning("job %s was waiting when the spawner died: launching it again", self.spec.id)
         self.leave()
         await undo(self._parts.launcher, self.spec.id)
         self._launched = self._network = self.output = self.input = None
@@ -168,12 +171,15 @@ class JobRun:
                 return False
             self._launched, self._is_waiting = outcome.fds, outcome.is_waiting
             self._network, self._uid_base = outcome.network, outcome.uid_base
-        if self._is_waiting:  # it may wait for long; the others are recorded when they run, a moment later
+        if self._is_waiting:  # It may wait a long time. Other jobs are recorded as running a moment later.
             await self._parts.records.change(self.spec.id, None, record=self._record(), **self._place())
         return True
 
     async def _launch_unless_stopped(self) -> Launched | ServiceError | None:
-        """Take the launch steps; give up on one that takes long (a layer that does not come) when a stop is asked."""
+        """Run the launch steps, or return `None` if a stop was requested first.
+
+        A slow launch, such as a stalled layer download, is cancelled `_LAUNCH_GRACE_S` after a stop request.
+        """
         if self._stop.is_set():
             return None
         self._parts.records.note(self.spec.id, status="starting")
@@ -195,7 +201,7 @@ class JobRun:
             for _ in range(_SPAWNERS_LOST_MAX):
                 try:
                     return await self._parts.launcher.launch(self.spec)
-                except SpawnerUnavailable as error:  # it was killed, all is undone and nothing of the job has run
+                except SpawnerUnavailable as error:  # The launch was undone, and the command has not run.
                     log.warning("job %s: %s; launching it again", self.spec.id, error.message)
             return await self._parts.launcher.launch(self.spec)
         except ServiceError as error:
@@ -231,7 +237,7 @@ class JobRun:
         self.launched_or_ended.set()
 
     async def close_stdin(self) -> None:
-        """Have the spawner drop its write end as well, so that the job reads end of file."""
+        """Close the spawner's copy of stdin, so that the job reads end of file."""
         await self._parts.spawner.close_stdin(self.spec.id)
 
     async def _until_released(self) -> None:
@@ -248,15 +254,15 @@ class JobRun:
         await asyncio.wait({self._exited})
 
     async def _begin(self) -> None:
-        """Start the program if it waits, and record that the job runs."""
+        """Start the command if the process is waiting, and record the job as running."""
         if self._is_waiting:
             if self._stop.is_set() or self._exited.done() or not await self._start_program():
                 return
         elif self._is_adopted and self._job.status not in ("pending", "starting"):
-            return  # it was recorded then
+            return  # The previous hostd recorded the start.
         for name in self._parts.cgroups.unenforced(self.spec.resources):
             self._say(f"not enforced on this machine: {name}")
-        self._recording = self._parts.records.changing(  # a job may end sooner than the disk has this
+        self._recording = self._parts.records.changing(  # The job may end before this is saved.
             self.spec.id,
             "started",
             record=self._record(),
@@ -275,27 +281,27 @@ class JobRun:
             self._error = error.to_body()
             return False
         except JobNotFound:
-            return False  # it ended: `_exited` tells
+            return False  # The process has exited, and `_exited` will report it.
         return True
 
     def _service_ports(self) -> list[tuple[int, Port]]:
         return [(index, port) for index, port in enumerate(self.spec.ports) if port.service]
 
     def _on_late(self, reason: str) -> None:
-        """Kill it while it is served; the first reason is the one that it ends from."""
+        """Kill a job whose health check timed out. The first reason becomes its end reason."""
         if not self._killed_for and not self._exited.done():
             self._killed_for = reason
-            self._say("the job does not serve: killed")
+            self._say("killing the job because its health check keeps failing")
             self._serving.create_task(self._kill())
 
     async def _serve(self) -> None:
-        """Watch its ports, its limits and its orders until it has ended."""
+        """Run the health checks and handle stop requests until the process exits."""
         if self.spec.resources.is_batch:
             self._parts.cgroups.set_priority(self.spec.id, self.spec.resources)
         async with self._serving as group:
             tasks = [group.create_task(watch.run()) for watch in self._watches()]
             watching = [group.create_task(self._stop_when_asked(tasks)), *tasks]
-            if tasks:  # without ports there is no health
+            if tasks:  # A job without service ports has no health state.
                 group.create_task(self._tell_health())
             await self._until_exited()
             for task in watching:
@@ -304,7 +310,7 @@ class JobRun:
             self._health.put_nowait(None)
 
     async def _until_exited(self) -> None:
-        """Wait for the end; that it runs is written meanwhile, and if that fails it is a failure of ours."""
+        """Wait for the process to exit. Raises if saving the `running` state fails in the meantime."""
         if self._recording is not None:
             waits: set[asyncio.Future[Any]] = {self._exited, self._recording}
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
@@ -313,10 +319,10 @@ class JobRun:
         if not self._exited.done():
             await asyncio.wait({self._exited})
 
-    # health
+    # Health
 
     def instance(self, index: int, port: Port) -> Instance:
-        """Return how this job's port is announced."""
+        """Return the discovery instance for the job's port number `index`."""
         number = self._job.ports[index]
         return Instance(
             id=f"{self._parts.config.host_id}-{number}"
@@ -365,19 +371,19 @@ class JobRun:
         return self.spec.ports[index].target or self._job.ports[index]
 
     def _where_else(self) -> str:
-        """Say where the job listens, for the one who wonders why its port does not serve."""
+        """Return a message suffix that lists the job's listening addresses, to help diagnose a failing port."""
         if self.spec.has_host_network:
             return ""
         found = drain.addresses(self._job.pid)
-        return f"; the job listens on {', '.join(found[:5])}" if found else "; the job listens on no port"
+        return f"; the job listens on {', '.join(found[:5])}" if found else "; the job is not listening on any port"
 
-    # the end
+    # Stopping and cleanup
 
     async def _stop_when_asked(self, watches: list[asyncio.Task[None]]) -> None:
         await self._stop.wait()
         job = self._job
         was_running = job.status in ("running", "stopping")
-        record = {"is_stop_asked": self._is_final}
+        record = {"is_stop_requested": self._is_final}
         await self._parts.records.change(self.spec.id, "stopping", record=record, status="stopping", is_up=False)
         self.stopping_or_ended.set()
         for watch in watches:
@@ -386,7 +392,7 @@ class JobRun:
         was_up = [
             index
             for index, port in self._service_ports()
-            # who shares a port is connected to as long as it listens: it has to drain by itself
+            # A shared port receives connections for as long as the job listens, so the job must drain it itself.
             if port.protocol == "tcp" and not port.is_shared and self._up.get(index)
         ]
         numbers = [self._number_inside(index) for index in was_up]
@@ -399,7 +405,7 @@ class JobRun:
                 await self._parts.spawner.signal(self.spec.id, self.spec.stop_signal)
             done, _ = await asyncio.wait({self._exited}, timeout=self.spec.stop_grace_s)
             if not done:
-                self._say(f"still alive {self.spec.stop_grace_s:g} s after signal {self.spec.stop_signal}: killed")
+                self._say(f"still running {self.spec.stop_grace_s:g} s after signal {self.spec.stop_signal}: killed")
         await self._kill()
 
     async def _kill(self) -> None:
@@ -410,7 +416,7 @@ class JobRun:
             except JobNotFound:
                 return
             except OSError as error:
-                log.error("job %s does not die: %s; trying on", self.spec.id, error)
+                log.error("failed to kill job %s, will retry: %s", self.spec.id, error)
             await asyncio.wait({self._exited}, timeout=_KILLED_S)
 
     async def _deregister(self) -> None:
@@ -428,7 +434,7 @@ class JobRun:
                 async with asyncio.timeout(_OUTPUT_END_S):
                     await self.output.finished.wait()
             except TimeoutError:
-                log.warning("job %s ended, but somebody holds its output open", self.spec.id)
+                log.warning("job %s ended, but another process holds its output open", self.spec.id)
         self.look_at_limits()
         reason = self._end_reason(exited)
         self._say_end(exited, reason)
@@ -441,7 +447,7 @@ class JobRun:
         await self._end(status, exited, reason)
 
     def _end_reason(self, exited: Exited) -> str:
-        """Say why it ended: only a kill that the kernel counts as one for memory is an `oom`."""
+        """Return the job's end reason. A SIGKILL is `oom` only if the kernel also counted an OOM kill."""
         if self._error is not None:
             return "start-failed"
         if self._stop.is_set():
@@ -458,17 +464,17 @@ class JobRun:
 
     def _say_end(self, exited: Exited, reason: str) -> None:
         if reason == "oom":
-            self._say("the job was killed because its memory ran out")
+            self._say("the job was killed because it ran out of memory")
         elif exited.status is None:
-            self._say("ended, and nobody could see how: its exit status is unknown")
+            self._say("ended with an unknown exit status")
         elif exited.status != 0 and reason in ("signaled", "exited"):
             what = f"signal {exited.status - 128}" if exited.status > 128 else f"exit status {exited.status}"
             self._say(f"ended with {what}")
 
     def look_at_limits(self) -> None:
-        """Say in the log which limits the job has met since the last look; they are the kernel's, nothing else is done.
+        """Write to the job's log which limits it has hit since the last poll.
 
-        The program itself hears only that a fork or a write failed.
+        The kernel enforces the limits. The job itself only sees that a fork or a write failed.
         """
         met = self._parts.cgroups.limit_events(self.spec.id)
         kills = met.oom_kills - self.met.oom_kills
@@ -486,17 +492,18 @@ class JobRun:
         was_full, self._is_disk_full = self._is_disk_full, disk is not None and disk.is_full
         if self._is_disk_full and not was_full:
             size = f"{self.spec.resources.temp_disk_bytes // MIB} MiB"
-            self._say(f"its temp disk of {size} is full: writing outside of volumes fails (resources.temp_disk_bytes)")
+            self._say(f"the temp disk of {size} is full: writes outside volumes fail (resources.temp_disk_bytes)")
 
     async def _end(self, status: str, exited: Exited | None, reason: str) -> None:
-        """Give everything back, record the end, let the spawner forget."""
-        if self._recording is not None:  # `undo` takes the note away: without a record the job would begin again
+        """Release the job's resources, record its end and acknowledge the exit to the spawner."""
+        # `undo` removes the launch record. If the start were not saved first, a crash here would run the job twice.
+        if self._recording is not None:
             await self._recording
         await undo(self._parts.launcher, self.spec.id)
         await self._parts.records.change(
             self.spec.id,
             "ended",
-            record={"is_stop_asked": self._is_final},
+            record={"is_stop_requested": self._is_final},
             status=status,
             is_up=False,
             exit_status=None if exited is None or status == "failed" else exited.status,
@@ -518,8 +525,8 @@ class JobRun:
 
 
 async def undo(launcher: Launcher, job_id: str) -> None:
-    """Undo all launch steps; what fails is logged, and tried again by the sweep of `jobs`."""
+    """Undo all launch steps. A failure is logged, and `JobManager.sweep` retries it."""
     try:
         await launcher.undo(job_id)
     except (OSError, Internal) as error:
-        log.error("job %s left something behind, trying again later: %s", job_id, error)
+        log.error("failed to clean up job %s, will retry: %s", job_id, error)

@@ -1,7 +1,7 @@
-"""The jobs of this host: in memory for readers, on disk before anyone hears of a change (but for a full disk).
+"""The job records of this host, cached in memory and published as events.
 
-Every change goes through `change` (or `add`): the record is saved, then the event is published. The
-sequence of events grows by one each, also across restarts. Called by `jobs`, `lifecycle` and `api`.
+A change is saved before its event is published. The exception is a full disk, where the write is deferred. Event
+sequence numbers increase by one, also across restarts.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ _SEQUENCE = "event_sequence"
 
 
 def has_labels(job: Job, labels: Mapping[str, str]) -> bool:
-    """Tell whether a job has all of these labels."""
+    """Return whether the job has all of `labels`."""
     return labels.items() <= job.spec.labels.items()
 
 
 class Records:
-    """All records, the newest state of each."""
+    """The current record of each job."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -38,7 +38,7 @@ class Records:
         self._subscribers: set[asyncio.Queue[JobEvent | None]] = set()
 
     async def load(self) -> None:
-        """Read everything from the store."""
+        """Load all records from the store."""
         self._records = {record.job.spec.id: record for record in await self._store.records()}
         self._number = max((record.number for record in self._records.values()), default=0)
         self._sequence = int(await self._store.fact(_SEQUENCE, "0"))
@@ -50,20 +50,21 @@ class Records:
         return iter(list(self._records.values()))
 
     def get(self, job_id: str) -> Record:
-        """Return one record. Raises `JobNotFound`: there is none of that id."""
+        """Return a job's record. Raises `JobNotFound`."""
         try:
             return self._records[job_id]
         except KeyError:
-            raise JobNotFound(f"no job {job_id!r} on this host", hint="hostd ps --all lists them") from None
+            raise JobNotFound(f"no job {job_id!r} on this host", hint="list jobs with `hostd ps --all`") from None
 
     def active(self) -> list[Record]:
         """Return the records of jobs that have not ended."""
         return [record for record in self._records.values() if record.job.status not in ENDED]
 
     async def add(self, job: Job, *, predecessor: Record | None = None, restarts: int = 0) -> Record:
-        """Record a new job (in place of `predecessor`, whose successor it becomes), its secrets apart from it.
+        """Record a new job, optionally as the successor of `predecessor`. Secret contents are stored separately.
 
-        Raises `HostFull`, `Unavailable`: the disk refuses it; never for a successor: a full disk keeps nobody down.
+        Raises `HostFull` or `Unavailable` if the record cannot be saved. A successor's write is deferred instead, so
+        that a full disk does not prevent restarts.
         """
         self._number += 1
         root, order = job.spec.id, self._number
@@ -84,25 +85,26 @@ class Records:
         try:
             await asyncio.shield(self._save(changed, "created", job, is_patient=predecessor is not None))
         except Unavailable:
-            del self._records[job.spec.id]  # nobody was told of it
+            del self._records[job.spec.id]  # No event was published.
             raise
         return record
 
     async def change(
         self, job_id: str, kind: EventKind | None, *, record: Mapping[str, Any] | None = None, **job: Any
     ) -> None:
-        """Change fields of a job (and of its record), save, publish `kind` unless `None`.
+        """Update fields of a job and its record, save them, and publish an event unless `kind` is `None`.
 
-        A full disk is not in the way: what has happened to a job is true before it is written.
+        On a full disk the write is deferred, because the change has already happened.
         """
         await asyncio.shield(self.changing(job_id, kind, record=record, **job))
 
     def changing(
         self, job_id: str, kind: EventKind | None, *, record: Mapping[str, Any] | None = None, **job: Any
     ) -> asyncio.Future[None]:
-        """Do as `change` for who has something else to do meanwhile; done when it is saved and published.
+        """Like `change`, but do not wait for the write.
 
-        The future is not to be cancelled; wait for it as for any other thing that may fail.
+        The returned future completes when the change is saved and published. The caller must check its result and must
+        not cancel it.
         """
         old = self.get(job_id)
         new = msgspec.structs.replace(old, job=msgspec.structs.replace(old.job, **job), **(record or {}))
@@ -110,12 +112,12 @@ class Records:
         return self._save([new], kind, new.job, is_patient=True)
 
     def note(self, job_id: str, **job: Any) -> None:
-        """Change a job in memory only: what need not survive a restart."""
+        """Update a job in memory only. The change does not survive a restart."""
         old = self.get(job_id)
         self._records[job_id] = msgspec.structs.replace(old, job=msgspec.structs.replace(old.job, **job))
 
     async def remove(self, job_ids: Iterable[str]) -> None:
-        """Forget jobs."""
+        """Remove the records of jobs. Unknown IDs are ignored."""
         gone = [self._records.pop(job_id) for job_id in job_ids if job_id in self._records]
         if not gone:
             return
@@ -131,7 +133,7 @@ class Records:
         return self._then_publish(self._store.save(records, facts=self._facts(), is_patient=is_patient), events)
 
     def _then_publish(self, saving: asyncio.Future[None], events: list[JobEvent]) -> asyncio.Future[None]:
-        """Publish when it is on disk; a caller that is cancelled meanwhile (behind a shield) takes no event with it."""
+        """Publish `events` once the write succeeds, even if the shielded caller has been cancelled."""
 
         def publish(done: asyncio.Future[None]) -> None:
             if not done.cancelled() and done.exception() is None:
@@ -157,9 +159,9 @@ class Records:
                 queue.put_nowait(event)
 
     async def watch(self, labels: Mapping[str, str]) -> AsyncIterator[JobEvent]:
-        """Yield a `snapshot` of each job that has the labels, `current`, then every change; never ends.
+        """Yield a `snapshot` event per job that has `labels`, then `current`, then every change until cancelled.
 
-        Raises `Unavailable`: the watcher is so far behind that it must begin again.
+        Raises `Unavailable` if the watcher falls too far behind. It must then start a new watch.
         """
         queue: asyncio.Queue[JobEvent | None] = asyncio.Queue()
         self._subscribers.add(queue)
@@ -172,7 +174,7 @@ class Records:
             while True:
                 event = await queue.get()
                 if event is None:
-                    raise Unavailable("this watch is too far behind", hint="watch again from the snapshot")
+                    raise Unavailable("this watch is too far behind", hint="start a new watch")
                 if event.job is not None and has_labels(event.job, labels):
                     yield event
         finally:
@@ -180,5 +182,5 @@ class Records:
 
 
 def lost(message: str) -> ErrorBody:
-    """Say why a job ended without an exit status."""
+    """Return the error for a job that ended without an exit status."""
     return ErrorBody(code="job_lost", family="unavailable", message=message, retry=True)

@@ -1,8 +1,4 @@
-"""Take over what lives: after a start of hostd, and with a new spawner when the old one has died.
-
-`open` makes the kernel, the records and the spawner agree; from then on `run` passes on which processes have ended.
-A task of `hostd.daemon`.
-"""
+"""Recover running jobs after hostd restarts or the spawner dies."""
 
 from __future__ import annotations
 
@@ -26,7 +22,7 @@ _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 class Takeover:
-    """What is there already when hostd or its spawner begins."""
+    """Reconciles state at startup, then dispatches process exits and replaces the spawner if it dies."""
 
     def __init__(self, parts: Parts, jobs: Jobs, execs: Execs) -> None:
         self._parts = parts
@@ -34,7 +30,7 @@ class Takeover:
         self._execs = execs
 
     async def open(self) -> None:
-        """Make the kernel, the records and the spawner agree, and have the jobs go on."""
+        """Reconcile the kernel's state, the records and the spawner, and resume the jobs."""
         parts = self._parts
         for job_id in parts.cgroups.list():
             parts.cgroups.thaw(job_id)  # hostd may have been killed while it copied a volume
@@ -54,7 +50,7 @@ class Takeover:
         await parts.store.save(facts={"boot_id": boot_id}, is_patient=True)
 
     def _hold(self, listing: Listing) -> None:
-        """Keep user ids, disks and volumes for those who have them."""
+        """Reserve the UID ranges, disks and volumes of existing jobs."""
         records, ranges = self._parts.records, self._parts.launcher.users
         for child in listing.children:
             if is_exec(child.id):
@@ -69,12 +65,12 @@ class Takeover:
             ranges.reserve(record.job.spec.id, record.uid_base)
 
     def leftovers(self) -> Iterable[str]:
-        """Return the ids that have something in the kernel or on disk and are no living job's."""
+        """Return the IDs that own a cgroup or files but have no active job."""
         active = {record.job.spec.id for record in self._parts.records.active()}
         return [*(set(self._parts.cgroups.list()) - active), *self._parts.files.orphans(active)]
 
     async def run(self) -> None:
-        """Pass on every end of a process, for ever."""
+        """Dispatch process exits until cancelled. Raises `SpawnerUnavailable` if no spawner can be started."""
         spawner = self._parts.spawner
         spawner.is_supervised = True
         while True:
@@ -88,17 +84,17 @@ class Takeover:
                 await self._revive_spawner()
 
     async def _revive_spawner(self) -> None:
-        """Have a new spawner go on where the one that died left off. Raises `SpawnerUnavailable`."""
+        """Start a new spawner that adopts the dead one's children. Raises `SpawnerUnavailable`."""
         spawner = self._parts.spawner
         self._parts.network.discard_pool()
-        log.warning("the spawner %d died; what it started lives on and gets a new one", spawner.pid)
+        log.warning("the spawner (pid %d) died; starting a new one to adopt its jobs", spawner.pid)
         for pause_s in _REVIVE_PAUSES_S:
             await asyncio.sleep(pause_s)
             try:
                 await spawner.reopen(self._jobs.belongings)
                 break
             except (ServiceError, OSError) as error:
-                log.error("no new spawner: %s", error)
+                log.error("failed to start a new spawner: %s", error)
         else:
-            raise SpawnerUnavailable("the spawner died, and none can be started in its place")
-        log.warning("the spawner is %d now", spawner.pid)
+            raise SpawnerUnavailable("the spawner died and could not be restarted")
+        log.warning("started a new spawner (pid %d)", spawner.pid)

@@ -1,10 +1,10 @@
-"""hostd's memory on disk: one SQLite file with a record per job and a few facts about the host.
+"""Persist job records and host metadata in one SQLite file.
 
-WAL with `synchronous=FULL`: when `save` returns, the record survives a power cut, so it is written
-before anything is done about it. What is asked to be saved while a write is under way goes into the next one, together.
-A fact that the disk does not take (it is full) is owed: kept, and written as soon
-as that works, for what has happened has happened. All disk work happens in one thread, in the order of the calls.
-Called by `records` and `daemon`; it knows nothing of what the records mean.
+The database uses WAL mode with `synchronous=FULL`, so a completed `save` survives power loss. All disk access happens
+on one thread, in call order. Saves that arrive during a write are batched into the next transaction.
+
+A save that describes something that has already happened can be deferred. If the disk is full, it is kept in memory and
+retried until it succeeds.
 """
 
 from __future__ import annotations
@@ -34,19 +34,24 @@ RETRY_S = 1.0
 _LOG_BYTES = 1024 * 1024
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS jobs (id TEXT PRIMARY KEY, number INTEGER NOT NULL, record BLOB NOT NULL) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS facts (name TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS metadata (name TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
 """
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
-    """A job with what only hostd needs to know of it.
+    """A job and hostd's private state for it.
 
-    `number` is the order of creation. `network` is set once the job was launched, and so is
-    `uid_base`, what the host calls its uid 0 (0 = it has no user namespace). `is_stop_asked`
-    means that a caller wants it gone, so no successor follows. `restarts` counts the quick restarts
-    that led to this job, `root` is the id of the first of that chain, `successor` of the next, `order` the first one's
-    number: where the chain stands when all jobs come back. What the spec's secrets contain is in
-    `secrets` alone: `job` is what may be shown.
+    Attributes:
+        job: The job as clients see it, without the contents of its secrets.
+        number: The position in creation order.
+        network: Set once the job has been launched.
+        uid_base: The host UID of the job's UID 0, set at launch. 0 if the job has no user namespace.
+        is_stop_requested: A client stopped the job, so it must not be restarted.
+        restarts: The number of consecutive quick restarts that led to this job.
+        root: The ID of the first job in the restart chain.
+        successor: The ID of the next job in the restart chain.
+        order: The `number` of the first job in the restart chain. Jobs are resumed in this order.
+        secrets: The spec's secrets with their contents.
     """
 
     job: Job
@@ -61,13 +66,13 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     secrets: tuple[SecretFile, ...] = ()
 
     def full_spec(self) -> JobSpec:
-        """Return the spec as it was asked for, to start the job with or to compare another one."""
+        """Return the spec as it was submitted, including the contents of its secrets."""
         return msgspec.structs.replace(self.job.spec, secrets=self.secrets)
 
 
 @dataclass
 class _Rows:
-    """What is to be written: jobs by id (`None`: removed) and facts by name."""
+    """Rows to write: jobs by ID, where `None` deletes the job, and metadata by name."""
 
     jobs: dict[str, tuple[int, bytes] | None] = field(default_factory=dict)
     facts: dict[str, str] = field(default_factory=dict)
@@ -81,7 +86,7 @@ class _Rows:
 
 @dataclass
 class _Save:
-    """One call of `save` that has yet to be written."""
+    """A call to `save` that has not been written yet."""
 
     rows: _Rows
     is_patient: bool
@@ -89,7 +94,7 @@ class _Save:
 
 
 class Store:
-    """One open database; `open` makes it."""
+    """The job database. Call `open` before using it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -120,11 +125,11 @@ class Store:
             database = _open_checked(self.path)
         self._database = database
         self.path.chmod(0o600)
-        with contextlib.suppress(sqlite3.OperationalError):  # a full disk: each save takes longer, that is all
+        with contextlib.suppress(sqlite3.OperationalError):  # On a full disk, saves are merely slower.
             _grow_log(database)
 
     async def close(self) -> None:
-        """Finish what is under way and close the file."""
+        """Finish pending writes and close the file."""
         if self._timer is not None:
             self._timer.cancel()
 
@@ -160,12 +165,19 @@ class Store:
         assert self._database is not None, "the store is not open"
         return self._database
 
-    def save(self, records: Iterable[Record] = (), facts: dict[str, str] | None = None,
-                   removed: Iterable[str] = (), *, is_patient: bool = False) -> asyncio.Future[None]:  # fmt: skip
-        """Write records and facts and remove jobs, all or nothing; done when it is safe, cancelled or not.
+    def save(
+        self,
+        records: Iterable[Record] = (),
+        facts: dict[str, str] | None = None,
+        removed: Iterable[str] = (),
+        *,
+        is_patient: bool = False,
+    ) -> asyncio.Future[None]:
+        """Write records and metadata and delete the jobs in `removed`, in one transaction.
 
-        With `is_patient` a refusal is logged, and what was to be written is tried again until it is. Raises `HostFull`,
-        `Unavailable`: the disk refused, and it was not `is_patient`.
+        The returned future completes when the write is durable. Cancelling it does not cancel the write. It raises
+        `HostFull` or `Unavailable` if the write fails. With `may_defer`, an operational error such as a full disk is
+        logged instead: the future completes, and the write is retried until it succeeds.
         """
         jobs: dict[str, tuple[int, bytes] | None] = dict.fromkeys(removed)
         jobs |= {record.job.spec.id: (record.number, msgspec.msgpack.encode(record)) for record in records}
@@ -176,9 +188,9 @@ class Store:
         return asked.done
 
     def _write_waiting(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Write all that waits; if it cannot be written together, one after the other, so that each has its answer."""
+        """Write all queued saves together. If that fails, write them one by one so that each gets its own result."""
         saves = [self._waiting.popleft() for _ in range(len(self._waiting))]
-        if not saves:  # an earlier turn took it along
+        if not saves:  # An earlier batch included this save.
             return
         answers: list[tuple[_Save, BaseException | None]]
         try:
@@ -187,13 +199,13 @@ class Store:
                 together |= save.rows
             self._write(together)
             answers = [(save, None) for save in saves]
-        except Exception:  # noqa: BLE001 — whatever it was, each is told what became of it alone
+        except Exception:  # noqa: BLE001 - the retry reports errors per save
             answers = [(save, self._write_alone(save, loop)) for save in saves]
-        with contextlib.suppress(RuntimeError):  # the loop is gone, and with it all who waited
+        with contextlib.suppress(RuntimeError):  # The event loop is closed, so there are no waiters.
             loop.call_soon_threadsafe(_tell, answers)
 
     def _write_alone(self, save: _Save, loop: asyncio.AbstractEventLoop) -> BaseException | None:
-        """Write one; return why not, unless it can wait."""
+        """Write one save. Return its error, or `None` if it succeeded or was deferred."""
         try:
             self._write(save.rows)
         except sqlite3.Error as error:
@@ -202,15 +214,15 @@ class Store:
                 refusal.__cause__ = error
                 return refusal
             if not self._owed:
-                log.error("%s: %s; trying on, jobs are not touched by it", self.path, error)
+                log.error("%s: %s; will retry, running jobs are not affected", self.path, error)
             self._owed |= save.rows
             loop.call_soon_threadsafe(self._try_later)
-        except Exception as error:  # noqa: BLE001 — it is raised where it was asked for
+        except Exception as error:  # noqa: BLE001 - raised to the caller of `save`
             return error
         return None
 
     def _write(self, rows: _Rows) -> None:
-        """Write in one transaction, with all that is owed."""
+        """Write `rows` and all deferred rows in one transaction."""
         everything = self._owed | rows
         if not everything:
             return
@@ -220,7 +232,7 @@ class Store:
         database.execute("BEGIN")
         try:
             database.executemany("INSERT OR REPLACE INTO jobs VALUES (?, ?, ?)", saved)
-            database.executemany("INSERT OR REPLACE INTO facts VALUES (?, ?)", everything.facts.items())
+            database.executemany("INSERT OR REPLACE INTO metadata VALUES (?, ?)", everything.facts.items())
             database.executemany("DELETE FROM jobs WHERE id = ?", gone)
             database.execute("COMMIT")
         except sqlite3.Error:
@@ -228,7 +240,7 @@ class Store:
                 database.execute("ROLLBACK")
             raise
         if self._owed:
-            log.info("%s takes writes again", self.path)
+            log.info("%s is writable again", self.path)
             self._owed = _Rows()
 
     def _try_later(self) -> None:
@@ -241,7 +253,7 @@ class Store:
             self.save(is_patient=True)
 
     async def records(self) -> list[Record]:
-        """Return all records in order of creation; one that this version cannot read is reported and left out."""
+        """Return all records in creation order. Records that cannot be decoded are logged and skipped."""
         rows = await self._call(
             lambda: self._open_database().execute("SELECT id, record FROM jobs ORDER BY number").fetchall()
         )
@@ -250,12 +262,13 @@ class Store:
             try:
                 found.append(msgspec.msgpack.decode(blob, type=Record))
             except msgspec.MsgspecError as error:
-                log.error("record of job %s cannot be read, it counts as unknown: %s", job_id, error)
+                log.error("ignoring the unreadable record of job %s: %s", job_id, error)
         return found
 
     async def fact(self, name: str, default: str = "") -> str:
+        """Return a metadata value, or `default` if it is not set."""
         row = await self._call(
-            lambda: self._open_database().execute("SELECT value FROM facts WHERE name = ?", (name,)).fetchone()
+            lambda: self._open_database().execute("SELECT value FROM metadata WHERE name = ?", (name,)).fetchone()
         )
         return default if row is None else str(row[0])
 
@@ -299,9 +312,9 @@ def _set_aside(path: Path) -> Path:
 
 
 def _tell(answers: list[tuple[_Save, BaseException | None]]) -> None:
-    """Answer those who asked, in the order in which they did."""
+    """Complete the futures of the saves, in call order."""
     for save, error in answers:
-        if save.done.done():  # nobody waits any more
+        if save.done.done():  # The caller cancelled it.
             continue
         if error is None:
             save.done.set_result(None)
@@ -310,16 +323,15 @@ def _tell(answers: list[tuple[_Save, BaseException | None]]) -> None:
 
 
 def _grow_log(database: sqlite3.Connection) -> None:
-    """Make the write-ahead log as large as it gets: it is written from its begin again and again.
+    """Grow the WAL file to its full size, so that later writes only overwrite it.
 
-    A write that makes a file longer has the file system write its journal as well before it is safe: three times as
-    slow, for each save until then.
+    A write that extends a file must also commit the file system's journal, which makes a save three times slower.
     """
     (page_bytes,) = database.execute("PRAGMA page_size").fetchone()
     database.execute(f"PRAGMA wal_autocheckpoint={_LOG_BYTES // page_bytes}")
-    database.execute("DROP TABLE IF EXISTS room")  # of a hostd that was killed just here
-    database.execute("CREATE TABLE room (bytes BLOB)")
-    database.execute("INSERT INTO room VALUES (zeroblob(?))", (_LOG_BYTES,))
-    database.execute("DROP TABLE room")
+    database.execute("DROP TABLE IF EXISTS padding")  # left behind if hostd was killed here
+    database.execute("CREATE TABLE padding (bytes BLOB)")
+    database.execute("INSERT INTO padding VALUES (zeroblob(?))", (_LOG_BYTES,))
+    database.execute("DROP TABLE padding")
     database.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
     database.execute("PRAGMA shrink_memory")

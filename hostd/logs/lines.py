@@ -1,8 +1,7 @@
-"""Make whole lines of a log's pieces, a block of many at a time; pure: pieces come from disk or from afar.
+"""Assemble log fragments into lines. This module does no I/O, so clients can use it too.
 
-A piece is what lies on the disk in one stretch, or a word about what does not (`segments` names the kinds). Streams may
-be interleaved in the middle of lines; a line up to `LINE_BYTES_MAX` comes whole, a longer one in parts of that size.
-Used by `reader` and, on the other side of the API, by `cli.log`.
+Streams may interleave in the middle of a line. A line of up to `LINE_BYTES_MAX` is returned whole, and a longer one is
+split into parts of that size.
 """
 
 from __future__ import annotations
@@ -13,14 +12,14 @@ from typing import NamedTuple
 from hostd.logs.segments import CARRIED, GONE, MIDLINE, NEWLINE, OUTPUT, PASSED
 
 LINE_BYTES_MAX = 1024 * 1024
-"""A longer line is handed out in pieces of this size."""
+"""Longer lines are split into parts of this size."""
 
 
 class Piece(NamedTuple):
-    """Bytes of one stream in one stretch; or a word.
+    """A contiguous range of one stream's bytes, or a marker.
 
-    Kind `GONE`: there are none from `start` to `end` any more. `CARRIED`: these came before, of a line that has not
-    ended. `PASSED`: so many (`end` - `start`) came before of a line whose begin is gone; `MIDLINE`: who knows how many.
+    `start` and `end` are log positions, and `at` is in seconds since the epoch. `hostd.logs.segments` defines the
+    kinds.
     """
 
     stream: int
@@ -32,7 +31,7 @@ class Piece(NamedTuple):
 
 
 class Block(NamedTuple):
-    """Whole lines of one stream and time, each with its newline; or a part, without one, of a line that is too long."""
+    """Complete lines with the same stream and timestamp, or one part of an overlong line, without a newline."""
 
     stream: int
     at: float
@@ -41,15 +40,15 @@ class Block(NamedTuple):
 
 
 class Joiner:
-    """Takes pieces in order and hands out blocks; keeps the unfinished lines of three streams."""
+    """Turns a sequence of fragments into blocks of lines, buffering each stream's unfinished line."""
 
     def __init__(self) -> None:
         self._carried: dict[int, list[bytes]] = {}
         self._carried_bytes: dict[int, int] = {}
-        self._fragments: dict[int, int] = {}  # bytes passed over of a line whose begin is gone
+        self._fragments: dict[int, int] = {}  # Per stream, the bytes skipped of a line whose start was dropped.
 
     def take(self, piece: Piece) -> Iterator[Block]:
-        """Yield the lines that a piece ends."""
+        """Yield the lines that `fragment` completes. Fragments must be fed in order."""
         if piece.kind in (OUTPUT, NEWLINE):
             data = self._past_fragment(piece.stream, piece.data) if self._fragments else piece.data
             if data:
@@ -79,7 +78,7 @@ class Joiner:
         return b""
 
     def _whole(self, piece: Piece, data: bytes) -> Iterator[Block]:
-        """Yield the lines that a piece ends, and keep the rest for the next."""
+        """Yield the complete lines in `data`, and buffer the rest."""
         stream, at, end = piece.stream, piece.at, piece.end
         if stream in self._carried:
             if b"\n" not in data and self._carried_bytes[stream] + len(data) <= LINE_BYTES_MAX:
@@ -87,7 +86,7 @@ class Joiner:
                 return
             data = b"".join([*self._carried.pop(stream), data])
         while (data.find(b"\n", 0, LINE_BYTES_MAX + 1)) < 0 and len(data) > LINE_BYTES_MAX:
-            # it takes the byte after it to know that no newline follows: that byte is ours, and so is the position
+            # Only the next byte shows that no newline follows, so the block's position includes that byte.
             yield Block(stream, at, end - len(data) + LINE_BYTES_MAX + 1, data[:LINE_BYTES_MAX])
             data = data[LINE_BYTES_MAX:]
         whole = data.rfind(b"\n") + 1

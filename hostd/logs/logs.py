@@ -1,7 +1,4 @@
-"""All job logs of this host: who writes which, who reads from where, who follows.
-
-Writing is `joblog`'s, reading `reader`'s, the files are `segments`'. Called by `lifecycle`, `jobs`, `api`, `attach`.
-"""
+"""Open, read, follow and remove the job logs of this host."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ T = TypeVar("T")
 
 
 class Logs:
-    """All logs of this host."""
+    """The job logs under `root`, with one directory per job."""
 
     def __init__(self, root: Path, *, segment_bytes: int = SEGMENT_BYTES) -> None:
         self.root = root
@@ -27,32 +24,32 @@ class Logs:
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
 
     def folder(self, job_id: str) -> Path:
-        """Return where the job's log is."""
+        """Return the directory of a job's log."""
         return self.root / job_id
 
     def open(self, job_id: str) -> JobLog:
-        """Return the job's log for appending; the same object for everyone."""
+        """Open a job's log for appending. All callers share one `JobLog` per job."""
         found = self._open.get(job_id)
         if found is None or found.is_ended:
             found = self._open[job_id] = JobLog(self.folder(job_id), segment_bytes=self.segment_bytes)
         return found
 
     def opened(self, job_id: str) -> JobLog | None:
-        """Return a log that is open for appending, as a living job's is."""
+        """Return a job's log if it is open for appending."""
         return self._open.get(job_id)
 
     def position(self, job_id: str) -> int:
-        """Return the position of the next byte of a log that is open; beyond all others if it is not."""
+        """Return the position of the next byte of an open log, or a position beyond any log if it is not open."""
         found = self._open.get(job_id)
         return 2**62 if found is None else found.position
 
     def end(self, job_id: str) -> None:
-        """End a job's log; followers finish."""
+        """End a job's log, which also ends its followers."""
         if found := self._open.pop(job_id, None):
             found.end()
 
     def say(self, job_id: str, text: str) -> None:
-        """Add a line of hostd's own to a log, open or not."""
+        """Append a message from hostd to a job's log, whether or not the log is open."""
         if found := self._open.get(job_id):
             found.say(text)
             return
@@ -65,11 +62,11 @@ class Logs:
         shutil.rmtree(self.folder(job_id), ignore_errors=True)
 
     def names(self) -> list[str]:
-        """Return the ids that have a log."""
+        """Return the IDs of the jobs that have a log."""
         return sorted(path.name for path in self.root.iterdir() if path.is_dir())
 
     def close(self) -> None:
-        """Close all files; nothing is ended, a later hostd goes on."""
+        """Close all files without ending the logs, so that the next hostd can continue them."""
         for found in self._open.values():
             found.close()
         self._open.clear()
@@ -77,7 +74,15 @@ class Logs:
     def start(
         self, job_id: str, *, since: int = 0, at: float = 0.0, lines: int | None = None, stream: int | None = None
     ) -> int:
-        """Return where to begin for the last `lines` lines (all if `None`) after position `since` and time `at`."""
+        """Return the position at which to start reading. The latest of the given bounds applies.
+
+        Args:
+            job_id: The job.
+            since: A log position.
+            at: A time in seconds since the epoch, or 0 for no bound.
+            lines: The number of lines from the end, or `None` for all.
+            stream: Count only this stream's lines.
+        """
         folder = self.folder(job_id)
         if at > 0:
             since = max(since, start_at_time(folder, at))
@@ -86,19 +91,19 @@ class Logs:
         return since
 
     def reader(self, job_id: str, labels: Mapping[str, str], *, since: int = 0, at: float = 0.0,
-               lines: int | None = None, stream: int | None = None) -> Reader:  # fmt: skip
-        """Return a reader that begins at `start`."""
+               lines: int | None = None, stream: int | None = None) -> Reader:
+        """Return a line reader that starts at `start_position`."""
         begin = self.start(job_id, since=since, at=at, lines=lines, stream=stream)
         return Reader(self.folder(job_id), job_id, labels, since=begin)
 
     async def follow(self, job_id: str, read: Callable[[], T]) -> AsyncIterator[T]:
-        """Yield what `read` returns, as long as it is something, until the job's log ends."""
+        """Yield the non-empty results of `read`, waiting for new output between them, until the log ends."""
         while True:
             current = self._open.get(job_id)
             changed = None if current is None else current.changed
             while found := read():
                 yield found
-                await asyncio.sleep(0)  # a job that prints faster than we read must not keep the loop
+                await asyncio.sleep(0)  # A job that writes faster than we read must not starve the event loop.
             if current is None or changed is None or current.is_ended:
                 return
             await changed.wait()

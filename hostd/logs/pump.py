@@ -1,9 +1,9 @@
-"""Move bytes between a job's pipes (or terminal) and its log and attached clients.
+"""Move bytes between a job's pipes or terminal, its log and attached clients.
 
-`Output` has the log take what the job prints (the bytes of a pipe go straight to the disk, see `joblog`) and hands it
-to whoever is attached; a client that cannot keep up holds the job back rather than losing bytes. Each pipe has its
-turn, and no more than a MiB in it, so that a flood keeps nobody else waiting. `Input` writes to the job's stdin. Both
-own their file descriptors. Made by `lifecycle`, used by `attach`.
+`Output` passes the job's output to its log and to subscribers. A slow subscriber applies backpressure to the job
+instead
+of losing bytes. At most 1 MiB is read from a pipe per event loop iteration, so that one job cannot starve the others.
+`Input` writes to the job's stdin. Both classes own their file descriptors.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from hostd.runtime.spawner.messages import Spawned
 _READ_BYTES = 256 * 1024
 _LISTENER_BYTES_MAX = 4 * 1024 * 1024
 _PIPE_BYTES = 256 * 1024
-"""What a job can print while nobody reads, as when hostd is being replaced; and a larger chunk is a cheaper one."""
+"""How much a job can write while hostd is down, such as during an update. Larger reads are also cheaper."""
 _TTY_END_OF_FILE = b"\x04"
 
 
 class Listener:
-    """What one attached client has yet to get."""
+    """The queue of output for one attached client. Iterating yields (stream, data)."""
 
     def __init__(self, output: Output) -> None:
         self._output = output
@@ -39,12 +39,12 @@ class Listener:
         self.bytes_waiting = 0
 
     def put(self, stream: int, data: bytes) -> None:
-        """Add what a stream brought; no bytes mean that the stream has ended."""
+        """Queue output from a stream. Empty `data` marks the end of that stream."""
         self.bytes_waiting += len(data)
         self._queue.put_nowait((stream, data))
 
     def end(self) -> None:
-        """Say that nothing more will come."""
+        """Mark the end of all output."""
         self._queue.put_nowait(None)
 
     async def __aiter__(self) -> AsyncIterator[tuple[int, bytes]]:
@@ -67,10 +67,10 @@ class Output:
         self.finished = asyncio.Event()
         for fd, stream in ((fds.stdout_fd, STDOUT), (fds.stderr_fd, STDERR), (fds.pty_fd, STDOUT)):
             if fd >= 0:
-                # the terminal's fd is Input's too: each closes its own
+                # `Input` owns the terminal's descriptor, so use a duplicate.
                 own = os.dup(fd) if fd == fds.pty_fd else fd
                 os.set_blocking(own, False)
-                with contextlib.suppress(OSError):  # a terminal; or too many large pipes, then it stays as it is
+                with contextlib.suppress(OSError):  # Fails for a terminal, or over the pipe buffer quota.
                     fcntl.fcntl(own, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
                 self._open[own] = stream
         self._loop = asyncio.get_running_loop()
@@ -89,7 +89,7 @@ class Output:
         except BlockingIOError:
             return
         except OSError as error:
-            if error.errno != errno.EIO:  # EIO: the last process left the terminal
+            if error.errno != errno.EIO:  # EIO means that the last process closed the terminal.
                 raise
             count, data = 0, b""
         if not count:
@@ -126,7 +126,7 @@ class Output:
                 self._loop.remove_reader(fd)
 
     def resume(self) -> None:
-        """Read on if every client has caught up."""
+        """Resume reading if all subscribers have caught up."""
         if not self._is_paused:
             return
         if not self._may_pause or all(
@@ -137,18 +137,18 @@ class Output:
                 self._loop.add_reader(fd, self._read, fd)
 
     def fds(self) -> dict[str, int]:
-        """Return what is open by the spawner's names; a terminal is `Input`'s to name."""
+        """Return the open pipes, keyed by the spawner's stream names. `Input.fds` reports the terminal."""
         names = {STDOUT: "stdout", STDERR: "stderr"}
         return {} if self._has_tty else {names[stream]: fd for fd, stream in self._open.items()}
 
     def finish(self) -> None:
-        """Read what is left without regard to slow clients: the job has ended, so it is at most what its pipes hold."""
+        """Disable backpressure after the job has ended. The remaining output is bounded by the pipe size."""
         self._may_pause = False
         self.resume()
 
     @contextmanager
     def listen(self) -> Iterator[Listener]:
-        """Hand everything that is read from now on to a listener."""
+        """Subscribe to all further output for the duration of the context."""
         listener = Listener(self)
         if self.finished.is_set():
             listener.end()
@@ -160,7 +160,7 @@ class Output:
             self.resume()
 
     def close(self) -> None:
-        """Stop reading; what is unread stays in the pipes for the next hostd."""
+        """Stop reading. Unread output stays in the pipes for the next hostd."""
         for fd in self._open:
             self._loop.remove_reader(fd)
             os.close(fd)
@@ -171,7 +171,7 @@ class Output:
 
 
 class Input:
-    """Writes a job's stdin: a pipe, or its terminal."""
+    """Writes to a job's stdin, which is a pipe or a terminal."""
 
     def __init__(self, fds: Spawned) -> None:
         self._has_tty = fds.pty_fd >= 0
@@ -185,13 +185,13 @@ class Input:
         return self._fd >= 0
 
     def fds(self) -> dict[str, int]:
-        """Return what is open by the spawner's names."""
+        """Return the descriptor if it is open, keyed by the spawner's stream name."""
         return {"pty" if self._has_tty else "stdin": self._fd} if self.is_open else {}
 
     async def write(self, data: bytes) -> None:
-        """Write all of it, waiting for the job to read; a job that has closed its stdin swallows the rest.
+        """Write all of `data`, waiting for the job to read it. If the job closed its stdin, discard the rest.
 
-        Raises `JobNotRunning`: the job has no stdin, or it was ended.
+        Raises `JobNotRunning` if the job has no stdin or `end` has closed it.
         """
         async with self._turn:
             rest = memoryview(data)
@@ -223,7 +223,7 @@ class Input:
             loop.remove_writer(fd)
 
     async def end(self) -> bool:
-        """End the job's stdin; return whether a pipe was closed (a terminal gets its end-of-file character)."""
+        """Signal end of file, and return whether a pipe was closed. A terminal gets its EOF character instead."""
         if self._has_tty:
             with contextlib.suppress(Conflict):
                 await self.write(_TTY_END_OF_FILE)
@@ -234,13 +234,13 @@ class Input:
         return was_open
 
     def resize(self, rows: int, columns: int) -> None:
-        """Tell the terminal its size; a job without one does not care."""
+        """Set the terminal's size. Does nothing if the job has no terminal."""
         if self._has_tty and self._fd >= 0:
             with contextlib.suppress(termios.error, OSError):
                 termios.tcsetwinsize(self._fd, (rows, columns))
 
     def close(self) -> None:
-        """Close our end."""
+        """Close hostd's descriptor."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1

@@ -1,14 +1,14 @@
-"""A job's log as it lies on the disk, for who makes lines of it himself (`lines`): the kernel sends it, not we.
+"""Stream raw log segments. The client splits them into lines with `hostd.logs.lines`.
 
-A stream of frames, one for each piece; all numbers are big-endian:
+Long fragments are sent by the kernel directly from the file. Each fragment is one frame, with big-endian numbers:
 
-    kind (1 byte, as in `segments`), stream (1), 2 bytes of 0, length (4), position after it (8), time in us (8)
-    the bytes; of a word (`GONE`, `PASSED`, `MIDLINE`) the position at which it begins (8)
-    how many of these bytes there are (4)
+    header     kind (1 byte), stream (1), zero (2), payload length (4), end position (8), time in microseconds (8)
+    payload    the log bytes, or for a marker (`DROPPED`, `SKIPPED`, `MIDLINE`) its start position (8)
+    trailer    the number of valid payload bytes (4)
 
-The last number is less than the length when the rotation took the file away while it was being sent: the rest is
-padding. A log begins with what its streams' unfinished lines had before. A frame of kind `CLOSED` says that we are
-there. Made for `api`; read by `cli.log`.
+If rotation truncates the file while it is being sent, the trailer is less than the length and the rest of the payload
+is
+padding. A response starts with the beginning of each stream's unfinished line. A `CLOSED` frame is a keepalive.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ _TAIL = struct.Struct(">I")
 _START = struct.Struct(">Q")
 _WORDS = (GONE, PASSED, MIDLINE)
 _SENT_LEAST_BYTES, _SENT_MOST_BYTES = 64 * 1024, 512 * 1024
-"""A shorter piece is cheaper to read than to have sent; a longer one is sent in parts."""
+"""Shorter fragments are cheaper to copy than to send from the file. Longer ones are split."""
 _BLOCK_BYTES = 32 * 1024
-"""So little is read at a time that malloc (`config.LEAN_MALLOC`) need not map and unmap each buffer."""
+"""Small enough that malloc does not map and unmap each buffer (see `config.LEAN_MALLOC`)."""
 
 
 def _head(piece: Piece, length: int) -> bytes:
@@ -38,7 +38,7 @@ def _head(piece: Piece, length: int) -> bytes:
 
 
 def encode(piece: Piece) -> bytes:
-    """Make a frame."""
+    """Encode a fragment as a frame."""
     data = _START.pack(piece.start) if piece.kind in _WORDS else piece.data
     return _head(piece, len(data)) + data + _TAIL.pack(len(data))
 
@@ -47,7 +47,7 @@ KEEP_ALIVE = encode(Piece(0, CLOSED, 0.0, 0, 0, b""))
 
 
 class Pieces:
-    """The pieces of all streams or one, from a position on."""
+    """Reads a log as frames, starting at position `since`. `stream` selects one stream."""
 
     def __init__(self, folder: Path, since: int, *, stream: int | None = None) -> None:
         self._cursor = Cursor(folder, since)
@@ -55,7 +55,7 @@ class Pieces:
         self._begin: Iterator[Piece] = begun(folder, since)
 
     def read(self) -> bytes | FilePart:
-        """Return the next frames, nothing when all that is written has been read."""
+        """Return the next frames, or empty bytes at the current end of the log."""
         if found := b"".join(map(encode, filter(self._is_wanted, self._begin))):
             return found
         while True:
@@ -72,7 +72,7 @@ class Pieces:
 
     def _sent(self, stretch: Stretch) -> FilePart:
         def end(sent: int) -> bytes:
-            if sent < stretch.size:  # the cursor finds out what there is instead
+            if sent < stretch.size:  # The file was truncated. Rewind, so that the cursor reports the gap.
                 self._cursor.position = stretch.piece.start + sent
             return bytes(stretch.size - sent) + _TAIL.pack(sent)
 
@@ -80,13 +80,14 @@ class Pieces:
         return FilePart(_head(stretch.piece, size), stretch.file, stretch.offset, size, _TAIL.size, end)
 
     def close(self) -> None:
+        """Close the open segment, if any."""
         self._cursor.close()
 
 
 def decode(parts: Iterable[bytes]) -> Iterator[Piece]:
-    """Yield the pieces in a stream of bytes, each when it is whole, also those that only keep the stream alive.
+    """Decode a byte stream into fragments, including keepalives.
 
-    Raises `Internal`: the stream ends in the middle of a frame.
+    Raises `Internal` if the stream ends in the middle of a frame.
     """
     pending = bytearray()
     wanted = _HEAD.size
@@ -106,7 +107,7 @@ def decode(parts: Iterable[bytes]) -> Iterator[Piece]:
             start += wanted
         del pending[:start]
     if pending:
-        raise Internal("the log broke off in the middle", hint="ask again")
+        raise Internal("the log stream ended in the middle of a frame", hint="try again")
 
 
 def _piece(kind: int, stream: int, end: int, at_us: int, data: bytes) -> Piece:

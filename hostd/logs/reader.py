@@ -1,10 +1,12 @@
-"""Read one job's log, as it was printed or as lines, from a place on; keep the place between calls.
+"""Read a job's log as raw fragments or as lines.
 
-A place is a position: how many bytes were logged before it. A line's `sequence` is the position after it, so a reader
-that begins at the `sequence` of the last line it got misses none and repeats none, also if the streams were interleaved
-in the middle of lines: what an unfinished line had so far is looked up (`begun`). Lines are handled a block at a time
-(`lines`); only who wants `LogLine`s pays for each. Reading never touches the writer: a reader that the rotation
-overtakes is told how much it missed. Called by `logs`, `api`, `attach`, `pieces`.
+A position is the number of bytes logged before a given point, and a line's `sequence` is the position after it. A
+reader
+that resumes at the `sequence` of its last line neither misses nor repeats a line. This holds even if streams interleave
+within a line, because `unfinished_lines` looks up the part before the position.
+
+Lines are processed in blocks, so only callers that need `LogLine` objects pay a cost per line. Readers never block the
+writer. A reader that falls behind rotation is told how many bytes it missed.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ _FOREVER = 2**62
 
 
 class Stretch(NamedTuple):
-    """A long piece that was not read: `size` bytes at `offset` of `file`, which is open until the cursor moves on."""
+    """An unread fragment: `size` bytes at `offset` in `file`. The file stays open until the cursor advances."""
 
     piece: Piece
     file: FileIO
@@ -33,26 +35,27 @@ class Stretch(NamedTuple):
 
 
 class Cursor:
-    """Walks through a log's bytes."""
+    """Iterates over a log's fragments, across segments."""
 
     def __init__(self, folder: Path, position: int = 0) -> None:
         self._folder = folder
         self.position = position
         self._segment: Segment | None = None
-        self._number = 0  # a record that is not after our position
-        self._done = -1  # the first position of the segment that was read last
-        self._resting = -1  # that of the segment to go on with
+        self._number = 0  # an index record at or before `position`
+        self._done = -1  # the first position of the most recently opened segment
+        self._resting = -1  # the first position of the segment to reopen
 
     def close(self) -> None:
-        """Give the files back."""
+        """Close the open segment, if any."""
         if self._segment is not None:
             self._segment.close()
             self._segment = None
 
     def stretch(self, least: int, most: int) -> Stretch | None:
-        """Return the next piece unread if it is long, else nothing: then `read`.
+        """Return the next fragment unread, or `None` if it is shorter than `min_bytes`. Use `read` in that case.
 
-        Whoever finds the file shorter, as the rotation has overtaken him, sets `position` back to where it broke off.
+        If rotation truncates the file before the caller has read it, the caller must set `position` back to the first
+        missing byte.
         """
         segment, start = self._segment, self.position
         if segment is None or segment.end - start < least:
@@ -65,9 +68,9 @@ class Cursor:
         return Stretch(piece, segment.data_file(), begin - segment.first, end - begin)
 
     def read(self, until: int = _FOREVER, size: int = READ_BYTES) -> list[Piece]:
-        """Return the next `size` bytes or fewer, nothing when all that is written (before `until`) was read.
+        """Return fragments with up to `size` bytes, or none at the end of the log or at position `until`.
 
-        Then no file is open: a node may have thousands of followers that wait.
+        The files are closed at the end of the log, because a node may have thousands of idle followers.
         """
         found: list[Piece] = []
         while not found and self.position < until:
@@ -89,7 +92,7 @@ class Cursor:
         start = self.position
         chunks = list(segment.chunks(start, stop, self._number))
         data = segment.read(start, stop)
-        if len(data) < stop - start:  # dropped while we looked
+        if len(data) < stop - start:  # The segment was dropped during the read.
             return
         self.position = stop
         for number, (begin, end, record) in chunks:
@@ -104,7 +107,7 @@ class Cursor:
     def _open_next(self, found: list[Piece]) -> bool:
         if self._resting >= 0:
             resting, self._resting = self._resting, -1
-            with contextlib.suppress(FileNotFoundError):  # dropped while we rested
+            with contextlib.suppress(FileNotFoundError):  # dropped while it was closed
                 self._segment = Segment.open(self._folder, resting)
                 return True
         while True:
@@ -128,7 +131,7 @@ class Cursor:
 
 
 class Reader:
-    """Reads one job's log from a place on, as lines."""
+    """Reads a job's log as lines, starting at position `since`."""
 
     def __init__(self, folder: Path, job_id: str, labels: Mapping[str, str], *, since: int = 0) -> None:
         self.folder = folder
@@ -139,11 +142,11 @@ class Reader:
         self._joiner: Joiner | None = None
 
     def close(self) -> None:
-        """Give the files back."""
+        """Close the open segment, if any."""
         self._cursor.close()
 
     def blocks(self) -> list[Block]:
-        """Return the next lines as blocks, none when all that is written has been read."""
+        """Return the next lines as blocks, or an empty list at the current end of the log."""
         found: list[Block] = []
         if self._joiner is None:
             self._joiner = Joiner()
@@ -155,11 +158,11 @@ class Reader:
         return found
 
     def read(self) -> list[LogLine]:
-        """Return the next lines, none when all that is written has been read."""
+        """Return the next lines, or an empty list at the current end of the log."""
         return [line for block in self.blocks() for line in self._lines(block)]
 
     def iterate(self) -> Iterator[LogLine]:
-        """Yield all lines up to the present end."""
+        """Yield all lines up to the current end of the log."""
         while lines := self.read():
             yield from lines
 
@@ -182,7 +185,7 @@ class Reader:
 
 
 def begun(folder: Path, position: int) -> Iterator[Piece]:
-    """Say of each stream what its line has had before a position."""
+    """Yield a `CARRIED` or `SKIPPED` fragment for each stream that is in the middle of a line at `position`."""
     for stream in (0, 1, 2):
         texts, has_begin = _unfinished(folder, position, stream)
         size = sum(map(len, texts))
@@ -196,19 +199,19 @@ def begun(folder: Path, position: int) -> Iterator[Piece]:
 
 
 def _older(folder: Path, position: int) -> Iterator[Segment]:
-    """Yield the segments that have something before a position, newest first, open while they are looked at."""
+    """Yield the segments that start before `position`, newest first. Each is closed when the next is requested."""
     for first in reversed(segments(folder)):
         if first < position:
             try:
                 segment = Segment.open(folder, first)
-            except FileNotFoundError:  # dropped: so are those before
+            except FileNotFoundError:  # It was dropped, and so were all older ones.
                 return
             with contextlib.closing(segment):
                 yield segment
 
 
 def _unfinished(folder: Path, position: int, stream: int) -> tuple[list[bytes], bool]:
-    """Return what a stream's line has had before a position, and whether that is from its begin."""
+    """Return the parts of a stream's unfinished line before `position`, and whether they include its start."""
     texts: list[bytes] = []
     has_begin = True
     for segment in _older(folder, position):
@@ -235,7 +238,10 @@ def _blocks_back(segment: Segment, chunk: Chunk) -> Iterator[bytes]:
 
 
 def start_of_tail(folder: Path, lines: int, stream: int | None = None) -> int:
-    """Return the position after which the last `lines` lines (of one stream, if given) begin; 0 if that is all."""
+    """Return the position where the last `lines` lines start, or 0 if there are no more than that.
+
+    With `stream`, only that stream's lines are counted.
+    """
     missing = lines + 1
     for segment in _older(folder, _FOREVER):
         end = segment.end
@@ -261,7 +267,7 @@ def _newline_from_end(block: bytes, count: int) -> int:
 
 
 def start_at_time(folder: Path, at: float) -> int:
-    """Return the position of the first byte that came at a time (seconds since the epoch) or later; else the end."""
+    """Return the position of the first byte logged at or after `at` (seconds since the epoch), or the log's end."""
     at_us, end = int(at * 1_000_000), 0
     for first in segments(folder):
         try:
@@ -277,7 +283,7 @@ def start_at_time(folder: Path, at: float) -> int:
 
 
 def raw_chunks(folder: Path, until: int) -> Iterator[tuple[int, bytes]]:
-    """Yield what the job printed, as it printed it, as (stream, bytes), up to position `until` (exclusive)."""
+    """Yield the unmodified output as (stream, bytes), up to but not including position `until`."""
     with contextlib.closing(Cursor(folder)) as cursor:
         while pieces := cursor.read(until):
             for piece in pieces:

@@ -1,14 +1,13 @@
-"""A job's log on disk: what it printed, byte for byte, and beside it when and on which stream.
+"""The on-disk format of a job's log: the raw output, and an index of timestamps and streams.
 
-A log is a folder of segments, two files each, named by the position of their first byte in all that was ever logged:
+A log is a directory of segments. Each segment has two files, named after the log position of its first byte:
 
     00000000000000000000.data     the bytes
-    00000000000000000000.index    records of 24 bytes: time, position, stream, kind, boot, checksum
+    00000000000000000000.index    24-byte records: time, position, stream, kind, boot, checksum
 
-A record says what the bytes from its position on are, up to the next record's position or the end of the data. It
-is written before its bytes: whoever is killed between the two leaves a record of nothing, never a byte of unknown
-origin. Two records at one position: the later one counts. Lines are not known here; `reader` makes them.
-Used by `joblog` (which writes) and `reader`. Refuses nothing; a record with a wrong checksum is passed over.
+A record describes the bytes from its position to the next record's position or the end of the data. It is written
+before those bytes, so a crash between the two writes leaves an empty record and never bytes of unknown origin. If two
+records have the same position, the later one applies. Records with a bad checksum are skipped.
 """
 
 from __future__ import annotations
@@ -24,9 +23,19 @@ from typing import NamedTuple
 from zlib import crc32
 
 OUTPUT, NEWLINE, MIDLINE, CLOSED, GONE, CARRIED, PASSED = range(7)
-"""What a record is of: bytes that the job (stream 0: hostd) wrote; the end of a line that the job left unfinished,
-written by hostd; the fact that a stream's line began in an earlier segment; an orderly end of writing. The others are
-never on disk (`lines`): what a reader missed, and what there was of a line that it begins in the middle of."""
+"""The kinds of index records and fragments.
+
+Stored on disk:
+    OUTPUT: Bytes written by the job, or by hostd on stream 0.
+    NEWLINE: A newline that hostd added to terminate an unfinished line.
+    MIDLINE: The stream's current line started in an earlier segment.
+    CLOSED: The writer closed the log cleanly.
+
+Produced by readers:
+    DROPPED: Rotation removed the bytes from `start` to `end`.
+    CARRIED: The earlier part of a line in which the reader starts.
+    SKIPPED: The reader starts `end - start` bytes into the remainder of a line whose start was dropped.
+"""
 
 RECORD_BYTES = 24
 READ_BYTES = 256 * 1024
@@ -37,7 +46,7 @@ _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 class Record(NamedTuple):
-    """One entry of an index."""
+    """One entry of a segment's index."""
 
     at_us: int
     position: int
@@ -46,12 +55,13 @@ class Record(NamedTuple):
     boot: int
 
     def pack(self) -> bytes:
+        """Encode the record with its checksum."""
         body = _BODY.pack(*self)
         return body + crc32(body).to_bytes(4, "little")
 
 
 class Chunk(NamedTuple):
-    """A stretch of the data that has one origin."""
+    """A range of log positions that one index record describes."""
 
     start: int
     end: int
@@ -60,12 +70,12 @@ class Chunk(NamedTuple):
 
 @functools.cache
 def this_boot() -> int:
-    """Return what tells this boot from the one before: 16 bits of the kernel's boot id."""
+    """Return a 16-bit hash of the kernel's boot ID, used to detect reboots."""
     return crc32(_BOOT_ID.read_bytes()) & 0xFFFF
 
 
 def _numbered(block: bytes) -> Iterator[tuple[int, Record]]:
-    """Yield the records of a block of an index with their places in it, without those that are torn."""
+    """Yield (number within the block, record) for a block of an index, skipping torn records."""
     whole = block[: len(block) // RECORD_BYTES * RECORD_BYTES]
     for offset, (*fields, checksum) in enumerate(_WHOLE.iter_unpack(whole)):
         start = offset * RECORD_BYTES
@@ -74,21 +84,21 @@ def _numbered(block: bytes) -> Iterator[tuple[int, Record]]:
 
 
 def path_of(folder: Path, first: int, kind: str) -> Path:
-    """Return a segment's `data` or `index`."""
+    """Return the path of a segment's file. `kind` is `data` or `index`."""
     return folder / f"{first:020d}.{kind}"
 
 
 def segments(folder: Path) -> list[int]:
     """Return the first positions of the segments, oldest first."""
     try:
-        names = os.listdir(folder)  # noqa: PTH208 — asked after each write while somebody follows
+        names = os.listdir(folder)  # noqa: PTH208 - hot path: runs after each write to a followed log
     except (FileNotFoundError, NotADirectoryError):
         return []
     return sorted(int(name[:-5]) for name in names if name.endswith(".data") and name[:-5].isdigit())
 
 
 def drop(folder: Path, first: int) -> None:
-    """Remove a segment, and its bytes from the disk even while a reader has it open: it notices, and skips."""
+    """Remove a segment. It is truncated first, which frees its space even while a reader has it open."""
     data = path_of(folder, first, "data")
     with contextlib.suppress(FileNotFoundError):
         os.truncate(data, 0)
@@ -106,7 +116,7 @@ class Segment:
 
     @classmethod
     def open(cls, folder: Path, first: int) -> Segment:
-        """Open it. Raises `FileNotFoundError`: it was dropped."""
+        """Open the segment that starts at position `first`. Raises `FileNotFoundError` if it was dropped."""
         data_fd = os.open(path_of(folder, first, "data"), os.O_RDONLY | os.O_CLOEXEC)
         try:
             return cls(first, data_fd, os.open(path_of(folder, first, "index"), os.O_RDONLY | os.O_CLOEXEC))
@@ -115,31 +125,31 @@ class Segment:
             raise
 
     def close(self) -> None:
-        """Give the files back."""
+        """Close both files."""
         os.close(self._data_fd)
         os.close(self._index_fd)
 
     @property
     def end(self) -> int:
-        """The position after its last byte. Ask before looking at the records: they are written first."""
+        """The position after the last byte. Read this before the index, because records are written first."""
         return self.first + os.fstat(self._data_fd).st_size
 
     @property
     def records(self) -> int:
-        """How many records the index has."""
+        """The number of records in the index."""
         return os.fstat(self._index_fd).st_size // RECORD_BYTES
 
     def record(self, number: int, count: int = 1) -> list[Record]:
-        """Return up to `count` records from `number` on."""
+        """Return up to `count` records, starting at record `number`."""
         block = os.pread(self._index_fd, count * RECORD_BYTES, number * RECORD_BYTES)
         return [record for _, record in _numbered(block)]
 
     def data_file(self) -> FileIO:
-        """Return the data as a file, to be sent; it is closed with the segment."""
+        """Return the data file for use with sendfile. It is valid until the segment is closed."""
         return FileIO(self._data_fd, "rb", closefd=False)
 
     def read(self, start: int, end: int) -> bytes:
-        """Return the bytes from `start` to `end`; fewer if the segment was dropped meanwhile."""
+        """Return the bytes from position `start` to `end`, or fewer if the segment has been dropped."""
         return os.pread(self._data_fd, end - start, start - self.first)
 
     def find(self, position: int, *, at_us: int | None = None) -> int:
@@ -148,18 +158,18 @@ class Segment:
         while low < high:
             middle = (low + high) // 2
             found = self.record(middle)
-            if not found:  # torn: the search cannot go on, and the beginning is always right
+            if not found:  # A torn record stops the search. Starting from 0 is always correct.
                 return 0
             is_before = found[0].position <= position if at_us is None else found[0].at_us < at_us
             low, high = (middle + 1, high) if is_before else (low, middle)
         return max(low - 1, 0)
 
     def midline(self) -> set[int]:
-        """Return the streams whose first bytes here go on with a line of an earlier segment."""
+        """Return the streams whose first bytes in this segment continue a line from an earlier one."""
         return {each.stream for each in self.record(0, 3) if each.kind == MIDLINE}
 
     def chunks(self, start: int, stop: int, number: int = 0) -> Iterator[tuple[int, Chunk]]:
-        """Yield what lies between two positions, with the number of its record; `number` is not after `start`."""
+        """Yield (record number, chunk) between two positions. Record `number` must not be after `start`."""
         before: tuple[int, Record] | None = None
         count = _RECORDS_AT_FIRST
         while block := os.pread(self._index_fd, count * RECORD_BYTES, number * RECORD_BYTES):
@@ -179,7 +189,7 @@ class Segment:
             yield before[0], Chunk(begin, stop, before[1])
 
     def chunks_back(self, stop: int) -> Iterator[Chunk]:
-        """Yield what lies before a position, newest first."""
+        """Yield the chunks before position `stop`, newest first."""
         number = self.records
         while number > 0:
             count = min(number, _RECORDS_A_READ)

@@ -1,12 +1,11 @@
-"""Write one job's log: move what a pipe holds to the disk, and note when it came and on which stream.
+"""Write a job's log, in the format of `hostd.logs.segments`.
 
-The bytes of a pipe are spliced into the log's file: they leave the pipe when they are in the file, in one system call,
-so a hostd that is killed at any moment has lost none and the next one repeats none. Nothing waits in our memory and
-Python never sees them. A terminal cannot be spliced from: what was read from it and not yet written dies with us.
+Output is moved from the pipe to the log file with splice(2), in one system call and without a user-space buffer. So if
+hostd is killed, no bytes are lost and the next hostd repeats none. A terminal cannot be spliced, and output that was
+read from one but not yet written is lost in that case.
 
-A log keeps its newest two segments of bounded size. It says so when a job writes so much that this is soon over. On a
-full disk output is dropped, the job is not held up, and the log says how much as soon as it can.
-Called by `pump` and, through `logs`, by `lifecycle`. The files are described in `segments`.
+A log keeps its two newest segments, and notes when a job writes fast enough to rotate them within seconds. On a full
+disk, output is discarded so that the job does not block. The log reports the amount once it is writable again.
 """
 
 from __future__ import annotations
@@ -40,19 +39,19 @@ log = logging.getLogger(__name__)
 SEGMENTS_KEPT = 2
 SEGMENT_BYTES = 16 * 1024 * 1024
 CHUNK_BYTES = 1024 * 1024
-"""At most so much is moved in one go: about half a millisecond, then the loop has its turn."""
+"""The most bytes moved per call. This blocks the event loop for about half a millisecond."""
 _STREAMS = (0, 1, 2)
 _SAME_CHUNK_US = 1000
-"""What a stream brings within this time of a record needs none of its own."""
+"""Output within this interval of the last record, on the same stream, shares that record."""
 _FLOOD_S = 10.0
-"""A segment that is full so soon is a flood; that is said once in `_FLOOD_SAID_S`."""
+"""A segment that fills this quickly indicates a flood. It is reported once per `_FLOOD_REPORT_INTERVAL_S`."""
 _FLOOD_SAID_S = 60.0
 _OPEN = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
 _NO_RECORD = Record(0, -1, -1, CLOSED, 0)
 
 
 class JobLog:
-    """The log of one job, open for writing. An idle job's has no file until something is written."""
+    """The log of one job, open for writing. Its files are created on the first write."""
 
     def __init__(self, folder: Path, *, segment_bytes: int = SEGMENT_BYTES) -> None:
         self.folder = folder
@@ -63,8 +62,8 @@ class JobLog:
         self._first = self._position = 0
         self._records = 0
         self._last = _NO_RECORD
-        self._ends: dict[int, int] = {}  # of the streams' last chunks in this segment
-        self._midline: set[int] = set()  # streams that came into this segment in the middle of a line
+        self._ends: dict[int, int] = {}  # the end of each stream's last chunk in this segment
+        self._midline: set[int] = set()  # streams that entered this segment in the middle of a line
         self._began_at = 0.0
         self._flood_said_at = -_FLOOD_SAID_S
         self._lost_bytes = 0
@@ -73,20 +72,21 @@ class JobLog:
         if segments(folder):
             try:
                 self._open()
-            except OSError as error:  # a full disk: the job runs all the same, and each write tries again
+            except OSError as error:  # On a full disk the job still runs, and each write retries.
                 self._lose(0, error)
 
-    # writing
+    # Writing
 
     def take(self, stream: int, fd: int, *, is_wanted: bool = False) -> tuple[int, bytes]:
-        """Move what a pipe holds into the log, up to `CHUNK_BYTES`.
+        """Move up to `CHUNK_BYTES` from a pipe into the log.
 
-        Returns how many bytes have left the pipe, 0 if it has ended, and the bytes if they are wanted (also if the disk
-        was full and they were dropped). Raises `BlockingIOError`: the pipe is empty.
+        Returns the number of bytes consumed, which is 0 at end of file, and with `return_data` the bytes themselves.
+        Bytes
+        that were discarded because of a full disk are included. Raises `BlockingIOError` if the pipe is empty.
         """
         if self.is_ended or not self._has_splice:
             return self._copy(stream, fd)
-        if self._data_fd < 0 and not self._lost_bytes and _is_over(fd):  # a job that said nothing: no file for that
+        if self._data_fd < 0 and not self._lost_bytes and _is_over(fd):  # Create no files for a silent job.
             return 0, b""
         try:
             room = self._begin(stream, OUTPUT, clock.now_s())
@@ -96,7 +96,7 @@ class JobLog:
         except BlockingIOError:
             raise
         except OSError as error:
-            if error.errno == errno.EINVAL:  # no pipe, or a file system without
+            if error.errno == errno.EINVAL:  # Not a pipe, or the file system does not support splice.
                 self._has_splice = False
                 return self._copy(stream, fd)
             dropped = os.read(fd, READ_BYTES)
@@ -112,7 +112,7 @@ class JobLog:
         return len(data), data
 
     def append(self, stream: int, data: bytes, at: float | None = None, *, kind: int = OUTPUT) -> None:
-        """Write bytes that we hold; they may begin and end in the middle of a line."""
+        """Append bytes from memory. They may start and end in the middle of a line."""
         before = self._position
         try:
             if not self.is_ended:
@@ -132,24 +132,24 @@ class JobLog:
             rest = rest[count:]
 
     def say(self, text: str) -> None:
-        """Add a line of hostd's own (stream 0)."""
+        """Append a message from hostd as one line on stream 0."""
         self.append(0, b"hostd: " + text.replace("\n", " ").encode() + b"\n")
 
     def end_stream(self, stream: int) -> None:
-        """End the line that the stream left unfinished, if any."""
+        """Terminate the stream's unfinished line, if any."""
         with contextlib.suppress(OSError):
             if self._is_midline(stream):
                 self.append(stream, b"\n", kind=NEWLINE)
 
     def end(self) -> None:
-        """Note that nothing more will come: followers finish, the files are closed."""
+        """Terminate all unfinished lines and close the log."""
         if not self.is_ended:
             for stream in _STREAMS:
                 self.end_stream(stream)
             self.close()
 
     def close(self) -> None:
-        """Close the files without ending the log: a later hostd goes on."""
+        """Close the files and wake followers. Unfinished lines stay open for the next hostd to continue."""
         if not self.is_ended:
             if self._data_fd >= 0:
                 with contextlib.suppress(OSError):
@@ -158,11 +158,11 @@ class JobLog:
             self.is_ended = True
             self._tell()
 
-    # being read
+    # State for readers
 
     @property
     def changed(self) -> asyncio.Event:
-        """The event of the next write or of the end; take it before reading, wait for it after."""
+        """An event that is set by the next write or on close. Get it before reading, and wait for it afterwards."""
         if self._changed is None:
             self._changed = asyncio.Event()
             if self.is_ended:
@@ -171,12 +171,12 @@ class JobLog:
 
     @property
     def position(self) -> int:
-        """Return the position of the next byte."""
+        """The position of the next byte."""
         return self._position
 
     @property
     def bytes_dropped(self) -> int:
-        """Return how much the rotation has taken away."""
+        """The number of bytes that rotation has dropped."""
         found = segments(self.folder)
         return found[0] if found else 0
 
@@ -185,10 +185,10 @@ class JobLog:
             self._changed.set()
             self._changed = None if not self.is_ended else self._changed
 
-    # one write
+    # Steps of a write
 
     def _begin(self, stream: int, kind: int, now_s: float) -> int:
-        """Have a file, a record of what is about to be written, and return the room for it."""
+        """Open or rotate the segment, write an index record if needed, and return how many bytes still fit."""
         if self._data_fd < 0:
             self._open()
         if self._lost_bytes:
@@ -225,16 +225,16 @@ class JobLog:
             return stream in self._midline
         return os.pread(self._data_fd, 1, end - 1 - self._first) != b"\n"
 
-    # a full disk
+    # Full disk
 
     def _lose(self, size: int, error: OSError) -> None:
         if not self._lost_bytes:
-            log.warning("%s: output is being lost: %s", self.folder.name, error)
+            log.warning("%s: discarding log output: %s", self.folder.name, error)
         self._lost_bytes += size
         self._lost_why = error.strerror or str(error)
 
     def _say_lost(self) -> None:
-        """Say what was lost where it is missing; if that does not work yet, nothing is written."""
+        """Report the lost bytes at the position of the gap. Raises `OSError` if the disk is still full."""
         lost, self._lost_bytes = self._lost_bytes, 0
         now_s = clock.now_s()
         try:
@@ -247,7 +247,7 @@ class JobLog:
             self._lost_bytes = lost
             raise
 
-    # segments
+    # Segments
 
     def _rotate(self, now_s: float) -> None:
         midline = {stream for stream in _STREAMS if self._is_midline(stream)}
@@ -260,12 +260,12 @@ class JobLog:
         dropped = segments(self.folder)[:-SEGMENTS_KEPT]
         for old in dropped:
             drop(self.folder, old)
-        is_due = now_s - self._flood_said_at >= _FLOOD_SAID_S and 0 not in midline  # not into a word of our own
+        is_due = now_s - self._flood_said_at >= _FLOOD_SAID_S and 0 not in midline  # Do not interrupt a hostd message.
         if dropped and took_s < _FLOOD_S and is_due:
             self._flood_said_at = now_s
             rate = self.segment_bytes / max(took_s, 0.001) / 1e6
-            log.warning("%s floods its log: %.1f MB/s", self.folder.name, rate)
-            self.say(f"the job floods its log ({rate:.1f} MB/s): {self.bytes_dropped} bytes dropped by rotation so far")
+            log.warning("%s is flooding its log: %.1f MB/s", self.folder.name, rate)
+            self.say(f"the job is flooding its log ({rate:.1f} MB/s): {self.bytes_dropped} bytes dropped by rotation")
 
     def _create(self, first: int, now_s: float) -> None:
         self._index_fd = os.open(path_of(self.folder, first, "index"), _OPEN, 0o600)
@@ -284,7 +284,8 @@ class JobLog:
         self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         found = segments(self.folder)
         if len(found) > 1 and not path_of(self.folder, found[-1], "data").stat().st_size:
-            drop(self.folder, found.pop())  # killed in the middle of a rotation: the one before will rotate again
+            # hostd was killed during a rotation. The previous segment will rotate again.
+            drop(self.folder, found.pop())
         try:
             self._create(found[-1] if found else 0, clock.now_s())
             self._recover()
@@ -293,7 +294,7 @@ class JobLog:
             raise
 
     def _recover(self) -> None:
-        """Cut what a power cut left: torn records, records of bytes that are not there, and bytes that are of none."""
+        """Truncate what a power loss left behind: torn records, records without data, and data without a record."""
         segment = Segment(self._first, self._data_fd, self._index_fd)
         end, number = segment.end, segment.records
         last: Record | None = None
@@ -316,11 +317,11 @@ class JobLog:
                 break
         self.end_stream(0)
         if has_fallen:
-            self.say("the machine was restarted before this log was closed: what was printed last may be missing")
+            self.say("the machine was restarted before this log was closed: the last output may be missing")
 
     @staticmethod
     def _without_zeros(segment: Segment, start: int, end: int) -> int:
-        """Return the end without the zeros that a file system shows for blocks that were never written."""
+        """Return `end` without the trailing zeros that a file system returns for unwritten blocks."""
         while end > start:
             begin = max(start, end - READ_BYTES)
             block = segment.read(begin, end).rstrip(b"\0")
@@ -331,7 +332,7 @@ class JobLog:
 
 
 def _is_over(fd: int) -> bool:
-    """Tell whether a pipe is empty and nobody can write to it any more."""
+    """Return whether a pipe is empty and has no writers."""
     asked = select.poll()
     asked.register(fd, select.POLLIN)
     return asked.poll(0) == [(fd, select.POLLHUP)]

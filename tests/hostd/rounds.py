@@ -220,7 +220,7 @@ class Rounds:
         if not is_unknown and (job.exit_status, job.end_reason) != (wanted.status, "exited"):
             self.fail(f"{name} should have ended with {wanted.status}: {job.status} {job.exit_status} {job.end_reason}")
         lines = list(self.node.caller().events(f"/jobs/{name}/log", LogLine))
-        is_said = any("neither hostd nor" in line.text for line in lines)
+        is_said = any("hostd and the spawner were down" in line.text for line in lines)
         may_be_cut = wanted.may_be_unknown == "both" and (is_unknown or is_said)
         for stream, letter in ((1, "o"), (2, "e")):
             found = [line.text for line in lines if line.stream == stream]

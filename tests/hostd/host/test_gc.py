@@ -1,4 +1,4 @@
-"""What the disk holds, and that garbage collection takes nothing that somebody needs."""
+"""Disk usage reporting, and garbage collection that never removes anything in use."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Records(list[Record]):
 
 
 class SomeJobs:
-    """The part of `hostd.jobs.jobs.Jobs` that is asked, over a list of records."""
+    """The subset of `JobManager` that the garbage collector uses, backed by a list."""
 
     def __init__(self, folder: Path) -> None:
         self.records = Records()
@@ -67,7 +67,7 @@ class Lab:
         layer = Layer(digest=self.files.images.add_blob(raw), size_bytes=len(raw))
         await self.files.apply(JobSpec(id="x", layers=(layer,), args=("x",)), hostname="x")
         await self.files.undo("x")
-        await asyncio.to_thread(self.files.layers.settle)  # else it may write the layer's age anew behind a test's back
+        await asyncio.to_thread(self.files.layers.settle)  # Otherwise it may reset the layer's age during a test.
         return layer
 
     def image(self, name: str, *layers: Layer) -> None:
@@ -99,12 +99,12 @@ async def lab(tmp_path: Path) -> AsyncIterator[Lab]:
     made.jobs.logs.close()
 
 
-async def test_old_layers_go_that_nobody_needs(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_old_unused_layers_are_removed(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(space_module, "BLOB_KEEP_S", -1.0)
     old, young, stored, lived, starting = [await lab.unpacked(name) for name in ("a", "b", "c", "d", "e")]
     lab.image("mine", stored)
     lab.running("job", lived)
-    await lab.files.apply(JobSpec(id="begins", layers=(starting,), args=("x",)), hostname="x")
+    await lab.files.apply(JobSpec(id="launching", layers=(starting,), args=("x",)), hostname="x")
     lab.age(old, stored, lived, starting)
     said = await lab.space.gc(is_dry_run=True)
     assert set(lab.files.layers.digests()) == {each.digest for each in (old, young, stored, lived, starting)}
@@ -120,13 +120,13 @@ async def test_old_layers_go_that_nobody_needs(lab: Lab, monkeypatch: pytest.Mon
     assert young.digest not in lab.files.layers.digests()
 
 
-async def test_a_blob_that_was_asked_for_just_now_stays(lab: Lab) -> None:
-    digest = lab.files.images.add_blob(b"on its way into an image")
+async def test_recently_added_blob_is_kept(lab: Lab) -> None:
+    digest = lab.files.images.add_blob(b"blob of a future image")
     assert await lab.space.gc() == []
     assert lab.files.images.has_blob(digest)
 
 
-async def test_above_the_mark_unused_images_go_oldest_first_until_below(
+async def test_disk_pressure_removes_least_recently_used_images_until_below_low_watermark(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     layers = {name: await lab.unpacked(name, kib=1024) for name in ("base", "oldest", "older", "newest", "used")}
@@ -135,7 +135,7 @@ async def test_above_the_mark_unused_images_go_oldest_first_until_below(
     for by_s, name in enumerate(("newest", "older", "oldest", "used", "base"), 1):
         lab.age(layers[name], by_s=by_s * 1e5)
     lab.running("job", layers["used"])
-    monkeypatch.setattr(space_module, "used_bytes", lambda *_: 3 << 20)  # one image is 1 MiB twice: blob and layer
+    monkeypatch.setattr(space_module, "used_bytes", lambda *_: 3 << 20)  # an image takes 2 MiB: blob and layer
     removed = await lab.space.turn()
     assert [each.name for each in removed] == ["oldest", "older"]
     assert {image.name for image in lab.files.images.images()} == {"base", "newest", "used"}
@@ -145,7 +145,7 @@ async def test_above_the_mark_unused_images_go_oldest_first_until_below(
     assert {image.name for image in lab.files.images.images()} == {"base", "used"}
 
 
-async def test_ended_jobs_and_their_logs_go_by_age(lab: Lab) -> None:
+async def test_ended_jobs_and_their_logs_are_removed_by_age(lab: Lab) -> None:
     now = clock.now_s()
     for name, at in (("old", now - 1e6), ("fresh", now - 60)):
         lab.jobs.records.append(ended(name, at))
@@ -157,7 +157,7 @@ async def test_ended_jobs_and_their_logs_go_by_age(lab: Lab) -> None:
     assert not lab.jobs.logs.folder("old").exists()
 
 
-async def test_df_adds_up(lab: Lab, tmp_path: Path) -> None:
+async def test_df_reports_usage_by_category(lab: Lab, tmp_path: Path) -> None:
     old = await lab.unpacked("a", kib=512)
     lab.age(old)
     (lab.files.volumes.ensure("data") / "file").write_bytes(b"x" * 300_000)
@@ -170,7 +170,7 @@ async def test_df_adds_up(lab: Lab, tmp_path: Path) -> None:
     assert [each.kind for each in await lab.space.df_volumes()] == ["data", "data@one"]
 
 
-def test_a_tree_deeper_than_any_path_is_long_can_be_measured(tmp_path: Path) -> None:
+def test_tree_bytes_handles_trees_deeper_than_path_max(tmp_path: Path) -> None:
     here = os.open(tmp_path, os.O_RDONLY)
     for _ in range(20):
         os.mkdir("x" * 250, dir_fd=here)
@@ -182,7 +182,7 @@ def test_a_tree_deeper_than_any_path_is_long_can_be_measured(tmp_path: Path) -> 
     remove_tree(tmp_path)
 
 
-def test_sizes(tmp_path: Path) -> None:
+def test_tree_bytes_counts_hard_links_once_and_missing_paths_as_zero(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"x" * 100_000)
     alone = tree_bytes(tmp_path)
     os.link(tmp_path / "a", tmp_path / "b")

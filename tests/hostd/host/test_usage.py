@@ -1,4 +1,4 @@
-"""What jobs use is measured, said in a table, on a screen, as JSON and for Prometheus."""
+"""Resource usage measurement, and its output as a table, in `hostd top`, as JSON and as Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NODE = NodeStats(
     cpus=2, cpu_s=10.0, memory_bytes=8 << 30, memory_available_bytes=6 << 30, disk_bytes=1 << 40,
     disk_free_bytes=1 << 39, networks_ready=3, networks_wanted=4, hostd_memory_bytes=40 * MIB, hostd_cpu_s=1.0,
     spawner_memory_bytes=8 * MIB, spawner_cpu_s=0.5, pressure={"cpu": Pressure(some_s=1.5, full_s=0.0)},
-)  # fmt: skip
+)
 
 
 def job(job_id: str, cpu_s: float, log_bytes: int = 0) -> JobStats:
@@ -33,14 +33,14 @@ def job(job_id: str, cpu_s: float, log_bytes: int = 0) -> JobStats:
     return JobStats(id=job_id, usage=usage, memory_limit_bytes=256 * MIB, pids_limit=100, log_bytes=log_bytes)
 
 
-# the format
+# Prometheus metrics
 
 
 SAMPLE = re.compile(r'([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{((?:[a-z_]+="(?:[^"\\\n]|\\["\\n])*",?)*)\})? (\S+)')
 
 
 def parsed(text: str) -> dict[str, float]:
-    """Read the text format strictly: every sample below its TYPE, each name with one TYPE, none twice."""
+    """Parse the text format strictly: each family has one TYPE line, followed by its samples, with no duplicates."""
     samples: dict[str, float] = {}
     kinds: dict[str, str] = {}
     current = ""
@@ -65,27 +65,27 @@ def parsed(text: str) -> dict[str, float]:
 
 
 def test_metrics_are_well_formed_and_values_are_escaped() -> None:
-    counts = metrics.Counts()
-    for took_s in (0.004, 0.02, 99.0):
-        counts.launched(took_s)
-    counts.ended['a "quoted"\n\\ reason'] += 2
+    counters = metrics.JobCounters()
+    for duration_s in (0.004, 0.02, 99.0):
+        counters.launch_seconds.observe(duration_s)
+    counters.ended.labels('a "quoted"\n\\ reason').inc(2)
     stats = Stats(at=1.0, node=NODE, jobs=(job("a", 1.25, log_bytes=7), job("b", 2.5)))
-    found = parsed(metrics.text(stats, counts))
+    found = parsed(metrics.render(stats, counters).decode())
     assert found['hostd_job_cpu_seconds_total{job="a"}'] == 1.25
     assert found['hostd_job_log_bytes_total{job="a"}'] == 7
     assert found["hostd_node_jobs"] == 2
     assert found['hostd_jobs_ended_total{reason="a \\"quoted\\"\\n\\\\ reason"}'] == 2
-    assert found['hostd_node_pressure_waiting_seconds_total{resource="cpu",kind="some"}'] == 1.5
+    assert found['hostd_node_pressure_waiting_seconds_total{kind="some",resource="cpu"}'] == 1.5
     assert found['hostd_launch_seconds_bucket{le="0.005"}'] == 1
     assert found['hostd_launch_seconds_bucket{le="0.025"}'] == 2
     assert found['hostd_launch_seconds_bucket{le="30.0"}'] == 2
     assert found['hostd_launch_seconds_bucket{le="+Inf"}'] == found["hostd_launch_seconds_count"] == 3
 
 
-# what the kernel writes
+# Kernel files
 
 
-def test_reading_proc() -> None:
+def test_proc_files_are_parsed() -> None:
     text = (
         "Inter-|   Receive                                                |  Transmit\n"
         " face |bytes    packets errs drop fifo frame compressed multicast|bytes    packets errs\n"
@@ -100,21 +100,20 @@ def test_reading_proc() -> None:
     assert process(2**22 + 1) == (0, 0.0)
 
 
-def test_the_machines_pressure_is_read_from_files_without_a_suffix(tmp_path: Path) -> None:
+def test_host_pressure_is_read_from_files_without_a_suffix(tmp_path: Path) -> None:
     (tmp_path / "io").write_text("some avg10=0.00 total=2500000\nfull avg10=0.00 total=1000000\n")
     assert read_pressure(str(tmp_path)) == {"io": Pressure(some_s=2.5, full_s=1.0)}
 
 
-# screens
+# Terminal output
 
 
 def test_sizes_fit_a_column() -> None:
-    assert [format_bytes(n) for n in (0, 999, 1000, 1 << 20, 150 << 20, 1 << 30, 5 << 50)] == [
-        "0B", "999B", "1.0K", "1.0M", "150M", "1.0G", "5120T",
-    ]  # fmt: skip
+    sizes = (0, 999, 1000, 1 << 20, 150 << 20, 1 << 30, 5 << 50)
+    assert [format_bytes(size) for size in sizes] == ["0B", "999B", "1.0K", "1.0M", "150M", "1.0G", "5120T"]
 
 
-def test_the_screen_has_the_busiest_first_and_the_terminals_size() -> None:
+def test_top_sorts_by_cpu_and_fits_the_terminal() -> None:
     before = Stats(at=10.0, node=NODE, jobs=(job("lazy", 1.0), job("busy", 1.0)))
     node = msgspec.structs.replace(NODE, cpu_s=12.0)
     now = Stats(at=12.0, node=node, jobs=(job("lazy", 1.0), job("new", 5.0), job("busy", 2.0)))
@@ -126,7 +125,7 @@ def test_the_screen_has_the_busiest_first_and_the_terminals_size() -> None:
     assert all(len(line) <= 20 for line in small)
 
 
-# a real node
+# On a real node
 
 
 @pytest.fixture(scope="module")
@@ -148,10 +147,10 @@ WORK = (
 
 @pytest.mark.needs_root
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_a_working_job_is_measured(node: Node) -> None:
+def test_busy_job_is_measured(node: Node) -> None:
     spec = node.web("worker")
     node.start(msgspec.structs.replace(spec, args=("/usr/bin/python3", "-c", WORK)))
-    wait_until("its layers are unpacked", lambda: node.job("worker").status == "running", 120)
+    wait_until("the job is running", lambda: node.job("worker").status == "running", 120)
     started = node.wait_up("worker")
     address = f"http://{started.host_ip}:{started.ports[0]}/"
     for _ in range(3):
@@ -162,7 +161,7 @@ def test_a_working_job_is_measured(node: Node) -> None:
         found = next(job for job in stats.jobs if job.id == "worker")
         return found if found.usage.cpu_s > 0.3 and found.network_sent_bytes > 600 else None
 
-    found = wait_until("its work shows", measured)
+    found = wait_until("the stats show the job's CPU time and traffic", measured)
     assert 32 * MIB < found.usage.memory_bytes < found.memory_limit_bytes
     assert found.usage.pids >= 2
     assert found.log_bytes >= 1000
@@ -171,11 +170,11 @@ def test_a_working_job_is_measured(node: Node) -> None:
     text = subprocess.run(
         node.inside("curl", "-sS", "--unix-socket", str(node.run_dir / "api/hostd.sock"), "http://hostd/metrics"),
         capture_output=True, text=True, check=True,
-    ).stdout  # fmt: skip
+    ).stdout
     samples = parsed(text)
     assert samples['hostd_job_memory_bytes{job="worker"}'] > 32 * MIB
     assert samples["hostd_launch_seconds_count"] >= 1
-    assert samples["hostd_node_network_pool_wanted"] == 4
+    assert samples["hostd_node_network_pool_target"] == 4
     assert samples["hostd_node_memory_bytes"] > 0
     node.stop("worker")
     text = node.hostd("stats", "--json").stdout
@@ -184,14 +183,14 @@ def test_a_working_job_is_measured(node: Node) -> None:
 
 @pytest.mark.needs_root
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_the_commands_print_tables(node: Node) -> None:
+def test_stats_and_top_print_tables(node: Node) -> None:
     node.start(node.spec("sleeper", "/bin/sleep", "600"))
-    wait_until("it runs", lambda: node.job("sleeper").status == "running")
+    wait_until("the job is running", lambda: node.job("sleeper").status == "running")
     for words in (("stats",), ("stats", "sleeper"), ("top",)):
         done = node.hostd(*words)
         assert done.returncode == 0, done.stderr
         assert any(line.startswith("sleeper ") for line in done.stdout.splitlines()), done.stdout
-    assert node.hostd("stats", "nobody").returncode == 66
+    assert node.hostd("stats", "no-such-job").returncode == 66
     assert node.hostd("top", "--interval", "0").returncode == 64
     command = node.inside(sys.executable, "-m", "hostd.cli", "stats", "--follow", "--json")
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=node.environment()) as follower:
@@ -204,13 +203,13 @@ def test_the_commands_print_tables(node: Node) -> None:
 
 @pytest.mark.needs_root
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_a_spawner_that_took_anothers_place_is_measured(node: Node) -> None:
+def test_replacement_spawner_is_measured(node: Node) -> None:
     file = node.run_dir / "spawner.pid"
     old = int(file.read_text())
     os.kill(old, signal.SIGKILL)
-    wait_until("another spawner is there", lambda: file.read_text().strip() not in ("", str(old)), 60)
+    wait_until("a new spawner has started", lambda: file.read_text().strip() not in ("", str(old)), 60)
 
     def measured() -> bool:
         return node.caller().request("GET", "/stats", into=Stats).node.spawner_memory_bytes > MIB
 
-    wait_until("its memory shows", measured)
+    wait_until("the stats show the new spawner's memory", measured)

@@ -1,4 +1,4 @@
-"""Draining waits for open connections, not for ever, and gives watchers a moment."""
+"""Socket inspection, and draining with its minimum and maximum duration."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from tests.support.waiting import SLOWNESS
 
 
 def listener() -> socket.socket:
-    made = socket.create_server(("127.0.0.1", 0))
-    return made
+    return socket.create_server(("127.0.0.1", 0))
 
 
 def test_only_established_connections_to_the_port_count() -> None:
@@ -26,11 +25,11 @@ def test_only_established_connections_to_the_port_count() -> None:
             accepted.close()
 
 
-def test_a_process_that_is_gone_has_no_connections() -> None:
+def test_exited_process_has_no_connections() -> None:
     assert drain.connections(2**22 + 1, [80]) == 0
 
 
-def test_only_the_process_that_holds_the_listener_listens() -> None:
+def test_only_the_socket_owner_counts_as_listening() -> None:
     with socket.create_server(("127.0.0.1", 0), reuse_port=True) as server:
         port = server.getsockname()[1]
         assert drain.listens([os.getpid()], port)
@@ -39,20 +38,21 @@ def test_only_the_process_that_holds_the_listener_listens() -> None:
     assert not drain.listens([os.getpid()], port)
 
 
-def test_the_addresses_are_as_people_write_them() -> None:
+def test_listen_addresses_use_standard_notation() -> None:
     with listener() as server, socket.create_server(("::1", 0), family=socket.AF_INET6) as other:
         found = drain.addresses(os.getpid())
         assert f"127.0.0.1:{server.getsockname()[1]}" in found
         assert f"[::1]:{other.getsockname()[1]}" in found
 
 
-async def test_an_idle_job_still_gets_the_least_time() -> None:
+@pytest.mark.timing
+async def test_idle_job_is_drained_for_the_minimum_time() -> None:
     began = time.monotonic()
     assert await drain.drain(os.getpid(), [1], 5.0) == 0
     assert drain.LEAST_S <= time.monotonic() - began < 2.0 * SLOWNESS
 
 
-async def test_it_returns_when_the_last_connection_ends() -> None:
+async def test_drain_returns_when_the_last_connection_closes() -> None:
     with listener() as server:
         port = server.getsockname()[1]
         client = socket.create_connection(("127.0.0.1", port))
@@ -66,7 +66,7 @@ async def test_it_returns_when_the_last_connection_ends() -> None:
         assert draining.result() == 0
 
 
-async def test_it_gives_up_and_says_how_many_are_left() -> None:
+async def test_drain_times_out_and_returns_the_open_connection_count() -> None:
     with listener() as server:
         port = server.getsockname()[1]
         with socket.create_connection(("127.0.0.1", port)):

@@ -1,4 +1,4 @@
-"""`hostd exec` on a real node: a program beside a job's own, with all that a terminal needs, and nothing left."""
+"""`hostd exec` and command health checks on a real node. Every test also checks that no process is left behind."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def node() -> Iterator[Node]:
         made.up()
         spec = made.spec("host", "/bin/sh", "-c", "sleep 100000 & wait", env={"OF_JOB": "yes"})
         made.start(spec)
-        wait_until("the job runs", lambda: any(line.startswith("sleep 100000") for line in processes(made)))
+        wait_until("the job is running", lambda: any(line.startswith("sleep 100000") for line in processes(made)))
         yield made
         made.down()
 
@@ -66,7 +66,7 @@ def popen(node: Node, *words: str, **streams: object) -> subprocess.Popen[bytes]
     return subprocess.Popen(command, env=node.environment(), **streams)  # type: ignore[call-overload,no-any-return]
 
 
-def test_it_runs_beside_the_jobs_own_program_and_its_status_is_ours(node: Node) -> None:
+def test_exec_runs_in_the_job_and_returns_its_exit_status(node: Node) -> None:
     assert run(node, "host", "--", "/bin/sh", "-c", "echo out; echo err >&2; exit 7") == (7, "out\n", "err\n")
     assert run(node, "host", "--", "/bin/sh", "-c", "kill -9 $$")[0] == 137
     code, out, _ = run(node, "host", "--", "/bin/sh", "-c", "cat /proc/1/cmdline; hostname")
@@ -75,14 +75,14 @@ def test_it_runs_beside_the_jobs_own_program_and_its_status_is_ours(node: Node) 
     assert "init" in out
 
 
-def test_it_has_the_jobs_environment_user_and_limits_unless_told(node: Node) -> None:
+def test_exec_inherits_environment_user_and_limits_unless_overridden(node: Node) -> None:
     script = 'echo "$OF_JOB $EXTRA $(id -u):$(id -g) $(pwd) $(ulimit -n)"'
     assert run(node, "host", "--", "/bin/sh", "-c", script)[1] == "yes  0:0 / 10000\n"
     told = run(node, "-e", "EXTRA=more", "-u", "1000:1001", "--cwd", "/tmp", "host", "--", "/bin/sh", "-c", script)
     assert told[1] == "yes more 1000:1001 /tmp 10000\n"
 
 
-def test_it_is_in_the_jobs_cage(node: Node) -> None:
+def test_exec_runs_in_the_job_sandbox(node: Node) -> None:
     script = "grep -E 'CapBnd|NoNewPrivs|Seccomp:' /proc/self/status; cat /proc/self/uid_map; ls /proc/self/ns -l"
     inside = run(node, "host", "--", "/bin/sh", "-c", script)[1]
     assert "NoNewPrivs:\t1" in inside
@@ -90,24 +90,24 @@ def test_it_is_in_the_jobs_cage(node: Node) -> None:
     assert run(node, "host", "--", "/bin/sh", "-c", "mount -t tmpfs none /mnt")[0] != 0
 
 
-def test_what_is_not_there_says_so(node: Node) -> None:
+def test_missing_command_job_or_user_is_reported(node: Node) -> None:
     code, _, err = run(node, "host", "--", "/no/such/program")
     assert code == 127
     assert "/no/such/program" in err
     assert "Traceback" not in err
     assert run(node, "nosuchjob", "--", "/bin/true")[0] == 66
     assert run(node, "host", "--")[0] == 64
-    assert run(node, "-u", "nobody-of-that-name", "host", "--", "/bin/true")[0] == 64
+    assert run(node, "-u", "no-such-user", "host", "--", "/bin/true")[0] == 64
 
 
-def test_a_user_is_who_the_image_says(node: Node) -> None:
+def test_user_is_resolved_in_the_image(node: Node) -> None:
     look = ("host", "--", "/bin/sh", "-c", "id -u; id -g; echo $HOME")
     assert run(node, "-u", "games", *look)[1].split() == ["5", "60", "/usr/games"]
     assert run(node, "-u", "0", *look)[1].split() == ["0", "0", "/root"]
     assert run(node, "-u", "1234:7", *look)[1].split() == ["1234", "7", "/"]
 
 
-def test_a_job_that_has_ended_refuses(node: Node) -> None:
+def test_exec_in_an_ended_job_is_rejected(node: Node) -> None:
     node.start(node.spec("over", "/bin/true"))
     node.wait_ended("over")
     assert run(node, "over", "--", "/bin/true")[0] == 75
@@ -116,7 +116,7 @@ def test_a_job_that_has_ended_refuses(node: Node) -> None:
             node.caller().request("POST", path, body=ExecSpec(args=("/bin/true",)), into=ExecStarted)
 
 
-def test_stdin_goes_through_whole_and_ends(node: Node) -> None:
+def test_stdin_is_forwarded_completely_and_closed(node: Node) -> None:
     data = bytes(range(256)) * 8192  # 2 MiB
     with popen(node, "-i", "host", "--", "/bin/cat", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         out, _ = process.communicate(data, timeout=60 * SLOWNESS)
@@ -124,24 +124,25 @@ def test_stdin_goes_through_whole_and_ends(node: Node) -> None:
     assert out == data
 
 
-def test_without_i_stdin_is_empty(node: Node) -> None:
+def test_stdin_is_empty_without_the_interactive_option(node: Node) -> None:
     assert run(node, "host", "--", "/bin/cat", stdin="not for you")[:2] == (0, "")
 
 
-def test_much_output_arrives_whole_in_order(node: Node) -> None:
+def test_large_output_arrives_complete_and_in_order(node: Node) -> None:
     code, out, _ = run(node, "host", "--", "/usr/bin/seq", "300000")
     assert code == 0
     assert out == "".join(f"{number}\n" for number in range(1, 300001))
 
 
-def test_a_background_child_does_not_keep_us(node: Node) -> None:
+@pytest.mark.timing
+def test_background_child_does_not_delay_exit(node: Node) -> None:
     began = time.monotonic()
     assert run(node, "host", "--", "/bin/sh", "-c", f"sleep {6 * SLOWNESS} & echo done")[:2] == (0, "done\n")
     assert time.monotonic() - began < 5.5 * SLOWNESS
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1])
-def test_signals_are_passed_on_without_a_terminal(node: Node, number: signal.Signals) -> None:
+def test_signals_are_forwarded_without_a_terminal(node: Node, number: signal.Signals) -> None:
     script = f"trap 'echo got; exit 9' {number.value}; echo ready; while :; do sleep 0.05; done"
     with popen(node, "host", "--", "/bin/sh", "-c", script, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -151,7 +152,7 @@ def test_signals_are_passed_on_without_a_terminal(node: Node, number: signal.Sig
         assert process.wait(20) == 9
 
 
-def test_a_client_that_is_killed_takes_its_program_along(node: Node) -> None:
+def test_killing_the_client_terminates_its_process(node: Node) -> None:
     script = "trap '' HUP; sleep 1000 & echo ready; wait; sleep 1000"
     with popen(node, "host", "--", "/bin/sh", "-c", script, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -159,9 +160,9 @@ def test_a_client_that_is_killed_takes_its_program_along(node: Node) -> None:
         process.kill()
 
 
-def test_stopping_the_job_ends_it_with_a_status(node: Node) -> None:
+def test_stopping_the_job_kills_the_exec_process(node: Node) -> None:
     node.start(node.spec("short", "/bin/sleep", "1000"))
-    wait_until("it runs", lambda: node.job("short").status == "running")
+    wait_until("the job is running", lambda: node.job("short").status == "running")
     with popen(node, "short", "--", "/bin/sh", "-c", "echo ready; sleep 1000", stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"
@@ -169,10 +170,10 @@ def test_stopping_the_job_ends_it_with_a_status(node: Node) -> None:
         assert process.wait(20) == 137
 
 
-def test_a_detached_one_runs_on_and_a_restarted_hostd_ends_it(node: Node) -> None:
+def test_detached_process_runs_until_hostd_restarts(node: Node) -> None:
     done = node.hostd("exec", "-d", "host", "--", "/bin/sh", "-c", "while :; do echo much; sleep 0.01; done")
     assert done.stdout.startswith("host.exec-")
-    wait_until("it runs", lambda: any("echo much" in line for line in processes(node)))
+    wait_until("the detached process is running", lambda: any("echo much" in line for line in processes(node)))
     with popen(node, "host", "--", "/bin/sh", "-c", "echo ready; sleep 1000", stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"
@@ -183,7 +184,7 @@ def test_a_detached_one_runs_on_and_a_restarted_hostd_ends_it(node: Node) -> Non
     assert run(node, "host", "--", "/bin/true")[0] == 0
 
 
-def test_many_at_once(node: Node) -> None:
+def test_concurrent_execs(node: Node) -> None:
     started = [popen(node, "host", "--", "/bin/sh", "-c", f"exit {number}") for number in range(8)]
     assert [process.wait(60) for process in started] == list(range(8))
 
@@ -197,7 +198,7 @@ def is_idle(pid: int) -> bool:
     return ticks() == before
 
 
-def test_a_signal_overtakes_stdin_that_nobody_reads(node: Node) -> None:
+def test_signal_is_delivered_while_stdin_is_blocked(node: Node) -> None:
     script = "trap 'exit 7' INT; echo ready; while :; do sleep 0.05; done"
     command = node.inside(
         sys.executable, "-m", "hostd.cli", "run", "-i", "--name", "deaf", "--", "/bin/sh", "-c", script
@@ -208,7 +209,7 @@ def test_a_signal_overtakes_stdin_that_nobody_reads(node: Node) -> None:
     ):
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"
-        wait_until("it is stuck", lambda: is_idle(process.pid))
+        wait_until("the client is blocked on stdin", lambda: is_idle(process.pid))
         process.send_signal(signal.SIGINT)
         assert process.wait(20) == 7
 
@@ -218,36 +219,36 @@ def checked(node: Node, job_id: str, script: str, **more: float) -> None:
     node.start(node.spec(job_id, "/bin/sleep", "1000", ports=(Port(service=job_id, check=check),)))
 
 
-def test_a_check_by_command_says_when_a_job_is_up_and_why_not(node: Node) -> None:
-    script = "test -e /tmp/well || { echo noise; echo not yet; exit 3; }"
+def test_command_check_tracks_health_and_logs_the_failure_reason(node: Node) -> None:
+    script = "test -e /tmp/healthy || { echo noise; echo not yet; exit 3; }"
     checked(node, "checked", script, start_timeout_s=0.1, failures_until_down=1, timeout_s=20)
-    wait_until("it complains", lambda: any("exit status 3: not yet" in line for line in node.log("checked")))
+    wait_until("the failure is logged", lambda: any("exit status 3: not yet" in line for line in node.log("checked")))
     assert not node.job("checked").is_up
-    run(node, "checked", "--", "/bin/touch", "/tmp/well")
-    wait_until("it is up", lambda: node.job("checked").is_up)
-    run(node, "checked", "--", "/bin/rm", "/tmp/well")
-    wait_until("it is down", lambda: not node.job("checked").is_up)
+    run(node, "checked", "--", "/bin/touch", "/tmp/healthy")
+    wait_until("the job is up", lambda: node.job("checked").is_up)
+    run(node, "checked", "--", "/bin/rm", "/tmp/healthy")
+    wait_until("the job is down", lambda: not node.job("checked").is_up)
     node.stop("checked")
 
 
-def test_a_check_that_hangs_is_killed_and_none_pile_up(node: Node) -> None:
-    checked(node, "hanging", "echo $$ >> /tmp/looks; sleep 1000 & sleep 1000", start_timeout_s=0.1, timeout_s=0.5)
-    wait_until("it complains", lambda: any("killed after 0.5 s" in line for line in node.log("hanging")))
+def test_hanging_command_checks_are_killed_and_do_not_accumulate(node: Node) -> None:
+    checked(node, "hanging", "echo $$ >> /tmp/probes; sleep 1000 & sleep 1000", start_timeout_s=0.1, timeout_s=0.5)
+    wait_until("the timeout is logged", lambda: any("killed after 0.5 s" in line for line in node.log("hanging")))
 
     def looks() -> int:
-        return len(run(node, "hanging", "--", "/bin/cat", "/tmp/looks")[1].split())
+        return len(run(node, "hanging", "--", "/bin/cat", "/tmp/probes")[1].split())
 
-    wait_until("there were several", lambda: looks() >= 4)
+    wait_until("four probes have run", lambda: looks() >= 4)
     script = "grep -l '^sleep' /proc/[0-9]*/cmdline | wc -l"
-    assert int(run(node, "hanging", "--", "/bin/sh", "-c", script)[1]) <= 3  # the job's own and those of one look
+    assert int(run(node, "hanging", "--", "/bin/sh", "-c", script)[1]) <= 3  # the job's process and one probe's two
     node.stop("hanging")
 
 
-# at a terminal
+# With a terminal
 
 
 class Sitting:
-    """A person at a terminal with `hostd` in it."""
+    """A `hostd` command running on a pseudo-terminal."""
 
     def __init__(self, node: Node, *words: str) -> None:
         self.main, sub = pty.openpty()
@@ -257,7 +258,7 @@ class Sitting:
         self.process = subprocess.Popen(
             node.inside("setsid", "-c", "-w", sys.executable, "-m", "hostd.cli", *words),
             env=node.environment() | {"TERM": "vt100"}, stdin=sub, stdout=sub, stderr=sub,
-        )  # fmt: skip
+        )
         self.text = b""
 
     def type(self, data: bytes) -> None:
@@ -290,11 +291,11 @@ def sitting(node: Node, *words: str) -> Iterator[Sitting]:
         made.close()
 
 
-def test_a_shell_at_a_terminal(node: Node) -> None:
+def test_interactive_shell(node: Node) -> None:
     with sitting(node, "exec", "-t", "host", "--", "/bin/sh", "-c", "stty size; echo $TERM; exec sh") as here:
         here.until(b"33 111\r\nvt100\r\n")
         here.type(b"sleep 1234\n")
-        wait_until("it sleeps", lambda: any(line.startswith("sleep 1234") for line in processes(node)))
+        wait_until("sleep is running", lambda: any(line.startswith("sleep 1234") for line in processes(node)))
         here.type(b"\x03")
         here.type(b"exit 5\n")
         assert here.process.wait(20) == 5
@@ -302,7 +303,7 @@ def test_a_shell_at_a_terminal(node: Node) -> None:
         assert b"job control" not in here.text
 
 
-def test_a_storm_of_resizes_ends_with_the_last_size(node: Node) -> None:
+def test_last_of_many_resizes_applies(node: Node) -> None:
     with sitting(node, "exec", "-t", "host", "--", "/bin/sh", "-c", "echo ready; read line; stty size") as here:
         here.until(b"ready")
         for count in range(300):
@@ -313,7 +314,7 @@ def test_a_storm_of_resizes_ends_with_the_last_size(node: Node) -> None:
         assert here.process.wait(20) == 0
 
 
-def test_control_d_is_end_of_file_and_a_pipe_into_a_terminal_ends_too(node: Node) -> None:
+def test_control_d_and_the_end_of_piped_input_send_eof(node: Node) -> None:
     with sitting(node, "exec", "-t", "host", "--", "/bin/cat") as here:
         here.type(b"typed\n")
         here.until(b"typed\r\ntyped\r\n")
@@ -323,7 +324,7 @@ def test_control_d_is_end_of_file_and_a_pipe_into_a_terminal_ends_too(node: Node
     assert (code, "after" in out) == (0, True)
 
 
-def test_the_terminal_is_given_back_when_hostd_goes(node: Node) -> None:
+def test_terminal_is_restored_when_hostd_dies(node: Node) -> None:
     with sitting(node, "exec", "-t", "host", "--", "/bin/sh", "-c", "echo ready; sleep 1000") as here:
         here.until(b"ready")
         assert not here.is_restored()
@@ -333,7 +334,7 @@ def test_the_terminal_is_given_back_when_hostd_goes(node: Node) -> None:
     node.up()
 
 
-def test_a_terminal_that_is_closed_hangs_up(node: Node) -> None:
+def test_closing_the_terminal_hangs_up_the_process(node: Node) -> None:
     with sitting(node, "exec", "-t", "host", "--", "/bin/sh", "-c", "echo ready; sleep 1000") as here:
         here.until(b"ready")
 

@@ -1,12 +1,13 @@
-"""A port is announced when it serves and taken back when it has failed often enough, by real connections."""
+"""Health probes and the registration of ports, tested with real connections."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 
 import pytest
+from tests.support.waiting import async_wait_until
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -22,7 +23,7 @@ QUICK = HealthCheck(interval_s=0.1, timeout_s=0.5, start_timeout_s=0.2)
 
 
 class Announced(Registry):
-    """A registry in memory."""
+    """An in-memory registry."""
 
     def __init__(self) -> None:
         self.found: set[str] = set()
@@ -51,70 +52,65 @@ async def server(port: int = 0, status: Callable[[], int] = lambda: 200) -> Asyn
 
 
 @pytest.mark.parametrize(("status", "is_fine"), [(200, True), (204, True), (302, True), (404, False), (500, False)])
-async def test_http_wants_a_status_below_400(status: int, is_fine: bool) -> None:
+async def test_http_check_requires_a_status_below_400(status: int, is_fine: bool) -> None:
     async with server(status=lambda: status) as port:
         problem = await probe("127.0.0.1", port, HealthCheck(kind="http", path="/health"))
     assert (problem == "") is is_fine
     assert is_fine or str(status) in problem
 
 
-async def test_a_closed_port_is_a_problem_with_a_reason() -> None:
+async def test_closed_port_fails_with_a_reason() -> None:
     async with server() as port:
         assert await probe("127.0.0.1", port, QUICK) == ""
     assert await probe("127.0.0.1", port, QUICK) != ""
 
 
-async def test_a_server_that_never_answers_is_a_problem_after_the_timeout() -> None:
-    async def silent(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await asyncio.sleep(30)
-        writer.close()
-
-    silent_server = await asyncio.start_server(silent, "127.0.0.1", 0)
-    port = silent_server.sockets[0].getsockname()[1]
-    check = HealthCheck(kind="http", timeout_s=0.2)
-    assert await probe("127.0.0.1", port, check) == "no answer in 0.2 s"
-    silent_server.close()
+async def test_unresponsive_server_fails_after_the_timeout() -> None:
+    async with speaker(None) as port:
+        check = HealthCheck(kind="http", timeout_s=0.2)
+        assert await probe("127.0.0.1", port, check) == "no response in 0.2 s"
 
 
 @asynccontextmanager
 async def speaker(says: bytes | None) -> AsyncIterator[int]:
-    """Listen; say this to whoever asks with GET, or nothing and leave him waiting."""
+    """Send `response` to each GET request. With `None`, keep the connection open without responding."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        line = await reader.readline()
-        if says is None:
-            await asyncio.sleep(30)
-        writer.write(says if says and line.startswith(b"GET ") else b"")
-        writer.close()
+        with closing(writer):
+            line = await reader.readline()
+            if says is None:
+                await reader.read()
+            elif line.startswith(b"GET "):
+                writer.write(says)
 
-    listening = await asyncio.start_server(answer, "127.0.0.1", 0)
-    yield listening.sockets[0].getsockname()[1]
-    listening.close()
+    async with await asyncio.start_server(answer, "127.0.0.1", 0) as listening:
+        yield listening.sockets[0].getsockname()[1]
 
 
 HTTP2_SETTINGS = bytes.fromhex("000000040000000000")
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     ("says", "problem"),
     [
-        (b"HTTP/1.1 500 Internal Server Error\r\n\r\n", "it answers with the status 500"),
+        (b"HTTP/1.1 500 Internal Server Error\r\n\r\n", "the job responds with status 500"),
         (b"HTTP/1.1 404 Not Found\r\n\r\n", ""),
         (HTTP2_SETTINGS, ""),
-        (b"", "the connection was closed without an answer"),
-        (None, "no answer in 0.2 s"),
+        (b"", "the connection was closed without a response"),
+        (None, "no response in 0.2 s"),
     ],
 )
-async def test_any_answer_is_one_but_an_open_port_alone_is_none(says: bytes | None, problem: str) -> None:
+async def test_answer_check_requires_a_response_in_any_protocol(says: bytes | None, problem: str) -> None:
     async with speaker(says) as port:
         assert await probe("127.0.0.1", port, HealthCheck(kind="answer", start_timeout_s=0.2)) == problem
 
 
 @pytest.mark.parametrize(("older", "is_taken"), [("200 OK", False), ("500 Error", True), ("", True)])
-async def test_who_fails_at_every_page_is_taken_only_where_nobody_does_better(
+async def test_status_500_is_accepted_only_if_no_other_instance_is_healthy(
     older: str, is_taken: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(health, "_FAULTY_S", 0.2)
+    monkeypatch.setattr(health, "_STATUS_500_GRACE_S", 0.2)
     registry, ended = Announced(), asyncio.Queue[str]()
     async with speaker(b"HTTP/1.1 500 Error\r\n\r\n") as port, speaker(f"HTTP/1.1 {older}\r\n\r\n".encode()) as other:
         new = Instance(id="new", service="s", host="127.0.0.1", port=port)
@@ -136,7 +132,8 @@ async def test_who_fails_at_every_page_is_taken_only_where_nobody_does_better(
             watching.cancel()
 
 
-async def test_who_has_answered_once_stays_up_while_busy() -> None:
+@pytest.mark.timing
+async def test_busy_job_stays_up_after_its_first_response() -> None:
     registry, changes = Announced(), asyncio.Queue[bool]()
     check = HealthCheck(kind="answer", interval_s=0.1, timeout_s=0.5, start_timeout_s=0.5, failures_until_down=1)
     asked = 0
@@ -163,15 +160,14 @@ async def test_who_has_answered_once_stays_up_while_busy() -> None:
         watching = group.create_task(watch.run())
         assert await changes.get()
         is_busy, before = True, asked
-        while asked < before + 5:
-            await asyncio.sleep(0.01)
+        await async_wait_until("five more probes have connected", lambda: asked >= before + 5)
         assert changes.empty()
         assert registry.found == {"h-1"}
         watching.cancel()
     listening.close()
 
 
-async def test_a_port_that_is_down_for_too_long_is_given_up() -> None:
+async def test_down_timeout_is_reported() -> None:
     given_up: asyncio.Queue[str] = asyncio.Queue()
     async with server() as port:
         pass
@@ -192,11 +188,12 @@ async def test_a_port_that_is_down_for_too_long_is_given_up() -> None:
         watching.cancel()
 
 
-async def test_a_port_comes_up_goes_down_and_comes_up_again() -> None:
+@pytest.mark.timing
+async def test_port_is_registered_and_deregistered_as_its_health_changes() -> None:
     registry = Announced()
     changes: asyncio.Queue[tuple[bool, str]] = asyncio.Queue()
     async with server() as port:
-        pass  # now the number is free, and known
+        pass  # only to find a free port
     watch = PortWatch(
         host="127.0.0.1",
         port=port,
@@ -221,7 +218,7 @@ async def test_a_port_comes_up_goes_down_and_comes_up_again() -> None:
         watching.cancel()
 
 
-async def test_a_port_without_a_check_is_announced_at_once() -> None:
+async def test_port_without_a_check_is_registered_immediately() -> None:
     registry = Announced()
     changes: list[bool] = []
     watch = PortWatch(
@@ -236,16 +233,16 @@ async def test_a_port_without_a_check_is_announced_at_once() -> None:
     assert (registry.found, changes) == ({"h-9"}, [True])
 
 
-@pytest.mark.parametrize(("status", "problem"), [(401, ""), (200, "GET /health answered 200")])
-async def test_http_may_want_one_status(status: int, problem: str) -> None:
+@pytest.mark.parametrize(("status", "problem"), [(401, ""), (200, "GET /health returned 200")])
+async def test_http_check_can_require_an_exact_status(status: int, problem: str) -> None:
     async with server(status=lambda: status) as port:
         assert await probe("127.0.0.1", port, HealthCheck(kind="http", path="/health", status=401)) == problem
 
 
-async def test_an_app_that_answers_only_to_its_name_is_asked_by_it() -> None:
+async def test_http_check_sends_the_configured_host_header() -> None:
     async def answer(request: Request) -> Response:
         return Response(status_code=200 if request.headers["host"] == "shop.example" else 400)
 
     async with serving(answer, 0) as port:
-        assert await probe("127.0.0.1", port, HealthCheck(kind="http")) == "GET / answered 400"
+        assert await probe("127.0.0.1", port, HealthCheck(kind="http")) == "GET / returned 400"
         assert await probe("127.0.0.1", port, HealthCheck(kind="http", host="shop.example")) == ""

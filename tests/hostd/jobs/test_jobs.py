@@ -1,4 +1,4 @@
-"""Who follows whom, after how long, and who is forgotten: the rules, without a host."""
+"""Restart and retention rules, tested without a host."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def ended(job_id: str, at: float, *, lived_s: float = 1.0, restart: str = "never
 
 
 def well(job_id: str, end_reason: str, *, restart: str = "never") -> Record:
-    """A job that ended with 0, or because it was told to."""
+    """Return the record of a job that exited 0 or was stopped."""
     record = ended(job_id, 1.0, restart=restart)
     return msgspec.structs.replace(
         record, job=msgspec.structs.replace(record.job, status="done", end_reason=end_reason)
@@ -40,11 +40,11 @@ def test_restart_delays_double_from_a_tenth_of_a_second_to_five() -> None:
 
 
 @pytest.mark.parametrize(("lived_s", "expected"), [(0.0, 4), (59.9, 4), (60.0, 0), (3600.0, 0)])
-def test_a_job_that_was_up_for_long_starts_counting_anew(lived_s: float, expected: int) -> None:
+def test_restart_count_resets_after_long_uptime(lived_s: float, expected: int) -> None:
     assert restarts_after(ended("a", 1e9, lived_s=lived_s, restarts=3)) == expected
 
 
-def test_a_job_that_never_ran_counts_as_quick() -> None:
+def test_job_that_never_ran_counts_as_a_quick_restart() -> None:
     record = a_record("a")
     failed = msgspec.structs.replace(record.job, status="failed", ended_at=1e9)
     assert restarts_after(msgspec.structs.replace(record, job=failed, restarts=1)) == 2
@@ -61,11 +61,11 @@ def test_a_job_that_never_ran_counts_as_quick() -> None:
         (ended("a", 1.0, restart="on-failure"), True),
         (ended("a", 1.0, restart="on-failure", is_stop_asked=True), False),
         (well("a", "exited", restart="on-failure"), False),
-        (well("a", "stopped", restart="on-failure"), True),  # by a host that went down
+        (well("a", "stopped", restart="on-failure"), True),  # by a host shutdown
         (well("a", "stopped"), False),
     ],
 )
-def test_only_what_ended_unasked_and_has_no_successor_restarts(record: Record, expected: bool) -> None:
+def test_restart_needs_a_policy_no_stop_request_and_no_successor(record: Record, expected: bool) -> None:
     assert has_to_restart(record) is expected
 
 
@@ -76,7 +76,7 @@ def test_successors_keep_the_first_id_and_stay_valid() -> None:
     parse_job_id(successor_id(ended("x" * 63, 1.0), "0a1b2c3d"))
 
 
-def test_only_old_ended_jobs_beyond_the_newest_are_forgotten() -> None:
+def test_only_old_ended_jobs_beyond_the_keep_count_expire() -> None:
     now = 1e9
     old = [ended(f"old-{n}", now - 5000 - n) for n in range(5)]
     fresh = [ended(f"fresh-{n}", now - n) for n in range(5)]
@@ -88,7 +88,7 @@ def test_only_old_ended_jobs_beyond_the_newest_are_forgotten() -> None:
 
 
 @pytest.mark.parametrize(("stdout_fd", "lost"), [(-1, True), (10_000, False)])
-async def test_a_job_that_ends_as_it_is_found_again_has_its_lost_output_said(stdout_fd: int, lost: bool) -> None:
+async def test_lost_output_is_logged_if_a_job_ends_during_adoption(stdout_fd: int, lost: bool) -> None:
     record = msgspec.structs.replace(
         a_record("a"), network=NetworkState(netns_name="n", ip="100.100.0.9", host_ports=())
     )
@@ -97,7 +97,7 @@ async def test_a_job_that_ends_as_it_is_found_again_has_its_lost_output_said(std
     async def adopt(*_: object) -> Any:
         return SimpleNamespace(stdout_fd=stdout_fd, close=lambda: None)
 
-    assert Spawned(pid=1).stdout_fd == -1  # what a spawner answers for a stream that it was not given
+    assert Spawned(pid=1).stdout_fd == -1  # the spawner's value for a missing stream
     launcher = SimpleNamespace(find=lambda _: PidHandle(1, -1), adopt=adopt)
     parts: Any = SimpleNamespace(
         records=SimpleNamespace(active=lambda: [record]),

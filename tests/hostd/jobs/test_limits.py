@@ -1,4 +1,4 @@
-"""Limits that bite, and what a job is told it ended from: on a real node, the same on cgroup v1 and v2."""
+"""Resource limits and end reasons on a real node, with either cgroup version."""
 
 from __future__ import annotations
 
@@ -34,16 +34,16 @@ def node() -> Iterator[Node]:
         ("hog", HOG, "oom", 137),
     ],
 )
-def test_a_job_says_what_it_ended_from(node: Node, job_id: str, script: str, reason: str, exit_status: int) -> None:
+def test_end_reason_and_exit_status_are_recorded(node: Node, job_id: str, script: str, reason: str, exit_status: int) -> None:
     node.start(node.spec(job_id, "/bin/sh", "-c", script, image="system"))
     job = node.wait_ended(job_id)
     assert (job.end_reason, job.exit_status) == (reason, exit_status)
     if reason == "oom":
-        assert "hostd: the job was killed because its memory ran out" in node.log(job_id)
+        assert "hostd: the job was killed because it ran out of memory" in node.log(job_id)
         assert "hostd: 1 process was killed for the memory limit of 256 MiB" in node.log(job_id)
 
 
-def test_a_stopped_job_was_stopped_and_one_that_never_ran_says_so(node: Node) -> None:
+def test_end_reasons_of_stopped_and_failed_jobs(node: Node) -> None:
     node.start(node.spec("sleeper", "/bin/sleep", "600"))
     assert node.stop("sleeper").end_reason == "stopped"
     node.start(node.spec("nothing", "/bin/not-there"))
@@ -51,20 +51,20 @@ def test_a_stopped_job_was_stopped_and_one_that_never_ran_says_so(node: Node) ->
     assert (job.status, job.end_reason) == ("failed", "start-failed")
 
 
-def test_a_child_killed_for_memory_is_said_and_the_job_lives(node: Node) -> None:
-    script = f"sleep 0.5; ({HOG}); echo went on; sleep 600"
+def test_oom_kill_of_a_child_is_logged_and_the_job_keeps_running(node: Node) -> None:
+    script = f"sleep 0.5; ({HOG}); echo continued; sleep 600"
     node.start(node.spec("parent", "/bin/sh", "-c", script, image="system"))
-    wait_until("it went on", lambda: "went on" in node.log("parent"))
-    wait_until("the log says it", lambda: any("memory limit of 256 MiB" in line for line in node.log("parent")))
+    wait_until("the job has continued", lambda: "continued" in node.log("parent"))
+    wait_until("the kill is logged", lambda: any("memory limit of 256 MiB" in line for line in node.log("parent")))
     assert node.job("parent").status == "running"
     assert node.stop("parent").end_reason == "stopped"
 
 
-def test_a_fork_bomb_is_told_its_limit_while_it_runs(node: Node) -> None:
+def test_pids_limit_is_logged_while_a_fork_bomb_runs(node: Node) -> None:
     resources = Resources(memory_bytes=256 * MIB, pids_max=50)
-    script = "import time\ntime.sleep(1)\n" + BOMB  # so that it has to be heard of, not found at the first look
+    script = "import time\ntime.sleep(1)\n" + BOMB  # so that the first poll does not see it
     node.start(node.spec("bomb", "/usr/bin/python3", "-c", script, image="system", resources=resources))
-    wait_until("the log says it", lambda: any("pids limit of 50 reached" in line for line in node.log("bomb")), 60)
+    wait_until("the limit is logged", lambda: any("pids limit of 50 reached" in line for line in node.log("bomb")), 60)
     assert node.job("bomb").status == "running"
     assert node.stop("bomb").end_reason == "stopped"
 
@@ -84,19 +84,19 @@ def test_restart_thaws_frozen_jobs_and_keeps_batch_jobs_idle(node: Node) -> None
     for job_id in ("service", "build"):
         resources = Resources(memory_bytes=256 * MIB, is_batch=job_id == "build")
         node.start(node.spec(job_id, "/bin/sh", "-c", "while :; do sleep 0.1; echo on; done", resources=resources))
-    wait_until("they run", lambda: node.log("service") and node.log("build"))
+    wait_until("both jobs are running", lambda: node.log("service") and node.log("build"))
     assert idle() == ["0", "1"]
     node.kill_daemon()
     file("service", "cgroup.freeze").write_text("1")
     node.up()
-    wait_until("each is what its spec says", lambda: idle() == ["0", "1"])
+    wait_until("only the batch job is idle", lambda: idle() == ["0", "1"])
     printed = len(node.log("service"))
-    wait_until("it goes on", lambda: len(node.log("service")) > printed)
+    wait_until("the frozen job has resumed", lambda: len(node.log("service")) > printed)
     for job_id in ("service", "build"):
         assert node.stop(job_id).end_reason == "stopped"
 
 
-def test_io_limits_hold_in_a_job(node: Node) -> None:
+def test_io_limit_throttles_writes(node: Node) -> None:
     script = (
         "import mmap, os, time\n"
         "fd = os.open('/file', os.O_RDWR | os.O_CREAT | os.O_DIRECT)\n"
@@ -111,10 +111,10 @@ def test_io_limits_hold_in_a_job(node: Node) -> None:
     assert float(node.log("writer")[-1]) > 1.4
 
 
-def test_a_limit_that_this_machine_cannot_enforce_is_said(node: Node) -> None:
+def test_unenforceable_limit_is_logged(node: Node) -> None:
     if node.status().cgroup_version == 2:
-        pytest.skip("cgroup v2 throttles buffered writes, too")
+        pytest.skip("cgroup v2 also throttles buffered writes")
     resources = Resources(io_write_bytes_per_s=64 * MIB)
-    node.start(node.spec("said", "/bin/sleep", "600", resources=resources))
-    wait_until("the log says it", lambda: any("not enforced" in line for line in node.log("said")))
-    node.stop("said")
+    node.start(node.spec("unenforced", "/bin/sleep", "600", resources=resources))
+    wait_until("the warning is logged", lambda: any("not enforced" in line for line in node.log("unenforced")))
+    node.stop("unenforced")

@@ -1,4 +1,4 @@
-"""A change is on disk before anyone hears of it, and every watcher hears all of them, in order."""
+"""Job records are saved before their events are published, and watchers receive every event in order."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import msgspec
 import pytest
+from tests.support.waiting import async_wait_until
 
 from hostd.errors import JobNotFound
-from hostd.host.metrics import Counts
+from hostd.host.metrics import JobCounters
 from hostd.jobs.records import Records
 from hostd.jobs.store import Store
 from hostd.types import Job, JobEvent
@@ -29,8 +31,6 @@ async def records(tmp_path: Path) -> AsyncIterator[Records]:
 
 def a_job(job_id: str, **labels: str) -> Job:
     job = a_record(job_id).job
-    import msgspec
-
     return msgspec.structs.replace(job, spec=msgspec.structs.replace(job.spec, labels=labels))
 
 
@@ -39,7 +39,7 @@ async def take(events: AsyncIterator[JobEvent], count: int) -> list[JobEvent]:
         return [await anext(events) for _ in range(count)]
 
 
-async def test_a_watch_is_snapshot_current_changes(records: Records) -> None:
+async def test_watch_yields_snapshot_then_current_then_changes(records: Records) -> None:
     await records.add(a_job("a"))
     events = records.watch({})
     first = await take(events, 2)
@@ -66,7 +66,7 @@ async def test_a_watch_sees_only_jobs_with_its_labels(records: Records) -> None:
     assert [event.job and event.job.spec.id for event in await take(events, 1)] == ["b"]
 
 
-async def test_the_sequence_goes_on_after_a_restart(tmp_path: Path) -> None:
+async def test_event_sequence_continues_after_a_restart(tmp_path: Path) -> None:
     before = Store(tmp_path / "hostd.db")
     await before.open()
     records = Records(before)
@@ -83,7 +83,7 @@ async def test_the_sequence_goes_on_after_a_restart(tmp_path: Path) -> None:
     await store.close()
 
 
-async def test_a_caller_that_is_cancelled_takes_no_event_with_it(records: Records) -> None:
+async def test_event_is_published_even_if_the_caller_is_cancelled(records: Records) -> None:
     await records.add(a_job("a"))
     events = records.watch({})
     await take(events, 2)
@@ -94,7 +94,7 @@ async def test_a_caller_that_is_cancelled_takes_no_event_with_it(records: Record
     assert [event.kind for event in await take(events, 1)] == ["ended"]
 
 
-async def test_a_successor_and_its_predecessor_are_linked_at_once(records: Records) -> None:
+async def test_successor_is_linked_to_its_predecessor(records: Records) -> None:
     first = await records.add(a_job("a"))
     second = await records.add(a_job("a-1"), predecessor=first, restarts=1)
     assert records.get("a").successor == "a-1"
@@ -107,16 +107,15 @@ async def test_an_unknown_job_is_not_found(records: Records) -> None:
 
 
 async def test_only_successors_are_counted_as_restarts(records: Records) -> None:
-    counts = Counts()
+    counters = JobCounters()
+    sample = counters.registry.get_sample_value
     async with asyncio.TaskGroup() as group:
-        counting = group.create_task(counts.follow(records))
-        await asyncio.sleep(0)  # it watches from here on
+        counting = group.create_task(counters.follow(records))
+        await asyncio.sleep(0)  # let it subscribe
         first = await records.add(a_job("a"))
         await records.add(a_job("a-2"), predecessor=first)
         await records.add(a_job("b"))
         await records.change("b", "ended", status="done")
-        async with asyncio.timeout(5 * SLOWNESS):
-            while not counts.ended:
-                await asyncio.sleep(0)
+        await async_wait_until("the end is counted", lambda: sample("hostd_jobs_ended_total", {"reason": "unknown"}))
         counting.cancel()
-    assert counts.restarts == 1
+    assert sample("hostd_restarts_total") == 1

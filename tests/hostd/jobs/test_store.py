@@ -1,4 +1,4 @@
-"""What was saved is there after the process is gone; what was not is not."""
+"""Durability of the job store, including corrupt files and full disks."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.waiting import async_wait_until
 
 from discovery.wire.errors import Unavailable
 from hostd.errors import HostFull
@@ -33,7 +34,7 @@ async def reopened(store: Store) -> Store:
     return later
 
 
-async def test_records_and_facts_come_back_in_order(tmp_path: Path) -> None:
+async def test_records_and_metadata_survive_reopening(tmp_path: Path) -> None:
     store = Store(tmp_path / "state" / "hostd.db")
     await store.open()
     state = NetworkState(netns_name="n", ip="100.100.0.2", host_ports=(55000,), ports=(Port(),))
@@ -49,7 +50,7 @@ async def test_records_and_facts_come_back_in_order(tmp_path: Path) -> None:
     await later.close()
 
 
-async def test_saving_again_replaces_and_removing_removes(tmp_path: Path) -> None:
+async def test_save_replaces_and_removes_records(tmp_path: Path) -> None:
     store = Store(tmp_path / "hostd.db")
     await store.open()
     await store.save([a_record("a"), a_record("b", 2)])
@@ -59,7 +60,7 @@ async def test_saving_again_replaces_and_removing_removes(tmp_path: Path) -> Non
     await later.close()
 
 
-async def test_a_record_of_another_version_is_left_out_not_fatal(tmp_path: Path) -> None:
+async def test_undecodable_record_is_skipped(tmp_path: Path) -> None:
     store = Store(tmp_path / "hostd.db")
     await store.open()
     await store.save([a_record("good")])
@@ -110,7 +111,7 @@ async def test_only_root_can_read_the_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs_root
-async def test_a_full_disk_refuses_new_jobs_and_what_happened_to_old_ones_is_owed(tmp_path: Path) -> None:
+async def test_full_disk_rejects_new_jobs_and_defers_updates(tmp_path: Path) -> None:
     with on_small_disk(tmp_path) as folder:
         await _refuse_and_owe(folder)
 
@@ -126,9 +127,8 @@ async def _refuse_and_owe(small_disk: Path) -> None:
     await store.save([Record(job=a_record("old").job, number=1, successor="next")], removed=["gone"], is_patient=True)
     await store.save(facts={"lease": "7"}, is_patient=True)
     ballast.unlink()
-    async with asyncio.timeout(10 * SLOWNESS):
-        while await store.fact("lease") != "7":
-            await asyncio.sleep(0.05)
+    await async_wait_until("the deferred write is done", lambda: store.fact("lease"))
+    assert await store.fact("lease") == "7"
     later = await reopened(store)
     assert (await later.records())[0].successor == "next"
     assert "gone" not in {record.job.spec.id for record in await later.records()}
@@ -154,7 +154,7 @@ async def _open_and_read(small_disk: Path) -> None:
     await later.close()
 
 
-async def test_what_is_saved_while_a_write_is_under_way_is_written_together(
+async def test_saves_during_a_write_are_batched(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = Store(tmp_path / "hostd.db")
@@ -178,7 +178,7 @@ async def test_what_is_saved_while_a_write_is_under_way_is_written_together(
     await store.close()
 
 
-async def test_one_save_that_cannot_be_written_takes_no_other_with_it(
+async def test_failing_save_does_not_fail_the_rest_of_its_batch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = Store(tmp_path / "hostd.db")
@@ -201,8 +201,8 @@ async def test_one_save_that_cannot_be_written_takes_no_other_with_it(
     await store.close()
 
 
-async def test_the_log_of_the_store_grows_no_more(tmp_path: Path) -> None:
-    """A save into a file that grows waits for the file system's journal."""
+async def test_wal_is_preallocated(tmp_path: Path) -> None:
+    """A save that extends the file would have to wait for the file system's journal."""
     store = Store(tmp_path / "hostd.db")
     await store.open()
     log = tmp_path / "hostd.db-wal"

@@ -1,4 +1,4 @@
-"""Logs of a real node: kill -9 of hostd under full output, a flood beside others, followers that sleep, the command."""
+"""Job logs on a real node: hostd crashes, floods, stalled followers and `hostd log`."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def raw(lab: Node, job_id: str) -> dict[int, bytes]:
     return {stream: b"".join(texts) for stream, texts in found.items()}
 
 
-CHUNKS, LINES = int(1000 / SLOWNESS), 4000  # enough for the kills to come in the midst of it
+CHUNKS, LINES = int(1000 / SLOWNESS), 4000  # enough output to last through the kills
 PRINT_NUMBERS = f"""
 import os, time
 def put(fd, data):
@@ -70,14 +70,14 @@ for chunk in range({CHUNKS}):
 """
 
 
-def test_hostd_killed_again_and_again_under_full_output_keeps_every_line_once() -> None:
+def test_killing_hostd_during_heavy_output_loses_and_repeats_no_lines() -> None:
     with node(2, has_discovery=False) as lab:
         lab.settings["HOSTD_LOG_SEGMENT_BYTES"] = str(2**30)
         lab.up()
         python(lab, "numbers", PRINT_NUMBERS)
-        kills = 0
+        kills, delays = 0, random.Random(0)
         while is_alive(lab, "numbers") and kills < 4:
-            time.sleep(random.uniform(0.0, 0.3))
+            time.sleep(delays.uniform(0.0, 0.3))
             lab.kill_daemon()
             kills += 1
             lab.up()
@@ -92,17 +92,18 @@ def test_hostd_killed_again_and_again_under_full_output_keeps_every_line_once() 
 def disk_bytes(folder: Path) -> int:
     found = 0
     for path in folder.glob("*"):
-        with contextlib.suppress(FileNotFoundError):  # dropped while we look
+        with contextlib.suppress(FileNotFoundError):  # dropped by rotation in the meantime
             found += path.stat().st_blocks * 512
     return found
 
 
-def test_a_flood_stays_in_its_bounds_and_neither_others_nor_the_api_suffer(small: Node) -> None:
-    flood = "yes this is a line of a flood that nobody will ever read | head -c 1000000000"
+@pytest.mark.timing
+def test_flood_is_bounded_and_does_not_affect_other_jobs_or_the_api(small: Node) -> None:
+    flood = "yes this is one of many identical lines that flood a log | head -c 1000000000"
     python(small, "quiet", "import time\nfor n in range(200): print(n, flush=True); time.sleep(0.01)")
     small.start(small.spec("flood", "/bin/sh", "-c", flood))
     follower = small.caller().stream("/jobs/flood/pieces", {"follow": ""})
-    begin = next(follower)  # and then it sleeps
+    begin = next(follower)  # The follower then stalls.
     folder, took_s, largest = small.state_dir / "logs" / "flood", list[float](), 0
     while is_alive(small, "flood"):
         at = time.monotonic()
@@ -134,7 +135,7 @@ def talk(small: Node) -> str:
     return "talk"
 
 
-def test_the_command_shows_streams_times_tails_and_raw_bytes(small: Node, talk: str) -> None:
+def test_log_command_options(small: Node, talk: str) -> None:
     everything = small.hostd("log", talk)
     assert everything.stdout.splitlines() == [*(f"out {number}" for number in range(5)), "end"]
     assert everything.stderr.splitlines() == [f"err {number}" for number in range(5)]
@@ -149,21 +150,21 @@ def test_the_command_shows_streams_times_tails_and_raw_bytes(small: Node, talk: 
     assert (refused.returncode, refused.stdout) == (64, "")
 
 
-def test_escape_sequences_reach_a_pipe_and_no_terminal(small: Node) -> None:
+def test_escape_sequences_are_sanitized_only_on_a_terminal(small: Node) -> None:
     text = "\x1b]0;title\x07\x1b[31mred\x1b[0m \x9b2J"
-    python(small, "steers", f"print({text!r})")
-    assert small.wait_ended("steers").status == "done"
+    python(small, "escapes", f"print({text!r})")
+    assert small.wait_ended("escapes").status == "done"
     for raw_option in ([], ["--raw"]):
-        assert small.hostd("log", *raw_option, "steers").stdout == f"{text}\n"
+        assert small.hostd("log", *raw_option, "escapes").stdout == f"{text}\n"
         ours, theirs = pty.openpty()
-        command = small.inside(sys.executable, "-m", "hostd.cli", "log", *raw_option, "steers")
+        command = small.inside(sys.executable, "-m", "hostd.cli", "log", *raw_option, "escapes")
         subprocess.run(command, stdout=theirs, check=True, env=small.environment())
         os.close(theirs)
         assert os.read(ours, 4096) == b"^[]0;title^G\x1b[31mred\x1b[0m \\x9b2J\x1b[0m\r\n"
         os.close(ours)
 
 
-def test_a_follower_outlives_hostd_and_gets_every_line_once(small: Node) -> None:
+def test_follower_survives_a_hostd_restart_and_gets_every_line_once(small: Node) -> None:
     python(small, "long", "import time\nfor n in range(300): print(n, flush=True); time.sleep(0.02)")
     command = small.inside(sys.executable, "-m", "hostd.cli", "log", "-f", "long")
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=small.environment()) as following:
@@ -176,7 +177,7 @@ def test_a_follower_outlives_hostd_and_gets_every_line_once(small: Node) -> None
     assert lines == [f"{number}\n" for number in range(300)]
 
 
-def test_a_job_that_ends_by_itself_leaves_no_open_log(small: Node) -> None:
+def test_log_is_closed_when_the_job_exits(small: Node) -> None:
     small.start(small.spec("brief", "/bin/echo", "hello"))
     small.wait_ended("brief")
 

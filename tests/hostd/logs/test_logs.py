@@ -1,4 +1,4 @@
-"""What a job prints is read back whole, in order, across chunks, rotations, restarts and power cuts."""
+"""Job output is read back complete and in order, across chunks, rotations, restarts and full disks."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def texts(source: Logs | Reader, *, since: int = 0, lines: int | None = None, st
         reader.close()
 
 
-def test_a_line_that_arrives_in_pieces_is_one_line(logs: Logs) -> None:
+def test_line_written_in_several_chunks_is_one_line(logs: Logs) -> None:
     log = logs.open("j")
     log.append(1, b"one\ntw")
     log.append(2, b"error\n")
@@ -48,12 +48,12 @@ def test_each_line_has_its_stream_time_labels_and_the_position_after_it(logs: Lo
     log = logs.open("j")
     log.append(1, b"out\n", at=5.0)
     log.append(2, b"err\n", at=6.0)
-    log.say("a word")
+    log.say("a note")
     found = list(logs.reader("j", {"app": "x"}).iterate())
     assert [(line.stream, line.text, line.sequence) for line in found] == [
         (1, "out", 4),
         (2, "err", 8),
-        (0, "hostd: a word", 22),
+        (0, "hostd: a note", 22),
     ]
     assert [line.at for line in found[:2]] == [5.0, 6.0]
     assert found[0].labels == {"app": "x"}
@@ -68,14 +68,14 @@ def test_a_last_line_without_newline_appears_when_the_stream_ends(logs: Logs) ->
     assert list(raw_chunks(logs.folder("j"), log.position)) == [(1, b"prompt> ")]
 
 
-def test_raw_chunks_give_back_every_byte(logs: Logs) -> None:
+def test_raw_chunks_return_every_byte(logs: Logs) -> None:
     printed = [b"a\r\nb", b"\xff\x00c\n\n", b"tail"]
     for chunk in printed:
         logs.open("j").append(1, chunk)
     assert b"".join(data for _, data in raw_chunks(logs.folder("j"), 10**9)) == b"".join(printed)
 
 
-def test_raw_chunks_stop_where_told_and_keep_streams_apart(logs: Logs) -> None:
+def test_raw_chunks_stop_at_the_given_position_and_separate_streams(logs: Logs) -> None:
     log = logs.open("j")
     log.append(1, b"a\nb\n")
     log.append(2, b"c\n")
@@ -91,7 +91,7 @@ def test_lines_returns_the_newest(logs: Logs, lines: int, expected: list[str]) -
     assert texts(logs, lines=lines) == expected
 
 
-def test_lines_counts_only_the_wanted_stream(logs: Logs) -> None:
+def test_lines_counts_only_the_selected_stream(logs: Logs) -> None:
     log = logs.open("j")
     for number in range(5):
         log.append(1, b"out %d\n" % number)
@@ -108,7 +108,7 @@ def test_since_continues_after_a_sequence_number(logs: Logs) -> None:
     assert texts(logs, since=10**9) == []
 
 
-def test_since_finds_the_begin_of_a_line_that_others_interrupted(logs: Logs) -> None:
+def test_since_finds_the_start_of_an_interleaved_line(logs: Logs) -> None:
     log = logs.open("j")
     for stream, chunk in ((1, b"first\nfo"), (2, b"err\nmore"), (1, b"ob"), (2, b"\n"), (1, b"ar\n")):
         log.append(stream, chunk)
@@ -118,7 +118,7 @@ def test_since_finds_the_begin_of_a_line_that_others_interrupted(logs: Logs) -> 
         assert texts(logs, since=line.sequence) == [each.text for each in found[number + 1 :]]
 
 
-def test_reading_can_begin_at_a_time(tmp_path: Path) -> None:
+def test_reading_can_start_at_a_time(tmp_path: Path) -> None:
     logs = Logs(tmp_path / "timed", segment_bytes=40_000)
     log = logs.open("j")
     for second in range(2000):
@@ -133,7 +133,7 @@ def logs_from(logs: Logs, at: float) -> Reader:
     return logs.reader("j", {}, at=at)
 
 
-def test_rotation_keeps_two_segments_and_says_what_is_gone(logs: Logs) -> None:
+def test_rotation_keeps_two_segments_and_reports_dropped_bytes(logs: Logs) -> None:
     log = logs.open("j")
     for number in range(1000):
         log.append(1, b"line %d\n" % number)
@@ -149,12 +149,12 @@ def test_rotation_keeps_two_segments_and_says_what_is_gone(logs: Logs) -> None:
     assert [line.text for line in tail] == [f"line {number}" for number in range(850, 1000)]
 
 
-def test_a_flood_is_said_once(logs: Logs) -> None:
+def test_flood_is_reported_once(logs: Logs) -> None:
     log = logs.open("j")
     words = set()
     for _ in range(100):
         log.append(1, b"x" * 999 + b"\n")
-        words |= {text for text in texts(logs) if "floods its log" in text}
+        words |= {text for text in texts(logs) if "is flooding its log" in text}
     assert len(words) == 1
 
 
@@ -166,13 +166,13 @@ def test_a_line_across_two_segments_is_whole(logs: Logs) -> None:
     assert texts(logs) == ["x" * 5000 + "y", "next"]
 
 
-def test_a_line_whose_begin_was_dropped_is_left_out(logs: Logs) -> None:
+def test_line_whose_start_was_dropped_is_skipped(logs: Logs) -> None:
     log = logs.open("j")
     log.append(1, b"x" * 20_000 + b" the end\nwhole\n")
     assert [text for text in texts(logs) if not text.startswith("hostd:")] == ["whole"]
 
 
-def test_lines_up_to_a_mebibyte_are_whole_and_longer_ones_come_in_pieces(tmp_path: Path) -> None:
+def test_only_lines_over_a_mebibyte_are_split(tmp_path: Path) -> None:
     logs = Logs(tmp_path / "big")
     sizes = [LINE_BYTES_MAX, 1, LINE_BYTES_MAX + 1, 5, 3 * LINE_BYTES_MAX, 0]
     for size in sizes:
@@ -189,7 +189,7 @@ def test_lines_up_to_a_mebibyte_are_whole_and_longer_ones_come_in_pieces(tmp_pat
     logs.close()
 
 
-def test_a_later_hostd_goes_on_where_the_killed_one_stopped(logs: Logs) -> None:
+def test_restarted_hostd_continues_an_unfinished_line(logs: Logs) -> None:
     logs.open("j").append(1, b"one\nunfin")
     later = Logs(logs.root, segment_bytes=4096)
     later.open("j").append(1, b"ished\n")
@@ -202,7 +202,7 @@ def test_a_later_hostd_goes_on_where_the_killed_one_stopped(logs: Logs) -> None:
     ]
 
 
-def test_a_reader_that_the_rotation_overtakes_is_told_and_holds_no_disk(logs: Logs) -> None:
+def test_reader_behind_rotation_is_notified_and_pins_no_disk_space(logs: Logs) -> None:
     log = logs.open("j")
     log.append(1, b"first\n")
     reader = logs.reader("j", {})
@@ -219,7 +219,7 @@ def test_a_reader_that_the_rotation_overtakes_is_told_and_holds_no_disk(logs: Lo
 
 
 def held_files(folder: Path) -> list[str]:
-    """Return our descriptors of a log's data, of files that are gone, too."""
+    """Return this process's descriptors for a log's data files, including deleted ones."""
     found = []
     for fd in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):
@@ -254,7 +254,7 @@ async def test_following_sees_old_and_new_lines_and_ends_with_the_log(logs: Logs
     assert [line.text for line in seen] == ["old", *(f"new {number}" for number in range(500))]
 
 
-async def test_following_a_job_that_has_ended_returns_what_there_is(logs: Logs) -> None:
+async def test_following_an_ended_log_returns_its_lines(logs: Logs) -> None:
     logs.open("j").append(1, b"all\n")
     logs.end("j")
     async with asyncio.timeout(5 * SLOWNESS):
@@ -263,12 +263,12 @@ async def test_following_a_job_that_has_ended_returns_what_there_is(logs: Logs) 
 
 
 @pytest.mark.needs_root
-def test_a_full_disk_costs_output_but_no_exception_and_the_log_says_so(tmp_path: Path) -> None:
+def test_full_disk_discards_output_and_reports_the_loss(tmp_path: Path) -> None:
     with on_small_disk(tmp_path) as folder:
         logs = Logs(folder / "logs", segment_bytes=10_000)
         logs.open("j").append(1, b"before\n")
         ballast = fill(folder)
-        logs.say("new", "a log that has no room for its folder")
+        logs.say("new", "there is no space for this log's directory")
         for _ in range(200):
             logs.open("j").append(1, b"x" * 99 + b"\n")
         unborn = logs.open("later")

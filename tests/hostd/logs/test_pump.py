@@ -1,4 +1,4 @@
-"""Bytes go from pipes to log and clients, and from clients to stdin, whole and in order."""
+"""Output reaches the log and subscribers, and input reaches stdin, complete and in order."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import pty
 from pathlib import Path
 
 import pytest
+from tests.support.waiting import async_wait_until
 
 from hostd.errors import JobNotRunning
 from hostd.logs.pump import Input, Output
@@ -40,7 +41,7 @@ async def test_output_goes_to_the_log_and_ends_with_the_pipes(tmp_path: Path) ->
     log.end()
 
 
-async def test_a_job_that_says_nothing_has_no_log_on_the_disk(tmp_path: Path) -> None:
+async def test_silent_job_creates_no_log_files(tmp_path: Path) -> None:
     out_read, out = os.pipe()
     log = JobLog(tmp_path / "j")
     output = Output(Spawned(1, stdout_fd=out_read), log)
@@ -51,7 +52,7 @@ async def test_a_job_that_says_nothing_has_no_log_on_the_disk(tmp_path: Path) ->
     assert not (tmp_path / "j").exists()
 
 
-async def test_a_last_word_without_an_end_of_line_is_kept_though_the_pipe_is_closed(tmp_path: Path) -> None:
+async def test_final_output_without_a_newline_is_read_from_a_closed_pipe(tmp_path: Path) -> None:
     out_read, out = os.pipe()
     os.write(out, b"x")
     os.close(out)
@@ -63,7 +64,7 @@ async def test_a_last_word_without_an_end_of_line_is_kept_though_the_pipe_is_clo
     log.end()
 
 
-async def test_a_slow_client_holds_the_job_back_and_loses_nothing(tmp_path: Path) -> None:
+async def test_slow_subscriber_applies_backpressure_and_loses_nothing(tmp_path: Path) -> None:
     out_read, out = os.pipe()
     output = Output(Spawned(1, stdout_fd=out_read), None)
     block, count = b"x" * 65536, 200
@@ -76,7 +77,7 @@ async def test_a_slow_client_holds_the_job_back_and_loses_nothing(tmp_path: Path
     async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
         with output.listen() as listener:
             group.create_task(asyncio.to_thread(print_all))
-            for _ in range(50):  # we do not read: what waits for us must stay bounded
+            for _ in range(50):  # Do not read. The queue must stay bounded.
                 await asyncio.sleep(0.002)
             assert listener.bytes_waiting < 6 * 1024 * 1024
             received = 0
@@ -85,7 +86,7 @@ async def test_a_slow_client_holds_the_job_back_and_loses_nothing(tmp_path: Path
     assert received == count * len(block)
 
 
-async def test_a_client_that_leaves_lets_the_job_go_on(tmp_path: Path) -> None:
+async def test_unsubscribing_unblocks_the_job(tmp_path: Path) -> None:
     out_read, out = os.pipe()
     output = Output(Spawned(1, stdout_fd=out_read), None)
 
@@ -101,16 +102,14 @@ async def test_a_client_that_leaves_lets_the_job_go_on(tmp_path: Path) -> None:
         await output.finished.wait()
 
 
-async def test_an_ended_job_is_logged_whole_though_a_client_is_stuck(tmp_path: Path) -> None:
+async def test_ended_job_is_fully_logged_despite_a_stalled_subscriber(tmp_path: Path) -> None:
     out_read, out = os.pipe()
     log = JobLog(tmp_path / "j")
     output = Output(Spawned(1, stdout_fd=out_read), log)
     with output.listen() as listener:
         listener.bytes_waiting = 2**30  # a client that has stopped reading
         os.write(out, b"one\n")
-        async with asyncio.timeout(DEADLINE_S):
-            while not texts(log):
-                await asyncio.sleep(0.01)
+        await async_wait_until("the first line is logged", lambda: texts(log))
         os.write(out, b"two\n")
         os.close(out)
         assert not output.finished.is_set()
@@ -121,7 +120,7 @@ async def test_an_ended_job_is_logged_whole_though_a_client_is_stuck(tmp_path: P
     log.end()
 
 
-async def test_closing_leaves_what_is_unread_to_the_next_hostd() -> None:
+async def test_close_leaves_unread_output_in_the_pipe() -> None:
     out_read, out = os.pipe()
     held = os.dup(out_read)  # as the spawner does
     output = Output(Spawned(1, stdout_fd=out_read), None)
@@ -132,7 +131,7 @@ async def test_closing_leaves_what_is_unread_to_the_next_hostd() -> None:
         os.close(fd)
 
 
-async def test_stdin_is_written_whole_even_if_the_job_is_slow() -> None:
+async def test_stdin_is_written_completely_to_a_slow_reader() -> None:
     in_read, in_write = os.pipe()
     stdin = Input(Spawned(1, stdin_fd=in_write))
     data = os.urandom(300_000)
@@ -153,16 +152,16 @@ async def test_stdin_is_written_whole_even_if_the_job_is_slow() -> None:
     os.close(in_read)
 
 
-async def test_a_job_that_closed_its_stdin_swallows_the_rest() -> None:
+async def test_input_is_discarded_after_the_job_closes_stdin() -> None:
     in_read, in_write = os.pipe()
     stdin = Input(Spawned(1, stdin_fd=in_write))
     os.close(in_read)
     async with asyncio.timeout(DEADLINE_S):
-        await stdin.write(b"nobody reads this")
+        await stdin.write(b"discarded")
     stdin.close()
 
 
-async def test_a_terminal_is_both_ways_and_has_a_size() -> None:
+async def test_terminal_carries_input_and_output_and_can_be_resized() -> None:
     master, slave = pty.openpty()
     fds = Spawned(1, pty_fd=master)
     output, stdin = Output(fds, None), Input(fds)

@@ -1,4 +1,4 @@
-"""A log that is sent as it lies on the disk makes the same lines on the other side, also if it is cut meanwhile."""
+"""A client assembles the same lines from raw frames as the server does, even if rotation interrupts the stream."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from tests.hostd.logs.test_writer import STEPS, carry_out, no_fd_left
 
 @pytest.fixture(autouse=True)
 def sends_little_things_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logpieces, "_SENT_LEAST_BYTES", 20)
-    monkeypatch.setattr(logpieces, "_SENT_MOST_BYTES", 50)
+    monkeypatch.setattr(logpieces, "_SENDFILE_MIN_BYTES", 20)
+    monkeypatch.setattr(logpieces, "_SENDFILE_MAX_BYTES", 50)
     monkeypatch.setattr(logpieces, "_BLOCK_BYTES", 30)
 
 
 def carried(part: bytes | FilePart) -> bytes:
-    """What the other side gets."""
+    """Return the bytes that the client would receive."""
     if isinstance(part, bytes):
         return part
     data = os.pread(part.file.fileno(), part.size, part.offset)
@@ -66,7 +66,7 @@ def read(folder: Path, since: int) -> list[Block]:
 
 @given(STEPS, st.sampled_from([100, 300, 1_000_000]), st.integers(0, 300), st.sampled_from([None, 1, 2]))
 @settings(max_examples=200, deadline=None)
-def test_both_sides_make_the_same_lines(
+def test_client_and_server_assemble_the_same_lines(
     steps: list[tuple[str, int, str]], size: int, since: int, stream: int | None
 ) -> None:
     with TemporaryDirectory() as name, no_fd_left():
@@ -88,7 +88,7 @@ def test_both_sides_make_the_same_lines(
 
 @given(st.integers(1, 60))
 @settings(max_examples=60, deadline=None)
-def test_frames_may_come_in_parts_of_any_size(size: int) -> None:
+def test_frames_can_arrive_in_parts_of_any_size(size: int) -> None:
     with TemporaryDirectory() as name:
         log = JobLog(Path(name) / "j")
         for number in range(20):
@@ -104,16 +104,16 @@ def test_frames_may_come_in_parts_of_any_size(size: int) -> None:
         log.end()
 
 
-def test_a_stream_that_breaks_off_is_no_end() -> None:
+def test_truncated_stream_is_an_error() -> None:
     with pytest.raises(Internal):
         list(decode([logpieces.KEEP_ALIVE, logpieces.KEEP_ALIVE[:-1]]))
 
 
-def test_what_the_rotation_takes_while_it_is_sent_is_said_to_be_gone(tmp_path: Path) -> None:
+def test_bytes_rotated_away_during_a_send_are_reported_as_dropped(tmp_path: Path) -> None:
     log = JobLog(tmp_path / "j", segment_bytes=200)
     log.append(1, b"0123456\n" * 10, at=1.0)
     pieces = Pieces(log.folder, 0)
-    head = carried(pieces.read())  # who opens a file reads a block of it
+    head = carried(pieces.read())  # The first read of a segment always copies one block.
     part = pieces.read()
     assert isinstance(part, FilePart)
     assert part.size == 50
@@ -132,7 +132,7 @@ def test_what_the_rotation_takes_while_it_is_sent_is_said_to_be_gone(tmp_path: P
     log.end()
 
 
-def test_nothing_is_open_when_all_was_read(tmp_path: Path) -> None:
+def test_no_files_stay_open_at_the_end_of_the_log(tmp_path: Path) -> None:
     log = JobLog(tmp_path / "j")
     log.append(1, b"x" * 1000 + b"\n")
     log.close()

@@ -1,4 +1,4 @@
-"""What is spliced into a log survives kills and power cuts at any byte, and chunks never change the lines."""
+"""A log survives crashes and power loss at any byte, and chunk boundaries never change its lines."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def lines_of(folder: Path, since: int = 0) -> list[LogLine]:
 
 
 def told(folder: Path, since: int = 0) -> list[tuple[int, str]]:
-    """Return the lines, without what is said of a rotation."""
+    """Return (stream, text) for each line, without rotation notices."""
     return [(line.stream, line.text) for line in lines_of(folder, since) if "dropped by rotation" not in line.text]
 
 
@@ -46,7 +46,7 @@ def splice(log: JobLog, stream: int, data: bytes) -> None:
     os.close(read)
 
 
-def test_what_a_pipe_holds_goes_to_the_log_and_no_further_than_asked(tmp_path: Path) -> None:
+def test_pipe_output_is_spliced_into_the_log(tmp_path: Path) -> None:
     log = JobLog(tmp_path / "j")
     splice(log, 1, b"one\ntw")
     splice(log, 2, b"error\n")
@@ -56,7 +56,7 @@ def test_what_a_pipe_holds_goes_to_the_log_and_no_further_than_asked(tmp_path: P
     log.end()
 
 
-def test_a_descriptor_that_cannot_be_spliced_from_is_read(tmp_path: Path) -> None:
+def test_descriptor_that_cannot_be_spliced_is_copied(tmp_path: Path) -> None:
     log = JobLog(tmp_path / "j")
     main, other = os.openpty()
     os.write(other, b"typed\n")
@@ -71,7 +71,7 @@ def test_a_descriptor_that_cannot_be_spliced_from_is_read(tmp_path: Path) -> Non
 
 
 @pytest.mark.needs_root
-def test_on_a_full_disk_a_pipe_is_emptied_all_the_same(tmp_path: Path) -> None:
+def test_pipe_is_drained_on_a_full_disk(tmp_path: Path) -> None:
     with on_small_disk(tmp_path) as folder:
         log = JobLog(folder / "j")
         splice(log, 1, b"before\n")
@@ -108,7 +108,7 @@ STEPS = st.lists(
     st.one_of(
         st.tuples(st.just("print"), st.sampled_from([1, 2]), st.text("ab\n", max_size=12)),
         st.tuples(st.just("splice"), st.sampled_from([1, 2]), st.text("cd\n", min_size=1, max_size=40)),
-        st.tuples(st.just("say"), st.just(0), st.just("word")),
+        st.tuples(st.just("message"), st.just(0), st.just("note")),
         st.tuples(st.just("end"), st.sampled_from([1, 2]), st.just("")),
         st.tuples(st.just("kill"), st.just(0), st.just("")),
         st.tuples(st.just("close"), st.just(0), st.just("")),
@@ -118,7 +118,7 @@ STEPS = st.lists(
 
 
 class Model:
-    """What a log should be, told line by line."""
+    """A reference model of a log's expected lines."""
 
     def __init__(self) -> None:
         self.lines: list[tuple[int, str]] = []
@@ -126,7 +126,7 @@ class Model:
         self._open = {1: "", 2: ""}
 
     def step(self, act: str, stream: int, text: str) -> None:
-        if act == "say":
+        if act == "message":
             self.lines.append((0, f"hostd: {text}"))
         elif act == "end" and self._open[stream]:
             self.lines.append((stream, self._open[stream]))
@@ -148,7 +148,7 @@ def carry_out(log: JobLog, act: str, stream: int, text: str) -> JobLog:
         while log.take(stream, read)[0]:
             pass
         os.close(read)
-    elif act == "say":
+    elif act == "message":
         log.say(text)
     elif act == "end":
         log.end_stream(stream)
@@ -161,7 +161,7 @@ def carry_out(log: JobLog, act: str, stream: int, text: str) -> JobLog:
 
 @contextlib.contextmanager
 def no_fd_left() -> Iterator[None]:
-    """Close what killed logs leave open: libnftables, in the same process, aborts once it gets an fd above 1023."""
+    """Close the descriptors that simulated crashes leak. libnftables aborts the process on an fd above 1023."""
     before = set(os.listdir("/proc/self/fd"))
     try:
         yield
@@ -184,7 +184,7 @@ def test_chunks_kills_and_rotation_never_change_the_lines(steps: list[tuple[str,
             followed += follower.iterate()
         found = [line for line in lines_of(folder) if "dropped by rotation" not in line.text]
         seen = [(line.stream, line.text) for line in found]
-        for stream in (0, 1, 2):  # after a rotation: the newest, whole
+        for stream in (0, 1, 2):  # After a rotation, the newest lines remain intact.
             mine = [line for line in seen if line[0] == stream]
             every = [line for line in model.lines if line[0] == stream]
             assert mine == every[len(every) - len(mine) :]
@@ -208,12 +208,12 @@ def written(folder: Path) -> list[bytes]:
     for number, chunk in enumerate(chunks):
         log.append(2 if chunk == b"oops\n" else 1, chunk, at=1000.0 + number)
     log.close()
-    os.truncate(path_of(folder, 0, "index"), len(chunks) * RECORD_BYTES)  # without its orderly end
+    os.truncate(path_of(folder, 0, "index"), len(chunks) * RECORD_BYTES)  # remove the CLOSED record
     return chunks
 
 
 def reopened(folder: Path) -> list[tuple[int, str]]:
-    """Go on with a log, check that what it has is a beginning of what it had, and return that."""
+    """Reopen a log, check that it accepts another line, and return the lines before that one."""
     log = JobLog(folder)
     log.append(1, b"\nafter\n")
     log.close()
@@ -223,7 +223,7 @@ def reopened(folder: Path) -> list[tuple[int, str]]:
 
 
 @pytest.mark.parametrize("cut", range(3 * RECORD_BYTES + 1))
-def test_an_index_that_is_cut_anywhere_keeps_every_byte(tmp_path: Path, cut: int) -> None:
+def test_truncated_index_loses_no_data(tmp_path: Path, cut: int) -> None:
     chunks = written(tmp_path / "j")
     index = path_of(tmp_path / "j", 0, "index")
     os.truncate(index, index.stat().st_size - cut)
@@ -232,7 +232,7 @@ def test_an_index_that_is_cut_anywhere_keeps_every_byte(tmp_path: Path, cut: int
 
 
 @pytest.mark.parametrize("cut", range(len(b"oops\nee\nlast\n") + 1))
-def test_data_that_is_cut_anywhere_keeps_what_is_there_and_its_origin(tmp_path: Path, cut: int) -> None:
+def test_truncated_data_keeps_the_remaining_bytes_and_their_streams(tmp_path: Path, cut: int) -> None:
     chunks = written(tmp_path / "j")
     data = path_of(tmp_path / "j", 0, "data")
     size = data.stat().st_size - cut
@@ -246,7 +246,7 @@ def test_data_that_is_cut_anywhere_keeps_what_is_there_and_its_origin(tmp_path: 
 
 
 @pytest.mark.parametrize("torn", range(RECORD_BYTES))
-def test_a_record_that_is_garbage_is_passed_over(tmp_path: Path, torn: int) -> None:
+def test_corrupt_record_is_skipped(tmp_path: Path, torn: int) -> None:
     written(tmp_path / "j")
     index = path_of(tmp_path / "j", 0, "index")
     for number in (2, 3, 4):
@@ -256,7 +256,7 @@ def test_a_record_that_is_garbage_is_passed_over(tmp_path: Path, torn: int) -> N
     assert "".join(text for _, text in reopened(tmp_path / "j")) == "onetwothroopseelast"
 
 
-def test_zeros_that_a_power_cut_left_are_cut_and_the_log_says_so(
+def test_zeros_left_by_power_loss_are_truncated_and_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written(tmp_path / "j")
@@ -265,23 +265,23 @@ def test_zeros_that_a_power_cut_left_are_cut_and_the_log_says_so(
     with path_of(tmp_path / "j", 0, "index").open("ab") as file:
         file.write(bytes(100))
     before = segments.this_boot()
-    monkeypatch.setattr("hostd.logs.writer.this_boot", lambda: before ^ 1)
+    monkeypatch.setattr("hostd.logs.writer.boot_hash", lambda: before ^ 1)
     log = JobLog(tmp_path / "j")
     log.append(1, b"after\n")
     assert [text for _, text in told(log.folder)] == [
         "one", "two", "oops", "three", "last",
-        "hostd: the machine was restarted before this log was closed: what was printed last may be missing",
+        "hostd: the machine was restarted before this log was closed: the last output may be missing",
         "after",
-    ]  # fmt: skip
+    ]
     log.close()
     assert told(JobLog(tmp_path / "j").folder)[-1] == (1, "after")
 
 
-def test_a_kill_within_a_rotation_loses_nothing(tmp_path: Path) -> None:
+def test_crash_during_rotation_loses_nothing(tmp_path: Path) -> None:
     log = JobLog(tmp_path / "j", segment_bytes=1000)
     log.append(1, b"x" * 900 + b"\nunfin")
     first = log.position
-    for kind in ("index", "data"):  # as far as a killed one came
+    for kind in ("index", "data"):  # the states that a crash can leave
         path_of(log.folder, first, kind).touch()
         later = JobLog(log.folder, segment_bytes=1000)
     later.append(1, b"ished\n" + b"y" * 500 + b"\n")

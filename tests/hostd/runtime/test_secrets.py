@@ -143,10 +143,10 @@ def test_repeated_spec_must_have_same_secrets(node: Node) -> None:
     node.start(spec)
     assert node.start(spec).spec.id == "again"
     other = node.spec("again", "/bin/sleep", "600", secrets=(SecretFile(path="password", content="other"),))
-    with pytest.raises((AlreadyExists, ServiceError), match="another spec"):
+    with pytest.raises((AlreadyExists, ServiceError), match="a different spec"):
         node.start(other)
     shown = node.spec("again", "/bin/sleep", "600", secrets=node.job("again").spec.secrets)
-    with pytest.raises(ServiceError, match="another spec"):
+    with pytest.raises(ServiceError, match="a different spec"):
         node.start(shown)
     node.stop("again")
 
