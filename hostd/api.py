@@ -26,13 +26,13 @@ from hostd.client import HostClient
 from hostd.errors import HostFull
 from hostd.fencing import Fence
 from hostd.host import metrics
-from hostd.host.service import Host
+from hostd.host.service import HostService
 from hostd.jobs.attach import attach_client, exec_client
-from hostd.jobs.execs import Execs
-from hostd.jobs.jobs import Jobs
+from hostd.jobs.execs import ExecManager
+from hostd.jobs.jobs import JobManager
 from hostd.logs import raw
-from hostd.logs.raw import Pieces
-from hostd.logs.reader import Reader
+from hostd.logs.raw import FrameReader
+from hostd.logs.reader import LogReader
 from hostd.node import rotation, self_update, updates
 from hostd.types import (
     API_VERSION,
@@ -112,7 +112,7 @@ def _start_of(call: RequestContext) -> Start:
 class Api:
     """The handlers, bound to one host."""
 
-    def __init__(self, jobs: Jobs, execs: Execs, host: Host, fence: Fence) -> None:
+    def __init__(self, jobs: JobManager, execs: ExecManager, host: HostService, fence: Fence) -> None:
         self._fence = fence
         self._jobs = jobs
         self._execs = execs
@@ -162,8 +162,8 @@ class Api:
         job_id, stream = call.path["id"], _stream_of(call)
         self._jobs.records.get(job_id)
         logs = self._jobs.logs
-        start = logs.start(job_id, stream=stream, **_start_of(call))
-        with closing(Pieces(logs.folder(job_id), start, stream=stream)) as found:
+        start = logs.start_position(job_id, stream=stream, **_start_of(call))
+        with closing(FrameReader(logs.directory(job_id), start, stream=stream)) as found:
             parts = self._parts_of(call, found.read)
             return await serve.send_stream(
                 call, parts, "application/octet-stream", raw.KEEP_ALIVE, buffer_bytes=_OUTPUT_BUFFER_BYTES
@@ -264,13 +264,15 @@ class Api:
         await asyncio.to_thread(self._host.volumes.store.remove_snapshot, call.path["name"], call.path["snapshot"])
 
     async def df(self, call: RequestContext) -> list[DiskUse]:
-        return await (self._host.space.df_volumes() if call.query_flag("volumes") else self._host.space.df())
+        return await (self._host.gc.df_volumes() if call.query_flag("volumes") else self._host.gc.df())
 
     async def gc(self, call: RequestContext) -> list[Removed]:
-        return await self._host.space.gc(is_dry_run=call.query_flag("dry_run"), is_pressed=call.query_flag("pressure"))
+        return await self._host.gc.gc(
+            is_dry_run=call.query_flag("dry_run"), has_disk_pressure=call.query_flag("pressure")
+        )
 
     async def shutdown(self, call: RequestContext) -> None:
-        self._host.shut_down(has_jobs=call.query_flag("jobs"))
+        self._host.shut_down(stop_jobs=call.query_flag("jobs"))
 
     def application(self, authorize: serve.Authorize | None = None) -> serve.Application:
         """Make an application that answers the table, for one listener."""
@@ -307,7 +309,7 @@ class Api:
                 "POST", "/jobs/{id}/signal", self.signal_job, "Send a signal to a job's program", request=SignalRequest,
             ),
             Endpoint(
-                "DELETE", "/jobs/{id}", lambda call: jobs.forget(call.path["id"]), "Forget an ended job and its log",
+                "DELETE", "/jobs/{id}", lambda call: jobs.remove(call.path["id"]), "Forget an ended job and its log",
             ),
             Endpoint(
                 "GET", "/jobs/{id}/attach", partial(attach_client, jobs), "Attach to a job's input and output",
@@ -393,7 +395,8 @@ class Api:
                 "POST", "/mesh", lambda _: host.enter_mesh(), "Put this host, and all that join later, on WireGuard",
             ),
             Endpoint(
-                "POST", "/tokens", lambda call: host.joining.issue(call.body.valid_s), "Let one new node join", Token,
+                "POST", "/tokens", lambda call: host.join_server.issue(call.body.valid_s), 
+                "Let one new node join", Token,
                 request=NewToken,
             ),
             Endpoint(
@@ -464,13 +467,13 @@ class Api:
         ]  # fmt: skip
 
 
-async def _measured(host: Host, interval_s: float, *, has_pressure: bool) -> AsyncIterator[Stats]:
+async def _measured(host: HostService, interval_s: float, *, has_pressure: bool) -> AsyncIterator[Stats]:
     while True:
         yield await host.stats(has_pressure=has_pressure)
         await asyncio.sleep(interval_s)
 
 
-async def _follow_job(jobs: Jobs, job_id: str, read: Callable[[], T]) -> AsyncIterator[T]:
+async def _follow_job(jobs: JobManager, job_id: str, read: Callable[[], T]) -> AsyncIterator[T]:
     """Follow one job from before its first line to its end."""
     async for found in jobs.logs.follow(job_id, read):
         yield found
@@ -479,7 +482,7 @@ async def _follow_job(jobs: Jobs, job_id: str, read: Callable[[], T]) -> AsyncIt
             yield found
 
 
-async def _is_to_come(jobs: Jobs, job_id: str) -> bool:
+async def _is_to_come(jobs: JobManager, job_id: str) -> bool:
     """Wait for a log that has yet to be opened; say whether there was one to wait for."""
     has_waited = False
     while job_id in jobs.records and jobs.records.get(job_id).job.status not in ENDED:
@@ -503,12 +506,12 @@ async def _all_of(read: Callable[[], T]) -> AsyncIterator[T]:
 class Merged:
     """The logs of all jobs that have some labels, as one."""
 
-    def __init__(self, jobs: Jobs, labels: dict[str, str], lines: int | None, stream: int | None) -> None:
+    def __init__(self, jobs: JobManager, labels: dict[str, str], lines: int | None, stream: int | None) -> None:
         self._jobs = jobs
         self._labels = labels
         self._lines = lines
         self._stream = stream
-        self._readers: dict[str, Reader] = {}
+        self._readers: dict[str, LogReader] = {}
         self._living: set[str] = set()
         self._opened = asyncio.Event()
         self._queue: asyncio.Queue[list[LogLine] | ServiceError] = asyncio.Queue(_FOLLOW_QUEUE)
@@ -568,7 +571,7 @@ class Merged:
             return  # it had ended before we read it
         followers.create_task(self._pass_on(reader))
 
-    async def _pass_on(self, reader: Reader) -> None:
+    async def _pass_on(self, reader: LogReader) -> None:
         with closing(reader):
             async for lines in _follow_job(self._jobs, reader.job_id, reader.read):
                 if wanted := [line for line in lines if self._is_wanted(line)]:

@@ -36,14 +36,14 @@ from hostd.conditions import Conditions
 from hostd.config import Config, kept_mesh
 from hostd.fencing import Fence
 from hostd.host.canary import Canary
-from hostd.host.service import Host
-from hostd.jobs.context import Parts
-from hostd.jobs.execs import Execs
-from hostd.jobs.jobs import Jobs
-from hostd.jobs.records import Records
-from hostd.jobs.recovery import Takeover
-from hostd.jobs.store import Store
-from hostd.logs.logs import Logs
+from hostd.host.service import HostService
+from hostd.jobs.context import HostContext
+from hostd.jobs.execs import ExecManager
+from hostd.jobs.jobs import JobManager
+from hostd.jobs.records import JobRecords
+from hostd.jobs.recovery import Recovery
+from hostd.jobs.store import JobStore
+from hostd.logs.logs import LogManager
 from hostd.node import dirs, identity, self_update, state_format, systemd, tls_listener, updates
 from hostd.node.checks import NodeChecks
 from hostd.node.cluster import mesh
@@ -75,12 +75,12 @@ _REOPEN_FIRST_S, _REOPEN_MAX_S = 1.0, 30.0
 class Node:
     """The parts of this node, open and connected."""
 
-    def __init__(self, parts: Parts, group: asyncio.TaskGroup) -> None:
+    def __init__(self, parts: HostContext, group: asyncio.TaskGroup) -> None:
         self._parts = parts
-        execs = Execs(parts, group)
-        self._jobs = Jobs(parts, execs, group)
-        self.host = Host(parts, self._jobs)
-        self._takeover = Takeover(parts, self._jobs, execs)
+        execs = ExecManager(parts, group)
+        self._jobs = JobManager(parts, execs, group)
+        self.host = HostService(parts, self._jobs)
+        self._takeover = Recovery(parts, self._jobs, execs)
         self.fence = Fence(parts.config.host_id, f"unix://{parts.config.discovery_socket}")
         self.make_app = Api(self._jobs, execs, self.host, self.fence).application
 
@@ -115,10 +115,10 @@ class Node:
             group.create_task(self.end_all())
             return
         group.create_task(parts.conditions.publish(self._instance, parts.registry.register_nowait))
-        group.create_task(self.host.counts.follow(parts.records))
+        group.create_task(self.host.counters.follow(parts.records))
         group.create_task(parts.network.run())
         group.create_task(dirs.rotate_logs(parts.config))
-        group.create_task(self.host.space.run())
+        group.create_task(self.host.gc.run())
         group.create_task(parts.files.unpack_images())
         group.create_task(self._jobs.watch_limits())
         group.create_task(self._jobs.sweep(self._takeover.leftovers))
@@ -133,10 +133,10 @@ class Node:
             group.create_task(parts.launcher.grants.run(self._granted))
         if isinstance(parts.registry, DiscoveryRegistry):
             group.create_task(parts.registry.run())
-        if parts.cluster is not None and parts.joining is not None:
+        if parts.cluster is not None and parts.join_server is not None:
             group.create_task(parts.cluster.run())
             group.create_task(parts.cluster.follow_routed(parts.network.set_route_ports))
-            group.create_task(parts.joining.run())
+            group.create_task(parts.join_server.run())
             group.create_task(updates.catch_up(parts.config))
             group.create_task(self.host.images.copy_from(parts.cluster.others))
 
@@ -153,16 +153,16 @@ class Node:
 
 
 @contextlib.asynccontextmanager
-async def open_parts(config: Config) -> AsyncIterator[Parts]:
+async def open_parts(config: Config) -> AsyncIterator[HostContext]:
     """Open the parts; closing them leaves the jobs running."""
     async with contextlib.AsyncExitStack() as stack:
         conditions = Conditions(config.host_id)
-        store = Store(config.database)
+        store = JobStore(config.database)
         await store.open()
         stack.push_async_callback(store.close)
-        records = Records(store)
+        records = JobRecords(store)
         await records.load()
-        logs = Logs(config.logs_dir, segment_bytes=config.log_segment_bytes)
+        logs = LogManager(config.logs_dir, segment_bytes=config.log_segment_bytes)
         stack.callback(logs.close)
         spawner = await Spawner.open(config.run_dir, is_outdated=self_update.is_spawner_outdated)
         stack.push_async_callback(spawner.close)
@@ -207,7 +207,7 @@ async def open_parts(config: Config) -> AsyncIterator[Parts]:
             proxy_env=proxy_variables(os.environ, has_credentials=config.shares_proxy_credentials),
             grants=grants,
         )
-        yield Parts(
+        yield HostContext(
             config=config,
             conditions=conditions,
             checks=NodeChecks(config, cgroups, conditions),
@@ -220,24 +220,24 @@ async def open_parts(config: Config) -> AsyncIterator[Parts]:
             files=files,
             cgroups=cgroups,
             launcher=launcher,
-            starts=asyncio.Semaphore(config.starts_max),
+            launch_slots=asyncio.Semaphore(config.starts_max),
             registry=registry,
             discovery=DiscoveryProcess(config, spawner) if config.has_discovery else None,
             cluster=cluster,
-            joining=joining,
+            join_server=joining,
             peers=_peers(config, cluster),
         )
 
 
-async def _open_registry(config: Config, store: Store, records: Records, spawner: Spawner) -> DiscoveryRegistry:
+async def _open_registry(config: Config, store: JobStore, records: JobRecords, spawner: Spawner) -> DiscoveryRegistry:
     async def save_lease(lease: int) -> None:
-        await store.save(facts={"lease": str(lease)}, is_patient=True)
+        await store.save(metadata={"lease": str(lease)}, may_defer=True)
 
     async def kill_after(seconds: float) -> None:
         if ids := [record.job.spec.id for record in records.active() if record.job.spec.is_singleton]:
             await spawner.fence(ids, seconds)
 
-    old_lease = int(await store.fact("lease", "0"))
+    old_lease = int(await store.get_metadata("lease", "0"))
     address = f"unix://{config.discovery_socket}"
     return DiscoveryRegistry(address, old_lease=old_lease, save_lease=save_lease, kill_after=kill_after)
 
@@ -286,7 +286,7 @@ async def serve_node(
                     group.create_task(_stop_when_told(node.host, stop))
                     group.create_task(_stop_when(node.host, must_reopen))
                     node.start(group)
-                    if has_jobs := await node.host.ending:
+                    if has_jobs := await node.host.shutdown_requested:
                         await node.end_all()
                 raise _Done
         except* _Done:
@@ -298,15 +298,15 @@ async def serve_node(
     return has_jobs
 
 
-async def _stop_when_told(host: Host, stop: asyncio.Event) -> None:
+async def _stop_when_told(host: HostService, stop: asyncio.Event) -> None:
     await stop.wait()
-    host.shut_down(has_jobs=False)
+    host.shut_down(stop_jobs=False)
 
 
-async def _stop_when(host: Host, must_reopen: Callable[[], bool]) -> None:
+async def _stop_when(host: HostService, must_reopen: Callable[[], bool]) -> None:
     while not must_reopen():
         await asyncio.sleep(1.0)
-    host.shut_down(has_jobs=False)
+    host.shut_down(stop_jobs=False)
 
 
 def _reopen_check(settings: Config, config: Config) -> Callable[[], bool]:

@@ -21,7 +21,7 @@ from hostd.cli.target import DaemonTarget, job_path
 from hostd.types import LogLine
 
 if TYPE_CHECKING:
-    from hostd.logs.lines import Block, Piece
+    from hostd.logs.lines import Block, LogFragment
 
 _RECONNECT_TIMEOUT_S = 30.0
 """How long after its last output `--follow` keeps reconnecting to a daemon that is restarting."""
@@ -118,11 +118,11 @@ class _LogPrinter:
 
     def reset(self) -> None:
         """Discard incomplete lines. The daemon sends them again after a reconnect."""
-        from hostd.logs.lines import Joiner
+        from hostd.logs.lines import LineAssembler
 
-        self._assembler = Joiner()
+        self._assembler = LineAssembler()
 
-    def feed(self, fragment: Piece) -> None:
+    def feed(self, fragment: LogFragment) -> None:
         """Print the lines that a fragment completes, or in raw mode the fragment itself."""
         from hostd.logs.segments import OUTPUT
 
@@ -135,7 +135,7 @@ class _LogPrinter:
             ):
                 self._write(fragment.stream, fragment.end, [fragment.data])
             return
-        for block in self._assembler.take(fragment):
+        for block in self._assembler.feed(fragment):
             if self._is_selected(block.stream):
                 self._write(block.stream, block.end, _format_block(block, timestamps=self._timestamps))
 

@@ -14,8 +14,8 @@ import secrets
 from discovery.wire.errors import ServiceError, Unavailable
 from hostd.conditions import Conditions
 from hostd.errors import HostFull
-from hostd.host.images import Images
-from hostd.jobs.jobs import Jobs
+from hostd.host.images import ImageService
+from hostd.jobs.jobs import JobManager
 from hostd.types import Condition, Job, JobSpec
 
 INTERVAL_S = 3.0
@@ -35,7 +35,7 @@ def _may_be_node_fault(job: Job) -> bool:
 class Canary:
     """Watches the job starts of one node."""
 
-    def __init__(self, node: str, jobs: Jobs, images: Images, conditions: Conditions) -> None:
+    def __init__(self, node: str, jobs: JobManager, images: ImageService, conditions: Conditions) -> None:
         self._node = node
         self._jobs = jobs
         self._images = images
@@ -87,14 +87,14 @@ class Canary:
     async def _start_canary(self) -> str:
         """Run the canary and return why it failed to start, or an empty string."""
         layers = (await self._images.get("base")).layers
-        id = f"canary-{secrets.token_hex(4)}"
-        await self._jobs.start(JobSpec(id=id, layers=layers, args=("/bin/true",), has_log=False, labels=_LABELS))
+        job_id = f"canary-{secrets.token_hex(4)}"
+        await self._jobs.start(JobSpec(id=job_id, layers=layers, args=("/bin/true",), has_log=False, labels=_LABELS))
         try:
             async with asyncio.timeout(_TIMEOUT_S):
-                job = await self._jobs.wait(id)
+                job = await self._jobs.wait(job_id)
         except TimeoutError:
-            await self._jobs.stop(id, is_waiting=True)
-            await self._jobs.forget(id)
+            await self._jobs.stop(job_id, is_waiting=True)
+            await self._jobs.remove(job_id)
             raise
-        await self._jobs.forget(id)
+        await self._jobs.remove(job_id)
         return job.error.message if job.status == "failed" and job.error else ""

@@ -25,7 +25,7 @@ from pathlib import Path
 
 from discovery.wire import clock
 from hostd.config import Config
-from hostd.jobs.jobs import Jobs, has_to_restart, to_forget
+from hostd.jobs.jobs import JobManager, expired_job_ids, needs_restart
 from hostd.runtime.storage.manager import FilesStep
 from hostd.types import ENDED, DiskUse, Removed
 from rootfs import types as rootfs_types
@@ -33,48 +33,48 @@ from rootfs.errors import StoreBusy
 
 log = logging.getLogger(__name__)
 
-PERIOD_S = 60.0
+INTERVAL_S = 60.0
 BLOB_KEEP_S = 3600.0
 """How long to keep a blob after it was uploaded or requested. The image that references it may arrive later."""
-_OF_PUSHES = ("blobstore", "gitreceive")
-PRESSED_KEEP_S = 600.0
+_PUSH_VOLUMES = ("blobstore", "gitreceive")
+PRESSURE_KEEP_S = 600.0
 """How long to keep an ended job under disk pressure. That is when an operator most needs its log."""
 _BLOCK_BYTES = 512
 
 
-class Space:
+class GarbageCollector:
     """Reports and reclaims the disk space of one node."""
 
-    def __init__(self, config: Config, files: FilesStep, jobs: Jobs) -> None:
+    def __init__(self, config: Config, files: FilesStep, jobs: JobManager) -> None:
         self._config = config
         self._files = files
         self._jobs = jobs
-        self._one = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     # Disk usage
 
     async def df(self) -> list[DiskUse]:
         """Return disk usage by category. `reclaimable_bytes` is what `gc` would free now."""
-        doomed: dict[str, int] = {}
+        reclaimable: dict[str, int] = {}
         for removed in await self.gc(is_dry_run=True):
-            doomed[removed.kind] = doomed.get(removed.kind, 0) + removed.size_bytes
+            reclaimable[removed.kind] = reclaimable.get(removed.kind, 0) + removed.size_bytes
         state, volumes = self._config.state_dir, self._files.volumes
-        found = []
-        for kind, folder, count in (
+        rows = []
+        for kind, directory, count in (
             ("images", self._files.images.path, len(await asyncio.to_thread(self._files.images.images))),
             ("layers", self._files.layers.path, len(self._files.layers.digests())),
             ("snapshots", state / "snapshots", len(volumes.snapshots())),
-            ("logs", self._config.logs_dir, len(self._jobs.logs.names())),
+            ("logs", self._config.logs_dir, len(self._jobs.logs.job_ids())),
             ("downloads", state / "downloads", 0),
             ("image cache", self._config.cache_dir, 0),
         ):
-            size = await asyncio.to_thread(tree_bytes, folder)
-            found.append(DiskUse(kind=kind, count=count, size_bytes=size, reclaimable_bytes=doomed.get(kind, 0)))
+            size = await asyncio.to_thread(tree_bytes, directory)
+            rows.append(DiskUse(kind=kind, count=count, size_bytes=size, reclaimable_bytes=reclaimable.get(kind, 0)))
         active = self._jobs.records.active()
         usages = [usage for record in active if (usage := self._files.usage(record.job.spec.id)) is not None]
         used = sum(usage.used_bytes for usage in usages)
-        found[2:2] = [DiskUse(kind="temp disks", count=len(usages), size_bytes=used), *await self._volumes_by_kind()]
-        return found
+        rows[2:2] = [DiskUse(kind="temp disks", count=len(usages), size_bytes=used), *await self._volumes_by_kind()]
+        return rows
 
     async def _volumes_by_kind(self) -> list[DiskUse]:
         """Measure volumes, separating app data from the volumes that pushes fill."""
@@ -83,59 +83,63 @@ class Space:
         for name in store.names():
             kind = "build caches" if name.partition("+")[0].endswith(".build-cache") else "volumes"
             size = await asyncio.to_thread(tree_bytes, store.path / name)
-            sizes["slugs and git" if name in _OF_PUSHES else kind].append(size)
-        return [DiskUse(kind=kind, count=len(each), size_bytes=sum(each)) for kind, each in sizes.items()]
+            sizes["slugs and git" if name in _PUSH_VOLUMES else kind].append(size)
+        return [DiskUse(kind=kind, count=len(values), size_bytes=sum(values)) for kind, values in sizes.items()]
 
     async def df_volumes(self) -> list[DiskUse]:
         """Return the disk usage of each volume and snapshot. A snapshot may share blocks with its volume."""
         store = self._files.volumes
-        places = [(name, store.path_of(name)) for name in store.names()]
-        places += [(f"{each.volume}@{each.name}", store.path_of(each.volume, each.name)) for each in store.snapshots()]
+        paths = [(name, store.path_of(name)) for name in store.names()]
+        paths += [
+            (f"{snapshot.volume}@{snapshot.name}", store.path_of(snapshot.volume, snapshot.name))
+            for snapshot in store.snapshots()
+        ]
         return [
-            DiskUse(kind=kind, count=1, size_bytes=await asyncio.to_thread(tree_bytes, place)) for kind, place in places
+            DiskUse(kind=kind, count=1, size_bytes=await asyncio.to_thread(tree_bytes, path)) for kind, path in paths
         ]
 
     # Collection
 
-    async def gc(self, *, is_dry_run: bool = False, is_pressed: bool = False) -> list[Removed]:
+    async def gc(self, *, is_dry_run: bool = False, has_disk_pressure: bool = False) -> list[Removed]:
         """Remove garbage and return what was removed, or with `is_dry_run` what would be removed.
 
         `has_disk_pressure` applies the rules for a disk above the high watermark.
         """
-        async with self._one:
-            found = await self._gc_ended(is_dry_run=is_dry_run, is_pressed=is_pressed)
-            found += await self._gc_layers(is_dry_run=is_dry_run, is_pressed=is_pressed)
-            found += await self._gc_blobs(is_dry_run=is_dry_run)
-            if is_pressed:
-                found += await self._gc_images(is_dry_run=is_dry_run)
-        return found
+        async with self._lock:
+            removed = await self._gc_ended(is_dry_run=is_dry_run, has_disk_pressure=has_disk_pressure)
+            removed += await self._gc_layers(is_dry_run=is_dry_run, has_disk_pressure=has_disk_pressure)
+            removed += await self._gc_blobs(is_dry_run=is_dry_run)
+            if has_disk_pressure:
+                removed += await self._gc_images(is_dry_run=is_dry_run)
+        return removed
 
-    async def _gc_ended(self, *, is_dry_run: bool, is_pressed: bool) -> list[Removed]:
+    async def _gc_ended(self, *, is_dry_run: bool, has_disk_pressure: bool) -> list[Removed]:
         keep_count, keep_s = (
-            (0, PRESSED_KEEP_S) if is_pressed else (self._config.ended_keep_count, self._config.ended_keep_s)
+            (0, PRESSURE_KEEP_S) if has_disk_pressure else (self._config.ended_keep_count, self._config.ended_keep_s)
         )
-        gone = to_forget(self._jobs.records, now=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
-        found = [
-            Removed(kind="logs", name=job_id, size_bytes=tree_bytes(self._jobs.logs.folder(job_id))) for job_id in gone
+        expired = expired_job_ids(self._jobs.records, now=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
+        removed = [
+            Removed(kind="logs", name=job_id, size_bytes=tree_bytes(self._jobs.logs.directory(job_id)))
+            for job_id in expired
         ]
-        if not is_dry_run and gone:
-            await self._jobs.forget_old(keep_count=keep_count, keep_s=keep_s)
-        return found
+        if not is_dry_run and expired:
+            await self._jobs.remove_expired(keep_count=keep_count, keep_s=keep_s)
+        return removed
 
-    def _needed(self) -> set[str]:
+    def _needed_layers(self) -> set[str]:
         """Return the layer digests of all jobs that are active or due for a restart."""
-        records = [each for each in self._jobs.records if each.job.status not in ENDED or has_to_restart(each)]
+        records = [record for record in self._jobs.records if record.job.status not in ENDED or needs_restart(record)]
         return {layer.digest for record in records for layer in record.job.spec.layers} | self._files.in_use()
 
-    async def _gc_layers(self, *, is_dry_run: bool, is_pressed: bool) -> list[Removed]:
+    async def _gc_layers(self, *, is_dry_run: bool, has_disk_pressure: bool) -> list[Removed]:
         layers, images = self._files.layers, await asyncio.to_thread(self._files.images.images)
-        keep_s = 0.0 if is_pressed else self._config.gc_layer_keep_s
+        keep_s = 0.0 if has_disk_pressure else self._config.gc_layer_keep_s
         stored = {layer.digest for image in images for layer in image.layers}
-        unneeded = set(layers.digests()) - stored - self._needed()
+        unneeded = set(layers.digests()) - stored - self._needed_layers()
         old = [digest for digest in sorted(unneeded) if clock.now_s() - layers.used_at(digest) >= keep_s]
         sizes = {digest: await asyncio.to_thread(tree_bytes, layers.path_of(digest)) for digest in old}
         if not is_dry_run:  # Measuring took time, so check again which layers are in use.
-            keep = {digest for digest in layers.digests() if digest not in sizes} | self._needed()
+            keep = {digest for digest in layers.digests() if digest not in sizes} | self._needed_layers()
             sizes = {digest: size for digest, size in sizes.items() if digest not in keep}
             await layers.collect(keep)
         return [Removed(kind="layers", name=digest, size_bytes=size) for digest, size in sizes.items()]
@@ -144,7 +148,7 @@ class Space:
         store = self._files.images
         try:
             freed = await asyncio.to_thread(
-                store.collect, self._needed(), unused_for_s=BLOB_KEEP_S, is_dry_run=is_dry_run
+                store.collect, self._needed_layers(), unused_for_s=BLOB_KEEP_S, is_dry_run=is_dry_run
             )
         except StoreBusy:  # An image is being imported. The next collection tries again.
             return []
@@ -152,45 +156,45 @@ class Space:
 
     async def _gc_images(self, *, is_dry_run: bool) -> list[Removed]:
         """Remove unused images, least recently used first, until usage is below the low watermark."""
-        found: list[Removed] = []
-        to_free = used_bytes(self._config.state_dir, self._config.gc_disk_low_percent)
-        for image in self._unused(await asyncio.to_thread(self._files.images.images)):
-            if sum(each.size_bytes for each in found) >= to_free:
+        removed: list[Removed] = []
+        to_free = excess_bytes(self._config.state_dir, self._config.gc_disk_low_percent)
+        for image in self._unused_images(await asyncio.to_thread(self._files.images.images)):
+            if sum(item.size_bytes for item in removed) >= to_free:
                 break
-            if image.layers[-1].digest in self._needed():  # A job has started using it in the meantime.
+            if image.layers[-1].digest in self._needed_layers():  # A job has started using it in the meantime.
                 continue
-            found.append(await self._drop(image, is_dry_run=is_dry_run))
-        return found
+            removed.append(await self._remove_image(image, is_dry_run=is_dry_run))
+        return removed
 
-    def _unused(self, images: Iterable[rootfs_types.Image]) -> list[rootfs_types.Image]:
-        needed = self._needed()
-        found = [
+    def _unused_images(self, images: Iterable[rootfs_types.Image]) -> list[rootfs_types.Image]:
+        needed = self._needed_layers()
+        unused = [
             image
             for image in images
             if image.name not in rootfs_types.PLATFORM_IMAGES and image.layers and image.layers[-1].digest not in needed
         ]
-        return sorted(found, key=lambda image: self._files.layers.used_at(image.layers[-1].digest))
+        return sorted(unused, key=lambda image: self._files.layers.used_at(image.layers[-1].digest))
 
-    async def _drop(self, image: rootfs_types.Image, *, is_dry_run: bool) -> Removed:
+    async def _remove_image(self, image: rootfs_types.Image, *, is_dry_run: bool) -> Removed:
         store, layers = self._files.images, self._files.layers
-        others = {
+        shared = {
             layer.digest
-            for each in await asyncio.to_thread(store.images)
-            if each.name != image.name
-            for layer in each.layers
+            for other in await asyncio.to_thread(store.images)
+            if other.name != image.name
+            for layer in other.layers
         }
-        own = [layer for layer in image.layers if layer.digest not in others]
-        size = sum(layer.size_bytes for layer in own)
-        for layer in own:
+        exclusive = [layer for layer in image.layers if layer.digest not in shared]
+        size = sum(layer.size_bytes for layer in exclusive)
+        for layer in exclusive:
             if layers.has(layer.digest):
                 size += await asyncio.to_thread(tree_bytes, layers.path_of(layer.digest))
         if not is_dry_run:
             log.info("removing unused image %s to free disk space", image.name)
             await asyncio.to_thread(store.remove_image, image.name)
-            needed = self._needed()
-            doomed = {layer.digest for layer in own} - needed
-            await layers.collect({*layers.digests()} - doomed)
-            for digest in doomed:
+            needed = self._needed_layers()
+            unneeded = {layer.digest for layer in exclusive} - needed
+            await layers.collect({*layers.digests()} - unneeded)
+            for digest in unneeded:
                 await asyncio.to_thread(store.remove_blob, digest)
         return Removed(kind="images", name=image.name, size_bytes=size)
 
@@ -199,49 +203,49 @@ class Space:
     async def run(self) -> None:
         """Collect garbage periodically until cancelled."""
         while True:
-            await asyncio.sleep(PERIOD_S)
+            await asyncio.sleep(INTERVAL_S)
             try:
-                await self.turn()
+                await self.run_once()
             except OSError as error:  # A full disk can make even a removal fail.
                 log.warning("garbage collection failed: %s", error)
 
-    async def turn(self) -> list[Removed]:
+    async def run_once(self) -> list[Removed]:
         """Run one collection, under disk pressure if usage is above the high watermark."""
-        is_pressed = used_bytes(self._config.state_dir, self._config.gc_disk_high_percent) > 0
-        removed = await self.gc(is_pressed=is_pressed)
+        has_disk_pressure = excess_bytes(self._config.state_dir, self._config.gc_disk_high_percent) > 0
+        removed = await self.gc(has_disk_pressure=has_disk_pressure)
         if removed:
-            freed = sum(each.size_bytes for each in removed)
+            freed = sum(item.size_bytes for item in removed)
             log.info("garbage collection removed %d objects (%d MiB)", len(removed), freed >> 20)
         return removed
 
 
-def used_bytes(path: Path, percent: int) -> int:
+def excess_bytes(path: Path, percent: int) -> int:
     """Return by how many bytes a file system's usage exceeds `percent`, or 0. Usage is computed as in df(1)."""
-    found = os.statvfs(path)
-    used = found.f_blocks - found.f_bfree
-    return max(0, used - (used + found.f_bavail) * percent // 100) * found.f_frsize
+    stats = os.statvfs(path)
+    used = stats.f_blocks - stats.f_bfree
+    return max(0, used - (used + stats.f_bavail) * percent // 100) * stats.f_frsize
 
 
 def tree_bytes(path: Path) -> int:
     """Return the bytes allocated to a file or tree. Hard links count once, and files that vanish are skipped."""
     if path.is_file():
         return path.stat().st_blocks * _BLOCK_BYTES
-    total, seen, waiting = 0, set(), [str(path)]
-    while waiting:
+    total, inodes, pending = 0, set(), [str(path)]
+    while pending:
         try:
-            with os.scandir(waiting.pop()) as entries:
+            with os.scandir(pending.pop()) as entries:
                 for entry in entries:
                     try:
-                        found = entry.stat(follow_symlinks=False)
+                        stat = entry.stat(follow_symlinks=False)
                     except FileNotFoundError:
                         continue
-                    if found.st_nlink > 1 and not entry.is_dir(follow_symlinks=False):
-                        if (found.st_dev, found.st_ino) in seen:
+                    if stat.st_nlink > 1 and not entry.is_dir(follow_symlinks=False):
+                        if (stat.st_dev, stat.st_ino) in inodes:
                             continue
-                        seen.add((found.st_dev, found.st_ino))
-                    total += found.st_blocks * _BLOCK_BYTES
+                        inodes.add((stat.st_dev, stat.st_ino))
+                    total += stat.st_blocks * _BLOCK_BYTES
                     if entry.is_dir(follow_symlinks=False):
-                        waiting.append(entry.path)
+                        pending.append(entry.path)
         except (FileNotFoundError, NotADirectoryError):
             continue
         except OSError as error:

@@ -12,7 +12,7 @@ import msgspec
 from discovery.wire.errors import Conflict, ServiceError
 from hostd.client import HostClient
 from hostd.errors import ImageNotFound
-from hostd.jobs.records import Records
+from hostd.jobs.records import JobRecords
 from hostd.runtime.storage.manager import FilesStep
 from hostd.types import Image, ImageUser, Pruned
 from rootfs.errors import RootfsError, StoreBusy
@@ -24,26 +24,26 @@ log = logging.getLogger(__name__)
 _COPY_RETRY_S = 2.0
 
 
-class Images:
+class ImageService:
     """The image operations of the host API. An image that a job uses cannot be removed."""
 
-    def __init__(self, files: FilesStep, records: Records) -> None:
+    def __init__(self, files: FilesStep, records: JobRecords) -> None:
         self._files = files
         self._records = records
 
     async def list(self) -> list[Image]:
         """Return all stored images."""
-        found = await asyncio.to_thread(self._files.images.images)
-        return [msgspec.convert(image, Image, from_attributes=True) for image in found]
+        stored = await asyncio.to_thread(self._files.images.images)
+        return [msgspec.convert(image, Image, from_attributes=True) for image in stored]
 
     async def get(self, name: str) -> Image:
         """Return one image. Raises `ImageNotFound`."""
         try:
-            found = await asyncio.to_thread(self._files.images.image, name)
+            stored = await asyncio.to_thread(self._files.images.image, name)
         except RootfsError as error:
             hint = "list images with `hostd image list`, or build them with `hostd image build`"
             raise ImageNotFound(f"no image {name[:80]!r}", hint=hint) from error
-        return msgspec.convert(found, Image, from_attributes=True)
+        return msgspec.convert(stored, Image, from_attributes=True)
 
     def blob(self, digest: str) -> Path:
         """Return the path of a layer's blob. Raises `ImageNotFound`."""
@@ -51,7 +51,7 @@ class Images:
             raise ImageNotFound(f"no image on this host has the layer {digest[:80]!r}")
         return self._files.images.blob(digest)
 
-    async def copy_from(self, others: Callable[[], Iterable[str]]) -> None:
+    async def copy_from(self, peer_addresses: Callable[[], Iterable[str]]) -> None:
         """Wait until all platform images are stored, then unpack them.
 
         Missing images are copied from the hosts whose addresses `peer_addresses` returns. On the first node, `make up`
@@ -59,7 +59,7 @@ class Images:
         """
         store = self._files.images
         while missing := PLATFORM_IMAGES - {image.name for image in await asyncio.to_thread(store.images)}:
-            for address in list(others()):
+            for address in list(peer_addresses()):
                 try:
                     with store.busy():
                         async with HostClient(address) as host:

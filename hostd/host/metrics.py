@@ -13,7 +13,7 @@ from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, CollectorRegistry, Count
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from discovery.wire.errors import Unavailable
-from hostd.jobs.records import Records
+from hostd.jobs.records import JobRecords
 from hostd.types import Job, JobEvent, JobStats, NodeStats, Pressure, Stats
 
 CONTENT_TYPE = CONTENT_TYPE_PLAIN_0_0_4
@@ -68,7 +68,7 @@ class JobCounters:
         self.ended = Counter("hostd_jobs_ended_total", "Ended jobs, by reason.", ["reason"], registry=self.registry)
         self.restarts = Counter("hostd_restarts_total", "Jobs started by a restart policy.", registry=self.registry)
 
-    async def follow(self, records: Records) -> None:
+    async def follow(self, records: JobRecords) -> None:
         """Count job events until cancelled."""
         while True:
             with contextlib.suppress(Unavailable):  # The watch fell behind. Dropped events are not counted.
@@ -76,7 +76,7 @@ class JobCounters:
                     if event.job is not None:
                         self._count(event, event.job, records)
 
-    def _count(self, event: JobEvent, job: Job, records: Records) -> None:
+    def _count(self, event: JobEvent, job: Job, records: JobRecords) -> None:
         if event.kind == "created":
             if job.spec.id in records and records.get(job.spec.id).root != job.spec.id:
                 self.restarts.inc()

@@ -16,7 +16,7 @@ from discovery.types import StoreStatus
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.client import HttpClient
 from hostd.client import HostClient
-from hostd.jobs.context import Parts
+from hostd.jobs.context import HostContext
 from hostd.node import self_update
 from hostd.types import (
     CONTROLLER_LEADER,
@@ -33,9 +33,9 @@ STORE_TIMEOUT_S = 3.0
 NODE_TIMEOUT_S = 5.0
 
 
-async def node_report(parts: Parts) -> NodeReport:
+async def node_report(context: HostContext) -> NodeReport:
     """Describe this node, and the store as it appears from here."""
-    config = parts.config
+    config = context.config
     store, store_error = None, ""
     if config.has_discovery:
         try:
@@ -45,18 +45,18 @@ async def node_report(parts: Parts) -> NodeReport:
             store_error = f"no response in {STORE_TIMEOUT_S:g} s"
         except ServiceError as error:
             store_error = error.message
-    disk, memory = os.statvfs(config.state_dir), parts.checks.memory()
+    disk, memory = os.statvfs(config.state_dir), context.checks.memory()
     return NodeReport(
         host_id=config.host_id,
         version=self_update.version(),
-        jobs_running=len(parts.records.active()),
+        jobs_running=len(context.records.active()),
         disk_bytes=(disk.f_blocks - disk.f_bfree + disk.f_bavail) * disk.f_frsize,
         disk_free_bytes=disk.f_bavail * disk.f_frsize,
         memory_bytes=memory.size_bytes,
         memory_available_bytes=memory.available_bytes,
-        conditions=parts.conditions.current(),
-        obstacles=await parts.network.find_problems(),
-        clock_offsets_s=parts.peers.clock_offsets_s() if parts.peers else {},
+        conditions=context.conditions.current(),
+        obstacles=await context.network.find_problems(),
+        clock_offsets_s=context.peers.clock_offsets_s() if context.peers else {},
         store=store,
         store_error=store_error,
     )
@@ -64,22 +64,27 @@ async def node_report(parts: Parts) -> NodeReport:
 
 async def _store_view(address: str) -> StoreView:
     """Read the store. Raises `Unavailable` if this node is not in contact with a quorum."""
-    async with Store(address) as store, Services(address) as services, HttpClient(address) as caller:
+    async with Store(address) as store, Services(address) as services, HttpClient(address) as client:
         leader = await store.get(CONTROLLER_LEADER)  # linearizable, so what follows is current
-        status = await caller.request("GET", "/status", into=StoreStatus)
+        status = await client.request("GET", "/status", into=StoreStatus)
         if not status.is_connected:  # An agent serves reads from its cache.
             raise ServiceError(f"the external store at {status.follows} is not responding")
         instances = {name: await services.instances(name) for name in ("hostd", *PLATFORM_SERVICES)}
-        problems = [each for item in (await store.range(PROBLEMS)).items for each in _decode(item.key, item.value)]
+        problems = [entry for item in (await store.range(PROBLEMS)).items for entry in _decode(item.key, item.value)]
     leader_job = leader.value.decode() if leader else None
     return StoreView(
         is_external=status.role == "agent",
         members=tuple(status.members),
         services={
-            name: tuple(each.meta.get("host_id", each.id) for each in found) for name, found in instances.items()
+            name: tuple(entry.meta.get("host_id", entry.id) for entry in registered)
+            for name, registered in instances.items()
         },
         controller_leader=next(
-            (each.meta.get("host_id", "") for each in instances["controller"] if each.meta.get("job_id") == leader_job),
+            (
+                entry.meta.get("host_id", "")
+                for entry in instances["controller"]
+                if entry.meta.get("job_id") == leader_job
+            ),
             "",
         ),
         problems=tuple(problems),
@@ -93,16 +98,16 @@ def _decode(key: str, value: bytes) -> list[Condition]:
         return [Condition("store", f"The store key {key} is not a list of conditions: {error}.", "Delete the key.")]
 
 
-async def cluster_report(parts: Parts) -> ClusterReport:
+async def cluster_report(context: HostContext) -> ClusterReport:
     """Request a report from every known node. Nodes that do not respond are left out of `reports`."""
-    config = parts.config
+    config = context.config
     nodes = {config.host_id: Node(id=config.host_id, address=config.host_ip)}
-    nodes |= parts.cluster.membership.roster.nodes if parts.cluster else {}
+    nodes |= context.cluster.membership.roster.nodes if context.cluster else {}
     reports: dict[str, NodeReport] = {}
 
-    async def ask(name: str) -> None:
+    async def fetch_report(name: str) -> None:
         if name == config.host_id:
-            reports[name] = await node_report(parts)
+            reports[name] = await node_report(context)
             return
         async with HostClient(f"unix://{config.api_socket.parent}/nodes/{name}.sock") as client:
             try:
@@ -114,5 +119,5 @@ async def cluster_report(parts: Parts) -> ClusterReport:
 
     async with asyncio.TaskGroup() as group:
         for name in nodes:
-            group.create_task(ask(name))
+            group.create_task(fetch_report(name))
     return ClusterReport(host_id=config.host_id, nodes=tuple(nodes[name] for name in sorted(nodes)), reports=reports)

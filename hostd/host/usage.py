@@ -14,38 +14,45 @@ from pathlib import Path
 import msgspec
 
 from discovery.wire import clock
-from hostd.jobs.context import Parts
-from hostd.jobs.store import Record
+from hostd.jobs.context import HostContext
+from hostd.jobs.store import JobRecord
 from hostd.runtime.cgroup.tree import LimitEvents, read_file, read_pressure, stat_value
 from hostd.types import JobStats, NodeStats, Stats
 
-_SLICE_JOBS = 25
+_JOBS_PER_BATCH = 25
 _TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
-async def measure(parts: Parts, met: Callable[[str], LimitEvents], *, has_pressure: bool) -> Stats:
+async def measure(context: HostContext, limit_events: Callable[[str], LimitEvents], *, has_pressure: bool) -> Stats:
     """Measure the machine and its active jobs. `has_pressure` adds per-job PSI, which costs about 50 % more."""
     links = link_bytes(read_all("/proc/self/net/dev"))
-    found = []
-    for count, record in enumerate(parts.records.active(), 1):
-        found.append(_job(parts, record, met(record.job.spec.id), links, has_pressure=has_pressure))
-        if count % _SLICE_JOBS == 0:
+    jobs = []
+    for count, record in enumerate(context.records.active(), 1):
+        jobs.append(_job_stats(context, record, limit_events(record.job.spec.id), links, has_pressure=has_pressure))
+        if count % _JOBS_PER_BATCH == 0:
             await asyncio.sleep(0)
-    return Stats(at=clock.now_s(), node=_node(parts), jobs=tuple(found))
+    return Stats(at=clock.now_s(), node=_node_stats(context), jobs=tuple(jobs))
 
 
-def _job(
-    parts: Parts, record: Record, met: LimitEvents, links: dict[str, tuple[int, int]], *, has_pressure: bool
+def _job_stats(
+    context: HostContext,
+    record: JobRecord,
+    limit_events: LimitEvents,
+    links: dict[str, tuple[int, int]],
+    *,
+    has_pressure: bool,
 ) -> JobStats:
     spec = record.job.spec
     name = record.network.netns_name if record.network is not None else None
     sent, received = links.get(name or "", (0, 0))  # The host's end receives what the job sends.
-    log, disk = parts.logs.opened(spec.id), parts.files.usage(spec.id)
-    usage = parts.cgroups.usage(spec.id, has_quota=spec.resources.cpu_quota_millis > 0)
+    log, disk = context.logs.get_open(spec.id), context.files.usage(spec.id)
+    usage = context.cgroups.usage(spec.id, has_quota=spec.resources.cpu_quota_millis > 0)
     return JobStats(
         id=spec.id,
-        usage=msgspec.structs.replace(usage, oom_kills=met.oom_kills, forks_refused=met.forks_refused),
+        usage=msgspec.structs.replace(
+            usage, oom_kills=limit_events.oom_kills, forks_refused=limit_events.forks_refused
+        ),
         memory_limit_bytes=spec.resources.memory_bytes,
         pids_limit=spec.resources.pids_max,
         started_at=record.job.started_at,
@@ -56,15 +63,15 @@ def _job(
         log_dropped_bytes=0 if log is None else log.bytes_dropped,
         temp_disk_bytes=0 if disk is None else disk.used_bytes,
         temp_disk_limit_bytes=0 if disk is None else spec.resources.temp_disk_bytes,
-        pressure=parts.cgroups.pressure(spec.id) if has_pressure else {},
+        pressure=context.cgroups.pressure(spec.id) if has_pressure else {},
     )
 
 
-def _node(parts: Parts) -> NodeStats:
+def _node_stats(context: HostContext) -> NodeStats:
     memory = read_file("/proc/meminfo").replace(":", " ").replace("kB", "")
-    disk = os.statvfs(parts.config.state_dir)
-    hostd_memory, hostd_cpu_s = process(os.getpid())
-    spawner_memory, spawner_cpu_s = process(parts.spawner.pid)
+    disk = os.statvfs(context.config.state_dir)
+    hostd_memory, hostd_cpu_s = process_usage(os.getpid())
+    spawner_memory, spawner_cpu_s = process_usage(context.spawner.pid)
     return NodeStats(
         cpus=os.cpu_count() or 1,
         cpu_s=busy_s(read_file("/proc/stat")),
@@ -72,8 +79,8 @@ def _node(parts: Parts) -> NodeStats:
         memory_available_bytes=stat_value(memory, "MemAvailable") * 1024,
         disk_bytes=disk.f_blocks * disk.f_frsize,
         disk_free_bytes=disk.f_bavail * disk.f_frsize,
-        networks_ready=parts.network.pool_size,
-        networks_wanted=parts.config.netns_pool,
+        networks_ready=context.network.pool_size,
+        networks_wanted=context.config.netns_pool,
         hostd_memory_bytes=hostd_memory,
         hostd_cpu_s=hostd_cpu_s,
         spawner_memory_bytes=spawner_memory,
@@ -92,24 +99,24 @@ def read_all(file: str) -> str:
 
 def link_bytes(text: str) -> dict[str, tuple[int, int]]:
     """Parse /proc/net/dev into (received bytes, sent bytes) per link."""
-    found = {}
+    links = {}
     for line in text.splitlines()[2:]:
         name, _, numbers = line.partition(":")
-        words = numbers.split(None, 9)
-        found[name.strip()] = (int(words[0]), int(words[8]))
-    return found
+        fields = numbers.split(None, 9)
+        links[name.strip()] = (int(fields[0]), int(fields[8]))
+    return links
 
 
 def busy_s(text: str) -> float:
     """Parse /proc/stat into the total user, nice, system, irq, softirq and steal time. User includes guest time."""
-    words = text.partition("\n")[0].split()[1:]
-    times = [int(word) for word in words]
+    fields = text.partition("\n")[0].split()[1:]
+    times = [int(field) for field in fields]
     return (sum(times[:3]) + sum(times[5:8])) * _TICK_S
 
 
-def process(pid: int) -> tuple[int, float]:
+def process_usage(pid: int) -> tuple[int, float]:
     """Return a process's resident memory in bytes and CPU time in seconds, or zeros if it has exited."""
-    words = read_file(f"/proc/{pid}/stat").rpartition(")")[2].split()
-    if len(words) < 22:
+    fields = read_file(f"/proc/{pid}/stat").rpartition(")")[2].split()
+    if len(fields) < 22:
         return 0, 0.0
-    return int(words[21]) * _PAGE_BYTES, (int(words[11]) + int(words[12])) * _TICK_S
+    return int(fields[21]) * _PAGE_BYTES, (int(fields[11]) + int(fields[12])) * _TICK_S

@@ -33,7 +33,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Volumes:
+class VolumeService:
     """The volume operations of the host API. `store` has the blocking operations that do not involve jobs."""
 
     def __init__(self, files: FilesStep, cgroups: CgroupStep) -> None:
@@ -43,11 +43,11 @@ class Volumes:
 
     def list(self) -> list[Volume]:
         """Return all volumes."""
-        found = []
+        volumes = []
         for name in self.store.names():
             with contextlib.suppress(NotFound, FileNotFoundError):  # removed meanwhile
-                found.append(self.get(name))
-        return found
+                volumes.append(self.get(name))
+        return volumes
 
     def get(self, name: str) -> Volume:
         """Return one volume. Raises `NotFound`."""
@@ -76,46 +76,46 @@ class Volumes:
         try:
             for job_id in users:
                 await self._cgroups.freeze(job_id)
-            made = await _to_its_end(self.store.snapshot, name, snapshot)
+            created = await _run_to_completion(self.store.snapshot, name, snapshot)
         finally:
             for job_id in users:
                 self._cgroups.thaw(job_id)
-        return msgspec.structs.replace(made, frozen=users)
+        return msgspec.structs.replace(created, frozen=users)
 
-    async def send(self, call: RequestContext, name: str) -> Response:
+    async def send(self, ctx: RequestContext, name: str) -> Response:
         """Respond with a tar archive that has the volume's contents under `data`.
 
         Jobs that use the volume are frozen while a temporary snapshot is taken.
         """
-        if call.query_flag("unused"):  # needs no snapshot, so a volume can leave a full disk
+        if ctx.query_flag("unused"):  # needs no snapshot, so a volume can leave a full disk
             # The app is stopped until this ends. Without a limit, a receiver that lost power holds it for 15 minutes.
-            limit_retransmission(call.transport.get_extra_info("socket"), MOVE_STALL_S)
+            limit_retransmission(ctx.transport.get_extra_info("socket"), MOVE_STALL_S)
             with self.store.unused(name) as path:
-                return await tarstream.send(call, path.parent, name, *_TAR, f"--transform=s,^[^/]*,{DATA},S")
+                return await tarstream.send(ctx, path.parent, name, *_TAR, f"--transform=s,^[^/]*,{DATA},S")
         copy = f"{EXPORT_PREFIX}{secrets.token_hex(4)}"
         try:
             await self.snapshot(name, copy, may_freeze=True)
-            return await tarstream.send(call, self.store.path_of(name, copy).parent, DATA, *_TAR)
+            return await tarstream.send(ctx, self.store.path_of(name, copy).parent, DATA, *_TAR)
         finally:
             with contextlib.suppress(NotFound):  # The snapshot was never created.
-                await _to_its_end(self.store.remove_snapshot, name, copy)
+                await _run_to_completion(self.store.remove_snapshot, name, copy)
 
-    async def receive(self, call: RequestContext, name: str) -> None:
+    async def receive(self, ctx: RequestContext, name: str) -> None:
         """Store an archive from `send` as the volume `name`.
 
         Raises `Invalid` if the archive is malformed or truncated, or `VolumeInUse`.
         """
         staging = self.store.stage()
         try:
-            await _extract(name, iter_body(call), staging)
-            await _to_its_end(self.store.put, name, staging)
+            await _extract(name, iter_body(ctx), staging)
+            await _run_to_completion(self.store.put, name, staging)
         finally:
-            await _to_its_end(remove_tree, staging)
+            await _run_to_completion(remove_tree, staging)
 
     async def digest(self, name: str) -> str:
         """Return the digest of an unused volume. Raises `NotFound` or `VolumeInUse`."""
         with self.store.unused(name) as path:
-            return await _to_its_end(digest, path)
+            return await _run_to_completion(digest, path)
 
     async def pull(self, name: str, source: HostClient, source_name: str) -> None:
         """Copy an unused volume from another host. It appears as `name` only once it is verified and on disk.
@@ -123,18 +123,20 @@ class Volumes:
         Does nothing if `name` exists. Raises `Internal` if the copy differs, or what the other host raised.
         """
         if check_volume_name(name) in self.store.names():
-            await _to_its_end(sync_dir, self.store.path)  # the call that created it may have been killed before this
+            await _run_to_completion(
+                sync_dir, self.store.path
+            )  # the call that created it may have been killed before this
             return
         staging = self.store.stage()
         try:
             expected = await source.volume_digest(source_name)
             async with source.volume(source_name, is_unused=True) as content:
                 await _extract(name, content, staging)
-            if await _to_its_end(digest, staging / DATA) != expected:
+            if await _run_to_completion(digest, staging / DATA) != expected:
                 raise Internal(f"the copy of volume {source_name} differs from the original", hint="try again")
-            await _to_its_end(self.store.put, name, staging)
+            await _run_to_completion(self.store.put, name, staging)
         finally:
-            await _to_its_end(remove_tree, staging)
+            await _run_to_completion(remove_tree, staging)
 
 
 async def _extract(name: str, content: AsyncIterator[bytes], staging: Path) -> None:
@@ -155,7 +157,7 @@ async def _extract(name: str, content: AsyncIterator[bytes], staging: Path) -> N
             except ConnectionError:  # tar has exited, and its message says why
                 break
         tar.stdin.close()
-        complaint = await reading
+        stderr = await reading
         await tar.wait()
     finally:
         reading.cancel()
@@ -163,12 +165,12 @@ async def _extract(name: str, content: AsyncIterator[bytes], staging: Path) -> N
             tar.kill()
             await tar.wait()
     if tar.returncode:
-        raise Invalid(f"volume {name}: tar: {complaint[-300:].decode(errors='replace').strip()}")
+        raise Invalid(f"volume {name}: tar: {stderr[-300:].decode(errors='replace').strip()}")
 
 
-async def _to_its_end(function: Callable[P, T], *arguments: P.args, **named: P.kwargs) -> T:
+async def _run_to_completion(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Run a function in a thread. If the caller is cancelled, wait for the function before propagating that."""
-    running = asyncio.ensure_future(asyncio.to_thread(function, *arguments, **named))
+    running = asyncio.ensure_future(asyncio.to_thread(function, *args, **kwargs))
     try:
         return await asyncio.shield(running)
     except asyncio.CancelledError:

@@ -17,46 +17,46 @@ import msgspec
 from starlette.responses import Response
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from discovery.wire.attach import frames as attach
+from discovery.wire.attach import frames
 from discovery.wire.errors import Invalid, ServiceError
-from discovery.wire.http import server as serve
+from discovery.wire.http import server
 from hostd.errors import JobNotRunning
-from hostd.jobs.execs import Exec, Execs
-from hostd.jobs.jobs import Jobs
+from hostd.jobs.execs import Exec, ExecManager
+from hostd.jobs.jobs import JobManager
 from hostd.jobs.lifecycle import JobRun
-from hostd.logs.pump import Listener
+from hostd.logs.pump import OutputSubscriber
 from hostd.logs.reader import raw_chunks
 from hostd.types import ExecSpec, Job
 
-_PAYLOAD_BYTES_MAX = attach.FRAME_BYTES_MAX - 2
+_PAYLOAD_BYTES_MAX = frames.FRAME_BYTES_MAX - 2
 _UNKNOWN_STATUS = 255
-_FIRST_MESSAGE_S = 10.0
+_EXEC_SPEC_TIMEOUT_S = 10.0
 
 
 async def _send(websocket: WebSocket, stream: int, data: bytes) -> None:
     """Send `data` in as many frames as needed. Empty data becomes one empty frame, which marks end of stream."""
     for start in range(0, len(data) or 1, _PAYLOAD_BYTES_MAX):
-        await websocket.send_bytes(attach.encode(attach.Data(stream, data[start : start + _PAYLOAD_BYTES_MAX])))
+        await websocket.send_bytes(frames.encode(frames.Data(stream, data[start : start + _PAYLOAD_BYTES_MAX])))
 
 
-async def _replay(jobs: Jobs, job_id: str, until: int, websocket: WebSocket) -> None:
-    for stream, data in raw_chunks(jobs.logs.folder(job_id), until):
+async def _replay(jobs: JobManager, job_id: str, until: int, websocket: WebSocket) -> None:
+    for stream, data in raw_chunks(jobs.logs.directory(job_id), until):
         if stream and data:
             await _send(websocket, stream, data)
 
 
-async def _say_end(job: Job, websocket: WebSocket) -> None:
+async def _send_job_end(job: Job, websocket: WebSocket) -> None:
     if job.error is not None:
-        frame: attach.Frame = attach.Error(job.error)
+        frame: frames.Frame = frames.Error(job.error)
     else:
-        frame = attach.Exit(_UNKNOWN_STATUS if job.exit_status is None else job.exit_status)
-    await websocket.send_bytes(attach.encode(frame))
+        frame = frames.Exit(_UNKNOWN_STATUS if job.exit_status is None else job.exit_status)
+    await websocket.send_bytes(frames.encode(frame))
 
 
-async def _guard(act: Awaitable[None]) -> ServiceError | None:
+async def _capture_error(operation: Awaitable[None]) -> ServiceError | None:
     """Return a `ServiceError` instead of raising it, so that the task group does not wrap it in a group."""
     try:
-        await act
+        await operation
     except ServiceError as error:
         return error
     except (ConnectionError, WebSocketDisconnect):
@@ -64,11 +64,11 @@ async def _guard(act: Awaitable[None]) -> ServiceError | None:
     return None
 
 
-async def _both_ways(receive: Awaitable[None], send: Awaitable[None]) -> None:
+async def _run_duplex(receive: Awaitable[None], send: Awaitable[None]) -> None:
     """Run both directions until one finishes, because the process has ended or the client has disconnected."""
     async with asyncio.TaskGroup() as group:
-        receiving = group.create_task(_guard(receive))
-        sending = group.create_task(_guard(send))
+        receiving = group.create_task(_capture_error(receive))
+        sending = group.create_task(_capture_error(send))
         await asyncio.wait({receiving, sending}, return_when=asyncio.FIRST_COMPLETED)
         receiving.cancel()
         sending.cancel()
@@ -77,30 +77,30 @@ async def _both_ways(receive: Awaitable[None], send: Awaitable[None]) -> None:
             raise error
 
 
-async def _pass_on(listener: Listener, websocket: WebSocket) -> None:
-    async for stream, data in listener:
+async def _forward_output(subscriber: OutputSubscriber, websocket: WebSocket) -> None:
+    async for stream, data in subscriber:
         await _send(websocket, stream, data)
 
 
-async def _hear(heard: JobRun | Exec, signal: Callable[[int], Awaitable[None]], websocket: WebSocket) -> None:
-    async for frame in serve.iter_frames(websocket):
+async def _forward_input(target: JobRun | Exec, signal: Callable[[int], Awaitable[None]], websocket: WebSocket) -> None:
+    async for frame in server.iter_frames(websocket):
         match frame:
-            case attach.Data(attach.STDIN, payload) if heard.input is not None:
+            case frames.Data(frames.STDIN, payload) if target.input is not None:
                 if payload:
-                    await heard.input.write(payload)
-                elif await heard.input.end():
-                    await heard.close_stdin()
-            case attach.Resize(rows, columns) if heard.input is not None:
-                heard.input.resize(rows, columns)
-            case attach.Signal(number):
+                    await target.input.write(payload)
+                elif await target.input.end():
+                    await target.close_stdin()
+            case frames.Resize(rows, columns) if target.input is not None:
+                target.input.resize(rows, columns)
+            case frames.Signal(number):
                 await signal(number)
-            case attach.Data(attach.STDIN) | attach.Resize():
+            case frames.Data(frames.STDIN) | frames.Resize():
                 pass
             case _:
                 raise Invalid(f"a client cannot send {type(frame).__name__} frames")
 
 
-async def _serve(jobs: Jobs, run: JobRun, websocket: WebSocket, *, has_logs: bool) -> None:
+async def _serve(jobs: JobManager, run: JobRun, websocket: WebSocket, *, replay_log: bool) -> None:
     """Serve a client of an active job until the job ends or the client disconnects."""
     job_id = run.spec.id
 
@@ -110,57 +110,57 @@ async def _serve(jobs: Jobs, run: JobRun, websocket: WebSocket, *, has_logs: boo
 
     async def receive() -> None:
         await run.launched_or_ended.wait()
-        await _hear(run, signal, websocket)
+        await _forward_input(run, signal, websocket)
 
     async def send_all() -> None:
         await run.launched_or_ended.wait()
         if run.output is not None:
-            with run.output.listen() as listener:
-                if has_logs and run.spec.has_log:
+            with run.output.subscribe() as listener:
+                if replay_log and run.spec.has_log:
                     await _replay(jobs, job_id, jobs.logs.position(job_id), websocket)
                 run.release()
-                await _pass_on(listener, websocket)
+                await _forward_output(listener, websocket)
         await run.ended.wait()
-        await _say_end(jobs.records.get(job_id).job, websocket)
+        await _send_job_end(jobs.records.get(job_id).job, websocket)
 
-    await _both_ways(receive(), send_all())
+    await _run_duplex(receive(), send_all())
 
 
-async def attach_client(jobs: Jobs, call: serve.RequestContext) -> Response:
+async def attach_client(jobs: JobManager, ctx: server.RequestContext) -> Response:
     """Handle `GET /jobs/{id}/attach`."""
-    job_id, has_logs = call.path["id"], call.query_flag("logs")
+    job_id, replay_log = ctx.path["id"], ctx.query_flag("logs")
     run = jobs.run_of(job_id)  # before the upgrade, so that an unknown job is an ordinary 404
-    async with serve.open_websocket(call) as websocket:
+    async with server.open_websocket(ctx) as websocket:
         if run is not None:
-            await _serve(jobs, run, websocket, has_logs=has_logs)
+            await _serve(jobs, run, websocket, replay_log=replay_log)
         else:
             job = jobs.records.get(job_id).job
-            if has_logs and job.spec.has_log:
+            if replay_log and job.spec.has_log:
                 await _replay(jobs, job_id, 2**62, websocket)
-            await _say_end(job, websocket)
-    return serve.SENT
+            await _send_job_end(job, websocket)
+    return server.SENT
 
 
-async def exec_client(execs: Execs, call: serve.RequestContext) -> Response:
+async def exec_client(execs: ExecManager, ctx: server.RequestContext) -> Response:
     """Handle `GET /jobs/{id}/exec`: run the `ExecSpec` in the first message while the client stays connected."""
-    job_id = call.path["id"]
+    job_id = ctx.path["id"]
     execs.check(job_id)  # before the upgrade, so that an unknown job is an ordinary 404
-    async with serve.open_websocket(call) as websocket:
-        spec = await _first_message(websocket)
+    async with server.open_websocket(ctx) as websocket:
+        spec = await _receive_exec_spec(websocket)
         run = await execs.start(job_id, spec)
         try:
-            await _both_ways(_hear(run, run.signal, websocket), _tell_all(run, websocket))
+            await _run_duplex(_forward_input(run, run.signal, websocket), _send_exec_output(run, websocket))
         finally:
-            run.leave()
-    return serve.SENT
+            run.terminate()
+    return server.SENT
 
 
-async def _first_message(websocket: WebSocket) -> ExecSpec:
+async def _receive_exec_spec(websocket: WebSocket) -> ExecSpec:
     try:
-        async with asyncio.timeout(_FIRST_MESSAGE_S):
+        async with asyncio.timeout(_EXEC_SPEC_TIMEOUT_S):
             message = await websocket.receive()
     except TimeoutError:
-        raise Invalid(f"the client sent no ExecSpec within {_FIRST_MESSAGE_S:g} s") from None
+        raise Invalid(f"the client sent no ExecSpec within {_EXEC_SPEC_TIMEOUT_S:g} s") from None
     if (text := message.get("text")) is None:
         raise Invalid("the first message must be a text message that contains an ExecSpec")
     try:
@@ -169,8 +169,8 @@ async def _first_message(websocket: WebSocket) -> ExecSpec:
         raise Invalid(f"invalid ExecSpec: {error}", hint="see /openapi.json for the fields") from error
 
 
-async def _tell_all(run: Exec, websocket: WebSocket) -> None:
-    await _pass_on(run.listener, websocket)
+async def _send_exec_output(run: Exec, websocket: WebSocket) -> None:
+    await _forward_output(run.subscriber, websocket)
     await run.ended.wait()
     status = _UNKNOWN_STATUS if run.status is None else run.status
-    await websocket.send_bytes(attach.encode(attach.Exit(status)))
+    await websocket.send_bytes(frames.encode(frames.Exit(status)))

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 from hostd.conditions import Conditions
 from hostd.config import Config
-from hostd.jobs.records import Records
-from hostd.jobs.store import Store
-from hostd.logs.logs import Logs
+from hostd.jobs.records import JobRecords
+from hostd.jobs.store import JobStore
+from hostd.logs.logs import LogManager
 from hostd.node.checks import NodeChecks
 from hostd.node.cluster.join import JoinServer
 from hostd.node.cluster.nodes import ClusterView
@@ -25,7 +25,7 @@ from hostd.types import Condition
 
 
 @dataclass(frozen=True, kw_only=True)
-class Parts:
+class HostContext:
     """The open components of one node.
 
     `launch_slots` limits concurrent launches. The last four fields are `None` on a host without discovery.
@@ -36,17 +36,17 @@ class Parts:
     checks: NodeChecks
     retirement: Condition | None
     """Set if the node was removed from its cluster. Such a node runs no jobs."""
-    store: Store
-    records: Records
-    logs: Logs
+    store: JobStore
+    records: JobRecords
+    logs: LogManager
     spawner: Spawner
     network: NetworkStep
     files: FilesStep
     cgroups: CgroupStep
     launcher: Launcher
-    starts: asyncio.Semaphore
+    launch_slots: asyncio.Semaphore
     registry: Registry
     discovery: DiscoveryProcess | None
     cluster: ClusterView | None
-    joining: JoinServer | None
+    join_server: JoinServer | None
     peers: PeerProber | None

@@ -15,39 +15,39 @@ from pathlib import Path
 
 from discovery.wire import clock
 
-LEAST_S = 0.3
+MIN_DRAIN_S = 0.3
 """Time for discovery watchers to see the deregistration. Until then the router may still open connections."""
-_POLL_S = 0.05
+_POLL_INTERVAL_S = 0.05
 _ESTABLISHED, _LISTEN = "01", "0A"
 
 
-def connections(pid: int, ports: Collection[int]) -> int:
+def count_connections(pid: int, ports: Collection[int]) -> int:
     """Count established TCP connections to `ports` in the network namespace of `pid`, or 0 if it has exited."""
     return sum(state == _ESTABLISHED and port in ports for state, _, port, _ in _sockets(pid))
 
 
-def listens(pids: Iterable[int], port: int) -> bool:
+def is_listening(pids: Iterable[int], port: int) -> bool:
     """Return whether one of the processes holds a socket that listens on `port`. They must share a namespace."""
     links: set[str] | None = None
     for pid in pids:
         if links is None:
-            found = [inode for state, _, number, inode in _sockets(pid) if state == _LISTEN and number == port]
-            links = {f"socket:[{inode}]" for inode in found}
+            inodes = [inode for state, _, number, inode in _sockets(pid) if state == _LISTEN and number == port]
+            links = {f"socket:[{inode}]" for inode in inodes}
         with contextlib.suppress(OSError):
             if any(str(fd.readlink()) in links for fd in Path(f"/proc/{pid}/fd").iterdir()):
                 return True
     return False
 
 
-def addresses(pid: int) -> list[str]:
+def listen_addresses(pid: int) -> list[str]:
     """Return the TCP listening addresses in the network namespace of `pid`, each as `ADDRESS:PORT`."""
-    found = set()
-    for state, words, port, _ in _sockets(pid):
+    addresses = set()
+    for state, hex_ip, port, _ in _sockets(pid):
         if state == _LISTEN:  # The address consists of 32-bit words in host byte order.
-            packed = b"".join(struct.pack("=I", int(words[at : at + 8], 16)) for at in range(0, len(words), 8))
+            packed = b"".join(struct.pack("=I", int(hex_ip[i : i + 8], 16)) for i in range(0, len(hex_ip), 8))
             address = str(ip_address(packed))
-            found.add(f"{f'[{address}]' if ':' in address else address}:{port}")
-    return sorted(found)
+            addresses.add(f"{f'[{address}]' if ':' in address else address}:{port}")
+    return sorted(addresses)
 
 
 def _sockets(pid: int) -> Iterator[tuple[str, str, int, str]]:
@@ -65,11 +65,11 @@ async def drain(pid: int, ports: Collection[int], timeout_s: float) -> int:
 
     Waits for at least `MIN_DRAIN_S` and at most `timeout_s`.
     """
-    began = clock.monotonic_s()
-    least = min(LEAST_S, timeout_s)
+    started_s = clock.monotonic_s()
+    min_wait_s = min(MIN_DRAIN_S, timeout_s)
     while True:
-        left = connections(pid, ports)
-        waited = clock.monotonic_s() - began
-        if (left == 0 and waited >= least) or waited >= timeout_s:
-            return left
-        await asyncio.sleep(_POLL_S)
+        remaining = count_connections(pid, ports)
+        waited_s = clock.monotonic_s() - started_s
+        if (remaining == 0 and waited_s >= min_wait_s) or waited_s >= timeout_s:
+            return remaining
+        await asyncio.sleep(_POLL_INTERVAL_S)

@@ -19,8 +19,8 @@ import msgspec
 from discovery.wire.errors import ServiceError
 from hostd import admission
 from hostd.errors import JobNotFound, JobNotRunning
-from hostd.jobs.context import Parts
-from hostd.logs.pump import Input, Listener, Output
+from hostd.jobs.context import HostContext
+from hostd.logs.pump import Input, Output, OutputSubscriber
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.messages import ExecRequest, Exited, Listing, Spawned
 from hostd.types import ExecSpec, Job
@@ -28,7 +28,7 @@ from hostd.types import ExecSpec, Job
 log = logging.getLogger(__name__)
 
 HANGUP_GRACE_S = 3.0
-OUTPUT_END_S = 1.0
+OUTPUT_EOF_TIMEOUT_S = 1.0
 """How long to keep reading after the process has exited, if another process holds its output open."""
 
 
@@ -37,7 +37,7 @@ class Exec:
 
     output: Output
     input: Input
-    listener: Listener
+    subscriber: OutputSubscriber
     """Receives the process's output from the first byte."""
 
     def __init__(self, request: ExecRequest, spawner: Spawner) -> None:
@@ -47,16 +47,16 @@ class Exec:
         self.ended = asyncio.Event()
         self.status: int | None = None
         self.exited: asyncio.Future[Exited] = asyncio.get_running_loop().create_future()
-        self.is_left = asyncio.Event()
+        self.terminate_requested = asyncio.Event()
         self._spawner = spawner
-        self._is_patient = True
+        self._is_graceful = True
         self._stack = contextlib.ExitStack()
 
     def open(self, fds: Spawned) -> None:
         """Start reading the process's output into `subscriber`."""
         self.pid = fds.pid
         self.output, self.input = Output(fds, None), Input(fds)
-        self.listener = self._stack.enter_context(self.output.listen())
+        self.subscriber = self._stack.enter_context(self.output.subscribe())
 
     async def signal(self, number: int) -> None:
         """Send a signal. Does nothing if the process has exited."""
@@ -71,24 +71,24 @@ class Exec:
         """Unsubscribe from the output. Further output is discarded."""
         self._stack.close()
 
-    def leave(self, *, is_patient: bool = True) -> None:
+    def terminate(self, *, is_graceful: bool = True) -> None:
         """Terminate the process because its client has disconnected. Does nothing if it has exited.
 
         With `is_graceful` it gets SIGHUP and a grace period before SIGKILL.
         """
-        self._is_patient = self._is_patient and is_patient
-        self.is_left.set()
+        self._is_graceful = self._is_graceful and is_graceful
+        self.terminate_requested.set()
         self.detach()
 
-    async def live(self) -> None:
+    async def supervise(self) -> None:
         """Wait for the process to exit and release its resources. Carries out `terminate` in the meantime."""
         async with asyncio.TaskGroup() as group:
-            hanging_up = group.create_task(self._hang_up_when_left())
+            terminating = group.create_task(self._terminate_on_request())
             await asyncio.wait({self.exited})
-            hanging_up.cancel()
+            terminating.cancel()
         self.output.finish()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(OUTPUT_END_S):
+            async with asyncio.timeout(OUTPUT_EOF_TIMEOUT_S):
                 await self.output.finished.wait()
         self.status = self.exited.result().status
         self.output.close()
@@ -96,9 +96,9 @@ class Exec:
         self.ended.set()
         await self._spawner.ack(self.id)
 
-    async def _hang_up_when_left(self) -> None:
-        await self.is_left.wait()
-        for number in (signal.SIGHUP, signal.SIGKILL) if self._is_patient else (signal.SIGKILL,):
+    async def _terminate_on_request(self) -> None:
+        await self.terminate_requested.wait()
+        for number in (signal.SIGHUP, signal.SIGKILL) if self._is_graceful else (signal.SIGKILL,):
             _signal_group(self.pid, number)
             await self.signal(number)
             await asyncio.wait({self.exited}, timeout=HANGUP_GRACE_S)
@@ -111,12 +111,12 @@ def _signal_group(pid: int, number: int) -> None:
             os.killpg(pid, number)
 
 
-class Execs:
+class ExecManager:
     """The exec processes of this host."""
 
-    def __init__(self, parts: Parts, group: asyncio.TaskGroup) -> None:
-        self._parts = parts
-        self._spawner = parts.spawner
+    def __init__(self, context: HostContext, group: asyncio.TaskGroup) -> None:
+        self._context = context
+        self._spawner = context.spawner
         self._group = group
         self._running: dict[str, Exec] = {}
 
@@ -139,7 +139,7 @@ class Execs:
 
     def check(self, job_id: str) -> Job:
         """Return the job if commands can be executed in it. Raises `JobNotFound` or `JobNotRunning`."""
-        job = self._parts.records.get(job_id).job
+        job = self._context.records.get(job_id).job
         if job.status not in ("running", "stopping"):
             raise JobNotRunning(f"job {job_id} is {job.status}", hint="exec needs a running job")
         return job
@@ -155,12 +155,12 @@ class Execs:
         """
         job = self.check(job_id)
         if spec.user:
-            user = await self._parts.files.resolve_user(job.spec.layers, spec.user)
+            user = await self._context.files.resolve_user(job.spec.layers, spec.user)
             env = {"HOME": user.home or ("/" if user.uid else "/root")} | spec.env
             spec = msgspec.structs.replace(spec, user=user.numbers, env=env)
         admission.check_exec(spec)
         process_id = admission.exec_id(job_id, secrets.token_hex(4))
-        request = self._parts.launcher.exec_request(process_id, job.spec, job.ports, spec)
+        request = self._context.launcher.exec_request(process_id, job.spec, job.ports, spec)
         run = self._running[request.id] = Exec(request, self._spawner)
         started: asyncio.Future[Exec] = asyncio.get_running_loop().create_future()
         # Start in a separate task, so that cancelling the caller cannot leave an untracked process.
@@ -168,7 +168,7 @@ class Execs:
         try:
             return await asyncio.shield(started)
         except asyncio.CancelledError:
-            run.is_left.set()
+            run.terminate_requested.set()
             started.add_done_callback(lambda done: done.cancelled() or done.exception())  # Mark as retrieved.
             raise
 
@@ -177,14 +177,14 @@ class Execs:
             try:
                 run.open(await self._spawner.exec(request))
             except ServiceError as error:
-                started.set_exception(self._refusal(run.job_id, error))
+                started.set_exception(self._start_error(run.job_id, error))
                 return
             started.set_result(run)
-            await run.live()
+            await run.supervise()
         finally:
             del self._running[run.id]
 
-    def _refusal(self, job_id: str, error: ServiceError) -> ServiceError:
+    def _start_error(self, job_id: str, error: ServiceError) -> ServiceError:
         try:
             self.check(job_id)  # The job may have ended in the meantime.
         except ServiceError as ended:

@@ -26,27 +26,27 @@ import msgspec
 from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
-from hostd.jobs.execs import Exec, Execs
+from hostd.jobs.execs import Exec, ExecManager
 from hostd.node.registry import Registry
 from hostd.types import ExecSpec, HealthCheck
 
 log = logging.getLogger(__name__)
 
-FIRST_S = 0.005
-_PAUSE_SHARE = 0.05
+MIN_PROBE_DELAY_S = 0.005
+_REFUSED_BACKOFF_FRACTION = 0.05
 """The delay after a refused connection, as a fraction of the time waited so far."""
-_REPORT_S = 8.0
+_FIRST_REPORT_S = 8.0
 """When a failing port is first reported in the job's log. A deployment may give up before `start_timeout_s`."""
-_KILLED_S = 5.0
-_ANSWER_BYTES = 65536
-_WORDS_BYTES_MAX = 500
-_ASK_AGAIN_S = 0.05
+_KILL_TIMEOUT_S = 5.0
+_READ_BYTES = 65536
+_OUTPUT_TAIL_BYTES = 500
+_RETRY_DELAY_S = 0.05
 _REFUSED = "the connection was refused"
-_SILENT = "the connection was closed without a response"
-_FAULTY = "the job responds with status 500"
-_FAULTY_S = 5.0
+_NO_RESPONSE = "the connection was closed without a response"
+_STATUS_500 = "the job responds with status 500"
+_STATUS_500_GRACE_S = 5.0
 """How long a new job may respond with status 500 while other instances of its service are healthy."""
-_OTHERS_MAX = 3
+_PEERS_MAX = 3
 
 
 async def probe(host: str, port: int, check: HealthCheck) -> str:
@@ -55,7 +55,7 @@ async def probe(host: str, port: int, check: HealthCheck) -> str:
     try:
         async with asyncio.timeout(timeout_s):
             if check.kind in ("http", "https", "answer"):
-                return await _ask(host, port, check)
+                return await _probe_http(host, port, check)
             if check.kind == "tcp":
                 _, writer = await asyncio.open_connection(host, port)
                 writer.close()
@@ -69,53 +69,55 @@ async def probe(host: str, port: int, check: HealthCheck) -> str:
 
 
 @cache
-def _any_tls() -> ssl.SSLContext:
+def _unverified_tls_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     return context
 
 
-async def _ask(host: str, port: int, check: HealthCheck) -> str:
+async def _probe_http(host: str, port: int, check: HealthCheck) -> str:
     """Send an HTTP request on a new connection. Return the reason for the failure, or an empty string.
 
     The method is GET, because some WebSocket servers close the connection on HEAD. The kind `answer` also accepts other
     protocols, since an HTTP/2 server sends its preface first. It reads the response to the end, because many servers
     log an error when a client disconnects early.
     """
-    reader, writer = await asyncio.open_connection(host, port, ssl=_any_tls() if check.kind == "https" else None)
+    reader, writer = await asyncio.open_connection(
+        host, port, ssl=_unverified_tls_context() if check.kind == "https" else None
+    )
     try:
         name = check.host or ("localhost" if check.kind == "answer" else f"{host}:{port}")
         request = f"GET {check.path} HTTP/1.1\r\nHost: {name}\r\nUser-Agent: hostd\r\nConnection: close\r\n\r\n"
         writer.write(request.encode())
         if check.kind in ("http", "https"):
-            words = (await reader.readline()).split(maxsplit=2)
-            if len(words) < 2 or not words[0].startswith(b"HTTP/") or not words[1].isdigit():
-                return "the response is not HTTP" if words else _SILENT
-            status = int(words[1])
-            is_good = status == check.status if check.status else status < 400
-            return "" if is_good else f"GET {check.path} returned {status}"
-        answered = await reader.read(_ANSWER_BYTES)
-        if not answered:
-            return _SILENT
-        if re.match(rb"HTTP/1\.[01] 500\b", answered):
-            return _FAULTY
+            status_line = (await reader.readline()).split(maxsplit=2)
+            if len(status_line) < 2 or not status_line[0].startswith(b"HTTP/") or not status_line[1].isdigit():
+                return "the response is not HTTP" if status_line else _NO_RESPONSE
+            status = int(status_line[1])
+            is_healthy = status == check.status if check.status else status < 400
+            return "" if is_healthy else f"GET {check.path} returned {status}"
+        response = await reader.read(_READ_BYTES)
+        if not response:
+            return _NO_RESPONSE
+        if re.match(rb"HTTP/1\.[01] 500\b", response):
+            return _STATUS_500
         with contextlib.suppress(TimeoutError, OSError):
             async with asyncio.timeout(check.timeout_s):
-                while await reader.read(_ANSWER_BYTES):
+                while await reader.read(_READ_BYTES):
                     pass
         return ""
     finally:
         writer.close()
 
 
-class CommandLook:
+class ExecProbe:
     """Probe a job by executing a command in it.
 
     The job is healthy if the command exits 0 before the timeout. A command that hangs is killed before the next probe.
     """
 
-    def __init__(self, execs: Execs, job_id: str) -> None:
+    def __init__(self, execs: ExecManager, job_id: str) -> None:
         self._execs = execs
         self._job_id = job_id
         self._last: Exec | None = None
@@ -130,30 +132,32 @@ class CommandLook:
             return error.message
         try:
             async with asyncio.timeout(check.timeout_s):
-                said = await self._last_words(self._last)
+                output = await self._last_output_line(self._last)
         except TimeoutError:
-            self._last.leave(is_patient=False)
+            self._last.terminate(is_graceful=False)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_KILLED_S):
+                async with asyncio.timeout(_KILL_TIMEOUT_S):
                     await self._last.ended.wait()
             return f"the command was killed after {check.timeout_s:g} s"
         finally:
-            self._last.leave(is_patient=False)
+            self._last.terminate(is_graceful=False)
         status = self._last.status
-        return "" if status == 0 else f"exit status {'unknown' if status is None else status}" + (said and f": {said}")
+        return (
+            "" if status == 0 else f"exit status {'unknown' if status is None else status}" + (output and f": {output}")
+        )
 
-    async def _last_words(self, run: Exec) -> str:
+    async def _last_output_line(self, run: Exec) -> str:
         """Wait for the process to exit and return its last non-empty line of output."""
         tail = b""
-        async for _, data in run.listener:
-            tail = (tail + data)[-_WORDS_BYTES_MAX:]
+        async for _, data in run.subscriber:
+            tail = (tail + data)[-_OUTPUT_TAIL_BYTES:]
         await run.ended.wait()
         lines = tail.decode("utf-8", "replace").split("\n")
         return next((line.strip() for line in reversed(lines) if line.strip()), "")
 
 
 @dataclass(frozen=True, kw_only=True)
-class PortWatch:
+class HealthChecker:
     """Monitors one service port of one job. `is_up` is the port's initial state."""
 
     host: str
@@ -163,9 +167,9 @@ class PortWatch:
     registry: Registry
     on_change: Callable[[bool, str], None]
     is_up: bool = False
-    listens: Callable[[], bool] = lambda: True
-    on_late: Callable[[str], None] = lambda _: None
-    look_inside: Callable[[HealthCheck], Awaitable[str]] | None = None
+    is_listening: Callable[[], bool] = lambda: True
+    on_timeout: Callable[[str], None] = lambda _: None
+    exec_probe: Callable[[HealthCheck], Awaitable[str]] | None = None
 
     async def run(self) -> None:
         """Monitor the port until cancelled. `on_change(is_up, reason)` is called after discovery is updated."""
@@ -179,46 +183,46 @@ class PortWatch:
             await self._until_down()
             await self._until_up()
 
-    async def _look(self, check: HealthCheck) -> str:
+    async def _probe(self, check: HealthCheck) -> str:
         """Probe once. On a shared port another job could respond, so first check that this job listens."""
-        if not self.listens():
+        if not self.is_listening():
             return "the job is not listening"
-        if check.kind == "command" and self.look_inside is not None:
-            return await self.look_inside(check)
+        if check.kind == "command" and self.exec_probe is not None:
+            return await self.exec_probe(check)
         return await probe(self.host, self.port, check)
 
-    async def _do_others_better(self) -> bool:
-        found = await self.registry.instances(self.instance.service)
-        others = [each for each in found if each.id != self.instance.id][:_OTHERS_MAX]
-        return "" in [await probe(each.host, each.port, self.check) for each in others]
+    async def _has_healthy_peer(self) -> bool:
+        instances = await self.registry.instances(self.instance.service)
+        peers = [peer for peer in instances if peer.id != self.instance.id][:_PEERS_MAX]
+        return "" in [await probe(peer.host, peer.port, self.check) for peer in peers]
 
     async def _until_up(self, *, has_been_up: bool = True) -> None:
-        began = clock.monotonic_s()
-        report_s, has_complained, faulty_at = _REPORT_S, False, 0.0
-        while problem := await self._look(self.check):
+        started_s = clock.monotonic_s()
+        report_s, has_reported_timeout, status_500_since = _FIRST_REPORT_S, False, 0.0
+        while problem := await self._probe(self.check):
             now = clock.monotonic_s()
-            waited = now - began
-            if problem == _FAULTY:
-                if not await self._do_others_better():
+            waited_s = now - started_s
+            if problem == _STATUS_500:
+                if not await self._has_healthy_peer():
                     break
-                faulty_at = faulty_at or now
-                if now - faulty_at > _FAULTY_S and not has_been_up:
-                    faulty_at = now
+                status_500_since = status_500_since or now
+                if now - status_500_since > _STATUS_500_GRACE_S and not has_been_up:
+                    status_500_since = now
                     self.on_change(False, f"{problem}, unlike other instances of {self.instance.service}")
-                    self.on_late("start-timeout")
-            if waited > self.check.start_timeout_s and not has_complained:
-                has_complained = True
+                    self.on_timeout("start-timeout")
+            if waited_s > self.check.start_timeout_s and not has_reported_timeout:
+                has_reported_timeout = True
                 self.on_change(False, f"not up after {self.check.start_timeout_s:g} s: {problem}")
                 if self.check.has_to_start_in_time and not has_been_up:
-                    self.on_late("start-timeout")
-            elif waited > report_s and not has_complained:
-                report_s = 3 * waited
-                self.on_change(False, f"not up yet after {waited:.0f} s: {problem}")
-            if 0 < self.check.down_timeout_s < waited:
-                self.on_late("down-timeout")
+                    self.on_timeout("start-timeout")
+            elif waited_s > report_s and not has_reported_timeout:
+                report_s = 3 * waited_s
+                self.on_change(False, f"not up yet after {waited_s:.0f} s: {problem}")
+            if 0 < self.check.down_timeout_s < waited_s:
+                self.on_timeout("down-timeout")
             # A refused connection costs the job nothing. Requests and commands do, and they fill its log.
-            pause_s = waited * _PAUSE_SHARE if problem == _REFUSED else _ASK_AGAIN_S + waited / 3
-            await asyncio.sleep(max(FIRST_S, min(pause_s, self.check.interval_s)))
+            delay_s = waited_s * _REFUSED_BACKOFF_FRACTION if problem == _REFUSED else _RETRY_DELAY_S + waited_s / 3
+            await asyncio.sleep(max(MIN_PROBE_DELAY_S, min(delay_s, self.check.interval_s)))
         await self.registry.register(self.instance)
         self.on_change(True, "")
 
@@ -227,7 +231,7 @@ class PortWatch:
         failures = 0
         while failures < self.check.failures_until_down:
             await asyncio.sleep(self.check.interval_s)
-            problem = await self._look(check)
+            problem = await self._probe(check)
             failures = failures + 1 if problem else 0
         await self.registry.deregister(self.instance.service, self.instance.id)
         self.on_change(False, problem)

@@ -23,11 +23,11 @@ from discovery.wire import clock
 from discovery.wire.errors import Conflict, ServiceError, Unavailable
 from hostd import admission
 from hostd.errors import JobExists, JobNotFound, JobNotRunning
-from hostd.jobs.context import Parts
-from hostd.jobs.execs import Execs
+from hostd.jobs.context import HostContext
+from hostd.jobs.execs import ExecManager
 from hostd.jobs.lifecycle import JobRun, undo
-from hostd.jobs.records import has_labels, lost
-from hostd.jobs.store import Record
+from hostd.jobs.records import has_labels, job_lost_error
+from hostd.jobs.store import JobRecord
 from hostd.runtime.cgroup.tree import LimitEvents
 from hostd.runtime.network.manager import NetworkState
 from hostd.runtime.spawner.messages import AdoptionInfo, Child, Exited, Listing
@@ -36,12 +36,12 @@ from hostd.types import ENDED, Job, JobSpec
 log = logging.getLogger(__name__)
 
 RESTART_FIRST_S, RESTART_MAX_S, RESTART_RESET_S = 0.1, 5.0, 60.0
-SWEEP_S = 60.0
-LOOK_S = 5
+SWEEP_INTERVAL_S = 60.0
+LIMIT_POLL_INTERVAL_S = 5
 """The limit events of each job are polled once per interval."""
 SHUTDOWN_DRAIN_S = 1.0
-_STOPS_AT_ONCE = 8
-_NEXT_S = 2.0
+_CONCURRENT_STOPS_MAX = 8
+_RESUME_WAIT_S = 2.0
 """How long a resumed job waits for the launch of the previous one."""
 _ID_ROOT_MAX = 54
 _LOST_OUTPUT = "the job ended during recovery; its output from while hostd and the spawner were down is lost"
@@ -53,145 +53,149 @@ def restart_delay_s(restarts: int) -> float:
     return float(min(RESTART_FIRST_S * 2 ** min(restarts, 16), RESTART_MAX_S))
 
 
-def restarts_after(record: Record) -> int:
+def restarts_after(record: JobRecord) -> int:
     """Return the successor's count of consecutive quick restarts. It resets after `RESTART_RESET_S` of uptime."""
-    lived_s = record.job.ended_at - record.job.started_at if record.job.started_at else 0.0
-    return 0 if lived_s >= RESTART_RESET_S else record.restarts + 1
+    uptime_s = record.job.ended_at - record.job.started_at if record.job.started_at else 0.0
+    return 0 if uptime_s >= RESTART_RESET_S else record.restarts + 1
 
 
-def has_to_restart(record: Record) -> bool:
+def needs_restart(record: JobRecord) -> bool:
     """Return whether the job has ended and still needs a successor."""
-    if record.job.status not in ENDED or record.is_stop_asked or record.successor:
+    if record.job.status not in ENDED or record.is_stop_requested or record.successor:
         return False
     has_failed = record.job.status != "done" or record.job.end_reason == "stopped"  # "stopped": by a host shutdown
     return record.job.spec.restart == "always" or (record.job.spec.restart == "on-failure" and has_failed)
 
 
-def place_of(record: Record) -> int:
+def resume_order(record: JobRecord) -> int:
     """Return the job's position in the resume order, which is that of the first job in its restart chain."""
     return record.order or record.number
 
 
-def successor_id(record: Record, token: str) -> str:
+def successor_id(record: JobRecord, token: str) -> str:
     """Return the ID for a job's successor: the first ID of the restart chain, followed by `token`."""
     return f"{(record.root or record.job.spec.id)[:_ID_ROOT_MAX]}-{token}"
 
 
-def to_forget(records: Iterable[Record], *, now: float, keep_count: int, keep_s: float) -> list[str]:
+def expired_job_ids(records: Iterable[JobRecord], *, now: float, keep_count: int, keep_s: float) -> list[str]:
     """Return the IDs of ended jobs that are neither among the newest `keep_count` nor younger than `keep_s`."""
-    ended = [record for record in records if record.job.status in ENDED and not has_to_restart(record)]
+    ended = [record for record in records if record.job.status in ENDED and not needs_restart(record)]
     ended.sort(key=lambda record: record.job.ended_at, reverse=True)
     return [record.job.spec.id for record in ended[keep_count:] if now - record.job.ended_at > keep_s]
 
 
-class Jobs:
+class JobManager:
     """The jobs of this host. New jobs are rejected while the host is starting or shutting down."""
 
-    def __init__(self, parts: Parts, execs: Execs, group: asyncio.TaskGroup) -> None:
-        self.records = parts.records
-        self.logs = parts.logs
-        self._parts = parts
+    def __init__(self, context: HostContext, execs: ExecManager, group: asyncio.TaskGroup) -> None:
+        self.records = context.records
+        self.logs = context.logs
+        self._context = context
         self._execs = execs
         self._group = group
         self._runs: dict[str, JobRun] = {}
         self._recording: dict[str, asyncio.Future[Job]] = {}
         self._is_open = False
         self._is_closing = False
-        self._why_closed = "this host is shutting down"
+        self._closing_reason = "this host is shutting down"
 
     # Recovery
 
-    async def find_living(self, held: Collection[str]) -> None:
+    async def adopt_orphans(self, child_ids: Collection[str]) -> None:
         """Make the spawner adopt running jobs whose original spawner has died.
 
         `child_ids` are the processes that the current spawner already tracks.
         """
         for record in self.records.active():
             job_id = record.job.spec.id
-            place = self._place_of(record)
+            allocation = self._allocation_of(record)
             if record.job.spec.is_singleton:  # It was not fenced in the meantime, so it must end.
                 continue
-            if job_id in held or place is None or (living := self._parts.launcher.find(job_id)) is None:
+            if job_id in child_ids or allocation is None or (handle := self._context.launcher.find(job_id)) is None:
                 continue
             names = ("stdout", "stderr", "stdin") if record.job.spec.has_stdin else ("stdout", "stderr")
-            adopted = await self._parts.launcher.adopt(job_id, living, *place, names)
+            adopted = await self._context.launcher.adopt(job_id, handle, *allocation, names)
             if adopted.stdout_fd < 0 and record.job.spec.has_log and not record.job.spec.has_tty:
-                self.logs.say(job_id, _LOST_OUTPUT)
+                self.logs.write_message(job_id, _LOST_OUTPUT)
             adopted.close()
 
-    def places(self, held: Collection[str]) -> dict[str, tuple[NetworkState, int]]:
+    def allocations(self, child_ids: Collection[str]) -> dict[str, tuple[NetworkState, int]]:
         """Return the network state and UID base of each active job in `child_ids`."""
-        found = {record.job.spec.id: self._place_of(record) for record in self.records.active()}
-        return {job_id: place for job_id, place in found.items() if place is not None and job_id in held}
+        by_job = {record.job.spec.id: self._allocation_of(record) for record in self.records.active()}
+        return {
+            job_id: allocation
+            for job_id, allocation in by_job.items()
+            if allocation is not None and job_id in child_ids
+        }
 
-    def _place_of(self, record: Record) -> tuple[NetworkState, int] | None:
+    def _allocation_of(self, record: JobRecord) -> tuple[NetworkState, int] | None:
         """Return a job's network state and UID base, from its launch record if the job record lacks them."""
         if record.network is not None:
             return record.network, record.uid_base
-        note = self._parts.launcher.read_record(record.job.spec.id)
-        return None if note is None else (note.network, note.uid_base)
+        launch_record = self._context.launcher.read_record(record.job.spec.id)
+        return None if launch_record is None else (launch_record.network, launch_record.uid_base)
 
     async def open(self, listing: Listing, leftovers: Iterable[str], *, is_new_boot: bool = False) -> None:
         """Adopt running jobs, record the end of dead ones, clean up `leftovers` and schedule restarts."""
-        held = {child.id: child for child in listing.children if admission.is_job(child.id)}
-        back: list[Record] = []
+        children = {child.id: child for child in listing.children if admission.is_job(child.id)}
+        to_resume: list[JobRecord] = []
         for record in self.records.active():
-            if await self._take_up(record, held.pop(record.job.spec.id, None), is_new_boot=is_new_boot):
-                back.append(record)
-        for child in held.values():
-            await self._end_stranger(child)
+            if await self._recover_job(record, children.pop(record.job.spec.id, None), is_new_boot=is_new_boot):
+                to_resume.append(record)
+        for child in children.values():
+            await self._remove_unknown_child(child)
         for job_id in set(leftovers) - set(self._runs):
-            await undo(self._parts.launcher, job_id)
+            await undo(self._context.launcher, job_id)
         for record in self.records:
-            if has_to_restart(record) and record.job.end_reason in ("stopped", "lost"):
-                back.append(record)
-            elif has_to_restart(record):
+            if needs_restart(record) and record.job.end_reason in ("stopped", "lost"):
+                to_resume.append(record)
+            elif needs_restart(record):
                 self._group.create_task(self._restart(record))
-        self._group.create_task(self._come_back(sorted(back, key=place_of)))
+        self._group.create_task(self._resume_in_order(sorted(to_resume, key=resume_order)))
         self._is_open = True
 
-    async def _come_back(self, records: list[Record]) -> None:
+    async def _resume_in_order(self, records: list[JobRecord]) -> None:
         """Start the jobs that went down with the host in order, each after the previous one has launched."""
         for record in records:
             run = self._runs.get(record.job.spec.id)
             if run is not None:
-                self._group.create_task(self._live(run))
+                self._group.create_task(self._supervise(run))
             else:
-                run = await self._follow(record)
+                run = await self._start_successor(record)
             if run is not None:
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_NEXT_S):
+                    async with asyncio.timeout(_RESUME_WAIT_S):
                         await run.launched_or_ended.wait()
 
-    async def _take_up(self, record: Record, child: Child | None, *, is_new_boot: bool) -> bool:
+    async def _recover_job(self, record: JobRecord, child: Child | None, *, is_new_boot: bool) -> bool:
         """Recover one active job. Return True if it has a new `JobRun` that the caller must still start."""
-        job, place = record.job, self._place_of(record)
-        note = self._parts.launcher.read_record(job.spec.id)
-        if child is not None and place is not None:
+        job, allocation = record.job, self._allocation_of(record)
+        launch_record = self._context.launcher.read_record(job.spec.id)
+        if child is not None and allocation is not None:
             try:
-                fds = await self._parts.spawner.take(job.spec.id)
+                fds = await self._context.spawner.take(job.spec.id)
             except JobNotFound:  # The launch was in progress and has failed.
-                return await self._take_up(record, None, is_new_boot=is_new_boot)
-            run = self._make_run(record.full_spec())
-            run.adopt(fds, *place, is_waiting=child.state == "waiting")
+                return await self._recover_job(record, None, is_new_boot=is_new_boot)
+            run = self._create_run(record.full_spec())
+            run.adopt(fds, *allocation, is_waiting=child.state == "waiting")
             if job.status == "stopping":
-                run.ask_stop(is_final=record.is_stop_asked)
-            self._group.create_task(self._live(run))
+                run.request_stop(is_final=record.is_stop_requested)
+            self._group.create_task(self._supervise(run))
             return False
         if child is not None:
-            await self._end_stranger(child)
-        await undo(self._parts.launcher, job.spec.id)
-        has_started = note is not None and note.has_started
+            await self._remove_unknown_child(child)
+        await undo(self._context.launcher, job.spec.id)
+        has_started = launch_record is not None and launch_record.has_started
         if job.status in ("pending", "starting") and not has_started and not job.spec.is_singleton:
-            self._make_run(record.full_spec())
+            self._create_run(record.full_spec())
             return True
         await self._report_lost(job, is_new_boot=is_new_boot)
         return False
 
     async def _report_lost(self, job: Job, *, is_new_boot: bool) -> None:
         """Record the end of a job whose exit was not observed. A job that was stopping counts as stopped."""
-        why = "the machine went down" if is_new_boot else "the job ended while hostd and the spawner were down"
-        self.logs.say(job.spec.id, f"{why}; the exit status is unknown")
+        cause = "the machine went down" if is_new_boot else "the job ended while hostd and the spawner were down"
+        self.logs.write_message(job.spec.id, f"{cause}; the exit status is unknown")
         is_stopped = job.status == "stopping"
         reason = "stopped" if is_stopped else "lost" if is_new_boot else "unknown"
         await self.records.change(
@@ -202,22 +206,22 @@ class Jobs:
             is_stop_asked=is_stopped,
             ended_at=clock.now_s(),
             end_reason=reason,
-            error=None if is_stopped else lost(why),
+            error=None if is_stopped else job_lost_error(cause),
         )
 
-    async def _end_stranger(self, child: Child) -> None:
+    async def _remove_unknown_child(self, child: Child) -> None:
         log.info("removing process %s, which belongs to no job", child.id)
         with contextlib.suppress(JobNotFound):
             if child.state != "exited":
-                await self._parts.spawner.kill(child.id)
-            await self._parts.spawner.ack(child.id)
+                await self._context.spawner.kill(child.id)
+            await self._context.spawner.ack(child.id)
         if not child.job_id:
-            await undo(self._parts.launcher, child.id)
+            await undo(self._context.launcher, child.id)
 
-    def belongings(self, job_id: str) -> AdoptionInfo | None:
+    def adoption_info(self, job_id: str) -> AdoptionInfo | None:
         """Return what a new spawner needs to adopt a process, or `None` if it must not be adopted."""
         run = self._runs.get(job_id)
-        return AdoptionInfo() if run is None else run.belongings()
+        return AdoptionInfo() if run is None else run.adoption_info()
 
     def on_exit(self, exited: Exited) -> None:
         """Forward the exit of a process to its job."""
@@ -226,43 +230,43 @@ class Jobs:
 
     # Running and restarting
 
-    def _make_run(self, spec: JobSpec) -> JobRun:
-        run = self._runs[spec.id] = JobRun(self._parts, self._execs, spec)
+    def _create_run(self, spec: JobSpec) -> JobRun:
+        run = self._runs[spec.id] = JobRun(self._context, self._execs, spec)
         return run
 
-    async def _live(self, run: JobRun) -> None:
+    async def _supervise(self, run: JobRun) -> None:
         try:
-            await run.live()
+            await run.run()
         finally:
             self._runs.pop(run.spec.id, None)
         if run.spec.id not in self.records:
             return
         record = self.records.get(run.spec.id)
-        if has_to_restart(record):
+        if needs_restart(record):
             await self._restart(record)
 
-    async def _restart(self, record: Record) -> None:
+    async def _restart(self, record: JobRecord) -> None:
         await asyncio.sleep(restart_delay_s(record.restarts))
-        await self._follow(record)
+        await self._start_successor(record)
 
-    async def _follow(self, record: Record) -> JobRun | None:
+    async def _start_successor(self, record: JobRecord) -> JobRun | None:
         """Start a job's successor, if it still needs one."""
         if self._is_closing or record.job.spec.id not in self.records:
             return None
         record = self.records.get(record.job.spec.id)
-        if not has_to_restart(record):
+        if not needs_restart(record):
             return None
         spec = msgspec.structs.replace(record.full_spec(), id=successor_id(record, secrets.token_hex(4)))
         if spec.has_host_network and spec.env.get("HOST_IP") == record.job.host_ip:  # The address may have changed.
-            spec = msgspec.structs.replace(spec, env=spec.env | {"HOST_IP": self._parts.config.host_ip})
+            spec = msgspec.structs.replace(spec, env=spec.env | {"HOST_IP": self._context.config.host_ip})
         await self._start(spec, predecessor=record, restarts=restarts_after(record))
         return self._runs.get(spec.id)
 
-    async def _start(self, spec: JobSpec, *, predecessor: Record | None = None, restarts: int = 0) -> Job:
+    async def _start(self, spec: JobSpec, *, predecessor: JobRecord | None = None, restarts: int = 0) -> Job:
         job = Job(
             spec=spec,
-            host_id=self._parts.config.host_id,
-            host_ip=self._parts.config.host_ip,
+            host_id=self._context.config.host_id,
+            host_ip=self._context.config.host_ip,
             status="pending",
             created_at=clock.now_s(),
         )
@@ -270,7 +274,7 @@ class Jobs:
         self._recording[spec.id] = recorded
         recorded.add_done_callback(lambda _: self._recording.pop(spec.id, None))
 
-        async def record_and_live(run: JobRun) -> None:
+        async def record_and_run(run: JobRun) -> None:
             try:
                 record = await self.records.add(job, predecessor=predecessor, restarts=restarts)
             except ServiceError as error:
@@ -278,10 +282,10 @@ class Jobs:
                 recorded.set_exception(error)
                 return
             recorded.set_result(record.job)
-            await self._live(run)
+            await self._supervise(run)
 
         # Record in a separate task, so that cancelling the caller cannot leave a partly recorded job.
-        self._group.create_task(record_and_live(self._make_run(spec)))
+        self._group.create_task(record_and_run(self._create_run(spec)))
         return await asyncio.shield(recorded)
 
     # API operations
@@ -290,7 +294,7 @@ class Jobs:
         if not self._is_open:
             raise Unavailable("this host is starting up", hint="try again in a moment")
         if self._is_closing:
-            raise Unavailable(self._why_closed)
+            raise Unavailable(self._closing_reason)
 
     def list(self, labels: Mapping[str, str], *, is_active: bool = False) -> list[Job]:
         """Return the jobs that have all the labels, oldest first."""
@@ -308,13 +312,13 @@ class Jobs:
         self._check_open()
         admission.check(spec)
         if spec.is_singleton:
-            await self._parts.registry.fence()
+            await self._context.registry.fence()
         while spec.id in self._recording:  # Wait until a concurrent request for the same ID is on disk.
             await asyncio.wait({self._recording[spec.id]})
         if spec.id in self.records:
-            known = self.records.get(spec.id)
-            if known.full_spec() == spec:
-                return known.job
+            existing = self.records.get(spec.id)
+            if existing.full_spec() == spec:
+                return existing.job
             raise JobExists(f"job {spec.id} already exists with a different spec", hint="choose another ID")
         return await self._start(spec)
 
@@ -330,10 +334,10 @@ class Jobs:
         """
         run = self.run_of(job_id)
         if run is None:
-            if has_to_restart(self.records.get(job_id)):
+            if needs_restart(self.records.get(job_id)):
                 await self.records.change(job_id, None, record={"is_stop_requested": True})
             return self.records.get(job_id).job
-        run.ask_stop()
+        run.request_stop()
         await (run.ended if is_waiting else run.stopping_or_ended).wait()
         return self.records.get(job_id).job
 
@@ -349,17 +353,17 @@ class Jobs:
         if job.status not in ("running", "stopping"):
             raise JobNotRunning(f"job {job_id} is {job.status}")
         try:
-            await self._parts.spawner.signal(job_id, number)
+            await self._context.spawner.signal(job_id, number)
         except JobNotFound:
             raise JobNotRunning(f"job {job_id} has ended") from None
 
-    async def forget(self, job_id: str) -> None:
+    async def remove(self, job_id: str) -> None:
         """Remove an ended job and its log. Raises `Conflict` if the job is still active."""
         job = self.records.get(job_id).job
         if job.status not in ENDED:
             raise Conflict(f"job {job_id} is {job.status}", hint="stop it first")
         if run := self._runs.get(job_id):
-            await run.gone.wait()
+            await run.closed.wait()
         self.logs.remove(job_id)
         await self.records.remove([job_id])
 
@@ -368,51 +372,51 @@ class Jobs:
     async def sweep(self, leftovers: Callable[[], Iterable[str]]) -> None:
         """Periodically remove orphaned logs and retry failed launch cleanups, until cancelled."""
         while True:
-            await asyncio.sleep(SWEEP_S)
-            for job_id in set(self.logs.names()):
+            await asyncio.sleep(SWEEP_INTERVAL_S)
+            for job_id in set(self.logs.job_ids()):
                 if job_id not in self.records:
                     self.logs.remove(job_id)
             for job_id in set(leftovers()):
                 if job_id not in self._runs:
-                    await undo(self._parts.launcher, job_id)
+                    await undo(self._context.launcher, job_id)
 
     async def watch_limits(self) -> None:
         """Poll each job's limit events until cancelled. The jobs are spread evenly over the poll interval."""
-        for turn in itertools.count():
+        for tick in itertools.count():
             await asyncio.sleep(1)
-            for run in list(self._runs.values())[turn % LOOK_S :: LOOK_S]:
-                run.look_at_limits()
+            for run in list(self._runs.values())[tick % LIMIT_POLL_INTERVAL_S :: LIMIT_POLL_INTERVAL_S]:
+                run.poll_limits()
 
-    def met(self, job_id: str) -> LimitEvents:
+    def limit_events(self, job_id: str) -> LimitEvents:
         """Return a job's limit event counts as of the last poll."""
         run = self._runs.get(job_id)
-        return LimitEvents() if run is None else run.met
+        return LimitEvents() if run is None else run.limit_events
 
-    async def forget_old(self, *, keep_count: int, keep_s: float) -> None:
+    async def remove_expired(self, *, keep_count: int, keep_s: float) -> None:
         """Remove the jobs selected by `expired_job_ids`, and their logs."""
-        gone = to_forget(self.records, now=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
-        for job_id in gone:
+        expired = expired_job_ids(self.records, now=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
+        for job_id in expired:
             self.logs.remove(job_id)
-        await self.records.remove(gone)
+        await self.records.remove(expired)
 
     def refuse_all(self, reason: str) -> None:
         """Stop starting and restarting jobs. Further requests fail with `reason`."""
-        self._is_closing, self._why_closed = True, reason
+        self._is_closing, self._closing_reason = True, reason
 
     async def stop_all(self) -> None:
         """Stop all jobs, newest first. Jobs with a restart policy are resumed when hostd next starts."""
         self._is_closing = True
-        turn = asyncio.Semaphore(_STOPS_AT_ONCE)
+        slots = asyncio.Semaphore(_CONCURRENT_STOPS_MAX)
 
         async def stop(run: JobRun) -> None:
             try:
-                run.ask_stop(is_final=False, drain_s=SHUTDOWN_DRAIN_S)
+                run.request_stop(is_final=False, drain_s=SHUTDOWN_DRAIN_S)
                 await run.ended.wait()
             finally:
-                turn.release()
+                slots.release()
 
         async with asyncio.TaskGroup() as group:
             order = sorted(self._runs.values(), key=lambda run: -self.records.get(run.spec.id).number)
             for run in order:
-                await turn.acquire()
+                await slots.acquire()
                 group.create_task(stop(run))

@@ -19,9 +19,9 @@ from discovery.wire import clock
 from discovery.wire.errors import ErrorBody, Internal, ServiceError
 from hostd.errors import JobNotFound, LaunchFailed, SpawnerUnavailable
 from hostd.jobs import drain
-from hostd.jobs.context import Parts
-from hostd.jobs.execs import Execs
-from hostd.jobs.health import CommandLook, PortWatch
+from hostd.jobs.context import HostContext
+from hostd.jobs.execs import ExecManager
+from hostd.jobs.health import ExecProbe, HealthChecker
 from hostd.logs.pump import Input, Output
 from hostd.runtime.cgroup.tree import LimitEvents
 from hostd.runtime.launch import Launched, Launcher
@@ -31,25 +31,25 @@ from hostd.types import MIB, Job, JobSpec, Port
 
 log = logging.getLogger(__name__)
 
-_OUTPUT_END_S = 5.0
-_KILLED_S = 30.0
+_OUTPUT_EOF_TIMEOUT_S = 5.0
+_KILL_RETRY_DELAY_S = 30.0
 _LAUNCH_GRACE_S = 2.0
-_SPAWNERS_LOST_MAX = 2
-_KILLED = 128 + 9
+_LAUNCH_RETRIES_MAX = 2
+_SIGKILL_STATUS = 128 + 9
 
 
 class JobRun:
     """Drives one active job to its end."""
 
-    def __init__(self, parts: Parts, execs: Execs, spec: JobSpec) -> None:
+    def __init__(self, context: HostContext, execs: ExecManager, spec: JobSpec) -> None:
         self.spec = spec
         self.output: Output | None = None
         self.input: Input | None = None
         self.launched_or_ended = asyncio.Event()
         self.ended = asyncio.Event()
-        self.gone = asyncio.Event()
+        self.closed = asyncio.Event()
         self.stopping_or_ended = asyncio.Event()
-        self._parts = parts
+        self._context = context
         self._execs = execs
         self._launched: Spawned | None = None
         self._network: NetworkState | None = None
@@ -59,16 +59,16 @@ class JobRun:
         self._has_client = asyncio.Event()
         self._stop = asyncio.Event()
         self._is_final = False
-        self._began_at = 0.0
+        self._started_at = 0.0
         self._drain_s = spec.drain_timeout_s
         self._is_released = False
-        self._has_lost_its_start = asyncio.Event()
-        self._killed_for = ""
-        self._serving = asyncio.TaskGroup()
+        self._needs_relaunch = asyncio.Event()
+        self._kill_reason = ""
+        self._monitor_tasks = asyncio.TaskGroup()
         self._exited: asyncio.Future[Exited] = asyncio.get_running_loop().create_future()
         self._error: ErrorBody | None = None
         self._recording: asyncio.Future[None] | None = None
-        self.met = LimitEvents()
+        self.limit_events = LimitEvents()
         """The counts as of the last call to `poll_limits`."""
         self._is_disk_full = False
         self._up: dict[int, bool] = {}
@@ -77,25 +77,25 @@ class JobRun:
     @property
     def _job(self) -> Job:
         """The job's current record."""
-        return self._parts.records.get(self.spec.id).job
+        return self._context.records.get(self.spec.id).job
 
     # Commands and events
 
     def adopt(self, fds: Spawned, network: NetworkState, uid_base: int, *, is_waiting: bool) -> None:
         """Take over a process that the spawner kept while hostd was down."""
         self._network, self._uid_base = network, uid_base
-        self.met = self._parts.cgroups.limit_events(self.spec.id)
+        self.limit_events = self._context.cgroups.limit_events(self.spec.id)
         self._launched, self._is_waiting, self._is_adopted = fds, is_waiting, True
         if self._job.is_up:
             for index, port in self._service_ports():
-                self._parts.registry.register_nowait(self.instance(index, port))
+                self._context.registry.register_nowait(self.instance(index, port))
 
     def on_exit(self, exited: Exited) -> None:
         """Handle the exit of the job's process."""
         if not self._exited.done():
             self._exited.set_result(exited)
 
-    def belongings(self) -> AdoptionInfo | None:
+    def adoption_info(self) -> AdoptionInfo | None:
         """Return what a new spawner needs to adopt the job's process.
 
         Returns `None` if the process was still waiting for its release, because it then died with the old spawner. Its
@@ -104,19 +104,19 @@ class JobRun:
         if self._launched is None:
             return AdoptionInfo()
         if self._is_waiting and not self._is_released:
-            self._has_lost_its_start.set()
+            self._needs_relaunch.set()
             return None
         streams = self._launched.by_name()
         if self.output is not None and self.input is not None:
             streams = self.output.fds() | self.input.fds()
         netns = "" if self._network is None else self._network.netns_name or ""
-        return AdoptionInfo(netns, self._uid_base, self._began_at, streams)
+        return AdoptionInfo(netns, self._uid_base, self._started_at, streams)
 
     def release(self) -> None:
         """Start a job that is waiting for its first client."""
         self._has_client.set()
 
-    def ask_stop(self, *, is_final: bool = True, drain_s: float | None = None) -> None:
+    def request_stop(self, *, is_final: bool = True, drain_s: float | None = None) -> None:
         """Request that the job is deregistered, drained and stopped.
 
         `is_final` prevents a restart. `drain_s` can only shorten the job's drain timeout.
@@ -126,7 +126,7 @@ class JobRun:
             self._drain_s = min(self._drain_s, drain_s)
         self._stop.set()
 
-    def leave(self) -> None:
+    def close_pipes(self) -> None:
         """Close hostd's ends of the job's pipes. The job keeps running."""
         if self.output is not None:
             self.output.close()
@@ -135,7 +135,7 @@ class JobRun:
 
     # Lifecycle
 
-    async def live(self) -> None:
+    async def run(self) -> None:
         """Run the job until its end has been recorded."""
         try:
             while True:
@@ -143,25 +143,25 @@ class JobRun:
                     return
                 self._open_pipes()
                 await self._until_released()
-                if not self._has_lost_its_start.is_set():
+                if not self._needs_relaunch.is_set():
                     break
-                await self._give_up_launch()
-            await self._begin()
-            await self._serve()
+                await self._discard_launch()
+            await self._start()
+            await self._monitor()
             await self._finish(self._exited.result())
         finally:
-            self.leave()
-            self.gone.set()
+            self.close_pipes()
+            self.closed.set()
 
-    async def _give_up_launch(self) -> None:
+    async def _discard_launch(self) -> None:
         log.warning("job %s was waiting when the spawner died: launching it again", self.spec.id)
-        self.leave()
-        await undo(self._parts.launcher, self.spec.id)
+        self.close_pipes()
+        await undo(self._context.launcher, self.spec.id)
         self._launched = self._network = self.output = self.input = None
-        self._has_lost_its_start.clear()
+        self._needs_relaunch.clear()
 
     async def _launch(self) -> bool:
-        async with self._parts.starts:
+        async with self._context.launch_slots:
             outcome = await self._launch_unless_stopped()
             if outcome is None:
                 await self._end("done", None, "stopped")
@@ -172,7 +172,7 @@ class JobRun:
             self._launched, self._is_waiting = outcome.fds, outcome.is_waiting
             self._network, self._uid_base = outcome.network, outcome.uid_base
         if self._is_waiting:  # It may wait a long time. Other jobs are recorded as running a moment later.
-            await self._parts.records.change(self.spec.id, None, record=self._record(), **self._place())
+            await self._context.records.change(self.spec.id, None, record=self._record_fields(), **self._job_fields())
         return True
 
     async def _launch_unless_stopped(self) -> Launched | ServiceError | None:
@@ -182,8 +182,8 @@ class JobRun:
         """
         if self._stop.is_set():
             return None
-        self._parts.records.note(self.spec.id, status="starting")
-        self._began_at = clock.now_s()
+        self._context.records.change_in_memory(self.spec.id, status="starting")
+        self._started_at = clock.now_s()
         async with asyncio.TaskGroup() as group:
             launching = group.create_task(self._try_launch())
             stopping = group.create_task(self._stop.wait())
@@ -197,27 +197,27 @@ class JobRun:
     async def _try_launch(self) -> Launched | ServiceError:
         try:
             if self.spec.is_singleton:
-                await self._parts.registry.fence()
-            for _ in range(_SPAWNERS_LOST_MAX):
+                await self._context.registry.fence()
+            for _ in range(_LAUNCH_RETRIES_MAX):
                 try:
-                    return await self._parts.launcher.launch(self.spec)
+                    return await self._context.launcher.launch(self.spec)
                 except SpawnerUnavailable as error:  # The launch was undone, and the command has not run.
                     log.warning("job %s: %s; launching it again", self.spec.id, error.message)
-            return await self._parts.launcher.launch(self.spec)
+            return await self._context.launcher.launch(self.spec)
         except ServiceError as error:
             return error
         except OSError as error:
             return LaunchFailed(str(error))
 
-    def _record(self) -> dict[str, Any]:
+    def _record_fields(self) -> dict[str, Any]:
         return {} if self._network is None else {"network": self._network, "uid_base": self._uid_base}
 
-    def _place(self) -> dict[str, Any]:
+    def _job_fields(self) -> dict[str, Any]:
         if self._network is None or self._launched is None:
             return {}
         return {
             "pid": self._launched.pid,
-            "host_ip": self._parts.config.host_ip,
+            "host_ip": self._context.config.host_ip,
             "ip": self._network.ip,
             "ports": self._network.host_ports,
         }
@@ -225,59 +225,59 @@ class JobRun:
     async def _fail(self, error: ServiceError) -> None:
         step = error.detail.get("step", "")
         log.warning("job %s failed to start%s: %s", self.spec.id, f" at {step}" if step else "", error.message)
-        self._say(f"the job could not be started: {error.message}")
+        self._log(f"the job could not be started: {error.message}")
         self._error = error.to_body()
         await self._end("failed", None, "start-failed")
 
     def _open_pipes(self) -> None:
         assert self._launched is not None
-        job_log = self._parts.logs.open(self.spec.id) if self.spec.has_log else None
+        job_log = self._context.logs.open(self.spec.id) if self.spec.has_log else None
         self.output = Output(self._launched, job_log)
         self.input = Input(self._launched)
         self.launched_or_ended.set()
 
     async def close_stdin(self) -> None:
         """Close the spawner's copy of stdin, so that the job reads end of file."""
-        await self._parts.spawner.close_stdin(self.spec.id)
+        await self._context.spawner.close_stdin(self.spec.id)
 
     async def _until_released(self) -> None:
         if not self._is_waiting:
             return
-        waits = [self._has_client.wait(), self._stop.wait(), self._has_lost_its_start.wait(), self._ended_early()]
+        waits = [self._has_client.wait(), self._stop.wait(), self._needs_relaunch.wait(), self._wait_for_exit()]
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(wait) for wait in waits]
             await asyncio.wait(tasks, timeout=self.spec.attach_timeout_s, return_when=asyncio.FIRST_COMPLETED)
             for task in tasks:
                 task.cancel()
 
-    async def _ended_early(self) -> None:
+    async def _wait_for_exit(self) -> None:
         await asyncio.wait({self._exited})
 
-    async def _begin(self) -> None:
+    async def _start(self) -> None:
         """Start the command if the process is waiting, and record the job as running."""
         if self._is_waiting:
-            if self._stop.is_set() or self._exited.done() or not await self._start_program():
+            if self._stop.is_set() or self._exited.done() or not await self._start_command():
                 return
         elif self._is_adopted and self._job.status not in ("pending", "starting"):
             return  # The previous hostd recorded the start.
-        for name in self._parts.cgroups.unenforced(self.spec.resources):
-            self._say(f"not enforced on this machine: {name}")
-        self._recording = self._parts.records.changing(  # The job may end before this is saved.
+        for name in self._context.cgroups.unenforced(self.spec.resources):
+            self._log(f"not enforced on this machine: {name}")
+        self._recording = self._context.records.change_nowait(  # The job may end before this is saved.
             self.spec.id,
             "started",
-            record=self._record(),
+            record=self._record_fields(),
             status="running",
-            started_at=self._began_at or clock.now_s(),
+            started_at=self._started_at or clock.now_s(),
             is_up=not self._service_ports(),
-            **self._place(),
+            **self._job_fields(),
         )
 
-    async def _start_program(self) -> bool:
-        self._began_at, self._is_released = clock.now_s(), True
+    async def _start_command(self) -> bool:
+        self._started_at, self._is_released = clock.now_s(), True
         try:
-            await self._parts.spawner.start(self.spec.id)
+            await self._context.spawner.start(self.spec.id)
         except LaunchFailed as error:
-            self._say(f"the job could not be started: {error.message}")
+            self._log(f"the job could not be started: {error.message}")
             self._error = error.to_body()
             return False
         except JobNotFound:
@@ -287,26 +287,26 @@ class JobRun:
     def _service_ports(self) -> list[tuple[int, Port]]:
         return [(index, port) for index, port in enumerate(self.spec.ports) if port.service]
 
-    def _on_late(self, reason: str) -> None:
+    def _on_health_timeout(self, reason: str) -> None:
         """Kill a job whose health check timed out. The first reason becomes its end reason."""
-        if not self._killed_for and not self._exited.done():
-            self._killed_for = reason
-            self._say("killing the job because its health check keeps failing")
-            self._serving.create_task(self._kill())
+        if not self._kill_reason and not self._exited.done():
+            self._kill_reason = reason
+            self._log("killing the job because its health check keeps failing")
+            self._monitor_tasks.create_task(self._kill())
 
-    async def _serve(self) -> None:
+    async def _monitor(self) -> None:
         """Run the health checks and handle stop requests until the process exits."""
         if self.spec.resources.is_batch:
-            self._parts.cgroups.set_priority(self.spec.id, self.spec.resources)
-        async with self._serving as group:
-            tasks = [group.create_task(watch.run()) for watch in self._watches()]
-            watching = [group.create_task(self._stop_when_asked(tasks)), *tasks]
+            self._context.cgroups.set_priority(self.spec.id, self.spec.resources)
+        async with self._monitor_tasks as group:
+            tasks = [group.create_task(checker.run()) for checker in self._health_checkers()]
+            monitors = [group.create_task(self._stop_on_request(tasks)), *tasks]
             if tasks:  # A job without service ports has no health state.
-                group.create_task(self._tell_health())
+                group.create_task(self._record_health_changes())
             await self._until_exited()
-            for task in watching:
+            for task in monitors:
                 task.cancel()
-            await asyncio.wait(watching)
+            await asyncio.wait(monitors)
             self._health.put_nowait(None)
 
     async def _until_exited(self) -> None:
@@ -325,69 +325,75 @@ class JobRun:
         """Return the discovery instance for the job's port number `index`."""
         number = self._job.ports[index]
         return Instance(
-            id=f"{self._parts.config.host_id}-{number}"
+            id=f"{self._context.config.host_id}-{number}"
             + (f"-{crc32(self.spec.id.encode()):08x}" if port.is_shared else ""),
             service=port.service,
-            host=self._parts.config.host_ip,
+            host=self._context.config.host_ip,
             port=number,
             protocol=port.protocol,
-            meta={**self.spec.labels, "job_id": self.spec.id, "host_id": self._parts.config.host_id},
+            meta={**self.spec.labels, "job_id": self.spec.id, "host_id": self._context.config.host_id},
         )
 
-    def _watches(self) -> list[PortWatch]:
+    def _health_checkers(self) -> list[HealthChecker]:
         job = self._job
         if job.status != "running":
             return []
         self._up = {index: job.is_up for index, _ in self._service_ports()}
-        return [self._watch(job, index, port) for index, port in self._service_ports()]
+        return [self._health_checker(job, index, port) for index, port in self._service_ports()]
 
-    def _watch(self, job: Job, index: int, port: Port) -> PortWatch:
-        return PortWatch(
-            host=self._parts.config.host_ip if self.spec.has_host_network else job.ip,
+    def _health_checker(self, job: Job, index: int, port: Port) -> HealthChecker:
+        return HealthChecker(
+            host=self._context.config.host_ip if self.spec.has_host_network else job.ip,
             port=job.ports[index],
             check=port.check,
             instance=self.instance(index, port),
-            registry=self._parts.registry,
-            on_change=lambda is_up, why: self._health.put_nowait((index, is_up, why)),
+            registry=self._context.registry,
+            on_change=lambda is_up, reason: self._health.put_nowait((index, is_up, reason)),
             is_up=job.is_up,
-            listens=lambda: not port.is_shared or drain.listens(self._parts.cgroups.pids(self.spec.id), port.number),
-            on_late=self._on_late,
-            look_inside=CommandLook(self._execs, self.spec.id),
+            is_listening=lambda: (
+                not port.is_shared or drain.is_listening(self._context.cgroups.pids(self.spec.id), port.number)
+            ),
+            on_timeout=self._on_health_timeout,
+            exec_probe=ExecProbe(self._execs, self.spec.id),
         )
 
-    async def _tell_health(self) -> None:
+    async def _record_health_changes(self) -> None:
         while (item := await self._health.get()) is not None:
-            index, is_up, why = item
+            index, is_up, reason = item
             if self._up[index] and not is_up:
-                self._say(f"port {self._number_inside(index)} is down: {why}")
+                self._log(f"port {self._target_port(index)} is down: {reason}")
             elif not is_up:
-                self._say(f"port {self._number_inside(index)}: {why}{self._where_else()}")
+                self._log(f"port {self._target_port(index)}: {reason}{self._listening_hint()}")
             self._up[index] = is_up
             now_up = all(self._up.values())
             if self._job.status == "running" and (self._job.is_up != now_up or not is_up):
-                await self._parts.records.change(self.spec.id, "up" if now_up else "down", is_up=now_up)
+                await self._context.records.change(self.spec.id, "up" if now_up else "down", is_up=now_up)
 
-    def _number_inside(self, index: int) -> int:
+    def _target_port(self, index: int) -> int:
         return self.spec.ports[index].target or self._job.ports[index]
 
-    def _where_else(self) -> str:
+    def _listening_hint(self) -> str:
         """Return a message suffix that lists the job's listening addresses, to help diagnose a failing port."""
         if self.spec.has_host_network:
             return ""
-        found = drain.addresses(self._job.pid)
-        return f"; the job listens on {', '.join(found[:5])}" if found else "; the job is not listening on any port"
+        addresses = drain.listen_addresses(self._job.pid)
+        return (
+            f"; the job listens on {', '.join(addresses[:5])}"
+            if addresses
+            else "; the job is not listening on any port"
+        )
 
     # Stopping and cleanup
 
-    async def _stop_when_asked(self, watches: list[asyncio.Task[None]]) -> None:
+    async def _stop_on_request(self, checkers: list[asyncio.Task[None]]) -> None:
         await self._stop.wait()
         job = self._job
         was_running = job.status in ("running", "stopping")
         record = {"is_stop_requested": self._is_final}
-        await self._parts.records.change(self.spec.id, "stopping", record=record, status="stopping", is_up=False)
+        await self._context.records.change(self.spec.id, "stopping", record=record, status="stopping", is_up=False)
         self.stopping_or_ended.set()
-        for watch in watches:
-            watch.cancel()
+        for checker in checkers:
+            checker.cancel()
         await self._deregister()
         was_up = [
             index
@@ -395,35 +401,35 @@ class JobRun:
             # A shared port receives connections for as long as the job listens, so the job must drain it itself.
             if port.protocol == "tcp" and not port.is_shared and self._up.get(index)
         ]
-        numbers = [self._number_inside(index) for index in was_up]
+        numbers = [self._target_port(index) for index in was_up]
         if was_running and numbers:
-            left = await drain.drain(job.pid, numbers, self._drain_s)
-            if left:
-                self._say(f"{left} connections were still open after {self._drain_s:g} s")
+            remaining = await drain.drain(job.pid, numbers, self._drain_s)
+            if remaining:
+                self._log(f"{remaining} connections were still open after {self._drain_s:g} s")
         if was_running:
             with contextlib.suppress(JobNotFound):
-                await self._parts.spawner.signal(self.spec.id, self.spec.stop_signal)
+                await self._context.spawner.signal(self.spec.id, self.spec.stop_signal)
             done, _ = await asyncio.wait({self._exited}, timeout=self.spec.stop_grace_s)
             if not done:
-                self._say(f"still running {self.spec.stop_grace_s:g} s after signal {self.spec.stop_signal}: killed")
+                self._log(f"still running {self.spec.stop_grace_s:g} s after signal {self.spec.stop_signal}: killed")
         await self._kill()
 
     async def _kill(self) -> None:
         while not self._exited.done():
             try:
-                await self._parts.cgroups.kill(self.spec.id)
-                await self._parts.spawner.signal(self.spec.id, 9)
+                await self._context.cgroups.kill(self.spec.id)
+                await self._context.spawner.signal(self.spec.id, 9)
             except JobNotFound:
                 return
             except OSError as error:
                 log.error("failed to kill job %s, will retry: %s", self.spec.id, error)
-            await asyncio.wait({self._exited}, timeout=_KILLED_S)
+            await asyncio.wait({self._exited}, timeout=_KILL_RETRY_DELAY_S)
 
     async def _deregister(self) -> None:
         if not self._job.ports:
             return
         for index, port in self._service_ports():
-            await self._parts.registry.deregister(port.service, self.instance(index, port).id)
+            await self._context.registry.deregister(port.service, self.instance(index, port).id)
 
     async def _finish(self, exited: Exited) -> None:
         await self._deregister()
@@ -431,13 +437,13 @@ class JobRun:
         self.output.finish()
         if not self.output.finished.is_set():
             try:
-                async with asyncio.timeout(_OUTPUT_END_S):
+                async with asyncio.timeout(_OUTPUT_EOF_TIMEOUT_S):
                     await self.output.finished.wait()
             except TimeoutError:
                 log.warning("job %s ended, but another process holds its output open", self.spec.id)
-        self.look_at_limits()
+        self.poll_limits()
         reason = self._end_reason(exited)
-        self._say_end(exited, reason)
+        self._log_end(exited, reason)
         if self._error is not None:
             status = "failed"
         elif exited.status == 0 or self._stop.is_set():
@@ -452,55 +458,57 @@ class JobRun:
             return "start-failed"
         if self._stop.is_set():
             return "stopped"
-        if self._killed_for:
-            return self._killed_for
+        if self._kill_reason:
+            return self._kill_reason
         if exited.status is None:
             return "unknown"
-        if exited.status == _KILLED and self.met.oom_kills:
+        if exited.status == _SIGKILL_STATUS and self.limit_events.oom_kills:
             return "oom"
         if self._is_disk_full and exited.status != 0:
             return "disk-full"
         return "signaled" if exited.status > 128 else "exited"
 
-    def _say_end(self, exited: Exited, reason: str) -> None:
+    def _log_end(self, exited: Exited, reason: str) -> None:
         if reason == "oom":
-            self._say("the job was killed because it ran out of memory")
+            self._log("the job was killed because it ran out of memory")
         elif exited.status is None:
-            self._say("ended with an unknown exit status")
+            self._log("ended with an unknown exit status")
         elif exited.status != 0 and reason in ("signaled", "exited"):
-            what = f"signal {exited.status - 128}" if exited.status > 128 else f"exit status {exited.status}"
-            self._say(f"ended with {what}")
+            cause = f"signal {exited.status - 128}" if exited.status > 128 else f"exit status {exited.status}"
+            self._log(f"ended with {cause}")
 
-    def look_at_limits(self) -> None:
+    def poll_limits(self) -> None:
         """Write to the job's log which limits it has hit since the last poll.
 
         The kernel enforces the limits. The job itself only sees that a fork or a write failed.
         """
-        met = self._parts.cgroups.limit_events(self.spec.id)
-        kills = met.oom_kills - self.met.oom_kills
+        events = self._context.cgroups.limit_events(self.spec.id)
+        kills = events.oom_kills - self.limit_events.oom_kills
         if kills > 0:
             limit = f"for the memory limit of {self.spec.resources.memory_bytes // 2**20} MiB"
-            why = "because the host has no memory left" if met.is_host_oom else limit
-            self._say(f"{kills} {'process was' if kills == 1 else 'processes were'} killed {why}")
-            if met.is_host_oom:
-                self._parts.checks.record_host_oom_kill()
-        if met.forks_refused > self.met.forks_refused:
+            reason = "because the host has no memory left" if events.is_host_oom else limit
+            self._log(f"{kills} {'process was' if kills == 1 else 'processes were'} killed {reason}")
+            if events.is_host_oom:
+                self._context.checks.record_host_oom_kill()
+        if events.forks_refused > self.limit_events.forks_refused:
             limit = f"pids limit of {self.spec.resources.pids_max} reached"
-            self._say(f"{limit}: {met.forks_refused - self.met.forks_refused} new processes or threads refused")
-        self.met = met
-        disk = self._parts.files.usage(self.spec.id)
+            self._log(
+                f"{limit}: {events.forks_refused - self.limit_events.forks_refused} new processes or threads refused"
+            )
+        self.limit_events = events
+        disk = self._context.files.usage(self.spec.id)
         was_full, self._is_disk_full = self._is_disk_full, disk is not None and disk.is_full
         if self._is_disk_full and not was_full:
             size = f"{self.spec.resources.temp_disk_bytes // MIB} MiB"
-            self._say(f"the temp disk of {size} is full: writes outside volumes fail (resources.temp_disk_bytes)")
+            self._log(f"the temp disk of {size} is full: writes outside volumes fail (resources.temp_disk_bytes)")
 
     async def _end(self, status: str, exited: Exited | None, reason: str) -> None:
         """Release the job's resources, record its end and acknowledge the exit to the spawner."""
         # `undo` removes the launch record. If the start were not saved first, a crash here would run the job twice.
         if self._recording is not None:
             await self._recording
-        await undo(self._parts.launcher, self.spec.id)
-        await self._parts.records.change(
+        await undo(self._context.launcher, self.spec.id)
+        await self._context.records.change(
             self.spec.id,
             "ended",
             record={"is_stop_requested": self._is_final},
@@ -512,16 +520,16 @@ class JobRun:
             ended_at=clock.now_s() if exited is None else exited.at,
             error=self._error,
         )
-        self._parts.logs.end(self.spec.id)
+        self._context.logs.end(self.spec.id)
         self.ended.set()
         self.stopping_or_ended.set()
         self.launched_or_ended.set()
         if exited is not None:
-            await self._parts.spawner.ack(self.spec.id)
+            await self._context.spawner.ack(self.spec.id)
 
-    def _say(self, text: str) -> None:
+    def _log(self, text: str) -> None:
         if self.spec.has_log:
-            self._parts.logs.say(self.spec.id, text)
+            self._context.logs.write_message(self.spec.id, text)
 
 
 async def undo(launcher: Launcher, job_id: str) -> None:

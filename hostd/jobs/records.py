@@ -15,7 +15,7 @@ import msgspec
 from discovery.wire import clock
 from discovery.wire.errors import ErrorBody, Unavailable
 from hostd.errors import JobNotFound
-from hostd.jobs.store import Record, Store
+from hostd.jobs.store import JobRecord, JobStore
 from hostd.types import ENDED, EventKind, Job, JobEvent, without_content
 
 _SUBSCRIBER_EVENTS_MAX = 10_000
@@ -27,12 +27,12 @@ def has_labels(job: Job, labels: Mapping[str, str]) -> bool:
     return labels.items() <= job.spec.labels.items()
 
 
-class Records:
+class JobRecords:
     """The current record of each job."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: JobStore) -> None:
         self._store = store
-        self._records: dict[str, Record] = {}
+        self._records: dict[str, JobRecord] = {}
         self._sequence = 0
         self._number = 0
         self._subscribers: set[asyncio.Queue[JobEvent | None]] = set()
@@ -41,26 +41,26 @@ class Records:
         """Load all records from the store."""
         self._records = {record.job.spec.id: record for record in await self._store.records()}
         self._number = max((record.number for record in self._records.values()), default=0)
-        self._sequence = int(await self._store.fact(_SEQUENCE, "0"))
+        self._sequence = int(await self._store.get_metadata(_SEQUENCE, "0"))
 
     def __contains__(self, job_id: str) -> bool:
         return job_id in self._records
 
-    def __iter__(self) -> Iterator[Record]:
+    def __iter__(self) -> Iterator[JobRecord]:
         return iter(list(self._records.values()))
 
-    def get(self, job_id: str) -> Record:
+    def get(self, job_id: str) -> JobRecord:
         """Return a job's record. Raises `JobNotFound`."""
         try:
             return self._records[job_id]
         except KeyError:
             raise JobNotFound(f"no job {job_id!r} on this host", hint="list jobs with `hostd ps --all`") from None
 
-    def active(self) -> list[Record]:
+    def active(self) -> list[JobRecord]:
         """Return the records of jobs that have not ended."""
         return [record for record in self._records.values() if record.job.status not in ENDED]
 
-    async def add(self, job: Job, *, predecessor: Record | None = None, restarts: int = 0) -> Record:
+    async def add(self, job: Job, *, predecessor: JobRecord | None = None, restarts: int = 0) -> JobRecord:
         """Record a new job, optionally as the successor of `predecessor`. Secret contents are stored separately.
 
         Raises `HostFull` or `Unavailable` if the record cannot be saved. A successor's write is deferred instead, so
@@ -73,17 +73,17 @@ class Records:
             order = predecessor.order or predecessor.number
         secrets = job.spec.secrets
         if secrets:
-            shown = msgspec.structs.replace(job.spec, secrets=without_content(secrets))
-            job = msgspec.structs.replace(job, spec=shown)
-        record = Record(job=job, number=self._number, restarts=restarts, root=root, order=order, secrets=secrets)
+            redacted = msgspec.structs.replace(job.spec, secrets=without_content(secrets))
+            job = msgspec.structs.replace(job, spec=redacted)
+        record = JobRecord(job=job, number=self._number, restarts=restarts, root=root, order=order, secrets=secrets)
         changed = [record]
         self._records[job.spec.id] = record
         if predecessor is not None:
-            followed = msgspec.structs.replace(self.get(predecessor.job.spec.id), successor=job.spec.id)
-            self._records[followed.job.spec.id] = followed
-            changed.append(followed)
+            linked = msgspec.structs.replace(self.get(predecessor.job.spec.id), successor=job.spec.id)
+            self._records[linked.job.spec.id] = linked
+            changed.append(linked)
         try:
-            await asyncio.shield(self._save(changed, "created", job, is_patient=predecessor is not None))
+            await asyncio.shield(self._save(changed, "created", job, may_defer=predecessor is not None))
         except Unavailable:
             del self._records[job.spec.id]  # No event was published.
             raise
@@ -96,9 +96,9 @@ class Records:
 
         On a full disk the write is deferred, because the change has already happened.
         """
-        await asyncio.shield(self.changing(job_id, kind, record=record, **job))
+        await asyncio.shield(self.change_nowait(job_id, kind, record=record, **job))
 
-    def changing(
+    def change_nowait(
         self, job_id: str, kind: EventKind | None, *, record: Mapping[str, Any] | None = None, **job: Any
     ) -> asyncio.Future[None]:
         """Like `change`, but do not wait for the write.
@@ -109,30 +109,32 @@ class Records:
         old = self.get(job_id)
         new = msgspec.structs.replace(old, job=msgspec.structs.replace(old.job, **job), **(record or {}))
         self._records[job_id] = new
-        return self._save([new], kind, new.job, is_patient=True)
+        return self._save([new], kind, new.job, may_defer=True)
 
-    def note(self, job_id: str, **job: Any) -> None:
+    def change_in_memory(self, job_id: str, **job: Any) -> None:
         """Update a job in memory only. The change does not survive a restart."""
         old = self.get(job_id)
         self._records[job_id] = msgspec.structs.replace(old, job=msgspec.structs.replace(old.job, **job))
 
     async def remove(self, job_ids: Iterable[str]) -> None:
         """Remove the records of jobs. Unknown IDs are ignored."""
-        gone = [self._records.pop(job_id) for job_id in job_ids if job_id in self._records]
-        if not gone:
+        records = [self._records.pop(job_id) for job_id in job_ids if job_id in self._records]
+        if not records:
             return
-        events = [self._event("removed", record.job) for record in gone]
-        removed = [record.job.spec.id for record in gone]
-        saving = self._store.save(facts=self._facts(), removed=removed, is_patient=True)
-        await asyncio.shield(self._then_publish(saving, events))
+        events = [self._event("removed", record.job) for record in records]
+        removed = [record.job.spec.id for record in records]
+        saving = self._store.save(metadata=self._metadata(), removed=removed, may_defer=True)
+        await asyncio.shield(self._publish_when_saved(saving, events))
 
     def _save(
-        self, records: list[Record], kind: EventKind | None, job: Job, *, is_patient: bool
+        self, records: list[JobRecord], kind: EventKind | None, job: Job, *, may_defer: bool
     ) -> asyncio.Future[None]:
         events = [] if kind is None else [self._event(kind, job)]
-        return self._then_publish(self._store.save(records, facts=self._facts(), is_patient=is_patient), events)
+        return self._publish_when_saved(
+            self._store.save(records, metadata=self._metadata(), may_defer=may_defer), events
+        )
 
-    def _then_publish(self, saving: asyncio.Future[None], events: list[JobEvent]) -> asyncio.Future[None]:
+    def _publish_when_saved(self, saving: asyncio.Future[None], events: list[JobEvent]) -> asyncio.Future[None]:
         """Publish `events` once the write succeeds, even if the shielded caller has been cancelled."""
 
         def publish(done: asyncio.Future[None]) -> None:
@@ -143,7 +145,7 @@ class Records:
         saving.add_done_callback(publish)
         return saving
 
-    def _facts(self) -> dict[str, str]:
+    def _metadata(self) -> dict[str, str]:
         return {_SEQUENCE: str(self._sequence)}
 
     def _event(self, kind: EventKind, job: Job) -> JobEvent:
@@ -181,6 +183,6 @@ class Records:
             self._subscribers.discard(queue)
 
 
-def lost(message: str) -> ErrorBody:
+def job_lost_error(message: str) -> ErrorBody:
     """Return the error for a job that ended without an exit status."""
     return ErrorBody(code="job_lost", family="unavailable", message=message, retry=True)

@@ -30,15 +30,15 @@ from hostd.types import Job, JobSpec, SecretFile
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-RETRY_S = 1.0
-_LOG_BYTES = 1024 * 1024
+RETRY_DELAY_S = 1.0
+_WAL_BYTES = 1024 * 1024
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS jobs (id TEXT PRIMARY KEY, number INTEGER NOT NULL, record BLOB NOT NULL) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS metadata (name TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
 """
 
 
-class Record(msgspec.Struct, frozen=True, kw_only=True):
+class JobRecord(msgspec.Struct, frozen=True, kw_only=True):
     """A job and hostd's private state for it.
 
     Attributes:
@@ -58,7 +58,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     number: int
     network: NetworkState | None = None
     uid_base: int = 0
-    is_stop_asked: bool = False
+    is_stop_requested: bool = False
     restarts: int = 0
     root: str = ""
     successor: str = ""
@@ -75,13 +75,13 @@ class _Rows:
     """Rows to write: jobs by ID, where `None` deletes the job, and metadata by name."""
 
     jobs: dict[str, tuple[int, bytes] | None] = field(default_factory=dict)
-    facts: dict[str, str] = field(default_factory=dict)
+    metadata: dict[str, str] = field(default_factory=dict)
 
     def __bool__(self) -> bool:
-        return bool(self.jobs or self.facts)
+        return bool(self.jobs or self.metadata)
 
     def __or__(self, later: _Rows) -> _Rows:
-        return _Rows(self.jobs | later.jobs, self.facts | later.facts)
+        return _Rows(self.jobs | later.jobs, self.metadata | later.metadata)
 
 
 @dataclass
@@ -89,19 +89,19 @@ class _Save:
     """A call to `save` that has not been written yet."""
 
     rows: _Rows
-    is_patient: bool
+    may_defer: bool
     done: asyncio.Future[None]
 
 
-class Store:
+class JobStore:
     """The job database. Call `open` before using it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="hostd-store")
         self._database: sqlite3.Connection | None = None
-        self._owed: _Rows = _Rows()
-        self._waiting: deque[_Save] = deque()
+        self._deferred: _Rows = _Rows()
+        self._queue: deque[_Save] = deque()
         self._timer: asyncio.TimerHandle | None = None
 
     async def open(self) -> None:
@@ -126,7 +126,7 @@ class Store:
         self._database = database
         self.path.chmod(0o600)
         with contextlib.suppress(sqlite3.OperationalError):  # On a full disk, saves are merely slower.
-            _grow_log(database)
+            _preallocate_wal(database)
 
     async def close(self) -> None:
         """Finish pending writes and close the file."""
@@ -143,16 +143,16 @@ class Store:
         await asyncio.get_running_loop().run_in_executor(self._thread, close)
         self._thread.shutdown()
 
-    def _call(self, act: Callable[[], T]) -> asyncio.Future[T]:
-        def careful() -> T:
+    def _call(self, operation: Callable[[], T]) -> asyncio.Future[T]:
+        def translate_errors() -> T:
             try:
-                return act()
+                return operation()
             except sqlite3.Error as error:
-                raise self._refusal(error) from error
+                raise self._service_error(error) from error
 
-        return asyncio.get_running_loop().run_in_executor(self._thread, careful)
+        return asyncio.get_running_loop().run_in_executor(self._thread, translate_errors)
 
-    def _refusal(self, error: sqlite3.Error) -> Unavailable:
+    def _service_error(self, error: sqlite3.Error) -> Unavailable:
         if isinstance(error, sqlite3.OperationalError) and "full" in str(error):
             return HostFull(f"the disk of {self.path.parent} is full", hint="free some space on the host")
         hint = (
@@ -167,11 +167,11 @@ class Store:
 
     def save(
         self,
-        records: Iterable[Record] = (),
-        facts: dict[str, str] | None = None,
+        records: Iterable[JobRecord] = (),
+        metadata: dict[str, str] | None = None,
         removed: Iterable[str] = (),
         *,
-        is_patient: bool = False,
+        may_defer: bool = False,
     ) -> asyncio.Future[None]:
         """Write records and metadata and delete the jobs in `removed`, in one transaction.
 
@@ -182,90 +182,90 @@ class Store:
         jobs: dict[str, tuple[int, bytes] | None] = dict.fromkeys(removed)
         jobs |= {record.job.spec.id: (record.number, msgspec.msgpack.encode(record)) for record in records}
         loop = asyncio.get_running_loop()
-        asked = _Save(_Rows(jobs, dict(facts or {})), is_patient, loop.create_future())
-        self._waiting.append(asked)
-        self._thread.submit(self._write_waiting, loop)
-        return asked.done
+        pending = _Save(_Rows(jobs, dict(metadata or {})), may_defer, loop.create_future())
+        self._queue.append(pending)
+        self._thread.submit(self._write_queued, loop)
+        return pending.done
 
-    def _write_waiting(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _write_queued(self, loop: asyncio.AbstractEventLoop) -> None:
         """Write all queued saves together. If that fails, write them one by one so that each gets its own result."""
-        saves = [self._waiting.popleft() for _ in range(len(self._waiting))]
+        saves = [self._queue.popleft() for _ in range(len(self._queue))]
         if not saves:  # An earlier batch included this save.
             return
-        answers: list[tuple[_Save, BaseException | None]]
+        results: list[tuple[_Save, BaseException | None]]
         try:
-            together = _Rows()
+            batch = _Rows()
             for save in saves:
-                together |= save.rows
-            self._write(together)
-            answers = [(save, None) for save in saves]
+                batch |= save.rows
+            self._write(batch)
+            results = [(save, None) for save in saves]
         except Exception:  # noqa: BLE001 - the retry reports errors per save
-            answers = [(save, self._write_alone(save, loop)) for save in saves]
+            results = [(save, self._write_alone(save, loop)) for save in saves]
         with contextlib.suppress(RuntimeError):  # The event loop is closed, so there are no waiters.
-            loop.call_soon_threadsafe(_tell, answers)
+            loop.call_soon_threadsafe(_complete, results)
 
     def _write_alone(self, save: _Save, loop: asyncio.AbstractEventLoop) -> BaseException | None:
         """Write one save. Return its error, or `None` if it succeeded or was deferred."""
         try:
             self._write(save.rows)
         except sqlite3.Error as error:
-            if not save.is_patient or not isinstance(error, sqlite3.OperationalError):
-                refusal = self._refusal(error)
-                refusal.__cause__ = error
-                return refusal
-            if not self._owed:
+            if not save.may_defer or not isinstance(error, sqlite3.OperationalError):
+                service_error = self._service_error(error)
+                service_error.__cause__ = error
+                return service_error
+            if not self._deferred:
                 log.error("%s: %s; will retry, running jobs are not affected", self.path, error)
-            self._owed |= save.rows
-            loop.call_soon_threadsafe(self._try_later)
+            self._deferred |= save.rows
+            loop.call_soon_threadsafe(self._schedule_retry)
         except Exception as error:  # noqa: BLE001 - raised to the caller of `save`
             return error
         return None
 
     def _write(self, rows: _Rows) -> None:
         """Write `rows` and all deferred rows in one transaction."""
-        everything = self._owed | rows
-        if not everything:
+        merged = self._deferred | rows
+        if not merged:
             return
-        saved = [(job_id, *row) for job_id, row in everything.jobs.items() if row is not None]
-        gone = [(job_id,) for job_id, row in everything.jobs.items() if row is None]
+        saved = [(job_id, *row) for job_id, row in merged.jobs.items() if row is not None]
+        deleted = [(job_id,) for job_id, row in merged.jobs.items() if row is None]
         database = self._open_database()
         database.execute("BEGIN")
         try:
             database.executemany("INSERT OR REPLACE INTO jobs VALUES (?, ?, ?)", saved)
-            database.executemany("INSERT OR REPLACE INTO metadata VALUES (?, ?)", everything.facts.items())
-            database.executemany("DELETE FROM jobs WHERE id = ?", gone)
+            database.executemany("INSERT OR REPLACE INTO metadata VALUES (?, ?)", merged.metadata.items())
+            database.executemany("DELETE FROM jobs WHERE id = ?", deleted)
             database.execute("COMMIT")
         except sqlite3.Error:
             if database.in_transaction:
                 database.execute("ROLLBACK")
             raise
-        if self._owed:
+        if self._deferred:
             log.info("%s is writable again", self.path)
-            self._owed = _Rows()
+            self._deferred = _Rows()
 
-    def _try_later(self) -> None:
+    def _schedule_retry(self) -> None:
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(RETRY_S, self._try_again)
+            self._timer = asyncio.get_running_loop().call_later(RETRY_DELAY_S, self._retry)
 
-    def _try_again(self) -> None:
+    def _retry(self) -> None:
         self._timer = None
         if self._database is not None:
-            self.save(is_patient=True)
+            self.save(may_defer=True)
 
-    async def records(self) -> list[Record]:
+    async def records(self) -> list[JobRecord]:
         """Return all records in creation order. Records that cannot be decoded are logged and skipped."""
         rows = await self._call(
             lambda: self._open_database().execute("SELECT id, record FROM jobs ORDER BY number").fetchall()
         )
-        found = []
+        records = []
         for job_id, blob in rows:
             try:
-                found.append(msgspec.msgpack.decode(blob, type=Record))
+                records.append(msgspec.msgpack.decode(blob, type=JobRecord))
             except msgspec.MsgspecError as error:
                 log.error("ignoring the unreadable record of job %s: %s", job_id, error)
-        return found
+        return records
 
-    async def fact(self, name: str, default: str = "") -> str:
+    async def get_metadata(self, name: str, default: str = "") -> str:
         """Return a metadata value, or `default` if it is not set."""
         row = await self._call(
             lambda: self._open_database().execute("SELECT value FROM metadata WHERE name = ?", (name,)).fetchone()
@@ -311,9 +311,9 @@ def _set_aside(path: Path) -> Path:
     return path.replace(aside)
 
 
-def _tell(answers: list[tuple[_Save, BaseException | None]]) -> None:
+def _complete(results: list[tuple[_Save, BaseException | None]]) -> None:
     """Complete the futures of the saves, in call order."""
-    for save, error in answers:
+    for save, error in results:
         if save.done.done():  # The caller cancelled it.
             continue
         if error is None:
@@ -322,16 +322,16 @@ def _tell(answers: list[tuple[_Save, BaseException | None]]) -> None:
             save.done.set_exception(error)
 
 
-def _grow_log(database: sqlite3.Connection) -> None:
+def _preallocate_wal(database: sqlite3.Connection) -> None:
     """Grow the WAL file to its full size, so that later writes only overwrite it.
 
     A write that extends a file must also commit the file system's journal, which makes a save three times slower.
     """
     (page_bytes,) = database.execute("PRAGMA page_size").fetchone()
-    database.execute(f"PRAGMA wal_autocheckpoint={_LOG_BYTES // page_bytes}")
+    database.execute(f"PRAGMA wal_autocheckpoint={_WAL_BYTES // page_bytes}")
     database.execute("DROP TABLE IF EXISTS padding")  # left behind if hostd was killed here
     database.execute("CREATE TABLE padding (bytes BLOB)")
-    database.execute("INSERT INTO padding VALUES (zeroblob(?))", (_LOG_BYTES,))
+    database.execute("INSERT INTO padding VALUES (zeroblob(?))", (_WAL_BYTES,))
     database.execute("DROP TABLE padding")
     database.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
     database.execute("PRAGMA shrink_memory")

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from hostd.logs.segments import CARRIED, GONE, MIDLINE, NEWLINE, OUTPUT, PASSED
+from hostd.logs.segments import CARRIED, DROPPED, MIDLINE, NEWLINE, OUTPUT, SKIPPED
 
 LINE_BYTES_MAX = 1024 * 1024
 """Longer lines are split into parts of this size."""
 
 
-class Piece(NamedTuple):
+class LogFragment(NamedTuple):
     """A contiguous range of one stream's bytes, or a marker.
 
     `start` and `end` are log positions, and `at` is in seconds since the epoch. `hostd.logs.segments` defines the
@@ -39,47 +39,47 @@ class Block(NamedTuple):
     data: bytes
 
 
-class Joiner:
+class LineAssembler:
     """Turns a sequence of fragments into blocks of lines, buffering each stream's unfinished line."""
 
     def __init__(self) -> None:
         self._carried: dict[int, list[bytes]] = {}
         self._carried_bytes: dict[int, int] = {}
-        self._fragments: dict[int, int] = {}  # Per stream, the bytes skipped of a line whose start was dropped.
+        self._skipped_bytes: dict[int, int] = {}  # Per stream, the bytes skipped of a line whose start was dropped.
 
-    def take(self, piece: Piece) -> Iterator[Block]:
+    def feed(self, fragment: LogFragment) -> Iterator[Block]:
         """Yield the lines that `fragment` completes. Fragments must be fed in order."""
-        if piece.kind in (OUTPUT, NEWLINE):
-            data = self._past_fragment(piece.stream, piece.data) if self._fragments else piece.data
+        if fragment.kind in (OUTPUT, NEWLINE):
+            data = self._skip_partial_line(fragment.stream, fragment.data) if self._skipped_bytes else fragment.data
             if data:
-                yield from self._whole(piece, data)
-        elif piece.kind == CARRIED:
-            self._carry(piece.stream, piece.data)
-        elif piece.kind in (MIDLINE, PASSED):
-            self._fragments[piece.stream] = piece.end - piece.start
-        elif piece.kind == GONE:
+                yield from self._complete_lines(fragment, data)
+        elif fragment.kind == CARRIED:
+            self._carry(fragment.stream, fragment.data)
+        elif fragment.kind in (MIDLINE, SKIPPED):
+            self._skipped_bytes[fragment.stream] = fragment.end - fragment.start
+        elif fragment.kind == DROPPED:
             self._carried.clear()
-            self._fragments.clear()
+            self._skipped_bytes.clear()
             text = b"hostd: %d bytes dropped by rotation (a job's log keeps its newest part)\n"
-            yield Block(0, piece.at, piece.end, text % (piece.end - piece.start))
+            yield Block(0, fragment.at, fragment.end, text % (fragment.end - fragment.start))
 
-    def _past_fragment(self, stream: int, data: bytes) -> bytes:
-        passed = self._fragments.get(stream)
-        if passed is None:
+    def _skip_partial_line(self, stream: int, data: bytes) -> bytes:
+        skipped = self._skipped_bytes.get(stream)
+        if skipped is None:
             return data
         newline = data.find(b"\n")
-        if 0 <= newline <= LINE_BYTES_MAX - passed:
-            del self._fragments[stream]
+        if 0 <= newline <= LINE_BYTES_MAX - skipped:
+            del self._skipped_bytes[stream]
             return data[newline + 1 :]
-        if passed + len(data) > LINE_BYTES_MAX:
-            del self._fragments[stream]
-            return data[LINE_BYTES_MAX - passed :]
-        self._fragments[stream] = passed + len(data)
+        if skipped + len(data) > LINE_BYTES_MAX:
+            del self._skipped_bytes[stream]
+            return data[LINE_BYTES_MAX - skipped :]
+        self._skipped_bytes[stream] = skipped + len(data)
         return b""
 
-    def _whole(self, piece: Piece, data: bytes) -> Iterator[Block]:
+    def _complete_lines(self, fragment: LogFragment, data: bytes) -> Iterator[Block]:
         """Yield the complete lines in `data`, and buffer the rest."""
-        stream, at, end = piece.stream, piece.at, piece.end
+        stream, at, end = fragment.stream, fragment.at, fragment.end
         if stream in self._carried:
             if b"\n" not in data and self._carried_bytes[stream] + len(data) <= LINE_BYTES_MAX:
                 self._carry(stream, data)
@@ -89,11 +89,11 @@ class Joiner:
             # Only the next byte shows that no newline follows, so the block's position includes that byte.
             yield Block(stream, at, end - len(data) + LINE_BYTES_MAX + 1, data[:LINE_BYTES_MAX])
             data = data[LINE_BYTES_MAX:]
-        whole = data.rfind(b"\n") + 1
-        if whole:
-            yield Block(stream, at, end - len(data) + whole, data[:whole])
-        if whole < len(data):
-            self._carry(stream, data[whole:])
+        complete_bytes = data.rfind(b"\n") + 1
+        if complete_bytes:
+            yield Block(stream, at, end - len(data) + complete_bytes, data[:complete_bytes])
+        if complete_bytes < len(data):
+            self._carry(stream, data[complete_bytes:])
 
     def _carry(self, stream: int, data: bytes) -> None:
         if stream not in self._carried:

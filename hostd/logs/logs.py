@@ -8,13 +8,13 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
 from typing import TypeVar
 
-from hostd.logs.reader import Reader, start_at_time, start_of_tail
+from hostd.logs.reader import LogReader, start_at_time, start_of_tail
 from hostd.logs.writer import SEGMENT_BYTES, JobLog
 
 T = TypeVar("T")
 
 
-class Logs:
+class LogManager:
     """The job logs under `root`, with one directory per job."""
 
     def __init__(self, root: Path, *, segment_bytes: int = SEGMENT_BYTES) -> None:
@@ -23,55 +23,55 @@ class Logs:
         self._open: dict[str, JobLog] = {}
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
 
-    def folder(self, job_id: str) -> Path:
+    def directory(self, job_id: str) -> Path:
         """Return the directory of a job's log."""
         return self.root / job_id
 
     def open(self, job_id: str) -> JobLog:
         """Open a job's log for appending. All callers share one `JobLog` per job."""
-        found = self._open.get(job_id)
-        if found is None or found.is_ended:
-            found = self._open[job_id] = JobLog(self.folder(job_id), segment_bytes=self.segment_bytes)
-        return found
+        job_log = self._open.get(job_id)
+        if job_log is None or job_log.is_ended:
+            job_log = self._open[job_id] = JobLog(self.directory(job_id), segment_bytes=self.segment_bytes)
+        return job_log
 
-    def opened(self, job_id: str) -> JobLog | None:
+    def get_open(self, job_id: str) -> JobLog | None:
         """Return a job's log if it is open for appending."""
         return self._open.get(job_id)
 
     def position(self, job_id: str) -> int:
         """Return the position of the next byte of an open log, or a position beyond any log if it is not open."""
-        found = self._open.get(job_id)
-        return 2**62 if found is None else found.position
+        job_log = self._open.get(job_id)
+        return 2**62 if job_log is None else job_log.position
 
     def end(self, job_id: str) -> None:
         """End a job's log, which also ends its followers."""
-        if found := self._open.pop(job_id, None):
-            found.end()
+        if job_log := self._open.pop(job_id, None):
+            job_log.end()
 
-    def say(self, job_id: str, text: str) -> None:
+    def write_message(self, job_id: str, text: str) -> None:
         """Append a message from hostd to a job's log, whether or not the log is open."""
-        if found := self._open.get(job_id):
-            found.say(text)
+        if job_log := self._open.get(job_id):
+            job_log.write_message(text)
             return
-        self.open(job_id).say(text)
+        self.open(job_id).write_message(text)
         self.end(job_id)
 
     def remove(self, job_id: str) -> None:
         """Delete a job's log."""
         self.end(job_id)
-        shutil.rmtree(self.folder(job_id), ignore_errors=True)
+        shutil.rmtree(self.directory(job_id), ignore_errors=True)
 
-    def names(self) -> list[str]:
+    def job_ids(self) -> list[str]:
         """Return the IDs of the jobs that have a log."""
         return sorted(path.name for path in self.root.iterdir() if path.is_dir())
 
     def close(self) -> None:
         """Close all files without ending the logs, so that the next hostd can continue them."""
-        for found in self._open.values():
-            found.close()
+        for job_log in self._open.values():
+            job_log.close()
         self._open.clear()
 
-    def start(
+    def start_position(
         self, job_id: str, *, since: int = 0, at: float = 0.0, lines: int | None = None, stream: int | None = None
     ) -> int:
         """Return the position at which to start reading. The latest of the given bounds applies.
@@ -83,26 +83,34 @@ class Logs:
             lines: The number of lines from the end, or `None` for all.
             stream: Count only this stream's lines.
         """
-        folder = self.folder(job_id)
+        directory = self.directory(job_id)
         if at > 0:
-            since = max(since, start_at_time(folder, at))
+            since = max(since, start_at_time(directory, at))
         if lines is not None:
-            since = max(since, start_of_tail(folder, lines, stream))
+            since = max(since, start_of_tail(directory, lines, stream))
         return since
 
-    def reader(self, job_id: str, labels: Mapping[str, str], *, since: int = 0, at: float = 0.0,
-               lines: int | None = None, stream: int | None = None) -> Reader:
+    def reader(
+        self,
+        job_id: str,
+        labels: Mapping[str, str],
+        *,
+        since: int = 0,
+        at: float = 0.0,
+        lines: int | None = None,
+        stream: int | None = None,
+    ) -> LogReader:
         """Return a line reader that starts at `start_position`."""
-        begin = self.start(job_id, since=since, at=at, lines=lines, stream=stream)
-        return Reader(self.folder(job_id), job_id, labels, since=begin)
+        position = self.start_position(job_id, since=since, at=at, lines=lines, stream=stream)
+        return LogReader(self.directory(job_id), job_id, labels, since=position)
 
     async def follow(self, job_id: str, read: Callable[[], T]) -> AsyncIterator[T]:
         """Yield the non-empty results of `read`, waiting for new output between them, until the log ends."""
         while True:
             current = self._open.get(job_id)
             changed = None if current is None else current.changed
-            while found := read():
-                yield found
+            while batch := read():
+                yield batch
                 await asyncio.sleep(0)  # A job that writes faster than we read must not starve the event loop.
             if current is None or changed is None or current.is_ended:
                 return

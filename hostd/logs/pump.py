@@ -24,23 +24,23 @@ from hostd.logs.writer import JobLog
 from hostd.runtime.spawner.messages import Spawned
 
 _READ_BYTES = 256 * 1024
-_LISTENER_BYTES_MAX = 4 * 1024 * 1024
+_SUBSCRIBER_BYTES_MAX = 4 * 1024 * 1024
 _PIPE_BYTES = 256 * 1024
 """How much a job can write while hostd is down, such as during an update. Larger reads are also cheaper."""
 _TTY_END_OF_FILE = b"\x04"
 
 
-class Listener:
+class OutputSubscriber:
     """The queue of output for one attached client. Iterating yields (stream, data)."""
 
     def __init__(self, output: Output) -> None:
         self._output = output
         self._queue: asyncio.Queue[tuple[int, bytes] | None] = asyncio.Queue()
-        self.bytes_waiting = 0
+        self.queued_bytes = 0
 
     def put(self, stream: int, data: bytes) -> None:
         """Queue output from a stream. Empty `data` marks the end of that stream."""
-        self.bytes_waiting += len(data)
+        self.queued_bytes += len(data)
         self._queue.put_nowait((stream, data))
 
     def end(self) -> None:
@@ -49,7 +49,7 @@ class Listener:
 
     async def __aiter__(self) -> AsyncIterator[tuple[int, bytes]]:
         while (item := await self._queue.get()) is not None:
-            self.bytes_waiting -= len(item[1])
+            self.queued_bytes -= len(item[1])
             self._output.resume()
             yield item
 
@@ -59,7 +59,7 @@ class Output:
 
     def __init__(self, fds: Spawned, job_log: JobLog | None) -> None:
         self._log = job_log
-        self._listeners: set[Listener] = set()
+        self._subscribers: set[OutputSubscriber] = set()
         self._is_paused = False
         self._may_pause = True
         self._open: dict[int, int] = {}
@@ -68,11 +68,11 @@ class Output:
         for fd, stream in ((fds.stdout_fd, STDOUT), (fds.stderr_fd, STDERR), (fds.pty_fd, STDOUT)):
             if fd >= 0:
                 # `Input` owns the terminal's descriptor, so use a duplicate.
-                own = os.dup(fd) if fd == fds.pty_fd else fd
-                os.set_blocking(own, False)
+                owned_fd = os.dup(fd) if fd == fds.pty_fd else fd
+                os.set_blocking(owned_fd, False)
                 with contextlib.suppress(OSError):  # Fails for a terminal, or over the pipe buffer quota.
-                    fcntl.fcntl(own, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
-                self._open[own] = stream
+                    fcntl.fcntl(owned_fd, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+                self._open[owned_fd] = stream
         self._loop = asyncio.get_running_loop()
         self._watch()
 
@@ -85,7 +85,7 @@ class Output:
     def _read(self, fd: int) -> None:
         stream = self._open[fd]
         try:
-            count, data = self._take(stream, fd)
+            count, data = self._consume(stream, fd)
         except BlockingIOError:
             return
         except OSError as error:
@@ -95,14 +95,14 @@ class Output:
         if not count:
             self._end(fd, stream)
             return
-        if self._listeners:
-            for listener in self._listeners:
-                listener.put(stream, data)
+        if self._subscribers:
+            for subscriber in self._subscribers:
+                subscriber.put(stream, data)
             self._pause_if_behind()
 
-    def _take(self, stream: int, fd: int) -> tuple[int, bytes]:
+    def _consume(self, stream: int, fd: int) -> tuple[int, bytes]:
         if self._log is not None:
-            return self._log.take(stream, fd, is_wanted=bool(self._listeners))
+            return self._log.consume(stream, fd, return_data=bool(self._subscribers))
         data = os.read(fd, _READ_BYTES)
         return len(data), data
 
@@ -112,15 +112,15 @@ class Output:
         del self._open[fd]
         if self._log is not None:
             self._log.end_stream(stream)
-        for listener in self._listeners:
-            listener.put(stream, b"")
+        for subscriber in self._subscribers:
+            subscriber.put(stream, b"")
         if not self._open:
-            for listener in self._listeners:
-                listener.end()
+            for subscriber in self._subscribers:
+                subscriber.end()
             self.finished.set()
 
     def _pause_if_behind(self) -> None:
-        if self._may_pause and any(listener.bytes_waiting > _LISTENER_BYTES_MAX for listener in self._listeners):
+        if self._may_pause and any(subscriber.queued_bytes > _SUBSCRIBER_BYTES_MAX for subscriber in self._subscribers):
             self._is_paused = True
             for fd in self._open:
                 self._loop.remove_reader(fd)
@@ -130,7 +130,7 @@ class Output:
         if not self._is_paused:
             return
         if not self._may_pause or all(
-            listener.bytes_waiting <= _LISTENER_BYTES_MAX // 2 for listener in self._listeners
+            subscriber.queued_bytes <= _SUBSCRIBER_BYTES_MAX // 2 for subscriber in self._subscribers
         ):
             self._is_paused = False
             for fd in self._open:
@@ -147,16 +147,16 @@ class Output:
         self.resume()
 
     @contextmanager
-    def listen(self) -> Iterator[Listener]:
+    def subscribe(self) -> Iterator[OutputSubscriber]:
         """Subscribe to all further output for the duration of the context."""
-        listener = Listener(self)
+        subscriber = OutputSubscriber(self)
         if self.finished.is_set():
-            listener.end()
-        self._listeners.add(listener)
+            subscriber.end()
+        self._subscribers.add(subscriber)
         try:
-            yield listener
+            yield subscriber
         finally:
-            self._listeners.discard(listener)
+            self._subscribers.discard(subscriber)
             self.resume()
 
     def close(self) -> None:
@@ -165,8 +165,8 @@ class Output:
             self._loop.remove_reader(fd)
             os.close(fd)
         self._open.clear()
-        for listener in self._listeners:
-            listener.end()
+        for subscriber in self._subscribers:
+            subscriber.end()
         self.finished.set()
 
 
@@ -176,7 +176,7 @@ class Input:
     def __init__(self, fds: Spawned) -> None:
         self._has_tty = fds.pty_fd >= 0
         self._fd = fds.pty_fd if self._has_tty else fds.stdin_fd
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         if self._fd >= 0:
             os.set_blocking(self._fd, False)
 
@@ -193,7 +193,7 @@ class Input:
 
         Raises `JobNotRunning` if the job has no stdin or `end` has closed it.
         """
-        async with self._turn:
+        async with self._lock:
             rest = memoryview(data)
             while rest:
                 if self._fd < 0:
@@ -212,11 +212,11 @@ class Input:
         ready: asyncio.Future[None] = loop.create_future()
         fd = self._fd
 
-        def go_on() -> None:
+        def wake() -> None:
             if not ready.done():
                 ready.set_result(None)
 
-        loop.add_writer(fd, go_on)
+        loop.add_writer(fd, wake)
         try:
             await ready
         finally:
@@ -228,7 +228,7 @@ class Input:
             with contextlib.suppress(Conflict):
                 await self.write(_TTY_END_OF_FILE)
             return False
-        async with self._turn:
+        async with self._lock:
             was_open = self._fd >= 0
             self.close()
         return was_open

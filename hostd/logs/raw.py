@@ -19,99 +19,103 @@ from pathlib import Path
 
 from discovery.wire.errors import Internal
 from discovery.wire.http.filepart import FilePart
-from hostd.logs.lines import Piece
-from hostd.logs.reader import Cursor, Stretch, begun
-from hostd.logs.segments import CLOSED, GONE, MIDLINE, NEWLINE, OUTPUT, PASSED
+from hostd.logs.lines import LogFragment
+from hostd.logs.reader import Cursor, FileRange, unfinished_lines
+from hostd.logs.segments import CLOSED, DROPPED, MIDLINE, NEWLINE, OUTPUT, SKIPPED
 
-_HEAD = struct.Struct(">BBxxIQQ")
-_TAIL = struct.Struct(">I")
+_HEADER = struct.Struct(">BBxxIQQ")
+_TRAILER = struct.Struct(">I")
 _START = struct.Struct(">Q")
-_WORDS = (GONE, PASSED, MIDLINE)
-_SENT_LEAST_BYTES, _SENT_MOST_BYTES = 64 * 1024, 512 * 1024
+_MARKERS = (DROPPED, SKIPPED, MIDLINE)
+_SENDFILE_MIN_BYTES, _SENDFILE_MAX_BYTES = 64 * 1024, 512 * 1024
 """Shorter fragments are cheaper to copy than to send from the file. Longer ones are split."""
 _BLOCK_BYTES = 32 * 1024
 """Small enough that malloc does not map and unmap each buffer (see `config.LEAN_MALLOC`)."""
 
 
-def _head(piece: Piece, length: int) -> bytes:
-    return _HEAD.pack(piece.kind, piece.stream, length, piece.end, round(piece.at * 1e6))
+def _header(fragment: LogFragment, length: int) -> bytes:
+    return _HEADER.pack(fragment.kind, fragment.stream, length, fragment.end, round(fragment.at * 1e6))
 
 
-def encode(piece: Piece) -> bytes:
+def encode(fragment: LogFragment) -> bytes:
     """Encode a fragment as a frame."""
-    data = _START.pack(piece.start) if piece.kind in _WORDS else piece.data
-    return _head(piece, len(data)) + data + _TAIL.pack(len(data))
+    data = _START.pack(fragment.start) if fragment.kind in _MARKERS else fragment.data
+    return _header(fragment, len(data)) + data + _TRAILER.pack(len(data))
 
 
-KEEP_ALIVE = encode(Piece(0, CLOSED, 0.0, 0, 0, b""))
+KEEP_ALIVE = encode(LogFragment(0, CLOSED, 0.0, 0, 0, b""))
 
 
-class Pieces:
+class FrameReader:
     """Reads a log as frames, starting at position `since`. `stream` selects one stream."""
 
-    def __init__(self, folder: Path, since: int, *, stream: int | None = None) -> None:
-        self._cursor = Cursor(folder, since)
+    def __init__(self, directory: Path, since: int, *, stream: int | None = None) -> None:
+        self._cursor = Cursor(directory, since)
         self._stream = stream
-        self._begin: Iterator[Piece] = begun(folder, since)
+        self._preamble: Iterator[LogFragment] = unfinished_lines(directory, since)
 
     def read(self) -> bytes | FilePart:
         """Return the next frames, or empty bytes at the current end of the log."""
-        if found := b"".join(map(encode, filter(self._is_wanted, self._begin))):
-            return found
+        if frames := b"".join(map(encode, filter(self._is_selected, self._preamble))):
+            return frames
         while True:
-            while (stretch := self._cursor.stretch(_SENT_LEAST_BYTES, _SENT_MOST_BYTES)) is not None:
-                if self._is_wanted(stretch.piece):
-                    return self._sent(stretch)
-            if not (pieces := self._cursor.read(size=_BLOCK_BYTES)):
+            while (file_range := self._cursor.next_range(_SENDFILE_MIN_BYTES, _SENDFILE_MAX_BYTES)) is not None:
+                if self._is_selected(file_range.fragment):
+                    return self._file_part(file_range)
+            if not (fragments := self._cursor.read(size=_BLOCK_BYTES)):
                 return b""
-            if found := b"".join(map(encode, filter(self._is_wanted, pieces))):
-                return found
+            if frames := b"".join(map(encode, filter(self._is_selected, fragments))):
+                return frames
 
-    def _is_wanted(self, piece: Piece) -> bool:
-        return self._stream is None or piece.stream == self._stream or piece.kind in _WORDS
+    def _is_selected(self, fragment: LogFragment) -> bool:
+        return self._stream is None or fragment.stream == self._stream or fragment.kind in _MARKERS
 
-    def _sent(self, stretch: Stretch) -> FilePart:
-        def end(sent: int) -> bytes:
-            if sent < stretch.size:  # The file was truncated. Rewind, so that the cursor reports the gap.
-                self._cursor.position = stretch.piece.start + sent
-            return bytes(stretch.size - sent) + _TAIL.pack(sent)
+    def _file_part(self, file_range: FileRange) -> FilePart:
+        def trailer(sent: int) -> bytes:
+            if sent < file_range.size:  # The file was truncated. Rewind, so that the cursor reports the gap.
+                self._cursor.position = file_range.fragment.start + sent
+            return bytes(file_range.size - sent) + _TRAILER.pack(sent)
 
-        size = stretch.size
-        return FilePart(_head(stretch.piece, size), stretch.file, stretch.offset, size, _TAIL.size, end)
+        size = file_range.size
+        return FilePart(
+            _header(file_range.fragment, size), file_range.file, file_range.offset, size, _TRAILER.size, trailer
+        )
 
     def close(self) -> None:
         """Close the open segment, if any."""
         self._cursor.close()
 
 
-def decode(parts: Iterable[bytes]) -> Iterator[Piece]:
+def decode(parts: Iterable[bytes]) -> Iterator[LogFragment]:
     """Decode a byte stream into fragments, including keepalives.
 
     Raises `Internal` if the stream ends in the middle of a frame.
     """
     pending = bytearray()
-    wanted = _HEAD.size
+    needed_bytes = _HEADER.size
     for part in parts:
         pending += part
-        if len(pending) < wanted:
+        if len(pending) < needed_bytes:
             continue
         start = 0
-        while len(pending) - start >= (wanted := _HEAD.size):
-            kind, stream, length, end, at_us = _HEAD.unpack_from(pending, start)
-            wanted += length + _TAIL.size
-            if len(pending) - start < wanted:
+        while len(pending) - start >= (needed_bytes := _HEADER.size):
+            kind, stream, length, end, at_us = _HEADER.unpack_from(pending, start)
+            needed_bytes += length + _TRAILER.size
+            if len(pending) - start < needed_bytes:
                 break
-            begin = start + _HEAD.size
-            (valid,) = _TAIL.unpack_from(pending, begin + length)
-            yield _piece(kind, stream, end - length + valid, at_us, bytes(pending[begin : begin + valid]))
-            start += wanted
+            payload_start = start + _HEADER.size
+            (valid,) = _TRAILER.unpack_from(pending, payload_start + length)
+            yield _decode_fragment(
+                kind, stream, end - length + valid, at_us, bytes(pending[payload_start : payload_start + valid])
+            )
+            start += needed_bytes
         del pending[:start]
     if pending:
         raise Internal("the log stream ended in the middle of a frame", hint="try again")
 
 
-def _piece(kind: int, stream: int, end: int, at_us: int, data: bytes) -> Piece:
-    if kind in _WORDS:
-        return Piece(stream, kind, at_us / 1e6, _START.unpack(data)[0], end, b"")
+def _decode_fragment(kind: int, stream: int, end: int, at_us: int, data: bytes) -> LogFragment:
+    if kind in _MARKERS:
+        return LogFragment(stream, kind, at_us / 1e6, _START.unpack(data)[0], end, b"")
     start = end - len(data) if kind in (OUTPUT, NEWLINE) else end
-    return Piece(stream, kind, at_us / 1e6, start, end, data)
+    return LogFragment(stream, kind, at_us / 1e6, start, end, data)

@@ -18,17 +18,28 @@ from pathlib import Path
 from typing import NamedTuple
 
 from discovery.wire import clock
-from hostd.logs.lines import LINE_BYTES_MAX, Block, Joiner, Piece
-from hostd.logs.segments import CARRIED, GONE, MIDLINE, OUTPUT, PASSED, READ_BYTES, Chunk, Record, Segment, segments
+from hostd.logs.lines import LINE_BYTES_MAX, Block, LineAssembler, LogFragment
+from hostd.logs.segments import (
+    CARRIED,
+    DROPPED,
+    MIDLINE,
+    OUTPUT,
+    READ_BYTES,
+    SKIPPED,
+    DataChunk,
+    IndexRecord,
+    Segment,
+    segments,
+)
 from hostd.types import LogLine
 
-_FOREVER = 2**62
+_END_OF_LOG = 2**62
 
 
-class Stretch(NamedTuple):
+class FileRange(NamedTuple):
     """An unread fragment: `size` bytes at `offset` in `file`. The file stays open until the cursor advances."""
 
-    piece: Piece
+    fragment: LogFragment
     file: FileIO
     offset: int
     size: int
@@ -37,13 +48,13 @@ class Stretch(NamedTuple):
 class Cursor:
     """Iterates over a log's fragments, across segments."""
 
-    def __init__(self, folder: Path, position: int = 0) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, position: int = 0) -> None:
+        self._directory = directory
         self.position = position
         self._segment: Segment | None = None
         self._number = 0  # an index record at or before `position`
-        self._done = -1  # the first position of the most recently opened segment
-        self._resting = -1  # the first position of the segment to reopen
+        self._last_opened = -1  # the first position of the most recently opened segment
+        self._resume_segment = -1  # the first position of the segment to reopen
 
     def close(self) -> None:
         """Close the open segment, if any."""
@@ -51,44 +62,44 @@ class Cursor:
             self._segment.close()
             self._segment = None
 
-    def stretch(self, least: int, most: int) -> Stretch | None:
+    def next_range(self, min_bytes: int, max_bytes: int) -> FileRange | None:
         """Return the next fragment unread, or `None` if it is shorter than `min_bytes`. Use `read` in that case.
 
         If rotation truncates the file before the caller has read it, the caller must set `position` back to the first
         missing byte.
         """
         segment, start = self._segment, self.position
-        if segment is None or segment.end - start < least:
+        if segment is None or segment.end - start < min_bytes:
             return None
-        number, (begin, end, record) = next(segment.chunks(start, min(segment.end, start + most), self._number))
-        if begin != start or end - begin < least:
+        number, (begin, end, record) = next(segment.chunks(start, min(segment.end, start + max_bytes), self._number))
+        if begin != start or end - begin < min_bytes:
             return None
         self.position, self._number = end, number
-        piece = Piece(record.stream, record.kind, record.at_us / 1e6, begin, end, b"")
-        return Stretch(piece, segment.data_file(), begin - segment.first, end - begin)
+        fragment = LogFragment(record.stream, record.kind, record.at_us / 1e6, begin, end, b"")
+        return FileRange(fragment, segment.data_file(), begin - segment.first, end - begin)
 
-    def read(self, until: int = _FOREVER, size: int = READ_BYTES) -> list[Piece]:
+    def read(self, until: int = _END_OF_LOG, size: int = READ_BYTES) -> list[LogFragment]:
         """Return fragments with up to `size` bytes, or none at the end of the log or at position `until`.
 
         The files are closed at the end of the log, because a node may have thousands of idle followers.
         """
-        found: list[Piece] = []
-        while not found and self.position < until:
-            if self._segment is None and not self._open_next(found):
+        fragments: list[LogFragment] = []
+        while not fragments and self.position < until:
+            if self._segment is None and not self._open_next(fragments):
                 break
             assert self._segment is not None
             stop = min(self._segment.end, self.position + size, until)
             if stop > self.position:
-                found += self._pieces(self._segment, stop)
+                fragments += self._read_fragments(self._segment, stop)
             elif self._has_next(self._segment):
                 self.close()
             else:
-                self._resting = self._segment.first
+                self._resume_segment = self._segment.first
                 self.close()
                 break
-        return found
+        return fragments
 
-    def _pieces(self, segment: Segment, stop: int) -> Iterator[Piece]:
+    def _read_fragments(self, segment: Segment, stop: int) -> Iterator[LogFragment]:
         start = self.position
         chunks = list(segment.chunks(start, stop, self._number))
         data = segment.read(start, stop)
@@ -97,49 +108,51 @@ class Cursor:
         self.position = stop
         for number, (begin, end, record) in chunks:
             text = data if end - begin == len(data) else data[begin - start : end - start]
-            yield Piece(record.stream, record.kind, record.at_us / 1e6, begin, end, text)
+            yield LogFragment(record.stream, record.kind, record.at_us / 1e6, begin, end, text)
             self._number = number
 
     def _has_next(self, segment: Segment) -> bool:
-        has_more = any(first > segment.first for first in segments(self._folder))
+        has_more = any(first > segment.first for first in segments(self._directory))
         return has_more and not segment.first <= self.position < segment.end
 
-    def _open_next(self, found: list[Piece]) -> bool:
-        if self._resting >= 0:
-            resting, self._resting = self._resting, -1
+    def _open_next(self, fragments: list[LogFragment]) -> bool:
+        if self._resume_segment >= 0:
+            resume_segment, self._resume_segment = self._resume_segment, -1
             with contextlib.suppress(FileNotFoundError):  # dropped while it was closed
-                self._segment = Segment.open(self._folder, resting)
+                self._segment = Segment.open(self._directory, resume_segment)
                 return True
         while True:
-            later = [first for first in segments(self._folder) if first > self._done]
+            later = [first for first in segments(self._directory) if first > self._last_opened]
             if not later:
                 return False
             chosen = max((first for first in later if first <= self.position), default=later[0])
             try:
-                self._segment = Segment.open(self._folder, chosen)
+                self._segment = Segment.open(self._directory, chosen)
             except FileNotFoundError:  # dropped between listing and opening
                 continue
             break
-        self._done = chosen
+        self._last_opened = chosen
         if chosen > self.position:
             now = clock.now_s()
-            found.append(Piece(0, GONE, now, self.position, chosen, b""))
-            found += [Piece(stream, MIDLINE, now, chosen, chosen, b"") for stream in sorted(self._segment.midline())]
+            fragments.append(LogFragment(0, DROPPED, now, self.position, chosen, b""))
+            fragments += [
+                LogFragment(stream, MIDLINE, now, chosen, chosen, b"") for stream in sorted(self._segment.midline())
+            ]
             self.position = chosen
         self._number = self._segment.find(self.position)
         return True
 
 
-class Reader:
+class LogReader:
     """Reads a job's log as lines, starting at position `since`."""
 
-    def __init__(self, folder: Path, job_id: str, labels: Mapping[str, str], *, since: int = 0) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, job_id: str, labels: Mapping[str, str], *, since: int = 0) -> None:
+        self.directory = directory
         self.job_id = job_id
         self.labels = dict(labels)
-        self._cursor = Cursor(folder, since)
+        self._cursor = Cursor(directory, since)
         self._since = since
-        self._joiner: Joiner | None = None
+        self._assembler: LineAssembler | None = None
 
     def close(self) -> None:
         """Close the open segment, if any."""
@@ -147,15 +160,15 @@ class Reader:
 
     def blocks(self) -> list[Block]:
         """Return the next lines as blocks, or an empty list at the current end of the log."""
-        found: list[Block] = []
-        if self._joiner is None:
-            self._joiner = Joiner()
-            for piece in begun(self.folder, self._since):
-                found += self._joiner.take(piece)
-        while not found and (pieces := self._cursor.read()):
-            for piece in pieces:
-                found += self._joiner.take(piece)
-        return found
+        blocks: list[Block] = []
+        if self._assembler is None:
+            self._assembler = LineAssembler()
+            for fragment in unfinished_lines(self.directory, self._since):
+                blocks += self._assembler.feed(fragment)
+        while not blocks and (fragments := self._cursor.read()):
+            for fragment in fragments:
+                blocks += self._assembler.feed(fragment)
+        return blocks
 
     def read(self) -> list[LogLine]:
         """Return the next lines, or an empty list at the current end of the log."""
@@ -184,52 +197,54 @@ class Reader:
             )
 
 
-def begun(folder: Path, position: int) -> Iterator[Piece]:
+def unfinished_lines(directory: Path, position: int) -> Iterator[LogFragment]:
     """Yield a `CARRIED` or `SKIPPED` fragment for each stream that is in the middle of a line at `position`."""
     for stream in (0, 1, 2):
-        texts, has_begin = _unfinished(folder, position, stream)
+        texts, has_start = _unfinished_line(directory, position, stream)
         size = sum(map(len, texts))
-        if not has_begin and size <= LINE_BYTES_MAX:
-            yield Piece(stream, PASSED, 0.0, position - size, position, b"")
+        if not has_start and size <= LINE_BYTES_MAX:
+            yield LogFragment(stream, SKIPPED, 0.0, position - size, position, b"")
             continue
-        size -= 0 if has_begin else LINE_BYTES_MAX
+        size -= 0 if has_start else LINE_BYTES_MAX
         if size:
             text = b"".join(texts)
-            yield Piece(stream, CARRIED, 0.0, position, position, text[len(text) - ((size - 1) % LINE_BYTES_MAX + 1) :])
+            yield LogFragment(
+                stream, CARRIED, 0.0, position, position, text[len(text) - ((size - 1) % LINE_BYTES_MAX + 1) :]
+            )
 
 
-def _older(folder: Path, position: int) -> Iterator[Segment]:
+def _segments_before(directory: Path, position: int) -> Iterator[Segment]:
     """Yield the segments that start before `position`, newest first. Each is closed when the next is requested."""
-    for first in reversed(segments(folder)):
+    for first in reversed(segments(directory)):
         if first < position:
             try:
-                segment = Segment.open(folder, first)
+                segment = Segment.open(directory, first)
             except FileNotFoundError:  # It was dropped, and so were all older ones.
                 return
             with contextlib.closing(segment):
                 yield segment
 
 
-def _unfinished(folder: Path, position: int, stream: int) -> tuple[list[bytes], bool]:
+def _unfinished_line(directory: Path, position: int, stream: int) -> tuple[list[bytes], bool]:
     """Return the parts of a stream's unfinished line before `position`, and whether they include its start."""
     texts: list[bytes] = []
-    has_begin = True
-    for segment in _older(folder, position):
-        for chunk in segment.chunks_back(min(position, segment.end)):
+    has_start = True
+    for segment in _segments_before(directory, position):
+        for chunk in segment.chunks_reversed(min(position, segment.end)):
             if chunk.record.stream != stream:
                 continue
-            for block in _blocks_back(segment, chunk):
+            for block in _blocks_reversed(segment, chunk):
                 newline = block.rfind(b"\n")
                 texts.append(block[newline + 1 :])
                 if newline >= 0:
                     return texts[::-1], True
-        has_begin = stream not in segment.midline()
-        if has_begin:
+        has_start = stream not in segment.midline()
+        if has_start:
             break
-    return texts[::-1], has_begin
+    return texts[::-1], has_start
 
 
-def _blocks_back(segment: Segment, chunk: Chunk) -> Iterator[bytes]:
+def _blocks_reversed(segment: Segment, chunk: DataChunk) -> Iterator[bytes]:
     end = chunk.end
     while end > chunk.start:
         begin = max(chunk.start, end - READ_BYTES)
@@ -237,20 +252,20 @@ def _blocks_back(segment: Segment, chunk: Chunk) -> Iterator[bytes]:
         end = begin
 
 
-def start_of_tail(folder: Path, lines: int, stream: int | None = None) -> int:
+def start_of_tail(directory: Path, lines: int, stream: int | None = None) -> int:
     """Return the position where the last `lines` lines start, or 0 if there are no more than that.
 
     With `stream`, only that stream's lines are counted.
     """
     missing = lines + 1
-    for segment in _older(folder, _FOREVER):
+    for segment in _segments_before(directory, _END_OF_LOG):
         end = segment.end
-        everything = Chunk(segment.first, end, Record(0, segment.first, 0, OUTPUT, 0))
-        for chunk in [everything] if stream is None else segment.chunks_back(end):
+        everything = DataChunk(segment.first, end, IndexRecord(0, segment.first, 0, OUTPUT, 0))
+        for chunk in [everything] if stream is None else segment.chunks_reversed(end):
             if stream is not None and chunk.record.stream != stream:
                 continue
             position = chunk.end
-            for block in _blocks_back(segment, chunk):
+            for block in _blocks_reversed(segment, chunk):
                 count = block.count(b"\n")
                 if count >= missing:
                     return position - len(block) + _newline_from_end(block, missing) + 1
@@ -260,32 +275,32 @@ def start_of_tail(folder: Path, lines: int, stream: int | None = None) -> int:
 
 
 def _newline_from_end(block: bytes, count: int) -> int:
-    found = len(block)
+    offset = len(block)
     for _ in range(count):
-        found = block.rfind(b"\n", 0, found)
-    return found
+        offset = block.rfind(b"\n", 0, offset)
+    return offset
 
 
-def start_at_time(folder: Path, at: float) -> int:
+def start_at_time(directory: Path, at: float) -> int:
     """Return the position of the first byte logged at or after `at` (seconds since the epoch), or the log's end."""
     at_us, end = int(at * 1_000_000), 0
-    for first in segments(folder):
+    for first in segments(directory):
         try:
-            segment = Segment.open(folder, first)
+            segment = Segment.open(directory, first)
         except FileNotFoundError:
             continue
         with contextlib.closing(segment):
-            for record in segment.record(segment.find(0, at_us=at_us), 2):
+            for record in segment.read_records(segment.find(0, at_us=at_us), 2):
                 if record.at_us >= at_us:
                     return record.position
             end = segment.end
     return end
 
 
-def raw_chunks(folder: Path, until: int) -> Iterator[tuple[int, bytes]]:
+def raw_chunks(directory: Path, until: int) -> Iterator[tuple[int, bytes]]:
     """Yield the unmodified output as (stream, bytes), up to but not including position `until`."""
-    with contextlib.closing(Cursor(folder)) as cursor:
-        while pieces := cursor.read(until):
-            for piece in pieces:
-                if piece.kind == OUTPUT:
-                    yield piece.stream, piece.data
+    with contextlib.closing(Cursor(directory)) as cursor:
+        while fragments := cursor.read(until):
+            for fragment in fragments:
+                if fragment.kind == OUTPUT:
+                    yield fragment.stream, fragment.data

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import NamedTuple
 from zlib import crc32
 
-OUTPUT, NEWLINE, MIDLINE, CLOSED, GONE, CARRIED, PASSED = range(7)
+OUTPUT, NEWLINE, MIDLINE, CLOSED, DROPPED, CARRIED, SKIPPED = range(7)
 """The kinds of index records and fragments.
 
 Stored on disk:
@@ -39,13 +39,13 @@ Produced by readers:
 
 RECORD_BYTES = 24
 READ_BYTES = 256 * 1024
-_BODY = struct.Struct("<QQBBH")
-_WHOLE = struct.Struct("<QQBBHI")
-_RECORDS_A_READ, _RECORDS_AT_FIRST = 1024, 64
+_RECORD_BODY = struct.Struct("<QQBBH")
+_RECORD = struct.Struct("<QQBBHI")
+_RECORDS_PER_READ, _RECORDS_FIRST_READ = 1024, 64
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
-class Record(NamedTuple):
+class IndexRecord(NamedTuple):
     """One entry of a segment's index."""
 
     at_us: int
@@ -56,53 +56,53 @@ class Record(NamedTuple):
 
     def pack(self) -> bytes:
         """Encode the record with its checksum."""
-        body = _BODY.pack(*self)
+        body = _RECORD_BODY.pack(*self)
         return body + crc32(body).to_bytes(4, "little")
 
 
-class Chunk(NamedTuple):
+class DataChunk(NamedTuple):
     """A range of log positions that one index record describes."""
 
     start: int
     end: int
-    record: Record
+    record: IndexRecord
 
 
 @functools.cache
-def this_boot() -> int:
+def boot_hash() -> int:
     """Return a 16-bit hash of the kernel's boot ID, used to detect reboots."""
     return crc32(_BOOT_ID.read_bytes()) & 0xFFFF
 
 
-def _numbered(block: bytes) -> Iterator[tuple[int, Record]]:
+def _decode_records(block: bytes) -> Iterator[tuple[int, IndexRecord]]:
     """Yield (number within the block, record) for a block of an index, skipping torn records."""
     whole = block[: len(block) // RECORD_BYTES * RECORD_BYTES]
-    for offset, (*fields, checksum) in enumerate(_WHOLE.iter_unpack(whole)):
+    for offset, (*fields, checksum) in enumerate(_RECORD.iter_unpack(whole)):
         start = offset * RECORD_BYTES
-        if crc32(block[start : start + _BODY.size]) == checksum:
-            yield offset, Record(*fields)
+        if crc32(block[start : start + _RECORD_BODY.size]) == checksum:
+            yield offset, IndexRecord(*fields)
 
 
-def path_of(folder: Path, first: int, kind: str) -> Path:
+def path_of(directory: Path, first: int, kind: str) -> Path:
     """Return the path of a segment's file. `kind` is `data` or `index`."""
-    return folder / f"{first:020d}.{kind}"
+    return directory / f"{first:020d}.{kind}"
 
 
-def segments(folder: Path) -> list[int]:
+def segments(directory: Path) -> list[int]:
     """Return the first positions of the segments, oldest first."""
     try:
-        names = os.listdir(folder)  # noqa: PTH208 - hot path: runs after each write to a followed log
+        names = os.listdir(directory)  # noqa: PTH208 - hot path: runs after each write to a followed log
     except (FileNotFoundError, NotADirectoryError):
         return []
     return sorted(int(name[:-5]) for name in names if name.endswith(".data") and name[:-5].isdigit())
 
 
-def drop(folder: Path, first: int) -> None:
+def drop(directory: Path, first: int) -> None:
     """Remove a segment. It is truncated first, which frees its space even while a reader has it open."""
-    data = path_of(folder, first, "data")
+    data = path_of(directory, first, "data")
     with contextlib.suppress(FileNotFoundError):
         os.truncate(data, 0)
-    for path in (data, path_of(folder, first, "index")):
+    for path in (data, path_of(directory, first, "index")):
         path.unlink(missing_ok=True)
 
 
@@ -115,11 +115,11 @@ class Segment:
         self._index_fd = index_fd
 
     @classmethod
-    def open(cls, folder: Path, first: int) -> Segment:
+    def open(cls, directory: Path, first: int) -> Segment:
         """Open the segment that starts at position `first`. Raises `FileNotFoundError` if it was dropped."""
-        data_fd = os.open(path_of(folder, first, "data"), os.O_RDONLY | os.O_CLOEXEC)
+        data_fd = os.open(path_of(directory, first, "data"), os.O_RDONLY | os.O_CLOEXEC)
         try:
-            return cls(first, data_fd, os.open(path_of(folder, first, "index"), os.O_RDONLY | os.O_CLOEXEC))
+            return cls(first, data_fd, os.open(path_of(directory, first, "index"), os.O_RDONLY | os.O_CLOEXEC))
         except OSError:
             os.close(data_fd)
             raise
@@ -135,14 +135,14 @@ class Segment:
         return self.first + os.fstat(self._data_fd).st_size
 
     @property
-    def records(self) -> int:
+    def record_count(self) -> int:
         """The number of records in the index."""
         return os.fstat(self._index_fd).st_size // RECORD_BYTES
 
-    def record(self, number: int, count: int = 1) -> list[Record]:
+    def read_records(self, number: int, count: int = 1) -> list[IndexRecord]:
         """Return up to `count` records, starting at record `number`."""
         block = os.pread(self._index_fd, count * RECORD_BYTES, number * RECORD_BYTES)
-        return [record for _, record in _numbered(block)]
+        return [record for _, record in _decode_records(block)]
 
     def data_file(self) -> FileIO:
         """Return the data file for use with sendfile. It is valid until the segment is closed."""
@@ -154,47 +154,47 @@ class Segment:
 
     def find(self, position: int, *, at_us: int | None = None) -> int:
         """Return the number of the last record at or before `position` (or before the time `at_us`), 0 if none is."""
-        low, high = 0, self.records
+        low, high = 0, self.record_count
         while low < high:
             middle = (low + high) // 2
-            found = self.record(middle)
-            if not found:  # A torn record stops the search. Starting from 0 is always correct.
+            records = self.read_records(middle)
+            if not records:  # A torn record stops the search. Starting from 0 is always correct.
                 return 0
-            is_before = found[0].position <= position if at_us is None else found[0].at_us < at_us
+            is_before = records[0].position <= position if at_us is None else records[0].at_us < at_us
             low, high = (middle + 1, high) if is_before else (low, middle)
         return max(low - 1, 0)
 
     def midline(self) -> set[int]:
         """Return the streams whose first bytes in this segment continue a line from an earlier one."""
-        return {each.stream for each in self.record(0, 3) if each.kind == MIDLINE}
+        return {record.stream for record in self.read_records(0, 3) if record.kind == MIDLINE}
 
-    def chunks(self, start: int, stop: int, number: int = 0) -> Iterator[tuple[int, Chunk]]:
+    def chunks(self, start: int, stop: int, number: int = 0) -> Iterator[tuple[int, DataChunk]]:
         """Yield (record number, chunk) between two positions. Record `number` must not be after `start`."""
-        before: tuple[int, Record] | None = None
-        count = _RECORDS_AT_FIRST
+        previous: tuple[int, IndexRecord] | None = None
+        count = _RECORDS_FIRST_READ
         while block := os.pread(self._index_fd, count * RECORD_BYTES, number * RECORD_BYTES):
             whole = len(block) // RECORD_BYTES
-            for offset, each in _numbered(block):
-                if before is not None:
-                    begin, end = max(before[1].position, start), min(each.position, stop)
+            for offset, record in _decode_records(block):
+                if previous is not None:
+                    begin, end = max(previous[1].position, start), min(record.position, stop)
                     if end > begin:
-                        yield before[0], Chunk(begin, end, before[1])
-                if each.position >= stop:
+                        yield previous[0], DataChunk(begin, end, previous[1])
+                if record.position >= stop:
                     return
-                before = number + offset, each
+                previous = number + offset, record
             if whole < count:
                 break
-            number, count = number + whole, _RECORDS_A_READ
-        if before is not None and stop > (begin := max(before[1].position, start)):
-            yield before[0], Chunk(begin, stop, before[1])
+            number, count = number + whole, _RECORDS_PER_READ
+        if previous is not None and stop > (begin := max(previous[1].position, start)):
+            yield previous[0], DataChunk(begin, stop, previous[1])
 
-    def chunks_back(self, stop: int) -> Iterator[Chunk]:
+    def chunks_reversed(self, stop: int) -> Iterator[DataChunk]:
         """Yield the chunks before position `stop`, newest first."""
-        number = self.records
+        number = self.record_count
         while number > 0:
-            count = min(number, _RECORDS_A_READ)
+            count = min(number, _RECORDS_PER_READ)
             number -= count
-            for each in reversed(self.record(number, count)):
-                if each.position < stop:
-                    yield Chunk(each.position, stop, each)
-                    stop = each.position
+            for record in reversed(self.read_records(number, count)):
+                if record.position < stop:
+                    yield DataChunk(record.position, stop, record)
+                    stop = record.position

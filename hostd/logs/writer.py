@@ -26,17 +26,17 @@ from hostd.logs.segments import (
     OUTPUT,
     READ_BYTES,
     RECORD_BYTES,
-    Record,
+    IndexRecord,
     Segment,
+    boot_hash,
     drop,
     path_of,
     segments,
-    this_boot,
 )
 
 log = logging.getLogger(__name__)
 
-SEGMENTS_KEPT = 2
+SEGMENTS_MAX = 2
 SEGMENT_BYTES = 16 * 1024 * 1024
 CHUNK_BYTES = 1024 * 1024
 """The most bytes moved per call. This blocks the event loop for about half a millisecond."""
@@ -45,16 +45,16 @@ _SAME_CHUNK_US = 1000
 """Output within this interval of the last record, on the same stream, shares that record."""
 _FLOOD_S = 10.0
 """A segment that fills this quickly indicates a flood. It is reported once per `_FLOOD_REPORT_INTERVAL_S`."""
-_FLOOD_SAID_S = 60.0
-_OPEN = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
-_NO_RECORD = Record(0, -1, -1, CLOSED, 0)
+_FLOOD_REPORT_INTERVAL_S = 60.0
+_OPEN_FLAGS = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
+_NO_RECORD = IndexRecord(0, -1, -1, CLOSED, 0)
 
 
 class JobLog:
     """The log of one job, open for writing. Its files are created on the first write."""
 
-    def __init__(self, folder: Path, *, segment_bytes: int = SEGMENT_BYTES) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, *, segment_bytes: int = SEGMENT_BYTES) -> None:
+        self.directory = directory
         self.segment_bytes = segment_bytes
         self.is_ended = False
         self._changed: asyncio.Event | None = None
@@ -64,20 +64,20 @@ class JobLog:
         self._last = _NO_RECORD
         self._ends: dict[int, int] = {}  # the end of each stream's last chunk in this segment
         self._midline: set[int] = set()  # streams that entered this segment in the middle of a line
-        self._began_at = 0.0
-        self._flood_said_at = -_FLOOD_SAID_S
+        self._segment_created_at = 0.0
+        self._flood_reported_at = -_FLOOD_REPORT_INTERVAL_S
         self._lost_bytes = 0
-        self._lost_why = ""
+        self._lost_reason = ""
         self._has_splice = True
-        if segments(folder):
+        if segments(directory):
             try:
                 self._open()
             except OSError as error:  # On a full disk the job still runs, and each write retries.
-                self._lose(0, error)
+                self._count_lost(0, error)
 
     # Writing
 
-    def take(self, stream: int, fd: int, *, is_wanted: bool = False) -> tuple[int, bytes]:
+    def consume(self, stream: int, fd: int, *, return_data: bool = False) -> tuple[int, bytes]:
         """Move up to `CHUNK_BYTES` from a pipe into the log.
 
         Returns the number of bytes consumed, which is 0 at end of file, and with `return_data` the bytes themselves.
@@ -86,13 +86,13 @@ class JobLog:
         """
         if self.is_ended or not self._has_splice:
             return self._copy(stream, fd)
-        if self._data_fd < 0 and not self._lost_bytes and _is_over(fd):  # Create no files for a silent job.
+        if self._data_fd < 0 and not self._lost_bytes and _is_at_eof(fd):  # Create no files for a silent job.
             return 0, b""
         try:
-            room = self._begin(stream, OUTPUT, clock.now_s())
+            free_bytes = self._prepare_write(stream, OUTPUT, clock.now_s())
             offset = self._position - self._first
             flags = os.SPLICE_F_NONBLOCK | os.SPLICE_F_MOVE
-            count = os.splice(fd, self._data_fd, min(room, CHUNK_BYTES), offset_dst=offset, flags=flags)
+            count = os.splice(fd, self._data_fd, min(free_bytes, CHUNK_BYTES), offset_dst=offset, flags=flags)
         except BlockingIOError:
             raise
         except OSError as error:
@@ -100,11 +100,11 @@ class JobLog:
                 self._has_splice = False
                 return self._copy(stream, fd)
             dropped = os.read(fd, READ_BYTES)
-            self._lose(len(dropped), error)
+            self._count_lost(len(dropped), error)
             return len(dropped), dropped
         if count:
             self._advance(stream, count)
-        return count, os.pread(self._data_fd, count, offset) if is_wanted else b""
+        return count, os.pread(self._data_fd, count, offset) if return_data else b""
 
     def _copy(self, stream: int, fd: int) -> tuple[int, bytes]:
         data = os.read(fd, READ_BYTES)
@@ -116,22 +116,22 @@ class JobLog:
         before = self._position
         try:
             if not self.is_ended:
-                self._put(stream, kind, data, clock.now_s() if at is None else at)
+                self._write(stream, kind, data, clock.now_s() if at is None else at)
         except OSError as error:
-            self._lose(len(data) - max(self._position - before, 0), error)
+            self._count_lost(len(data) - max(self._position - before, 0), error)
 
-    def _put(self, stream: int, kind: int, data: bytes, now_s: float) -> None:
+    def _write(self, stream: int, kind: int, data: bytes, now_s: float) -> None:
         rest = memoryview(data)
         while rest:
-            wanted = rest[: self._begin(stream, kind, now_s)]
-            count = os.pwrite(self._data_fd, wanted, self._position - self._first)
-            if count < len(wanted):
+            chunk = rest[: self._prepare_write(stream, kind, now_s)]
+            count = os.pwrite(self._data_fd, chunk, self._position - self._first)
+            if count < len(chunk):
                 os.ftruncate(self._data_fd, self._position - self._first)
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             self._advance(stream, count)
             rest = rest[count:]
 
-    def say(self, text: str) -> None:
+    def write_message(self, text: str) -> None:
         """Append a message from hostd as one line on stream 0."""
         self.append(0, b"hostd: " + text.replace("\n", " ").encode() + b"\n")
 
@@ -153,10 +153,10 @@ class JobLog:
         if not self.is_ended:
             if self._data_fd >= 0:
                 with contextlib.suppress(OSError):
-                    self._note(0, CLOSED, clock.now_s())
+                    self._write_record(0, CLOSED, clock.now_s())
             self._close_files()
             self.is_ended = True
-            self._tell()
+            self._notify()
 
     # State for readers
 
@@ -177,36 +177,36 @@ class JobLog:
     @property
     def bytes_dropped(self) -> int:
         """The number of bytes that rotation has dropped."""
-        found = segments(self.folder)
-        return found[0] if found else 0
+        starts = segments(self.directory)
+        return starts[0] if starts else 0
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         if self._changed is not None:
             self._changed.set()
             self._changed = None if not self.is_ended else self._changed
 
     # Steps of a write
 
-    def _begin(self, stream: int, kind: int, now_s: float) -> int:
+    def _prepare_write(self, stream: int, kind: int, now_s: float) -> int:
         """Open or rotate the segment, write an index record if needed, and return how many bytes still fit."""
         if self._data_fd < 0:
             self._open()
         if self._lost_bytes:
-            self._say_lost()
+            self._report_lost()
         if self._used_bytes + RECORD_BYTES >= self.segment_bytes and self._position > self._first:
             self._rotate(now_s)
         last, at_us = self._last, int(now_s * 1_000_000)
         is_same = last.stream == stream and last.kind == kind == OUTPUT and 0 <= at_us - last.at_us < _SAME_CHUNK_US
         if not is_same:
-            self._note(stream, kind, now_s)
+            self._write_record(stream, kind, now_s)
         return max(self.segment_bytes - self._used_bytes, 1)
 
     @property
     def _used_bytes(self) -> int:
         return self._position - self._first + self._records * RECORD_BYTES
 
-    def _note(self, stream: int, kind: int, now_s: float) -> None:
-        record = Record(int(now_s * 1_000_000), self._position, stream, kind, this_boot())
+    def _write_record(self, stream: int, kind: int, now_s: float) -> None:
+        record = IndexRecord(int(now_s * 1_000_000), self._position, stream, kind, boot_hash())
         is_unused = self._last.position == self._position and self._last.kind == OUTPUT
         number = self._records - 1 if is_unused else self._records
         if os.pwrite(self._index_fd, record.pack(), number * RECORD_BYTES) != RECORD_BYTES:
@@ -217,7 +217,7 @@ class JobLog:
     def _advance(self, stream: int, count: int) -> None:
         self._position += count
         self._ends[stream] = self._position
-        self._tell()
+        self._notify()
 
     def _is_midline(self, stream: int) -> bool:
         end = self._ends.get(stream)
@@ -227,22 +227,22 @@ class JobLog:
 
     # Full disk
 
-    def _lose(self, size: int, error: OSError) -> None:
+    def _count_lost(self, size: int, error: OSError) -> None:
         if not self._lost_bytes:
-            log.warning("%s: discarding log output: %s", self.folder.name, error)
+            log.warning("%s: discarding log output: %s", self.directory.name, error)
         self._lost_bytes += size
-        self._lost_why = error.strerror or str(error)
+        self._lost_reason = error.strerror or str(error)
 
-    def _say_lost(self) -> None:
+    def _report_lost(self) -> None:
         """Report the lost bytes at the position of the gap. Raises `OSError` if the disk is still full."""
         lost, self._lost_bytes = self._lost_bytes, 0
         now_s = clock.now_s()
         try:
             for stream in _STREAMS:
                 if self._is_midline(stream):
-                    self._put(stream, NEWLINE, b"\n", now_s)
-            word = f"hostd: {lost} bytes of output were lost here: {self._lost_why}\n"
-            self._put(0, OUTPUT, word.encode(), now_s)
+                    self._write(stream, NEWLINE, b"\n", now_s)
+            message = f"hostd: {lost} bytes of output were lost here: {self._lost_reason}\n"
+            self._write(0, OUTPUT, message.encode(), now_s)
         except OSError:
             self._lost_bytes = lost
             raise
@@ -251,28 +251,32 @@ class JobLog:
 
     def _rotate(self, now_s: float) -> None:
         midline = {stream for stream in _STREAMS if self._is_midline(stream)}
-        first, took_s = self._position, now_s - self._began_at
+        first, elapsed_s = self._position, now_s - self._segment_created_at
         self._close_files()
         self._create(first, now_s)
         self._midline = midline
         for stream in sorted(midline):
-            self._note(stream, MIDLINE, now_s)
-        dropped = segments(self.folder)[:-SEGMENTS_KEPT]
+            self._write_record(stream, MIDLINE, now_s)
+        dropped = segments(self.directory)[:-SEGMENTS_MAX]
         for old in dropped:
-            drop(self.folder, old)
-        is_due = now_s - self._flood_said_at >= _FLOOD_SAID_S and 0 not in midline  # Do not interrupt a hostd message.
-        if dropped and took_s < _FLOOD_S and is_due:
-            self._flood_said_at = now_s
-            rate = self.segment_bytes / max(took_s, 0.001) / 1e6
-            log.warning("%s is flooding its log: %.1f MB/s", self.folder.name, rate)
-            self.say(f"the job is flooding its log ({rate:.1f} MB/s): {self.bytes_dropped} bytes dropped by rotation")
+            drop(self.directory, old)
+        is_due = (
+            now_s - self._flood_reported_at >= _FLOOD_REPORT_INTERVAL_S and 0 not in midline
+        )  # Do not interrupt a hostd message.
+        if dropped and elapsed_s < _FLOOD_S and is_due:
+            self._flood_reported_at = now_s
+            rate = self.segment_bytes / max(elapsed_s, 0.001) / 1e6
+            log.warning("%s is flooding its log: %.1f MB/s", self.directory.name, rate)
+            self.write_message(
+                f"the job is flooding its log ({rate:.1f} MB/s): {self.bytes_dropped} bytes dropped by rotation"
+            )
 
     def _create(self, first: int, now_s: float) -> None:
-        self._index_fd = os.open(path_of(self.folder, first, "index"), _OPEN, 0o600)
-        self._data_fd = os.open(path_of(self.folder, first, "data"), _OPEN, 0o600)
+        self._index_fd = os.open(path_of(self.directory, first, "index"), _OPEN_FLAGS, 0o600)
+        self._data_fd = os.open(path_of(self.directory, first, "data"), _OPEN_FLAGS, 0o600)
         self._first = self._position = first
         self._records, self._last, self._ends, self._midline = 0, _NO_RECORD, {}, set()
-        self._began_at = now_s
+        self._segment_created_at = now_s
 
     def _close_files(self) -> None:
         for fd in (self._data_fd, self._index_fd):
@@ -281,13 +285,13 @@ class JobLog:
         self._data_fd = self._index_fd = -1
 
     def _open(self) -> None:
-        self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        found = segments(self.folder)
-        if len(found) > 1 and not path_of(self.folder, found[-1], "data").stat().st_size:
+        self.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        starts = segments(self.directory)
+        if len(starts) > 1 and not path_of(self.directory, starts[-1], "data").stat().st_size:
             # hostd was killed during a rotation. The previous segment will rotate again.
-            drop(self.folder, found.pop())
+            drop(self.directory, starts.pop())
         try:
-            self._create(found[-1] if found else 0, clock.now_s())
+            self._create(starts[-1] if starts else 0, clock.now_s())
             self._recover()
         except OSError:
             self._close_files()
@@ -296,28 +300,30 @@ class JobLog:
     def _recover(self) -> None:
         """Truncate what a power loss left behind: torn records, records without data, and data without a record."""
         segment = Segment(self._first, self._data_fd, self._index_fd)
-        end, number = segment.end, segment.records
-        last: Record | None = None
+        end, number = segment.end, segment.record_count
+        last: IndexRecord | None = None
         while number and last is None:
             number -= 1
-            last = next((each for each in segment.record(number) if self._first <= each.position <= end), None)
+            last = next(
+                (record for record in segment.read_records(number) if self._first <= record.position <= end), None
+            )
         self._records = 0 if last is None else number + 1
         os.ftruncate(self._index_fd, self._records * RECORD_BYTES)
-        kept = self._first if last is None else end
-        has_fallen = last is not None and last.kind != CLOSED and last.boot != this_boot()
-        if last is not None and has_fallen:
-            kept = self._without_zeros(segment, last.position, end)
-        if kept < end:
-            os.ftruncate(self._data_fd, kept - self._first)
-        self._position = kept
+        valid_end = self._first if last is None else end
+        was_interrupted_by_reboot = last is not None and last.kind != CLOSED and last.boot != boot_hash()
+        if last is not None and was_interrupted_by_reboot:
+            valid_end = self._without_zeros(segment, last.position, end)
+        if valid_end < end:
+            os.ftruncate(self._data_fd, valid_end - self._first)
+        self._position = valid_end
         self._midline = segment.midline()
-        for chunk in segment.chunks_back(kept):
+        for chunk in segment.chunks_reversed(valid_end):
             self._ends.setdefault(chunk.record.stream, chunk.end)
             if all(stream in self._ends for stream in _STREAMS):
                 break
         self.end_stream(0)
-        if has_fallen:
-            self.say("the machine was restarted before this log was closed: the last output may be missing")
+        if was_interrupted_by_reboot:
+            self.write_message("the machine was restarted before this log was closed: the last output may be missing")
 
     @staticmethod
     def _without_zeros(segment: Segment, start: int, end: int) -> int:
@@ -331,8 +337,8 @@ class JobLog:
         return end
 
 
-def _is_over(fd: int) -> bool:
+def _is_at_eof(fd: int) -> bool:
     """Return whether a pipe is empty and has no writers."""
-    asked = select.poll()
-    asked.register(fd, select.POLLIN)
-    return asked.poll(0) == [(fd, select.POLLHUP)]
+    poller = select.poll()
+    poller.register(fd, select.POLLIN)
+    return poller.poll(0) == [(fd, select.POLLHUP)]

@@ -19,8 +19,8 @@ from typing import Any
 
 from hostd.cli.main import main
 from hostd.jobs.lifecycle import JobRun
-from hostd.jobs.records import Records
-from hostd.jobs.store import Store
+from hostd.jobs.records import JobRecords
+from hostd.jobs.store import JobStore
 from hostd.node.grants import StoreGrants
 from hostd.runtime.cgroup.tree import CgroupStep
 from hostd.runtime.network.manager import NetworkStep
@@ -34,7 +34,7 @@ STEPS: dict[str, tuple[type, str]] = {
     "process": (ProcessStep, "process"),
 }
 OTHERS: dict[str, tuple[type, str]] = {
-    "record.change": (Records, "change"),
+    "record.change": (JobRecords, "change"),
     "stop.deregister": (JobRun, "_deregister"),
     "stop.signal": (Spawner, "signal"),
     "stop.kill": (JobRun, "_kill"),
@@ -89,12 +89,12 @@ def wrap(owner: type, method: str, point: str) -> None:
     setattr(owner, method, wrapped)
 
 
-def slow(store: type[Store]) -> None:
+def slow(store: type[JobStore]) -> None:
     """Have the disk take its time, if it is told to."""
     real = store._write
 
     @functools.wraps(real)
-    def wrapped(self: Store, *args: Any) -> None:
+    def wrapped(self: JobStore, *args: Any) -> None:
         if Path(os.environ["FAULT_FILE"] + ".slow").exists():
             time.sleep(0.5)  # the disk's own time, in its own thread
         real(self, *args)
@@ -103,7 +103,7 @@ def slow(store: type[Store]) -> None:
 
 
 if __name__ == "__main__":
-    slow(Store)
+    slow(JobStore)
     for name, (step, _) in STEPS.items():
         wrap(step, "apply", f"{name}.apply")
         wrap(step, "undo", f"{name}.undo")

@@ -21,8 +21,8 @@ from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from discovery.wire.http import server as serve
 from hostd.client import HostClient
 from hostd.errors import JobExists, JobNotRunning
-from hostd.jobs.drain import connections
-from hostd.jobs.store import Record
+from hostd.jobs.drain import count_connections
+from hostd.jobs.store import JobRecord
 from hostd.types import HealthCheck, Job, Layer, Port, VolumeMount
 from tests.hostd.runtime.isolation import HAS_EXIT_INFO
 from tests.support.waiting import SLOWNESS, wait_until
@@ -260,7 +260,7 @@ def test_stopping_waits_for_requests_under_way(node: Node) -> None:
 
 
 def _established(pid: int, port: int) -> bool:
-    return connections(pid, [port]) > 0
+    return count_connections(pid, [port]) > 0
 
 
 # attach
@@ -458,7 +458,7 @@ def node_child(node: Node, job_id: str) -> int:
         (blob,) = database.execute("SELECT record FROM jobs WHERE id = ?", (job_id,)).fetchone()
     finally:
         database.close()
-    pid = msgspec.msgpack.decode(blob, type=Record).job.pid
+    pid = msgspec.msgpack.decode(blob, type=JobRecord).job.pid
     stat = Path(f"/proc/{pid}/stat")
     return pid if stat.exists() and stat.read_text().rpartition(")")[2].split()[0] != "Z" else 2**22 + 1
 

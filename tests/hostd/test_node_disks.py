@@ -54,7 +54,7 @@ def test_a_disk_filler_meets_enospc_and_the_log_says_why(node: Node) -> None:
     log = node.log("filler")
     assert (job.status, job.end_reason) == ("crashed", "disk-full")
     assert sum("No space left on device" in line for line in log) == 3, log
-    assert sum("its temp disk of 64 MiB is full" in line for line in log) == 1, log
+    assert sum("the temp disk of 64 MiB is full" in line for line in log) == 1, log
     used = sum(path.lstat().st_blocks for path in (node.state_dir / "jobs").rglob("*")) * 512
     assert used < MIB
 

@@ -15,16 +15,26 @@ import pytest
 
 from hostd.cli.stats import cpu_percentages, format_bytes, render_top
 from hostd.host import metrics
-from hostd.host.usage import busy_s, link_bytes, process
+from hostd.host.usage import busy_s, link_bytes, process_usage
 from hostd.runtime.cgroup.tree import read_pressure
 from hostd.types import MIB, JobStats, NodeStats, Pressure, Stats, Usage
 from tests.support.waiting import wait_until
 from vagrant.lab.node import Node, up_node
 
 NODE = NodeStats(
-    cpus=2, cpu_s=10.0, memory_bytes=8 << 30, memory_available_bytes=6 << 30, disk_bytes=1 << 40,
-    disk_free_bytes=1 << 39, networks_ready=3, networks_wanted=4, hostd_memory_bytes=40 * MIB, hostd_cpu_s=1.0,
-    spawner_memory_bytes=8 * MIB, spawner_cpu_s=0.5, pressure={"cpu": Pressure(some_s=1.5, full_s=0.0)},
+    cpus=2,
+    cpu_s=10.0,
+    memory_bytes=8 << 30,
+    memory_available_bytes=6 << 30,
+    disk_bytes=1 << 40,
+    disk_free_bytes=1 << 39,
+    networks_ready=3,
+    networks_wanted=4,
+    hostd_memory_bytes=40 * MIB,
+    hostd_cpu_s=1.0,
+    spawner_memory_bytes=8 * MIB,
+    spawner_cpu_s=0.5,
+    pressure={"cpu": Pressure(some_s=1.5, full_s=0.0)},
 )
 
 
@@ -39,7 +49,7 @@ def job(job_id: str, cpu_s: float, log_bytes: int = 0) -> JobStats:
 SAMPLE = re.compile(r'([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{((?:[a-z_]+="(?:[^"\\\n]|\\["\\n])*",?)*)\})? (\S+)')
 
 
-def parsed(text: str) -> dict[str, float]:
+def parse_metrics(text: str) -> dict[str, float]:
     """Parse the text format strictly: each family has one TYPE line, followed by its samples, with no duplicates."""
     samples: dict[str, float] = {}
     kinds: dict[str, str] = {}
@@ -70,16 +80,16 @@ def test_metrics_are_well_formed_and_values_are_escaped() -> None:
         counters.launch_seconds.observe(duration_s)
     counters.ended.labels('a "quoted"\n\\ reason').inc(2)
     stats = Stats(at=1.0, node=NODE, jobs=(job("a", 1.25, log_bytes=7), job("b", 2.5)))
-    found = parsed(metrics.render(stats, counters).decode())
-    assert found['hostd_job_cpu_seconds_total{job="a"}'] == 1.25
-    assert found['hostd_job_log_bytes_total{job="a"}'] == 7
-    assert found["hostd_node_jobs"] == 2
-    assert found['hostd_jobs_ended_total{reason="a \\"quoted\\"\\n\\\\ reason"}'] == 2
-    assert found['hostd_node_pressure_waiting_seconds_total{kind="some",resource="cpu"}'] == 1.5
-    assert found['hostd_launch_seconds_bucket{le="0.005"}'] == 1
-    assert found['hostd_launch_seconds_bucket{le="0.025"}'] == 2
-    assert found['hostd_launch_seconds_bucket{le="30.0"}'] == 2
-    assert found['hostd_launch_seconds_bucket{le="+Inf"}'] == found["hostd_launch_seconds_count"] == 3
+    samples = parse_metrics(metrics.render(stats, counters).decode())
+    assert samples['hostd_job_cpu_seconds_total{job="a"}'] == 1.25
+    assert samples['hostd_job_log_bytes_total{job="a"}'] == 7
+    assert samples["hostd_node_jobs"] == 2
+    assert samples['hostd_jobs_ended_total{reason="a \\"quoted\\"\\n\\\\ reason"}'] == 2
+    assert samples['hostd_node_pressure_waiting_seconds_total{kind="some",resource="cpu"}'] == 1.5
+    assert samples['hostd_launch_seconds_bucket{le="0.005"}'] == 1
+    assert samples['hostd_launch_seconds_bucket{le="0.025"}'] == 2
+    assert samples['hostd_launch_seconds_bucket{le="30.0"}'] == 2
+    assert samples['hostd_launch_seconds_bucket{le="+Inf"}'] == samples["hostd_launch_seconds_count"] == 3
 
 
 # Kernel files
@@ -94,10 +104,10 @@ def test_proc_files_are_parsed() -> None:
     assert link_bytes(text) == {"lo": (100, 200), "hostd0-1": (5, 6)}
     tick = os.sysconf("SC_CLK_TCK")
     assert busy_s("cpu  1 2 3 1000 1000 4 5 6 7 8\ncpu0 1\n") == pytest.approx(21 / tick)
-    memory_bytes, cpu_s = process(os.getpid())
+    memory_bytes, cpu_s = process_usage(os.getpid())
     assert memory_bytes > MIB
     assert cpu_s > 0
-    assert process(2**22 + 1) == (0, 0.0)
+    assert process_usage(2**22 + 1) == (0, 0.0)
 
 
 def test_host_pressure_is_read_from_files_without_a_suffix(tmp_path: Path) -> None:
@@ -130,8 +140,8 @@ def test_top_sorts_by_cpu_and_fits_the_terminal() -> None:
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    with up_node(has_discovery=False) as made:
-        yield made
+    with up_node(has_discovery=False) as running_node:
+        yield running_node
 
 
 WORK = (
@@ -161,17 +171,19 @@ def test_busy_job_is_measured(node: Node) -> None:
         found = next(job for job in stats.jobs if job.id == "worker")
         return found if found.usage.cpu_s > 0.3 and found.network_sent_bytes > 600 else None
 
-    found = wait_until("the stats show the job's CPU time and traffic", measured)
-    assert 32 * MIB < found.usage.memory_bytes < found.memory_limit_bytes
-    assert found.usage.pids >= 2
-    assert found.log_bytes >= 1000
-    assert found.network_received_bytes > 100
-    assert found.temp_disk_bytes >= 32 * MIB
+    job_stats = wait_until("the stats show the job's CPU time and traffic", measured)
+    assert 32 * MIB < job_stats.usage.memory_bytes < job_stats.memory_limit_bytes
+    assert job_stats.usage.pids >= 2
+    assert job_stats.log_bytes >= 1000
+    assert job_stats.network_received_bytes > 100
+    assert job_stats.temp_disk_bytes >= 32 * MIB
     text = subprocess.run(
         node.inside("curl", "-sS", "--unix-socket", str(node.run_dir / "api/hostd.sock"), "http://hostd/metrics"),
-        capture_output=True, text=True, check=True,
+        capture_output=True,
+        text=True,
+        check=True,
     ).stdout
-    samples = parsed(text)
+    samples = parse_metrics(text)
     assert samples['hostd_job_memory_bytes{job="worker"}'] > 32 * MIB
     assert samples["hostd_launch_seconds_count"] >= 1
     assert samples["hostd_node_network_pool_target"] == 4
@@ -186,18 +198,18 @@ def test_busy_job_is_measured(node: Node) -> None:
 def test_stats_and_top_print_tables(node: Node) -> None:
     node.start(node.spec("sleeper", "/bin/sleep", "600"))
     wait_until("the job is running", lambda: node.job("sleeper").status == "running")
-    for words in (("stats",), ("stats", "sleeper"), ("top",)):
-        done = node.hostd(*words)
-        assert done.returncode == 0, done.stderr
-        assert any(line.startswith("sleeper ") for line in done.stdout.splitlines()), done.stdout
+    for args in (("stats",), ("stats", "sleeper"), ("top",)):
+        result = node.hostd(*args)
+        assert result.returncode == 0, result.stderr
+        assert any(line.startswith("sleeper ") for line in result.stdout.splitlines()), result.stdout
     assert node.hostd("stats", "no-such-job").returncode == 66
     assert node.hostd("top", "--interval", "0").returncode == 64
     command = node.inside(sys.executable, "-m", "hostd.cli", "stats", "--follow", "--json")
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=node.environment()) as follower:
         assert follower.stdout is not None
-        twice = [msgspec.json.decode(follower.stdout.readline(), type=Stats) for _ in range(2)]
+        samples = [msgspec.json.decode(follower.stdout.readline(), type=Stats) for _ in range(2)]
         follower.terminate()
-    assert twice[0].at < twice[1].at
+    assert samples[0].at < samples[1].at
     node.stop("sleeper")
 
 

@@ -7,6 +7,8 @@ import os
 import socket
 import time
 
+import pytest
+
 from hostd.jobs import drain
 from tests.support.waiting import SLOWNESS
 
@@ -18,38 +20,38 @@ def listener() -> socket.socket:
 def test_only_established_connections_to_the_port_count() -> None:
     with listener() as server, listener() as other:
         port = server.getsockname()[1]
-        assert drain.connections(os.getpid(), [port]) == 0
+        assert drain.count_connections(os.getpid(), [port]) == 0
         with socket.create_connection(("127.0.0.1", port)), socket.create_connection(other.getsockname()):
             accepted, _ = server.accept()
-            assert drain.connections(os.getpid(), [port]) == 1
+            assert drain.count_connections(os.getpid(), [port]) == 1
             accepted.close()
 
 
 def test_exited_process_has_no_connections() -> None:
-    assert drain.connections(2**22 + 1, [80]) == 0
+    assert drain.count_connections(2**22 + 1, [80]) == 0
 
 
 def test_only_the_socket_owner_counts_as_listening() -> None:
     with socket.create_server(("127.0.0.1", 0), reuse_port=True) as server:
         port = server.getsockname()[1]
-        assert drain.listens([os.getpid()], port)
-        assert not drain.listens([os.getppid()], port)
-        assert not drain.listens([], port)
-    assert not drain.listens([os.getpid()], port)
+        assert drain.is_listening([os.getpid()], port)
+        assert not drain.is_listening([os.getppid()], port)
+        assert not drain.is_listening([], port)
+    assert not drain.is_listening([os.getpid()], port)
 
 
 def test_listen_addresses_use_standard_notation() -> None:
     with listener() as server, socket.create_server(("::1", 0), family=socket.AF_INET6) as other:
-        found = drain.addresses(os.getpid())
-        assert f"127.0.0.1:{server.getsockname()[1]}" in found
-        assert f"[::1]:{other.getsockname()[1]}" in found
+        addresses = drain.listen_addresses(os.getpid())
+        assert f"127.0.0.1:{server.getsockname()[1]}" in addresses
+        assert f"[::1]:{other.getsockname()[1]}" in addresses
 
 
 @pytest.mark.timing
 async def test_idle_job_is_drained_for_the_minimum_time() -> None:
-    began = time.monotonic()
+    started_s = time.monotonic()
     assert await drain.drain(os.getpid(), [1], 5.0) == 0
-    assert drain.LEAST_S <= time.monotonic() - began < 2.0 * SLOWNESS
+    assert drain.MIN_DRAIN_S <= time.monotonic() - started_s < 2.0 * SLOWNESS
 
 
 async def test_drain_returns_when_the_last_connection_closes() -> None:
@@ -59,7 +61,7 @@ async def test_drain_returns_when_the_last_connection_closes() -> None:
         accepted, _ = server.accept()
         async with asyncio.timeout(10 * SLOWNESS), asyncio.TaskGroup() as group:
             draining = group.create_task(drain.drain(os.getpid(), [port], 8.0))
-            await asyncio.sleep(drain.LEAST_S + 0.2)
+            await asyncio.sleep(drain.MIN_DRAIN_S + 0.2)
             assert not draining.done()
             client.close()
             accepted.close()

@@ -29,17 +29,17 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reas
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    with new_node(has_discovery=False) as made:
-        made.up()
-        spec = made.spec("host", "/bin/sh", "-c", "sleep 100000 & wait", env={"OF_JOB": "yes"})
-        made.start(spec)
-        wait_until("the job is running", lambda: any(line.startswith("sleep 100000") for line in processes(made)))
-        yield made
-        made.down()
+    with new_node(has_discovery=False) as instance:
+        instance.up()
+        spec = instance.spec("host", "/bin/sh", "-c", "sleep 100000 & wait", env={"OF_JOB": "yes"})
+        instance.start(spec)
+        wait_until("the job is running", lambda: any(line.startswith("sleep 100000") for line in processes(instance)))
+        yield instance
+        instance.down()
 
 
 @pytest.fixture(autouse=True)
-def nothing_is_left(node: Node) -> Iterator[None]:
+def check_no_leaked_processes(node: Node) -> Iterator[None]:
     before = processes(node)
     yield
     wait_until("only the job's own processes are left", lambda: processes(node) == before)
@@ -47,22 +47,22 @@ def nothing_is_left(node: Node) -> Iterator[None]:
 
 def processes(node: Node) -> list[str]:
     """Return the command lines of all processes in the job's cgroup."""
-    found = set()
+    entries = set()
     for file in [path / "cgroup.procs" for path in cgroups() if path.match(f"{node.name}/host")]:
         with contextlib.suppress(OSError):
             for pid in file.read_text().split():
                 with contextlib.suppress(OSError):
-                    found.add((pid, Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode()))
-    return sorted(line for _, line in found)
+                    entries.add((pid, Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode()))
+    return sorted(line for _, line in entries)
 
 
-def run(node: Node, *words: str, stdin: str = "") -> tuple[int, str, str]:
-    done = node.hostd("exec", *words, stdin=stdin)
-    return done.returncode, done.stdout, done.stderr
+def run(node: Node, *args: str, stdin: str = "") -> tuple[int, str, str]:
+    result = node.hostd("exec", *args, stdin=stdin)
+    return result.returncode, result.stdout, result.stderr
 
 
-def popen(node: Node, *words: str, **streams: object) -> subprocess.Popen[bytes]:
-    command = node.inside(sys.executable, "-m", "hostd.cli", "exec", *words)
+def popen(node: Node, *args: str, **streams: object) -> subprocess.Popen[bytes]:
+    command = node.inside(sys.executable, "-m", "hostd.cli", "exec", *args)
     return subprocess.Popen(command, env=node.environment(), **streams)  # type: ignore[call-overload,no-any-return]
 
 
@@ -78,8 +78,10 @@ def test_exec_runs_in_the_job_and_returns_its_exit_status(node: Node) -> None:
 def test_exec_inherits_environment_user_and_limits_unless_overridden(node: Node) -> None:
     script = 'echo "$OF_JOB $EXTRA $(id -u):$(id -g) $(pwd) $(ulimit -n)"'
     assert run(node, "host", "--", "/bin/sh", "-c", script)[1] == "yes  0:0 / 10000\n"
-    told = run(node, "-e", "EXTRA=more", "-u", "1000:1001", "--cwd", "/tmp", "host", "--", "/bin/sh", "-c", script)
-    assert told[1] == "yes more 1000:1001 /tmp 10000\n"
+    overridden = run(
+        node, "-e", "EXTRA=more", "-u", "1000:1001", "--cwd", "/tmp", "host", "--", "/bin/sh", "-c", script
+    )
+    assert overridden[1] == "yes more 1000:1001 /tmp 10000\n"
 
 
 def test_exec_runs_in_the_job_sandbox(node: Node) -> None:
@@ -101,18 +103,18 @@ def test_missing_command_job_or_user_is_reported(node: Node) -> None:
 
 
 def test_user_is_resolved_in_the_image(node: Node) -> None:
-    look = ("host", "--", "/bin/sh", "-c", "id -u; id -g; echo $HOME")
-    assert run(node, "-u", "games", *look)[1].split() == ["5", "60", "/usr/games"]
-    assert run(node, "-u", "0", *look)[1].split() == ["0", "0", "/root"]
-    assert run(node, "-u", "1234:7", *look)[1].split() == ["1234", "7", "/"]
+    command = ("host", "--", "/bin/sh", "-c", "id -u; id -g; echo $HOME")
+    assert run(node, "-u", "games", *command)[1].split() == ["5", "60", "/usr/games"]
+    assert run(node, "-u", "0", *command)[1].split() == ["0", "0", "/root"]
+    assert run(node, "-u", "1234:7", *command)[1].split() == ["1234", "7", "/"]
 
 
 def test_exec_in_an_ended_job_is_rejected(node: Node) -> None:
     node.start(node.spec("over", "/bin/true"))
     node.wait_ended("over")
     assert run(node, "over", "--", "/bin/true")[0] == 75
-    for path, refusal in (("/jobs/over/exec", JobNotRunning), ("/jobs/nosuch/exec", NotFound)):
-        with pytest.raises(refusal):
+    for path, error_type in (("/jobs/over/exec", JobNotRunning), ("/jobs/nosuch/exec", NotFound)):
+        with pytest.raises(error_type):
             node.caller().request("POST", path, body=ExecSpec(args=("/bin/true",)), into=ExecStarted)
 
 
@@ -136,9 +138,9 @@ def test_large_output_arrives_complete_and_in_order(node: Node) -> None:
 
 @pytest.mark.timing
 def test_background_child_does_not_delay_exit(node: Node) -> None:
-    began = time.monotonic()
+    started_s = time.monotonic()
     assert run(node, "host", "--", "/bin/sh", "-c", f"sleep {6 * SLOWNESS} & echo done")[:2] == (0, "done\n")
-    assert time.monotonic() - began < 5.5 * SLOWNESS
+    assert time.monotonic() - started_s < 5.5 * SLOWNESS
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1])
@@ -171,8 +173,8 @@ def test_stopping_the_job_kills_the_exec_process(node: Node) -> None:
 
 
 def test_detached_process_runs_until_hostd_restarts(node: Node) -> None:
-    done = node.hostd("exec", "-d", "host", "--", "/bin/sh", "-c", "while :; do echo much; sleep 0.01; done")
-    assert done.stdout.startswith("host.exec-")
+    result = node.hostd("exec", "-d", "host", "--", "/bin/sh", "-c", "while :; do echo much; sleep 0.01; done")
+    assert result.stdout.startswith("host.exec-")
     wait_until("the detached process is running", lambda: any("echo much" in line for line in processes(node)))
     with popen(node, "host", "--", "/bin/sh", "-c", "echo ready; sleep 1000", stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -214,14 +216,14 @@ def test_signal_is_delivered_while_stdin_is_blocked(node: Node) -> None:
         assert process.wait(20) == 7
 
 
-def checked(node: Node, job_id: str, script: str, **more: float) -> None:
-    check = HealthCheck(kind="command", command=("/bin/sh", "-c", script), interval_s=0.2, **more)  # type: ignore[arg-type]
+def start_with_check(node: Node, job_id: str, script: str, **options: float) -> None:
+    check = HealthCheck(kind="command", command=("/bin/sh", "-c", script), interval_s=0.2, **options)  # type: ignore[arg-type]
     node.start(node.spec(job_id, "/bin/sleep", "1000", ports=(Port(service=job_id, check=check),)))
 
 
 def test_command_check_tracks_health_and_logs_the_failure_reason(node: Node) -> None:
     script = "test -e /tmp/healthy || { echo noise; echo not yet; exit 3; }"
-    checked(node, "checked", script, start_timeout_s=0.1, failures_until_down=1, timeout_s=20)
+    start_with_check(node, "checked", script, start_timeout_s=0.1, failures_until_down=1, timeout_s=20)
     wait_until("the failure is logged", lambda: any("exit status 3: not yet" in line for line in node.log("checked")))
     assert not node.job("checked").is_up
     run(node, "checked", "--", "/bin/touch", "/tmp/healthy")
@@ -232,13 +234,15 @@ def test_command_check_tracks_health_and_logs_the_failure_reason(node: Node) -> 
 
 
 def test_hanging_command_checks_are_killed_and_do_not_accumulate(node: Node) -> None:
-    checked(node, "hanging", "echo $$ >> /tmp/probes; sleep 1000 & sleep 1000", start_timeout_s=0.1, timeout_s=0.5)
+    start_with_check(
+        node, "hanging", "echo $$ >> /tmp/probes; sleep 1000 & sleep 1000", start_timeout_s=0.1, timeout_s=0.5
+    )
     wait_until("the timeout is logged", lambda: any("killed after 0.5 s" in line for line in node.log("hanging")))
 
-    def looks() -> int:
+    def probe_count() -> int:
         return len(run(node, "hanging", "--", "/bin/cat", "/tmp/probes")[1].split())
 
-    wait_until("four probes have run", lambda: looks() >= 4)
+    wait_until("four probes have run", lambda: probe_count() >= 4)
     script = "grep -l '^sleep' /proc/[0-9]*/cmdline | wc -l"
     assert int(run(node, "hanging", "--", "/bin/sh", "-c", script)[1]) <= 3  # the job's process and one probe's two
     node.stop("hanging")
@@ -247,26 +251,29 @@ def test_hanging_command_checks_are_killed_and_do_not_accumulate(node: Node) -> 
 # With a terminal
 
 
-class Sitting:
+class TerminalSession:
     """A `hostd` command running on a pseudo-terminal."""
 
-    def __init__(self, node: Node, *words: str) -> None:
+    def __init__(self, node: Node, *args: str) -> None:
         self.main, sub = pty.openpty()
         termios.tcsetwinsize(self.main, (33, 111))
         self.sub = sub
         self.before = termios.tcgetattr(sub)
         self.process = subprocess.Popen(
-            node.inside("setsid", "-c", "-w", sys.executable, "-m", "hostd.cli", *words),
-            env=node.environment() | {"TERM": "vt100"}, stdin=sub, stdout=sub, stderr=sub,
+            node.inside("setsid", "-c", "-w", sys.executable, "-m", "hostd.cli", *args),
+            env=node.environment() | {"TERM": "vt100"},
+            stdin=sub,
+            stdout=sub,
+            stderr=sub,
         )
         self.text = b""
 
     def type(self, data: bytes) -> None:
         os.write(self.main, data)
 
-    def until(self, wanted: bytes, deadline_s: float = 20.0 * SLOWNESS) -> None:
+    def expect(self, expected: bytes, deadline_s: float = 20.0 * SLOWNESS) -> None:
         end = time.monotonic() + deadline_s
-        while wanted not in self.text:
+        while expected not in self.text:
             assert time.monotonic() < end, self.text
             if select.select([self.main], [], [], 0.2)[0]:
                 self.text += os.read(self.main, 65536)
@@ -283,76 +290,80 @@ class Sitting:
 
 
 @contextlib.contextmanager
-def sitting(node: Node, *words: str) -> Iterator[Sitting]:
-    made = Sitting(node, *words)
+def terminal_session(node: Node, *args: str) -> Iterator[TerminalSession]:
+    instance = TerminalSession(node, *args)
     try:
-        yield made
+        yield instance
     finally:
-        made.close()
+        instance.close()
 
 
 def test_interactive_shell(node: Node) -> None:
-    with sitting(node, "exec", "-t", "host", "--", "/bin/sh", "-c", "stty size; echo $TERM; exec sh") as here:
-        here.until(b"33 111\r\nvt100\r\n")
-        here.type(b"sleep 1234\n")
+    with terminal_session(
+        node, "exec", "-t", "host", "--", "/bin/sh", "-c", "stty size; echo $TERM; exec sh"
+    ) as terminal:
+        terminal.expect(b"33 111\r\nvt100\r\n")
+        terminal.type(b"sleep 1234\n")
         wait_until("sleep is running", lambda: any(line.startswith("sleep 1234") for line in processes(node)))
-        here.type(b"\x03")
-        here.type(b"exit 5\n")
-        assert here.process.wait(20) == 5
-        assert here.is_restored()
-        assert b"job control" not in here.text
+        terminal.type(b"\x03")
+        terminal.type(b"exit 5\n")
+        assert terminal.process.wait(20) == 5
+        assert terminal.is_restored()
+        assert b"job control" not in terminal.text
 
 
 def test_last_of_many_resizes_applies(node: Node) -> None:
-    with sitting(node, "exec", "-t", "host", "--", "/bin/sh", "-c", "echo ready; read line; stty size") as here:
-        here.until(b"ready")
+    with terminal_session(
+        node, "exec", "-t", "host", "--", "/bin/sh", "-c", "echo ready; read line; stty size"
+    ) as terminal:
+        terminal.expect(b"ready")
         for count in range(300):
-            termios.tcsetwinsize(here.main, (20 + count % 50, 60 + count % 90))
-        termios.tcsetwinsize(here.main, (44, 155))
-        here.type(b"\n")
-        here.until(b"44 155")
-        assert here.process.wait(20) == 0
+            termios.tcsetwinsize(terminal.main, (20 + count % 50, 60 + count % 90))
+        termios.tcsetwinsize(terminal.main, (44, 155))
+        terminal.type(b"\n")
+        terminal.expect(b"44 155")
+        assert terminal.process.wait(20) == 0
 
 
 def test_control_d_and_the_end_of_piped_input_send_eof(node: Node) -> None:
-    with sitting(node, "exec", "-t", "host", "--", "/bin/cat") as here:
-        here.type(b"typed\n")
-        here.until(b"typed\r\ntyped\r\n")
-        here.type(b"\x04")
-        assert here.process.wait(20) == 0
+    with terminal_session(node, "exec", "-t", "host", "--", "/bin/cat") as terminal:
+        terminal.type(b"typed\n")
+        terminal.expect(b"typed\r\ntyped\r\n")
+        terminal.type(b"\x04")
+        assert terminal.process.wait(20) == 0
     code, out, _ = run(node, "-t", "host", "--", "/bin/sh", "-c", "cat; echo after", stdin="piped\n")
     assert (code, "after" in out) == (0, True)
 
 
 def test_terminal_is_restored_when_hostd_dies(node: Node) -> None:
-    with sitting(node, "exec", "-t", "host", "--", "/bin/sh", "-c", "echo ready; sleep 1000") as here:
-        here.until(b"ready")
-        assert not here.is_restored()
+    with terminal_session(node, "exec", "-t", "host", "--", "/bin/sh", "-c", "echo ready; sleep 1000") as terminal:
+        terminal.expect(b"ready")
+        assert not terminal.is_restored()
         node.kill_daemon()
-        assert here.process.wait(20) == 69
-        assert here.is_restored()
+        assert terminal.process.wait(20) == 69
+        assert terminal.is_restored()
     node.up()
 
 
 def test_closing_the_terminal_hangs_up_the_process(node: Node) -> None:
-    with sitting(node, "exec", "-t", "host", "--", "/bin/sh", "-c", "echo ready; sleep 1000") as here:
-        here.until(b"ready")
+    with terminal_session(node, "exec", "-t", "host", "--", "/bin/sh", "-c", "echo ready; sleep 1000") as terminal:
+        terminal.expect(b"ready")
 
 
 def test_detaching_from_a_job_leaves_it_running(node: Node) -> None:
-    with sitting(node, "run", "-t", "--name", "shell", "--", "/bin/sh") as here:
-        here.type(b"echo $((6*7))\n")
-        here.until(b"42")
-        here.type(b"\x10")
-        here.type(b"\x11")
-        here.until(b"detached")
-        assert here.process.wait(20) == 0
-        assert here.is_restored()
+    with terminal_session(node, "run", "-t", "--name", "shell", "--", "/bin/sh") as terminal:
+        terminal.type(b"echo $((6*7))\n")
+        terminal.expect(b"42")
+        terminal.type(b"\x10")
+        terminal.type(b"\x11")
+        terminal.expect(b"detached")
+        assert terminal.process.wait(20) == 0
+        assert terminal.is_restored()
     assert node.job("shell").status == "running"
-    with sitting(node, "attach", "--detach-keys", "ctrl-x", "shell") as here:
-        here.type(b"echo $((7*7))\n")
-        here.until(b"49")
-        here.type(b"\x18")
-        assert here.process.wait(20) == 0
+    with terminal_session(node, "attach", "--detach-keys", "ctrl-x", "shell") as terminal:
+        terminal.type(b"echo $((7*7))\n")
+        terminal.expect(b"49")
+        terminal.type(b"\x18")
+        assert terminal.process.wait(20) == 0
     assert node.job("shell").status == "running"
     node.stop("shell")

@@ -7,36 +7,35 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
 
 import pytest
-from tests.support.waiting import async_wait_until
 from starlette.requests import Request
 from starlette.responses import Response
 
 from discovery.types import Instance
 from hostd.jobs import health
-from hostd.jobs.health import PortWatch, probe
+from hostd.jobs.health import HealthChecker, probe
 from hostd.node.registry import Registry
 from hostd.types import HealthCheck
-from tests.support.waiting import SLOWNESS
+from tests.support.waiting import SLOWNESS, async_wait_until
 from tests.support.web import serving
 
 QUICK = HealthCheck(interval_s=0.1, timeout_s=0.5, start_timeout_s=0.2)
 
 
-class Announced(Registry):
+class FakeRegistry(Registry):
     """An in-memory registry."""
 
     def __init__(self) -> None:
-        self.found: set[str] = set()
+        self.registered: set[str] = set()
         self.others: tuple[Instance, ...] = ()
 
     def register_nowait(self, instance: Instance) -> None:
-        self.found.add(instance.id)
+        self.registered.add(instance.id)
 
     async def register(self, instance: Instance) -> None:
-        self.found.add(instance.id)
+        self.registered.add(instance.id)
 
     async def deregister(self, service: str, instance_id: str, *, timeout_s: float = 2.0) -> None:
-        self.found.discard(instance_id)
+        self.registered.discard(instance_id)
 
     async def instances(self, service: str) -> tuple[Instance, ...]:
         return self.others
@@ -66,25 +65,25 @@ async def test_closed_port_fails_with_a_reason() -> None:
 
 
 async def test_unresponsive_server_fails_after_the_timeout() -> None:
-    async with speaker(None) as port:
+    async with raw_server(None) as port:
         check = HealthCheck(kind="http", timeout_s=0.2)
         assert await probe("127.0.0.1", port, check) == "no response in 0.2 s"
 
 
 @asynccontextmanager
-async def speaker(says: bytes | None) -> AsyncIterator[int]:
+async def raw_server(response: bytes | None) -> AsyncIterator[int]:
     """Send `response` to each GET request. With `None`, keep the connection open without responding."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer):
             line = await reader.readline()
-            if says is None:
+            if response is None:
                 await reader.read()
             elif line.startswith(b"GET "):
-                writer.write(says)
+                writer.write(response)
 
-    async with await asyncio.start_server(answer, "127.0.0.1", 0) as listening:
-        yield listening.sockets[0].getsockname()[1]
+    async with await asyncio.start_server(answer, "127.0.0.1", 0) as tcp_server:
+        yield tcp_server.sockets[0].getsockname()[1]
 
 
 HTTP2_SETTINGS = bytes.fromhex("000000040000000000")
@@ -92,7 +91,7 @@ HTTP2_SETTINGS = bytes.fromhex("000000040000000000")
 
 @pytest.mark.timing
 @pytest.mark.parametrize(
-    ("says", "problem"),
+    ("response", "problem"),
     [
         (b"HTTP/1.1 500 Internal Server Error\r\n\r\n", "the job responds with status 500"),
         (b"HTTP/1.1 404 Not Found\r\n\r\n", ""),
@@ -101,8 +100,8 @@ HTTP2_SETTINGS = bytes.fromhex("000000040000000000")
         (None, "no response in 0.2 s"),
     ],
 )
-async def test_answer_check_requires_a_response_in_any_protocol(says: bytes | None, problem: str) -> None:
-    async with speaker(says) as port:
+async def test_answer_check_requires_a_response_in_any_protocol(response: bytes | None, problem: str) -> None:
+    async with raw_server(response) as port:
         assert await probe("127.0.0.1", port, HealthCheck(kind="answer", start_timeout_s=0.2)) == problem
 
 
@@ -111,44 +110,47 @@ async def test_status_500_is_accepted_only_if_no_other_instance_is_healthy(
     older: str, is_taken: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(health, "_STATUS_500_GRACE_S", 0.2)
-    registry, ended = Announced(), asyncio.Queue[str]()
-    async with speaker(b"HTTP/1.1 500 Error\r\n\r\n") as port, speaker(f"HTTP/1.1 {older}\r\n\r\n".encode()) as other:
+    registry, ended = FakeRegistry(), asyncio.Queue[str]()
+    async with (
+        raw_server(b"HTTP/1.1 500 Error\r\n\r\n") as port,
+        raw_server(f"HTTP/1.1 {older}\r\n\r\n".encode()) as other,
+    ):
         new = Instance(id="new", service="s", host="127.0.0.1", port=port)
         old = Instance(id="old", service="s", host="127.0.0.1", port=other)
         registry.others = (new, old) if older else (new,)
-        watch = PortWatch(
+        checker = HealthChecker(
             host="127.0.0.1",
             port=port,
             check=HealthCheck(kind="answer"),
             instance=new,
             registry=registry,
             on_change=lambda is_up, _: ended.put_nowait("up") if is_up else None,
-            on_late=ended.put_nowait,
+            on_timeout=ended.put_nowait,
         )
         async with asyncio.timeout(15 * SLOWNESS), asyncio.TaskGroup() as group:
-            watching = group.create_task(watch.run())
+            checking = group.create_task(checker.run())
             assert await ended.get() == ("up" if is_taken else "start-timeout")
-            assert registry.found == ({"new"} if is_taken else set())
-            watching.cancel()
+            assert registry.registered == ({"new"} if is_taken else set())
+            checking.cancel()
 
 
 @pytest.mark.timing
 async def test_busy_job_stays_up_after_its_first_response() -> None:
-    registry, changes = Announced(), asyncio.Queue[bool]()
+    registry, changes = FakeRegistry(), asyncio.Queue[bool]()
     check = HealthCheck(kind="answer", interval_s=0.1, timeout_s=0.5, start_timeout_s=0.5, failures_until_down=1)
-    asked = 0
+    connections = 0
     is_busy = False
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        nonlocal asked
-        asked += 1
+        nonlocal connections
+        connections += 1
         if not is_busy:
             writer.write(await reader.readline())
         writer.close()
 
-    listening = await asyncio.start_server(answer, "127.0.0.1", 0)
-    port = listening.sockets[0].getsockname()[1]
-    watch = PortWatch(
+    tcp_server = await asyncio.start_server(answer, "127.0.0.1", 0)
+    port = tcp_server.sockets[0].getsockname()[1]
+    checker = HealthChecker(
         host="127.0.0.1",
         port=port,
         check=check,
@@ -157,71 +159,71 @@ async def test_busy_job_stays_up_after_its_first_response() -> None:
         on_change=lambda is_up, _: changes.put_nowait(is_up),
     )
     async with asyncio.timeout(15 * SLOWNESS), asyncio.TaskGroup() as group:
-        watching = group.create_task(watch.run())
+        checking = group.create_task(checker.run())
         assert await changes.get()
-        is_busy, before = True, asked
-        await async_wait_until("five more probes have connected", lambda: asked >= before + 5)
+        is_busy, before = True, connections
+        await async_wait_until("five more probes have connected", lambda: connections >= before + 5)
         assert changes.empty()
-        assert registry.found == {"h-1"}
-        watching.cancel()
-    listening.close()
+        assert registry.registered == {"h-1"}
+        checking.cancel()
+    tcp_server.close()
 
 
 async def test_down_timeout_is_reported() -> None:
-    given_up: asyncio.Queue[str] = asyncio.Queue()
+    timeouts: asyncio.Queue[str] = asyncio.Queue()
     async with server() as port:
         pass
     check = HealthCheck(interval_s=0.1, timeout_s=0.5, failures_until_down=1, down_timeout_s=0.5)
-    watch = PortWatch(
+    checker = HealthChecker(
         host="127.0.0.1",
         port=port,
         check=check,
         instance=Instance(id="h-1", service="s", host="127.0.0.1", port=port),
-        registry=Announced(),
+        registry=FakeRegistry(),
         on_change=lambda *_: None,
         is_up=True,
-        on_late=given_up.put_nowait,
+        on_timeout=timeouts.put_nowait,
     )
     async with asyncio.timeout(15 * SLOWNESS), asyncio.TaskGroup() as group:
-        watching = group.create_task(watch.run())
-        assert await given_up.get() == "down-timeout"
-        watching.cancel()
+        checking = group.create_task(checker.run())
+        assert await timeouts.get() == "down-timeout"
+        checking.cancel()
 
 
 @pytest.mark.timing
 async def test_port_is_registered_and_deregistered_as_its_health_changes() -> None:
-    registry = Announced()
+    registry = FakeRegistry()
     changes: asyncio.Queue[tuple[bool, str]] = asyncio.Queue()
     async with server() as port:
         pass  # only to find a free port
-    watch = PortWatch(
+    checker = HealthChecker(
         host="127.0.0.1",
         port=port,
         check=QUICK,
         instance=Instance(id="h-1", service="s", host="127.0.0.1", port=port),
         registry=registry,
-        on_change=lambda is_up, why: changes.put_nowait((is_up, why)),
+        on_change=lambda is_up, reason: changes.put_nowait((is_up, reason)),
     )
     async with asyncio.timeout(15 * SLOWNESS), asyncio.TaskGroup() as group:
-        watching = group.create_task(watch.run())
-        is_up, why = await changes.get()
+        checking = group.create_task(checker.run())
+        is_up, reason = await changes.get()
         assert not is_up
-        assert "not up after 0.2 s" in why
+        assert "not up after 0.2 s" in reason
         for _ in range(2):
             async with server(port):
                 assert await changes.get() == (True, "")
-                assert registry.found == {"h-1"}
-            is_up, why = await changes.get()
+                assert registry.registered == {"h-1"}
+            is_up, reason = await changes.get()
             assert not is_up
-            assert why
-            assert registry.found == set()
-        watching.cancel()
+            assert reason
+            assert registry.registered == set()
+        checking.cancel()
 
 
 async def test_port_without_a_check_is_registered_immediately() -> None:
-    registry = Announced()
+    registry = FakeRegistry()
     changes: list[bool] = []
-    watch = PortWatch(
+    checker = HealthChecker(
         host="127.0.0.1",
         port=9,
         check=HealthCheck(kind="none"),
@@ -229,8 +231,8 @@ async def test_port_without_a_check_is_registered_immediately() -> None:
         registry=registry,
         on_change=lambda is_up, _: changes.append(is_up),
     )
-    await watch.run()
-    assert (registry.found, changes) == ({"h-9"}, [True])
+    await checker.run()
+    assert (registry.registered, changes) == ({"h-9"}, [True])
 
 
 @pytest.mark.parametrize(("status", "problem"), [(401, ""), (200, "GET /health returned 200")])

@@ -8,27 +8,29 @@ from typing import Any
 import msgspec
 import pytest
 
-from hostd.jobs.jobs import Jobs, has_to_restart, restart_delay_s, restarts_after, successor_id, to_forget
-from hostd.jobs.store import Record
+from hostd.jobs.jobs import JobManager, expired_job_ids, needs_restart, restart_delay_s, restarts_after, successor_id
+from hostd.jobs.store import JobRecord
 from hostd.runtime.network.manager import NetworkState
 from hostd.runtime.spawner.adoption import PidHandle
 from hostd.runtime.spawner.messages import Spawned
 from hostd.types import parse_job_id
-from tests.hostd.jobs.test_store import a_record
+from tests.hostd.jobs.test_store import make_record
 
 ALWAYS = "always"
 
 
-def ended(job_id: str, at: float, *, lived_s: float = 1.0, restart: str = "never", **record: object) -> Record:
-    base = a_record(job_id)
+def ended_record(
+    job_id: str, at: float, *, uptime_s: float = 1.0, restart: str = "never", **record: object
+) -> JobRecord:
+    base = make_record(job_id)
     spec = msgspec.structs.replace(base.job.spec, restart=restart)
-    job = msgspec.structs.replace(base.job, spec=spec, status="crashed", started_at=at - lived_s, ended_at=at)
+    job = msgspec.structs.replace(base.job, spec=spec, status="crashed", started_at=at - uptime_s, ended_at=at)
     return msgspec.structs.replace(base, job=job, **record)
 
 
-def well(job_id: str, end_reason: str, *, restart: str = "never") -> Record:
+def done_record(job_id: str, end_reason: str, *, restart: str = "never") -> JobRecord:
     """Return the record of a job that exited 0 or was stopped."""
-    record = ended(job_id, 1.0, restart=restart)
+    record = ended_record(job_id, 1.0, restart=restart)
     return msgspec.structs.replace(
         record, job=msgspec.structs.replace(record.job, status="done", end_reason=end_reason)
     )
@@ -39,13 +41,13 @@ def test_restart_delays_double_from_a_tenth_of_a_second_to_five() -> None:
     assert restart_delay_s(10**6) == 5.0
 
 
-@pytest.mark.parametrize(("lived_s", "expected"), [(0.0, 4), (59.9, 4), (60.0, 0), (3600.0, 0)])
-def test_restart_count_resets_after_long_uptime(lived_s: float, expected: int) -> None:
-    assert restarts_after(ended("a", 1e9, lived_s=lived_s, restarts=3)) == expected
+@pytest.mark.parametrize(("uptime_s", "expected"), [(0.0, 4), (59.9, 4), (60.0, 0), (3600.0, 0)])
+def test_restart_count_resets_after_long_uptime(uptime_s: float, expected: int) -> None:
+    assert restarts_after(ended_record("a", 1e9, uptime_s=uptime_s, restarts=3)) == expected
 
 
 def test_job_that_never_ran_counts_as_a_quick_restart() -> None:
-    record = a_record("a")
+    record = make_record("a")
     failed = msgspec.structs.replace(record.job, status="failed", ended_at=1e9)
     assert restarts_after(msgspec.structs.replace(record, job=failed, restarts=1)) == 2
 
@@ -53,57 +55,57 @@ def test_job_that_never_ran_counts_as_a_quick_restart() -> None:
 @pytest.mark.parametrize(
     ("record", "expected"),
     [
-        (ended("a", 1.0), False),
-        (ended("a", 1.0, restart=ALWAYS), True),
-        (ended("a", 1.0, restart=ALWAYS, is_stop_asked=True), False),
-        (ended("a", 1.0, restart=ALWAYS, successor="a-1"), False),
-        (a_record("a"), False),
-        (ended("a", 1.0, restart="on-failure"), True),
-        (ended("a", 1.0, restart="on-failure", is_stop_asked=True), False),
-        (well("a", "exited", restart="on-failure"), False),
-        (well("a", "stopped", restart="on-failure"), True),  # by a host shutdown
-        (well("a", "stopped"), False),
+        (ended_record("a", 1.0), False),
+        (ended_record("a", 1.0, restart=ALWAYS), True),
+        (ended_record("a", 1.0, restart=ALWAYS, is_stop_requested=True), False),
+        (ended_record("a", 1.0, restart=ALWAYS, successor="a-1"), False),
+        (make_record("a"), False),
+        (ended_record("a", 1.0, restart="on-failure"), True),
+        (ended_record("a", 1.0, restart="on-failure", is_stop_requested=True), False),
+        (done_record("a", "exited", restart="on-failure"), False),
+        (done_record("a", "stopped", restart="on-failure"), True),  # by a host shutdown
+        (done_record("a", "stopped"), False),
     ],
 )
-def test_restart_needs_a_policy_no_stop_request_and_no_successor(record: Record, expected: bool) -> None:
-    assert has_to_restart(record) is expected
+def test_restart_needs_a_policy_no_stop_request_and_no_successor(record: JobRecord, expected: bool) -> None:
+    assert needs_restart(record) is expected
 
 
 def test_successors_keep_the_first_id_and_stay_valid() -> None:
-    first = ended("web", 1.0)
+    first = ended_record("web", 1.0)
     assert successor_id(first, "0a1b2c3d") == "web-0a1b2c3d"
-    assert successor_id(ended("web-0a1b2c3d", 1.0, root="web"), "11111111") == "web-11111111"
-    parse_job_id(successor_id(ended("x" * 63, 1.0), "0a1b2c3d"))
+    assert successor_id(ended_record("web-0a1b2c3d", 1.0, root="web"), "11111111") == "web-11111111"
+    parse_job_id(successor_id(ended_record("x" * 63, 1.0), "0a1b2c3d"))
 
 
 def test_only_old_ended_jobs_beyond_the_keep_count_expire() -> None:
     now = 1e9
-    old = [ended(f"old-{n}", now - 5000 - n) for n in range(5)]
-    fresh = [ended(f"fresh-{n}", now - n) for n in range(5)]
-    needed = ended("needed", now - 9000, restart=ALWAYS)
-    records = [*old, *fresh, needed, a_record("active")]
-    assert to_forget(records, now=now, keep_count=7, keep_s=3600) == ["old-2", "old-3", "old-4"]
-    assert to_forget(records, now=now, keep_count=0, keep_s=3600) == [f"old-{n}" for n in range(5)]
-    assert to_forget(records, now=now, keep_count=100, keep_s=0) == []
+    old = [ended_record(f"old-{n}", now - 5000 - n) for n in range(5)]
+    fresh = [ended_record(f"fresh-{n}", now - n) for n in range(5)]
+    needed = ended_record("needed", now - 9000, restart=ALWAYS)
+    records = [*old, *fresh, needed, make_record("active")]
+    assert expired_job_ids(records, now=now, keep_count=7, keep_s=3600) == ["old-2", "old-3", "old-4"]
+    assert expired_job_ids(records, now=now, keep_count=0, keep_s=3600) == [f"old-{n}" for n in range(5)]
+    assert expired_job_ids(records, now=now, keep_count=100, keep_s=0) == []
 
 
 @pytest.mark.parametrize(("stdout_fd", "lost"), [(-1, True), (10_000, False)])
 async def test_lost_output_is_logged_if_a_job_ends_during_adoption(stdout_fd: int, lost: bool) -> None:
     record = msgspec.structs.replace(
-        a_record("a"), network=NetworkState(netns_name="n", ip="100.100.0.9", host_ports=())
+        make_record("a"), network=NetworkState(netns_name="n", ip="100.100.0.9", host_ports=())
     )
-    said: list[str] = []
+    messages: list[str] = []
 
     async def adopt(*_: object) -> Any:
         return SimpleNamespace(stdout_fd=stdout_fd, close=lambda: None)
 
     assert Spawned(pid=1).stdout_fd == -1  # the spawner's value for a missing stream
     launcher = SimpleNamespace(find=lambda _: PidHandle(1, -1), adopt=adopt)
-    parts: Any = SimpleNamespace(
+    context: Any = SimpleNamespace(
         records=SimpleNamespace(active=lambda: [record]),
-        logs=SimpleNamespace(say=lambda _, text: said.append(text)),
+        logs=SimpleNamespace(write_message=lambda _, text: messages.append(text)),
         launcher=launcher,
     )
-    nobody: Any = None
-    await Jobs(parts, nobody, nobody).find_living(())
-    assert [("is lost" in text) for text in said] == [True] * lost
+    unused: Any = None
+    await JobManager(context, unused, unused).adopt_orphans(())
+    assert [("is lost" in text) for text in messages] == [True] * lost

@@ -34,7 +34,9 @@ def node() -> Iterator[Node]:
         ("hog", HOG, "oom", 137),
     ],
 )
-def test_end_reason_and_exit_status_are_recorded(node: Node, job_id: str, script: str, reason: str, exit_status: int) -> None:
+def test_end_reason_and_exit_status_are_recorded(
+    node: Node, job_id: str, script: str, reason: str, exit_status: int
+) -> None:
     node.start(node.spec(job_id, "/bin/sh", "-c", script, image="system"))
     job = node.wait_ended(job_id)
     assert (job.end_reason, job.exit_status) == (reason, exit_status)

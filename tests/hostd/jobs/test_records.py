@@ -8,29 +8,28 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.support.waiting import async_wait_until
 
 from hostd.errors import JobNotFound
 from hostd.host.metrics import JobCounters
-from hostd.jobs.records import Records
-from hostd.jobs.store import Store
+from hostd.jobs.records import JobRecords
+from hostd.jobs.store import JobStore
 from hostd.types import Job, JobEvent
-from tests.hostd.jobs.test_store import a_record
-from tests.support.waiting import SLOWNESS
+from tests.hostd.jobs.test_store import make_record
+from tests.support.waiting import SLOWNESS, async_wait_until
 
 
 @pytest.fixture
-async def records(tmp_path: Path) -> AsyncIterator[Records]:
-    store = Store(tmp_path / "hostd.db")
+async def records(tmp_path: Path) -> AsyncIterator[JobRecords]:
+    store = JobStore(tmp_path / "hostd.db")
     await store.open()
-    made = Records(store)
-    await made.load()
-    yield made
+    job_records = JobRecords(store)
+    await job_records.load()
+    yield job_records
     await store.close()
 
 
-def a_job(job_id: str, **labels: str) -> Job:
-    job = a_record(job_id).job
+def make_job(job_id: str, **labels: str) -> Job:
+    job = make_record(job_id).job
     return msgspec.structs.replace(job, spec=msgspec.structs.replace(job.spec, labels=labels))
 
 
@@ -39,13 +38,13 @@ async def take(events: AsyncIterator[JobEvent], count: int) -> list[JobEvent]:
         return [await anext(events) for _ in range(count)]
 
 
-async def test_watch_yields_snapshot_then_current_then_changes(records: Records) -> None:
-    await records.add(a_job("a"))
+async def test_watch_yields_snapshot_then_current_then_changes(records: JobRecords) -> None:
+    await records.add(make_job("a"))
     events = records.watch({})
     first = await take(events, 2)
     assert [(event.kind, event.job and event.job.spec.id) for event in first] == [("snapshot", "a"), ("current", None)]
     await records.change("a", "started", status="running")
-    await records.add(a_job("b"))
+    await records.add(make_job("b"))
     await records.remove(["a"])
     later = await take(events, 3)
     assert [(event.kind, event.job and event.job.spec.id) for event in later] == [
@@ -56,9 +55,9 @@ async def test_watch_yields_snapshot_then_current_then_changes(records: Records)
     assert [event.sequence for event in later] == [first[-1].sequence + n for n in (1, 2, 3)]
 
 
-async def test_a_watch_sees_only_jobs_with_its_labels(records: Records) -> None:
-    await records.add(a_job("a", app="x"))
-    await records.add(a_job("b", app="y"))
+async def test_a_watch_sees_only_jobs_with_its_labels(records: JobRecords) -> None:
+    await records.add(make_job("a", app="x"))
+    await records.add(make_job("b", app="y"))
     events = records.watch({"app": "y"})
     assert [event.job and event.job.spec.id for event in await take(events, 2)] == ["b", None]
     await records.change("a", "ended", status="done")
@@ -67,15 +66,15 @@ async def test_a_watch_sees_only_jobs_with_its_labels(records: Records) -> None:
 
 
 async def test_event_sequence_continues_after_a_restart(tmp_path: Path) -> None:
-    before = Store(tmp_path / "hostd.db")
+    before = JobStore(tmp_path / "hostd.db")
     await before.open()
-    records = Records(before)
-    await records.add(a_job("a"))
+    records = JobRecords(before)
+    await records.add(make_job("a"))
     await records.change("a", "started", status="running")
     await before.close()
-    store = Store(tmp_path / "hostd.db")
+    store = JobStore(tmp_path / "hostd.db")
     await store.open()
-    later = Records(store)
+    later = JobRecords(store)
     await later.load()
     assert later.get("a").job.status == "running"
     (current,) = [event for event in await take(later.watch({}), 2) if event.kind == "current"]
@@ -83,8 +82,8 @@ async def test_event_sequence_continues_after_a_restart(tmp_path: Path) -> None:
     await store.close()
 
 
-async def test_event_is_published_even_if_the_caller_is_cancelled(records: Records) -> None:
-    await records.add(a_job("a"))
+async def test_event_is_published_even_if_the_caller_is_cancelled(records: JobRecords) -> None:
+    await records.add(make_job("a"))
     events = records.watch({})
     await take(events, 2)
     async with asyncio.TaskGroup() as group:
@@ -94,27 +93,27 @@ async def test_event_is_published_even_if_the_caller_is_cancelled(records: Recor
     assert [event.kind for event in await take(events, 1)] == ["ended"]
 
 
-async def test_successor_is_linked_to_its_predecessor(records: Records) -> None:
-    first = await records.add(a_job("a"))
-    second = await records.add(a_job("a-1"), predecessor=first, restarts=1)
+async def test_successor_is_linked_to_its_predecessor(records: JobRecords) -> None:
+    first = await records.add(make_job("a"))
+    second = await records.add(make_job("a-1"), predecessor=first, restarts=1)
     assert records.get("a").successor == "a-1"
     assert second.root == "a"
 
 
-async def test_an_unknown_job_is_not_found(records: Records) -> None:
+async def test_an_unknown_job_is_not_found(records: JobRecords) -> None:
     with pytest.raises(JobNotFound):
         records.get("nosuch")
 
 
-async def test_only_successors_are_counted_as_restarts(records: Records) -> None:
+async def test_only_successors_are_counted_as_restarts(records: JobRecords) -> None:
     counters = JobCounters()
     sample = counters.registry.get_sample_value
     async with asyncio.TaskGroup() as group:
         counting = group.create_task(counters.follow(records))
         await asyncio.sleep(0)  # let it subscribe
-        first = await records.add(a_job("a"))
-        await records.add(a_job("a-2"), predecessor=first)
-        await records.add(a_job("b"))
+        first = await records.add(make_job("a"))
+        await records.add(make_job("a-2"), predecessor=first)
+        await records.add(make_job("b"))
         await records.change("b", "ended", status="done")
         await async_wait_until("the end is counted", lambda: sample("hostd_jobs_ended_total", {"reason": "unknown"}))
         counting.cancel()

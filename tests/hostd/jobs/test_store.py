@@ -9,66 +9,65 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.waiting import async_wait_until
 
 from discovery.wire.errors import Unavailable
 from hostd.errors import HostFull
-from hostd.jobs.store import Record, Store
+from hostd.jobs.store import JobRecord, JobStore
 from hostd.runtime.network.manager import NetworkState
 from hostd.types import Job, JobSpec, Layer, Port
 from tests.hostd.disk import fill, on_small_disk
-from tests.support.waiting import SLOWNESS
+from tests.support.waiting import async_wait_until
 
 
-def a_record(job_id: str, number: int = 1) -> Record:
+def make_record(job_id: str, number: int = 1) -> JobRecord:
     spec = JobSpec(
         id=job_id, layers=(Layer(digest="sha256:" + "0" * 64, size_bytes=1),), args=("true",), ports=(Port(),)
     )
-    return Record(job=Job(spec=spec, host_id="h", status="pending"), number=number)
+    return JobRecord(job=Job(spec=spec, host_id="h", status="pending"), number=number)
 
 
-async def reopened(store: Store) -> Store:
+async def reopened(store: JobStore) -> JobStore:
     await store.close()
-    later = Store(store.path)
+    later = JobStore(store.path)
     await later.open()
     return later
 
 
 async def test_records_and_metadata_survive_reopening(tmp_path: Path) -> None:
-    store = Store(tmp_path / "state" / "hostd.db")
+    store = JobStore(tmp_path / "state" / "hostd.db")
     await store.open()
     state = NetworkState(netns_name="n", ip="100.100.0.2", host_ports=(55000,), ports=(Port(),))
     records = [
-        a_record("b", 1),
-        Record(job=a_record("a").job, number=2, network=state, root="b", is_stop_asked=True),
+        make_record("b", 1),
+        JobRecord(job=make_record("a").job, number=2, network=state, root="b", is_stop_requested=True),
     ]
     await store.save(records, {"sequence": "7"})
     later = await reopened(store)
     assert await later.records() == records
-    assert await later.fact("sequence") == "7"
-    assert await later.fact("nothing", "default") == "default"
+    assert await later.get_metadata("sequence") == "7"
+    assert await later.get_metadata("nothing", "default") == "default"
     await later.close()
 
 
 async def test_save_replaces_and_removes_records(tmp_path: Path) -> None:
-    store = Store(tmp_path / "hostd.db")
+    store = JobStore(tmp_path / "hostd.db")
     await store.open()
-    await store.save([a_record("a"), a_record("b", 2)])
-    await store.save([Record(job=a_record("a").job, number=1, successor="c")], removed=["b"])
+    await store.save([make_record("a"), make_record("b", 2)])
+    await store.save([JobRecord(job=make_record("a").job, number=1, successor="c")], removed=["b"])
     later = await reopened(store)
     assert [(record.job.spec.id, record.successor) for record in await later.records()] == [("a", "c")]
     await later.close()
 
 
 async def test_undecodable_record_is_skipped(tmp_path: Path) -> None:
-    store = Store(tmp_path / "hostd.db")
+    store = JobStore(tmp_path / "hostd.db")
     await store.open()
-    await store.save([a_record("good")])
+    await store.save([make_record("good")])
     await store.close()
     with sqlite3.connect(store.path) as database:
         database.execute("INSERT INTO jobs VALUES ('odd', 2, x'c0')")
     database.close()
-    later = Store(store.path)
+    later = JobStore(store.path)
     await later.open()
     assert [record.job.spec.id for record in await later.records()] == ["good"]
     await later.close()
@@ -77,17 +76,17 @@ async def test_undecodable_record_is_skipped(tmp_path: Path) -> None:
 @pytest.mark.parametrize("damage", ["truncated", "zeroed", "zeroed after the schema"])
 async def test_corrupt_file_is_set_aside(tmp_path: Path, damage: str, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / "hostd.db"
-    store = Store(path)
+    store = JobStore(path)
     await store.open()
-    await store.save(facts={"lease": "7"})
+    await store.save(metadata={"lease": "7"})
     await store.close()
     good = path.read_bytes()
     bad = good[:6000] if damage == "truncated" else good[: 0 if damage == "zeroed" else 4096].ljust(len(good), b"\0")
     path.write_bytes(bad)
-    store = Store(path)
+    store = JobStore(path)
     await store.open()
-    assert (await store.records(), await store.fact("lease")) == ([], "")
-    await store.save(facts={"lease": "8"})
+    assert (await store.records(), await store.get_metadata("lease")) == ([], "")
+    await store.save(metadata={"lease": "8"})
     await store.close()
     assert (tmp_path / "hostd.db.damaged").read_bytes() == bad
     assert "is corrupt" in caplog.text
@@ -96,7 +95,7 @@ async def test_corrupt_file_is_set_aside(tmp_path: Path, damage: str, caplog: py
 async def test_file_that_cannot_be_opened_is_not_set_aside(tmp_path: Path) -> None:
     path = tmp_path / "hostd.db"
     path.mkdir()
-    store = Store(path)
+    store = JobStore(path)
     with pytest.raises(Unavailable, match=r"hostd\.db"):
         await store.open()
     await store.close()
@@ -104,7 +103,7 @@ async def test_file_that_cannot_be_opened_is_not_set_aside(tmp_path: Path) -> No
 
 
 async def test_only_root_can_read_the_file(tmp_path: Path) -> None:
-    store = Store(tmp_path / "hostd.db")
+    store = JobStore(tmp_path / "hostd.db")
     await store.open()
     assert store.path.stat().st_mode & 0o777 == 0o600
     await store.close()
@@ -112,23 +111,25 @@ async def test_only_root_can_read_the_file(tmp_path: Path) -> None:
 
 @pytest.mark.needs_root
 async def test_full_disk_rejects_new_jobs_and_defers_updates(tmp_path: Path) -> None:
-    with on_small_disk(tmp_path) as folder:
-        await _refuse_and_owe(folder)
+    with on_small_disk(tmp_path) as directory:
+        await _check_reject_and_defer(directory)
 
 
-async def _refuse_and_owe(small_disk: Path) -> None:
-    store = Store(small_disk / "hostd.db")
+async def _check_reject_and_defer(small_disk: Path) -> None:
+    store = JobStore(small_disk / "hostd.db")
     await store.open()
-    await store.save([a_record("old"), a_record("gone", 2)])
+    await store.save([make_record("old"), make_record("gone", 2)])
     ballast = fill(small_disk)
-    many = [a_record(f"new-{number}", number) for number in range(3, 2000)]
+    many = [make_record(f"new-{number}", number) for number in range(3, 2000)]
     with pytest.raises(HostFull, match="disk"):
         await store.save(many)
-    await store.save([Record(job=a_record("old").job, number=1, successor="next")], removed=["gone"], is_patient=True)
-    await store.save(facts={"lease": "7"}, is_patient=True)
+    await store.save(
+        [JobRecord(job=make_record("old").job, number=1, successor="next")], removed=["gone"], may_defer=True
+    )
+    await store.save(metadata={"lease": "7"}, may_defer=True)
     ballast.unlink()
-    await async_wait_until("the deferred write is done", lambda: store.fact("lease"))
-    assert await store.fact("lease") == "7"
+    await async_wait_until("the deferred write is done", lambda: store.get_metadata("lease"))
+    assert await store.get_metadata("lease") == "7"
     later = await reopened(store)
     assert (await later.records())[0].successor == "next"
     assert "gone" not in {record.job.spec.id for record in await later.records()}
@@ -137,41 +138,39 @@ async def _refuse_and_owe(small_disk: Path) -> None:
 
 @pytest.mark.needs_root
 async def test_a_store_opens_and_reads_on_a_full_disk(tmp_path: Path) -> None:
-    with on_small_disk(tmp_path) as folder:
-        await _open_and_read(folder)
+    with on_small_disk(tmp_path) as directory:
+        await _open_and_read(directory)
 
 
 async def _open_and_read(small_disk: Path) -> None:
-    store = Store(small_disk / "hostd.db")
+    store = JobStore(small_disk / "hostd.db")
     await store.open()
-    await store.save([a_record("old")])
+    await store.save([make_record("old")])
     await store.close()
     fill(small_disk)
-    later = Store(store.path)
+    later = JobStore(store.path)
     await later.open()
     assert [record.job.spec.id for record in await later.records()] == ["old"]
-    await later.save([Record(job=a_record("old").job, number=1, successor="next")], is_patient=True)
+    await later.save([JobRecord(job=make_record("old").job, number=1, successor="next")], may_defer=True)
     await later.close()
 
 
-async def test_saves_during_a_write_are_batched(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    store = Store(tmp_path / "hostd.db")
+async def test_saves_during_a_write_are_batched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = JobStore(tmp_path / "hostd.db")
     await store.open()
-    writes, may_go_on, real = [], threading.Event(), store._write
+    writes, unblocked, real = [], threading.Event(), store._write
 
     def slowly(rows: Any) -> None:
         writes.append(sorted(rows.jobs))
-        assert may_go_on.wait(30)
+        assert unblocked.wait(30)
         real(rows)
 
     monkeypatch.setattr(store, "_write", slowly)
-    first = store.save([a_record("a")])
-    later = [store.save([a_record(name, 2)]) for name in ("b", "c", "b")]
-    gone = store.save(removed=["c"])
-    may_go_on.set()
-    await asyncio.gather(first, *later, gone)
+    first = store.save([make_record("a")])
+    later = [store.save([make_record(name, 2)]) for name in ("b", "c", "b")]
+    removal = store.save(removed=["c"])
+    unblocked.set()
+    await asyncio.gather(first, *later, removal)
     assert writes in ([["a"], ["b", "c"]], [["a", "b", "c"]])
     assert {record.job.spec.id for record in await store.records()} == {"a", "b"}
     monkeypatch.undo()
@@ -181,7 +180,7 @@ async def test_saves_during_a_write_are_batched(
 async def test_failing_save_does_not_fail_the_rest_of_its_batch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = Store(tmp_path / "hostd.db")
+    store = JobStore(tmp_path / "hostd.db")
     await store.open()
     real = store._write
 
@@ -191,7 +190,7 @@ async def test_failing_save_does_not_fail_the_rest_of_its_batch(
         real(rows)
 
     monkeypatch.setattr(store, "_write", refuse)
-    saves = [store.save([a_record(name)]) for name in ("a", "bad", "b")]
+    saves = [store.save([make_record(name)]) for name in ("a", "bad", "b")]
     done = await asyncio.gather(*saves, return_exceptions=True)
     assert done[0] is None
     assert done[2] is None
@@ -203,15 +202,15 @@ async def test_failing_save_does_not_fail_the_rest_of_its_batch(
 
 async def test_wal_is_preallocated(tmp_path: Path) -> None:
     """A save that extends the file would have to wait for the file system's journal."""
-    store = Store(tmp_path / "hostd.db")
+    store = JobStore(tmp_path / "hostd.db")
     await store.open()
     log = tmp_path / "hostd.db-wal"
     size = log.stat().st_size
     for number in range(40):
-        await store.save([a_record(f"j{number}", number)], {"sequence": str(number)})
+        await store.save([make_record(f"j{number}", number)], {"sequence": str(number)})
     assert log.stat().st_size == size
     await store.close()
-    again = Store(tmp_path / "hostd.db")
+    again = JobStore(tmp_path / "hostd.db")
     await again.open()
     assert len(await again.records()) == 40
     await again.close()

@@ -11,22 +11,24 @@ from pathlib import Path
 import pytest
 
 from hostd.logs.lines import LINE_BYTES_MAX
-from hostd.logs.logs import Logs
-from hostd.logs.reader import Reader, raw_chunks
+from hostd.logs.logs import LogManager
+from hostd.logs.reader import LogReader, raw_chunks
 from hostd.types import LogLine
 from tests.hostd.disk import fill, on_small_disk
 from tests.support.waiting import SLOWNESS
 
 
 @pytest.fixture
-def logs(tmp_path: Path) -> Iterator[Logs]:
-    made = Logs(tmp_path / "logs", segment_bytes=4096)
-    yield made
-    made.close()
+def logs(tmp_path: Path) -> Iterator[LogManager]:
+    manager = LogManager(tmp_path / "logs", segment_bytes=4096)
+    yield manager
+    manager.close()
 
 
-def texts(source: Logs | Reader, *, since: int = 0, lines: int | None = None, stream: int | None = None) -> list[str]:
-    if isinstance(source, Reader):
+def texts(
+    source: LogManager | LogReader, *, since: int = 0, lines: int | None = None, stream: int | None = None
+) -> list[str]:
+    if isinstance(source, LogReader):
         reader = source
     else:
         reader = source.reader("j", {}, since=since, lines=lines, stream=stream)
@@ -36,7 +38,7 @@ def texts(source: Logs | Reader, *, since: int = 0, lines: int | None = None, st
         reader.close()
 
 
-def test_line_written_in_several_chunks_is_one_line(logs: Logs) -> None:
+def test_line_written_in_several_chunks_is_one_line(logs: LogManager) -> None:
     log = logs.open("j")
     log.append(1, b"one\ntw")
     log.append(2, b"error\n")
@@ -44,63 +46,63 @@ def test_line_written_in_several_chunks_is_one_line(logs: Logs) -> None:
     assert texts(logs) == ["one", "error", "two", "three"]
 
 
-def test_each_line_has_its_stream_time_labels_and_the_position_after_it(logs: Logs) -> None:
+def test_each_line_has_its_stream_time_labels_and_the_position_after_it(logs: LogManager) -> None:
     log = logs.open("j")
     log.append(1, b"out\n", at=5.0)
     log.append(2, b"err\n", at=6.0)
-    log.say("a note")
-    found = list(logs.reader("j", {"app": "x"}).iterate())
-    assert [(line.stream, line.text, line.sequence) for line in found] == [
+    log.write_message("a note")
+    entries = list(logs.reader("j", {"app": "x"}).iterate())
+    assert [(line.stream, line.text, line.sequence) for line in entries] == [
         (1, "out", 4),
         (2, "err", 8),
         (0, "hostd: a note", 22),
     ]
-    assert [line.at for line in found[:2]] == [5.0, 6.0]
-    assert found[0].labels == {"app": "x"}
+    assert [line.at for line in entries[:2]] == [5.0, 6.0]
+    assert entries[0].labels == {"app": "x"}
 
 
-def test_a_last_line_without_newline_appears_when_the_stream_ends(logs: Logs) -> None:
+def test_a_last_line_without_newline_appears_when_the_stream_ends(logs: LogManager) -> None:
     log = logs.open("j")
     log.append(1, b"prompt> ")
     assert texts(logs) == []
     log.end_stream(1)
     assert texts(logs) == ["prompt> "]
-    assert list(raw_chunks(logs.folder("j"), log.position)) == [(1, b"prompt> ")]
+    assert list(raw_chunks(logs.directory("j"), log.position)) == [(1, b"prompt> ")]
 
 
-def test_raw_chunks_return_every_byte(logs: Logs) -> None:
+def test_raw_chunks_return_every_byte(logs: LogManager) -> None:
     printed = [b"a\r\nb", b"\xff\x00c\n\n", b"tail"]
     for chunk in printed:
         logs.open("j").append(1, chunk)
-    assert b"".join(data for _, data in raw_chunks(logs.folder("j"), 10**9)) == b"".join(printed)
+    assert b"".join(data for _, data in raw_chunks(logs.directory("j"), 10**9)) == b"".join(printed)
 
 
-def test_raw_chunks_stop_at_the_given_position_and_separate_streams(logs: Logs) -> None:
+def test_raw_chunks_stop_at_the_given_position_and_separate_streams(logs: LogManager) -> None:
     log = logs.open("j")
     log.append(1, b"a\nb\n")
     log.append(2, b"c\n")
     until = log.position
     log.append(1, b"later\n")
-    assert list(raw_chunks(logs.folder("j"), until)) == [(1, b"a\nb\n"), (2, b"c\n")]
+    assert list(raw_chunks(logs.directory("j"), until)) == [(1, b"a\nb\n"), (2, b"c\n")]
 
 
 @pytest.mark.parametrize(("lines", "expected"), [(0, []), (1, ["5"]), (3, ["3", "4", "5"]), (99, list("12345"))])
-def test_lines_returns_the_newest(logs: Logs, lines: int, expected: list[str]) -> None:
+def test_lines_returns_the_newest(logs: LogManager, lines: int, expected: list[str]) -> None:
     logs.open("j").append(1, b"1\n2\n3\n4\n")
     logs.open("j").append(2, b"5\n")
     assert texts(logs, lines=lines) == expected
 
 
-def test_lines_counts_only_the_selected_stream(logs: Logs) -> None:
+def test_lines_counts_only_the_selected_stream(logs: LogManager) -> None:
     log = logs.open("j")
     for number in range(5):
         log.append(1, b"out %d\n" % number)
         log.append(2, b"err %d\n" % number)
-    found = logs.reader("j", {}, lines=2, stream=1).iterate()
-    assert [line.text for line in found if line.stream == 1] == ["out 3", "out 4"]
+    entries = logs.reader("j", {}, lines=2, stream=1).iterate()
+    assert [line.text for line in entries if line.stream == 1] == ["out 3", "out 4"]
 
 
-def test_since_continues_after_a_sequence_number(logs: Logs) -> None:
+def test_since_continues_after_a_sequence_number(logs: LogManager) -> None:
     logs.open("j").append(1, b"".join(b"line %d\n" % number for number in range(1, 101)))
     sequences = [line.sequence for line in logs.reader("j", {}).iterate()]
     assert texts(logs, since=sequences[97]) == ["line 99", "line 100"]
@@ -108,90 +110,90 @@ def test_since_continues_after_a_sequence_number(logs: Logs) -> None:
     assert texts(logs, since=10**9) == []
 
 
-def test_since_finds_the_start_of_an_interleaved_line(logs: Logs) -> None:
+def test_since_finds_the_start_of_an_interleaved_line(logs: LogManager) -> None:
     log = logs.open("j")
     for stream, chunk in ((1, b"first\nfo"), (2, b"err\nmore"), (1, b"ob"), (2, b"\n"), (1, b"ar\n")):
         log.append(stream, chunk)
-    found = list(logs.reader("j", {}).iterate())
-    assert [line.text for line in found] == ["first", "err", "more", "foobar"]
-    for number, line in enumerate(found):
-        assert texts(logs, since=line.sequence) == [each.text for each in found[number + 1 :]]
+    entries = list(logs.reader("j", {}).iterate())
+    assert [line.text for line in entries] == ["first", "err", "more", "foobar"]
+    for number, line in enumerate(entries):
+        assert texts(logs, since=line.sequence) == [entry.text for entry in entries[number + 1 :]]
 
 
 def test_reading_can_start_at_a_time(tmp_path: Path) -> None:
-    logs = Logs(tmp_path / "timed", segment_bytes=40_000)
+    logs = LogManager(tmp_path / "timed", segment_bytes=40_000)
     log = logs.open("j")
     for second in range(2000):
         log.append(1, b"at %d\n" % second, at=1000.0 + second)
-    assert texts(logs_from(logs, 2500.0))[:2] == ["at 1500", "at 1501"]
-    assert texts(logs_from(logs, 999.0))[-1] == "at 1999"
-    assert texts(logs_from(logs, 9999.0)) == []
+    assert texts(reader_at(logs, 2500.0))[:2] == ["at 1500", "at 1501"]
+    assert texts(reader_at(logs, 999.0))[-1] == "at 1999"
+    assert texts(reader_at(logs, 9999.0)) == []
     logs.close()
 
 
-def logs_from(logs: Logs, at: float) -> Reader:
+def reader_at(logs: LogManager, at: float) -> LogReader:
     return logs.reader("j", {}, at=at)
 
 
-def test_rotation_keeps_two_segments_and_reports_dropped_bytes(logs: Logs) -> None:
+def test_rotation_keeps_two_segments_and_reports_dropped_bytes(logs: LogManager) -> None:
     log = logs.open("j")
     for number in range(1000):
         log.append(1, b"line %d\n" % number)
-    assert len(list(logs.folder("j").glob("*.data"))) == 2
-    assert sum(path.stat().st_size for path in logs.folder("j").iterdir()) <= 2 * 4096 + 100
-    found = list(logs.reader("j", {}).iterate())
-    assert found[0].stream == 0
-    assert found[0].text.startswith(f"hostd: {log.bytes_dropped} bytes dropped by rotation")
-    numbers = [int(line.text.split()[1]) for line in found if line.stream == 1]
+    assert len(list(logs.directory("j").glob("*.data"))) == 2
+    assert sum(path.stat().st_size for path in logs.directory("j").iterdir()) <= 2 * 4096 + 100
+    entries = list(logs.reader("j", {}).iterate())
+    assert entries[0].stream == 0
+    assert entries[0].text.startswith(f"hostd: {log.bytes_dropped} bytes dropped by rotation")
+    numbers = [int(line.text.split()[1]) for line in entries if line.stream == 1]
     assert numbers == list(range(numbers[0], 1000))
-    assert found[-1].text == "line 999"
+    assert entries[-1].text == "line 999"
     tail = [line for line in logs.reader("j", {}, lines=150, stream=1).iterate() if line.stream == 1]
     assert [line.text for line in tail] == [f"line {number}" for number in range(850, 1000)]
 
 
-def test_flood_is_reported_once(logs: Logs) -> None:
+def test_flood_is_reported_once(logs: LogManager) -> None:
     log = logs.open("j")
-    words = set()
+    notices = set()
     for _ in range(100):
         log.append(1, b"x" * 999 + b"\n")
-        words |= {text for text in texts(logs) if "is flooding its log" in text}
-    assert len(words) == 1
+        notices |= {text for text in texts(logs) if "is flooding its log" in text}
+    assert len(notices) == 1
 
 
-def test_a_line_across_two_segments_is_whole(logs: Logs) -> None:
+def test_a_line_across_two_segments_is_whole(logs: LogManager) -> None:
     log = logs.open("j")
     log.append(1, b"x" * 5000)
     log.append(1, b"y\nnext\n")
-    assert len(list(logs.folder("j").glob("*.data"))) == 2
+    assert len(list(logs.directory("j").glob("*.data"))) == 2
     assert texts(logs) == ["x" * 5000 + "y", "next"]
 
 
-def test_line_whose_start_was_dropped_is_skipped(logs: Logs) -> None:
+def test_line_whose_start_was_dropped_is_skipped(logs: LogManager) -> None:
     log = logs.open("j")
     log.append(1, b"x" * 20_000 + b" the end\nwhole\n")
     assert [text for text in texts(logs) if not text.startswith("hostd:")] == ["whole"]
 
 
 def test_only_lines_over_a_mebibyte_are_split(tmp_path: Path) -> None:
-    logs = Logs(tmp_path / "big")
+    logs = LogManager(tmp_path / "big")
     sizes = [LINE_BYTES_MAX, 1, LINE_BYTES_MAX + 1, 5, 3 * LINE_BYTES_MAX, 0]
     for size in sizes:
         logs.open("j").append(1, b"x" * size)
         logs.open("j").append(2, b"between\n")
         logs.open("j").append(1, b"\n")
-    found = [line for line in logs.reader("j", {}).iterate() if line.stream == 1]
+    entries = [line for line in logs.reader("j", {}).iterate() if line.stream == 1]
     full = LINE_BYTES_MAX
-    assert [len(line.text) for line in found] == [full, 1, full, 1, 5, full, full, full, 0]
-    every = list(logs.reader("j", {}).iterate())
-    assert len({line.sequence for line in every}) == len(every)
-    for number, line in enumerate(every):
-        assert texts(logs, since=line.sequence) == [each.text for each in every[number + 1 :]]
+    assert [len(line.text) for line in entries] == [full, 1, full, 1, 5, full, full, full, 0]
+    all_lines = list(logs.reader("j", {}).iterate())
+    assert len({line.sequence for line in all_lines}) == len(all_lines)
+    for number, line in enumerate(all_lines):
+        assert texts(logs, since=line.sequence) == [entry.text for entry in all_lines[number + 1 :]]
     logs.close()
 
 
-def test_restarted_hostd_continues_an_unfinished_line(logs: Logs) -> None:
+def test_restarted_hostd_continues_an_unfinished_line(logs: LogManager) -> None:
     logs.open("j").append(1, b"one\nunfin")
-    later = Logs(logs.root, segment_bytes=4096)
+    later = LogManager(logs.root, segment_bytes=4096)
     later.open("j").append(1, b"ished\n")
     later.open("j").append(1, b"rest")
     later.open("j").end()
@@ -202,46 +204,46 @@ def test_restarted_hostd_continues_an_unfinished_line(logs: Logs) -> None:
     ]
 
 
-def test_reader_behind_rotation_is_notified_and_pins_no_disk_space(logs: Logs) -> None:
+def test_reader_behind_rotation_is_notified_and_pins_no_disk_space(logs: LogManager) -> None:
     log = logs.open("j")
     log.append(1, b"first\n")
     reader = logs.reader("j", {})
     assert [line.text for line in reader.read()] == ["first"]
     for number in range(2000):
         log.append(1, b"line %d\n" % number)
-    held = sum(os.stat(f"/proc/self/fd/{fd}").st_size for fd in held_files(logs.folder("j")))
+    held = sum(os.stat(f"/proc/self/fd/{fd}").st_size for fd in open_data_files(logs.directory("j")))
     assert held <= 2 * 4096 + 4096
-    found = list(reader.iterate())
-    assert "bytes dropped by rotation" in found[0].text
-    numbers = [int(line.text.split()[1]) for line in found if line.stream == 1]
+    entries = list(reader.iterate())
+    assert "bytes dropped by rotation" in entries[0].text
+    numbers = [int(line.text.split()[1]) for line in entries if line.stream == 1]
     assert numbers == list(range(numbers[0], 2000))
     reader.close()
 
 
-def held_files(folder: Path) -> list[str]:
+def open_data_files(directory: Path) -> list[str]:
     """Return this process's descriptors for a log's data files, including deleted ones."""
-    found = []
+    fds = []
     for fd in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):
             target = os.readlink(f"/proc/self/fd/{fd}")
-            if target.startswith(str(folder)) and ".data" in target:
-                found.append(fd)
-    return found
+            if target.startswith(str(directory)) and ".data" in target:
+                fds.append(fd)
+    return fds
 
 
-def test_the_log_of_an_unknown_job_is_empty(logs: Logs) -> None:
+def test_the_log_of_an_unknown_job_is_empty(logs: LogManager) -> None:
     assert texts(logs) == []
     assert texts(logs, lines=5) == []
 
 
-async def test_following_sees_old_and_new_lines_and_ends_with_the_log(logs: Logs) -> None:
+async def test_following_sees_old_and_new_lines_and_ends_with_the_log(logs: LogManager) -> None:
     log = logs.open("j")
     log.append(1, b"old\n")
-    seen: list[LogLine] = []
+    received: list[LogLine] = []
 
     async def follow() -> None:
         async for lines in logs.follow("j", logs.reader("j", {}).read):
-            seen.extend(lines)
+            received.extend(lines)
 
     async with asyncio.timeout(5 * SLOWNESS), asyncio.TaskGroup() as group:
         group.create_task(follow())
@@ -251,35 +253,35 @@ async def test_following_sees_old_and_new_lines_and_ends_with_the_log(logs: Logs
             if number % 50 == 0:
                 await asyncio.sleep(0)
         logs.end("j")
-    assert [line.text for line in seen] == ["old", *(f"new {number}" for number in range(500))]
+    assert [line.text for line in received] == ["old", *(f"new {number}" for number in range(500))]
 
 
-async def test_following_an_ended_log_returns_its_lines(logs: Logs) -> None:
+async def test_following_an_ended_log_returns_its_lines(logs: LogManager) -> None:
     logs.open("j").append(1, b"all\n")
     logs.end("j")
     async with asyncio.timeout(5 * SLOWNESS):
-        found = [lines async for lines in logs.follow("j", logs.reader("j", {}).read)]
-    assert [line.text for lines in found for line in lines] == ["all"]
+        entries = [lines async for lines in logs.follow("j", logs.reader("j", {}).read)]
+    assert [line.text for lines in entries for line in lines] == ["all"]
 
 
 @pytest.mark.needs_root
 def test_full_disk_discards_output_and_reports_the_loss(tmp_path: Path) -> None:
-    with on_small_disk(tmp_path) as folder:
-        logs = Logs(folder / "logs", segment_bytes=10_000)
+    with on_small_disk(tmp_path) as directory:
+        logs = LogManager(directory / "logs", segment_bytes=10_000)
         logs.open("j").append(1, b"before\n")
-        ballast = fill(folder)
-        logs.say("new", "there is no space for this log's directory")
+        ballast = fill(directory)
+        logs.write_message("new", "there is no space for this log's directory")
         for _ in range(200):
             logs.open("j").append(1, b"x" * 99 + b"\n")
-        unborn = logs.open("later")
-        unborn.append(1, b"lost\n")
+        empty_log = logs.open("later")
+        empty_log.append(1, b"lost\n")
         ballast.unlink()
         logs.open("j").append(1, b"after\n")
-        unborn.append(1, b"kept\n")
+        empty_log.append(1, b"kept\n")
         assert texts(logs)[0] == "before"
         assert texts(logs)[-1] == "after"
         assert [text for text in texts(logs) if "bytes of output were lost here: No space left" in text]
         assert all(text in ("before", "after", "x" * 99) or text.startswith("hostd: ") for text in texts(logs)[:-3])
-        kept = [line.text for line in logs.reader("later", {}).iterate()]
-        assert kept == ["hostd: 5 bytes of output were lost here: No space left on device", "kept"]
+        later_lines = [line.text for line in logs.reader("later", {}).iterate()]
+        assert later_lines == ["hostd: 5 bytes of output were lost here: No space left on device", "kept"]
         logs.close()

@@ -8,23 +8,22 @@ import pty
 from pathlib import Path
 
 import pytest
-from tests.support.waiting import async_wait_until
 
 from hostd.errors import JobNotRunning
 from hostd.logs.pump import Input, Output
-from hostd.logs.reader import Reader
+from hostd.logs.reader import LogReader
 from hostd.logs.writer import JobLog
 from hostd.runtime.spawner.messages import Spawned
-from tests.support.waiting import SLOWNESS
+from tests.support.waiting import SLOWNESS, async_wait_until
 
 DEADLINE_S = 10.0 * SLOWNESS
 
 
 def texts(log: JobLog) -> list[tuple[int, str]]:
-    reader = Reader(log.folder, "j", {})
-    found = [(line.stream, line.text) for line in reader.iterate()]
+    reader = LogReader(log.directory, "j", {})
+    lines = [(line.stream, line.text) for line in reader.iterate()]
     reader.close()
-    return found
+    return lines
 
 
 async def test_output_goes_to_the_log_and_ends_with_the_pipes(tmp_path: Path) -> None:
@@ -75,13 +74,13 @@ async def test_slow_subscriber_applies_backpressure_and_loses_nothing(tmp_path: 
         os.close(out)
 
     async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
-        with output.listen() as listener:
+        with output.subscribe() as subscriber:
             group.create_task(asyncio.to_thread(print_all))
             for _ in range(50):  # Do not read. The queue must stay bounded.
                 await asyncio.sleep(0.002)
-            assert listener.bytes_waiting < 6 * 1024 * 1024
+            assert subscriber.queued_bytes < 6 * 1024 * 1024
             received = 0
-            async for _, data in listener:
+            async for _, data in subscriber:
                 received += len(data)
     assert received == count * len(block)
 
@@ -96,7 +95,7 @@ async def test_unsubscribing_unblocks_the_job(tmp_path: Path) -> None:
         os.close(out)
 
     async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
-        with output.listen():
+        with output.subscribe():
             group.create_task(asyncio.to_thread(print_all))
             await asyncio.sleep(0.05)
         await output.finished.wait()
@@ -106,8 +105,8 @@ async def test_ended_job_is_fully_logged_despite_a_stalled_subscriber(tmp_path: 
     out_read, out = os.pipe()
     log = JobLog(tmp_path / "j")
     output = Output(Spawned(1, stdout_fd=out_read), log)
-    with output.listen() as listener:
-        listener.bytes_waiting = 2**30  # a client that has stopped reading
+    with output.subscribe() as subscriber:
+        subscriber.queued_bytes = 2**30  # a client that has stopped reading
         os.write(out, b"one\n")
         await async_wait_until("the first line is logged", lambda: texts(log))
         os.write(out, b"two\n")
@@ -137,10 +136,10 @@ async def test_stdin_is_written_completely_to_a_slow_reader() -> None:
     data = os.urandom(300_000)
 
     def read_all() -> bytes:
-        found = b""
+        received = b""
         while chunk := os.read(in_read, 4096):
-            found += chunk
-        return found
+            received += chunk
+        return received
 
     async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
         reading = group.create_task(asyncio.to_thread(read_all))
@@ -168,12 +167,12 @@ async def test_terminal_carries_input_and_output_and_can_be_resized() -> None:
     stdin.resize(30, 100)
     assert os.get_terminal_size(slave) == (100, 30)
     async with asyncio.timeout(DEADLINE_S):
-        with output.listen() as listener:
+        with output.subscribe() as subscriber:
             await stdin.write(b"hi\n")
             assert os.read(slave, 10) == b"hi\n"
             os.write(slave, b"out\n")
             os.close(slave)
-            received = b"".join([data async for _, data in listener])
+            received = b"".join([data async for _, data in subscriber])
         await output.finished.wait()
     assert received == b"hi\r\nout\r\n"
     stdin.close()

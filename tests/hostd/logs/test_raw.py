@@ -13,24 +13,24 @@ from hypothesis import strategies as st
 
 from discovery.wire.errors import Internal
 from discovery.wire.http.filepart import FilePart
-from hostd.logs import raw as logpieces
-from hostd.logs.lines import Block, Joiner, Piece
-from hostd.logs.raw import Pieces, decode
-from hostd.logs.reader import Reader, raw_chunks
-from hostd.logs.segments import CLOSED, GONE, OUTPUT, drop, segments
+from hostd.logs import raw
+from hostd.logs.lines import Block, LineAssembler, LogFragment
+from hostd.logs.raw import FrameReader, decode
+from hostd.logs.reader import LogReader, raw_chunks
+from hostd.logs.segments import CLOSED, DROPPED, OUTPUT, drop, segments
 from hostd.logs.writer import JobLog
-from tests.hostd.logs.test_logs import held_files
-from tests.hostd.logs.test_writer import STEPS, carry_out, no_fd_left
+from tests.hostd.logs.test_logs import open_data_files
+from tests.hostd.logs.test_writer import STEPS, apply_step, close_leaked_fds
 
 
 @pytest.fixture(autouse=True)
-def sends_little_things_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logpieces, "_SENDFILE_MIN_BYTES", 20)
-    monkeypatch.setattr(logpieces, "_SENDFILE_MAX_BYTES", 50)
-    monkeypatch.setattr(logpieces, "_BLOCK_BYTES", 30)
+def small_sendfile_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(raw, "_SENDFILE_MIN_BYTES", 20)
+    monkeypatch.setattr(raw, "_SENDFILE_MAX_BYTES", 50)
+    monkeypatch.setattr(raw, "_BLOCK_BYTES", 30)
 
 
-def carried(part: bytes | FilePart) -> bytes:
+def wire_bytes(part: bytes | FilePart) -> bytes:
     """Return the bytes that the client would receive."""
     if isinstance(part, bytes):
         return part
@@ -40,28 +40,28 @@ def carried(part: bytes | FilePart) -> bytes:
     return part.head + data + end
 
 
-def frames(folder: Path, since: int = 0, stream: int | None = None) -> Iterator[bytes]:
-    pieces = Pieces(folder, since, stream=stream)
-    while part := pieces.read():
-        yield carried(part)
-    pieces.close()
+def frames(directory: Path, since: int = 0, stream: int | None = None) -> Iterator[bytes]:
+    reader = FrameReader(directory, since, stream=stream)
+    while part := reader.read():
+        yield wire_bytes(part)
+    reader.close()
 
 
 def lines(blocks: list[Block]) -> list[tuple[int, bytes]]:
     return [(block.stream, line) for block in blocks for line in block.data.splitlines(keepends=True)]
 
 
-def joined(found: Iterator[bytes]) -> list[Block]:
-    joiner = Joiner()
-    return [block for piece in decode(found) for block in joiner.take(piece)]
+def assemble(received: Iterator[bytes]) -> list[Block]:
+    assembler = LineAssembler()
+    return [block for fragment in decode(received) for block in assembler.feed(fragment)]
 
 
-def read(folder: Path, since: int) -> list[Block]:
-    reader, found = Reader(folder, "j", {}, since=since), list[Block]()
+def read(directory: Path, since: int) -> list[Block]:
+    reader, received = LogReader(directory, "j", {}, since=since), list[Block]()
     while blocks := reader.blocks():
-        found += blocks
+        received += blocks
     reader.close()
-    return found
+    return received
 
 
 @given(STEPS, st.sampled_from([100, 300, 1_000_000]), st.integers(0, 300), st.sampled_from([None, 1, 2]))
@@ -69,20 +69,22 @@ def read(folder: Path, since: int) -> list[Block]:
 def test_client_and_server_assemble_the_same_lines(
     steps: list[tuple[str, int, str]], size: int, since: int, stream: int | None
 ) -> None:
-    with TemporaryDirectory() as name, no_fd_left():
-        folder = Path(name) / "j"
-        log = JobLog(folder, segment_bytes=size)
+    with TemporaryDirectory() as name, close_leaked_fds():
+        directory = Path(name) / "j"
+        log = JobLog(directory, segment_bytes=size)
         for step in steps:
-            log = carry_out(log, *step)
+            log = apply_step(log, *step)
         since = min(since, log.position)
-        wanted = [line for line in lines(read(folder, since)) if stream in (None, line[0])]
-        found = joined(frames(folder, since, stream))
-        assert [line for line in lines(found) if stream in (None, line[0])] == wanted
+        expected = [line for line in lines(read(directory, since)) if stream in (None, line[0])]
+        received = assemble(frames(directory, since, stream))
+        assert [line for line in lines(received) if stream in (None, line[0])] == expected
         if size == 1_000_000:
-            raw = [(piece.stream, piece.data) for piece in decode(frames(folder)) if piece.kind == OUTPUT]
-            for of in (0, 1, 2):
-                everything = b"".join(data for number, data in raw_chunks(folder, 10**9) if number == of)
-                assert b"".join(data for number, data in raw if number == of) == everything
+            output = [
+                (fragment.stream, fragment.data) for fragment in decode(frames(directory)) if fragment.kind == OUTPUT
+            ]
+            for stream_id in (0, 1, 2):
+                everything = b"".join(data for number, data in raw_chunks(directory, 10**9) if number == stream_id)
+                assert b"".join(data for number, data in output if number == stream_id) == everything
         log.close()
 
 
@@ -93,42 +95,42 @@ def test_frames_can_arrive_in_parts_of_any_size(size: int) -> None:
         log = JobLog(Path(name) / "j")
         for number in range(20):
             log.append(1 + number % 2, b"line %d\n" % number * number, at=float(number))
-        whole = b"".join(frames(log.folder)) + logpieces.KEEP_ALIVE
-        pieces = list(decode(whole[at : at + size] for at in range(0, len(whole), size)))
-        assert pieces[-1] == Piece(0, CLOSED, 0.0, 0, 0, b"")
-        assert [(p.start, p.end, p.at) for p in pieces[:-1]] == [
-            (p.end - len(p.data), p.end, p.at) for p in pieces[:-1]
+        whole = b"".join(frames(log.directory)) + raw.KEEP_ALIVE
+        fragments = list(decode(whole[at : at + size] for at in range(0, len(whole), size)))
+        assert fragments[-1] == LogFragment(0, CLOSED, 0.0, 0, 0, b"")
+        assert [(p.start, p.end, p.at) for p in fragments[:-1]] == [
+            (p.end - len(p.data), p.end, p.at) for p in fragments[:-1]
         ]
-        assert pieces[-2].end == log.position
-        assert {p.at for p in pieces[:-1]} == {float(number) for number in range(1, 20)}
+        assert fragments[-2].end == log.position
+        assert {p.at for p in fragments[:-1]} == {float(number) for number in range(1, 20)}
         log.end()
 
 
 def test_truncated_stream_is_an_error() -> None:
     with pytest.raises(Internal):
-        list(decode([logpieces.KEEP_ALIVE, logpieces.KEEP_ALIVE[:-1]]))
+        list(decode([raw.KEEP_ALIVE, raw.KEEP_ALIVE[:-1]]))
 
 
 def test_bytes_rotated_away_during_a_send_are_reported_as_dropped(tmp_path: Path) -> None:
     log = JobLog(tmp_path / "j", segment_bytes=200)
     log.append(1, b"0123456\n" * 10, at=1.0)
-    pieces = Pieces(log.folder, 0)
-    head = carried(pieces.read())  # The first read of a segment always copies one block.
-    part = pieces.read()
+    reader = FrameReader(log.directory, 0)
+    head = wire_bytes(reader.read())  # The first read of a segment always copies one block.
+    part = reader.read()
     assert isinstance(part, FilePart)
     assert part.size == 50
     first = os.pread(part.file.fileno(), 20, part.offset)
-    while len(segments(log.folder)) < 2 or segments(log.folder)[0] == 0:
+    while len(segments(log.directory)) < 2 or segments(log.directory)[0] == 0:
         log.append(1, b"after 1\n", at=2.0)
-    drop(log.folder, 0)
-    found = [head, part.head + first + part.trailer(20)]
-    while part := pieces.read():
-        found.append(carried(part))
-    got = list(decode(found))
-    assert (got[1].data, got[1].start, got[1].end) == (first, 30, 50)
-    assert (got[2].kind, got[2].start, got[2].end) == (GONE, 50, segments(log.folder)[0])
-    assert b"".join(piece.data for piece in got[3:]).endswith(b"after 1\n")
-    pieces.close()
+    drop(log.directory, 0)
+    received = [head, part.head + first + part.trailer(20)]
+    while part := reader.read():
+        received.append(wire_bytes(part))
+    fragments = list(decode(received))
+    assert (fragments[1].data, fragments[1].start, fragments[1].end) == (first, 30, 50)
+    assert (fragments[2].kind, fragments[2].start, fragments[2].end) == (DROPPED, 50, segments(log.directory)[0])
+    assert b"".join(fragment.data for fragment in fragments[3:]).endswith(b"after 1\n")
+    reader.close()
     log.end()
 
 
@@ -136,7 +138,7 @@ def test_no_files_stay_open_at_the_end_of_the_log(tmp_path: Path) -> None:
     log = JobLog(tmp_path / "j")
     log.append(1, b"x" * 1000 + b"\n")
     log.close()
-    pieces = Pieces(log.folder, 0)
-    while part := pieces.read():
-        carried(part)
-    assert not held_files(log.folder)
+    reader = FrameReader(log.directory, 0)
+    while part := reader.read():
+        wire_bytes(part)
+    assert not open_data_files(log.directory)

@@ -14,35 +14,35 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hostd.logs import segments
-from hostd.logs.reader import Reader, raw_chunks, start_of_tail
+from hostd.logs.reader import LogReader, raw_chunks, start_of_tail
 from hostd.logs.segments import RECORD_BYTES, path_of
 from hostd.logs.writer import JobLog
 from hostd.types import LogLine
 from tests.hostd.disk import fill, on_small_disk
 
 
-def lines_of(folder: Path, since: int = 0) -> list[LogLine]:
-    reader = Reader(folder, "j", {}, since=since)
+def lines_of(directory: Path, since: int = 0) -> list[LogLine]:
+    reader = LogReader(directory, "j", {}, since=since)
     try:
         return list(reader.iterate())
     finally:
         reader.close()
 
 
-def told(folder: Path, since: int = 0) -> list[tuple[int, str]]:
+def stream_lines(directory: Path, since: int = 0) -> list[tuple[int, str]]:
     """Return (stream, text) for each line, without rotation notices."""
-    return [(line.stream, line.text) for line in lines_of(folder, since) if "dropped by rotation" not in line.text]
+    return [(line.stream, line.text) for line in lines_of(directory, since) if "dropped by rotation" not in line.text]
 
 
 def splice(log: JobLog, stream: int, data: bytes) -> None:
     read, write = os.pipe()
     os.set_blocking(read, False)
     os.write(write, data)
-    assert log.take(stream, read, is_wanted=True) == (len(data), data)
+    assert log.consume(stream, read, return_data=True) == (len(data), data)
     with pytest.raises(BlockingIOError):
-        log.take(stream, read)
+        log.consume(stream, read)
     os.close(write)
-    assert log.take(stream, read) == (0, b"")
+    assert log.consume(stream, read) == (0, b"")
     os.close(read)
 
 
@@ -51,8 +51,8 @@ def test_pipe_output_is_spliced_into_the_log(tmp_path: Path) -> None:
     splice(log, 1, b"one\ntw")
     splice(log, 2, b"error\n")
     splice(log, 1, b"o\n")
-    assert told(log.folder) == [(1, "one"), (2, "error"), (1, "two")]
-    assert path_of(log.folder, 0, "data").read_bytes() == b"one\ntwerror\no\n"
+    assert stream_lines(log.directory) == [(1, "one"), (2, "error"), (1, "two")]
+    assert path_of(log.directory, 0, "data").read_bytes() == b"one\ntwerror\no\n"
     log.end()
 
 
@@ -60,11 +60,11 @@ def test_descriptor_that_cannot_be_spliced_is_copied(tmp_path: Path) -> None:
     log = JobLog(tmp_path / "j")
     main, other = os.openpty()
     os.write(other, b"typed\n")
-    assert log.take(1, main) == (7, b"typed\r\n")
+    assert log.consume(1, main) == (7, b"typed\r\n")
     splice_after = os.pipe()
     os.write(splice_after[1], b"more\n")
-    assert log.take(1, splice_after[0])[0] == 5
-    assert told(log.folder) == [(1, "typed"), (1, "more")]
+    assert log.consume(1, splice_after[0])[0] == 5
+    assert stream_lines(log.directory) == [(1, "typed"), (1, "more")]
     for fd in (main, other, *splice_after):
         os.close(fd)
     log.end()
@@ -72,26 +72,26 @@ def test_descriptor_that_cannot_be_spliced_is_copied(tmp_path: Path) -> None:
 
 @pytest.mark.needs_root
 def test_pipe_is_drained_on_a_full_disk(tmp_path: Path) -> None:
-    with on_small_disk(tmp_path) as folder:
-        log = JobLog(folder / "j")
+    with on_small_disk(tmp_path) as directory:
+        log = JobLog(directory / "j")
         splice(log, 1, b"before\n")
-        ballast = fill(folder)
+        ballast = fill(directory)
         read, write = os.pipe()
         os.set_blocking(read, False)
         for _ in range(100):
             os.write(write, b"x" * 4095 + b"\n")
             while True:
                 try:
-                    assert log.take(1, read)[0] > 0
+                    assert log.consume(1, read)[0] > 0
                 except BlockingIOError:
                     break
         ballast.unlink()
         os.write(write, b"after\n")
-        log.take(1, read)
-        found = [text for _, text in told(log.folder)]
-        assert found[0] == "before"
-        assert found[-1] == "after"
-        assert sum("bytes of output were lost here: No space left" in text for text in found) == 1
+        log.consume(1, read)
+        lines = [text for _, text in stream_lines(log.directory)]
+        assert lines[0] == "before"
+        assert lines[-1] == "after"
+        assert sum("bytes of output were lost here: No space left" in text for text in lines) == 1
         for fd in (read, write):
             os.close(fd)
         log.end()
@@ -125,42 +125,42 @@ class Model:
         self.raw = {1: "", 2: ""}
         self._open = {1: "", 2: ""}
 
-    def step(self, act: str, stream: int, text: str) -> None:
-        if act == "message":
+    def step(self, action: str, stream: int, text: str) -> None:
+        if action == "message":
             self.lines.append((0, f"hostd: {text}"))
-        elif act == "end" and self._open[stream]:
+        elif action == "end" and self._open[stream]:
             self.lines.append((stream, self._open[stream]))
             self._open[stream] = ""
-        elif act in ("print", "splice"):
+        elif action in ("print", "splice"):
             self.raw[stream] += text
             *whole, self._open[stream] = (self._open[stream] + text).split("\n")
             self.lines += [(stream, line) for line in whole]
 
 
-def carry_out(log: JobLog, act: str, stream: int, text: str) -> JobLog:
-    if act == "print":
+def apply_step(log: JobLog, action: str, stream: int, text: str) -> JobLog:
+    if action == "print":
         log.append(stream, text.encode())
-    elif act == "splice":
+    elif action == "splice":
         read, write = os.pipe()
         os.set_blocking(read, False)
         os.write(write, text.encode())
         os.close(write)
-        while log.take(stream, read)[0]:
+        while log.consume(stream, read)[0]:
             pass
         os.close(read)
-    elif act == "message":
-        log.say(text)
-    elif act == "end":
+    elif action == "message":
+        log.write_message(text)
+    elif action == "end":
         log.end_stream(stream)
-    elif act == "close":
+    elif action == "close":
         log.close()
-    if act in ("kill", "close"):
-        return JobLog(log.folder, segment_bytes=log.segment_bytes)
+    if action in ("kill", "close"):
+        return JobLog(log.directory, segment_bytes=log.segment_bytes)
     return log
 
 
 @contextlib.contextmanager
-def no_fd_left() -> Iterator[None]:
+def close_leaked_fds() -> Iterator[None]:
     """Close the descriptors that simulated crashes leak. libnftables aborts the process on an fd above 1023."""
     before = set(os.listdir("/proc/self/fd"))
     try:
@@ -174,57 +174,57 @@ def no_fd_left() -> Iterator[None]:
 @given(STEPS, st.sampled_from([100, 300, 1_000_000]))
 @settings(max_examples=150, deadline=None)
 def test_chunks_kills_and_rotation_never_change_the_lines(steps: list[tuple[str, int, str]], size: int) -> None:
-    with TemporaryDirectory() as name, no_fd_left():
-        folder, model = Path(name) / "j", Model()
-        log, follower = JobLog(folder, segment_bytes=size), Reader(folder, "j", {})
+    with TemporaryDirectory() as name, close_leaked_fds():
+        directory, model = Path(name) / "j", Model()
+        log, follower = JobLog(directory, segment_bytes=size), LogReader(directory, "j", {})
         followed: list[LogLine] = []
         for step in steps:
             model.step(*step)
-            log = carry_out(log, *step)
+            log = apply_step(log, *step)
             followed += follower.iterate()
-        found = [line for line in lines_of(folder) if "dropped by rotation" not in line.text]
-        seen = [(line.stream, line.text) for line in found]
+        lines = [line for line in lines_of(directory) if "dropped by rotation" not in line.text]
+        actual = [(line.stream, line.text) for line in lines]
         for stream in (0, 1, 2):  # After a rotation, the newest lines remain intact.
-            mine = [line for line in seen if line[0] == stream]
-            every = [line for line in model.lines if line[0] == stream]
-            assert mine == every[len(every) - len(mine) :]
+            retained = [line for line in actual if line[0] == stream]
+            expected = [line for line in model.lines if line[0] == stream]
+            assert retained == expected[len(expected) - len(retained) :]
         if size == 1_000_000:
-            assert seen == model.lines
-            assert followed == found
+            assert actual == model.lines
+            assert followed == lines
             for stream in (1, 2):
-                raw = b"".join(data for of, data in raw_chunks(folder, 10**9) if of == stream)
+                raw = b"".join(data for stream_id, data in raw_chunks(directory, 10**9) if stream_id == stream)
                 assert raw.decode() == model.raw[stream]
-        assert len({line.sequence for line in found}) == len(found)
-        for number, line in enumerate(found):
-            assert told(folder, line.sequence) == seen[number + 1 :]
-        for count in range(len(seen) if size == 1_000_000 else 0):
-            assert len(told(folder, start_of_tail(folder, count))) == count
+        assert len({line.sequence for line in lines}) == len(lines)
+        for number, line in enumerate(lines):
+            assert stream_lines(directory, line.sequence) == actual[number + 1 :]
+        for count in range(len(actual) if size == 1_000_000 else 0):
+            assert len(stream_lines(directory, start_of_tail(directory, count))) == count
         log.close()
 
 
-def written(folder: Path) -> list[bytes]:
-    log = JobLog(folder)
+def write_sample_log(directory: Path) -> list[bytes]:
+    log = JobLog(directory)
     chunks = [b"one\n", b"two\nthr", b"oops\n", b"ee\n", b"last\n"]
     for number, chunk in enumerate(chunks):
         log.append(2 if chunk == b"oops\n" else 1, chunk, at=1000.0 + number)
     log.close()
-    os.truncate(path_of(folder, 0, "index"), len(chunks) * RECORD_BYTES)  # remove the CLOSED record
+    os.truncate(path_of(directory, 0, "index"), len(chunks) * RECORD_BYTES)  # remove the CLOSED record
     return chunks
 
 
-def reopened(folder: Path) -> list[tuple[int, str]]:
+def reopened(directory: Path) -> list[tuple[int, str]]:
     """Reopen a log, check that it accepts another line, and return the lines before that one."""
-    log = JobLog(folder)
+    log = JobLog(directory)
     log.append(1, b"\nafter\n")
     log.close()
-    *found, (stream, text) = told(folder)
+    *lines, (stream, text) = stream_lines(directory)
     assert (stream, text) == (1, "after")
-    return found
+    return lines
 
 
 @pytest.mark.parametrize("cut", range(3 * RECORD_BYTES + 1))
 def test_truncated_index_loses_no_data(tmp_path: Path, cut: int) -> None:
-    chunks = written(tmp_path / "j")
+    chunks = write_sample_log(tmp_path / "j")
     index = path_of(tmp_path / "j", 0, "index")
     os.truncate(index, index.stat().st_size - cut)
     reopened(tmp_path / "j")
@@ -233,21 +233,21 @@ def test_truncated_index_loses_no_data(tmp_path: Path, cut: int) -> None:
 
 @pytest.mark.parametrize("cut", range(len(b"oops\nee\nlast\n") + 1))
 def test_truncated_data_keeps_the_remaining_bytes_and_their_streams(tmp_path: Path, cut: int) -> None:
-    chunks = written(tmp_path / "j")
+    chunks = write_sample_log(tmp_path / "j")
     data = path_of(tmp_path / "j", 0, "data")
     size = data.stat().st_size - cut
     os.truncate(data, size)
-    found = reopened(tmp_path / "j")
+    lines = reopened(tmp_path / "j")
     printed = {1: "", 2: ""}
     for begin, chunk in zip(accumulate(map(len, chunks), initial=0), chunks, strict=False):
         printed[2 if chunk == b"oops\n" else 1] += chunk[: max(size - begin, 0)].decode()
-    assert [text for stream, text in found if stream == 1 and text] == printed[1].split()
-    assert [text for stream, text in found if stream == 2] == printed[2].split("\n")[:-1]
+    assert [text for stream, text in lines if stream == 1 and text] == printed[1].split()
+    assert [text for stream, text in lines if stream == 2] == printed[2].split("\n")[:-1]
 
 
 @pytest.mark.parametrize("torn", range(RECORD_BYTES))
 def test_corrupt_record_is_skipped(tmp_path: Path, torn: int) -> None:
-    written(tmp_path / "j")
+    write_sample_log(tmp_path / "j")
     index = path_of(tmp_path / "j", 0, "index")
     for number in (2, 3, 4):
         content = bytearray(index.read_bytes())
@@ -256,25 +256,27 @@ def test_corrupt_record_is_skipped(tmp_path: Path, torn: int) -> None:
     assert "".join(text for _, text in reopened(tmp_path / "j")) == "onetwothroopseelast"
 
 
-def test_zeros_left_by_power_loss_are_truncated_and_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    written(tmp_path / "j")
+def test_zeros_left_by_power_loss_are_truncated_and_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_sample_log(tmp_path / "j")
     data = path_of(tmp_path / "j", 0, "data")
     os.truncate(data, data.stat().st_size + 5000)
     with path_of(tmp_path / "j", 0, "index").open("ab") as file:
         file.write(bytes(100))
-    before = segments.this_boot()
+    before = segments.boot_hash()
     monkeypatch.setattr("hostd.logs.writer.boot_hash", lambda: before ^ 1)
     log = JobLog(tmp_path / "j")
     log.append(1, b"after\n")
-    assert [text for _, text in told(log.folder)] == [
-        "one", "two", "oops", "three", "last",
+    assert [text for _, text in stream_lines(log.directory)] == [
+        "one",
+        "two",
+        "oops",
+        "three",
+        "last",
         "hostd: the machine was restarted before this log was closed: the last output may be missing",
         "after",
     ]
     log.close()
-    assert told(JobLog(tmp_path / "j").folder)[-1] == (1, "after")
+    assert stream_lines(JobLog(tmp_path / "j").directory)[-1] == (1, "after")
 
 
 def test_crash_during_rotation_loses_nothing(tmp_path: Path) -> None:
@@ -282,8 +284,8 @@ def test_crash_during_rotation_loses_nothing(tmp_path: Path) -> None:
     log.append(1, b"x" * 900 + b"\nunfin")
     first = log.position
     for kind in ("index", "data"):  # the states that a crash can leave
-        path_of(log.folder, first, kind).touch()
-        later = JobLog(log.folder, segment_bytes=1000)
+        path_of(log.directory, first, kind).touch()
+        later = JobLog(log.directory, segment_bytes=1000)
     later.append(1, b"ished\n" + b"y" * 500 + b"\n")
-    assert [text for _, text in told(log.folder)] == ["x" * 900, "unfinished", "y" * 500]
+    assert [text for _, text in stream_lines(log.directory)] == ["x" * 900, "unfinished", "y" * 500]
     later.end()
