@@ -1,7 +1,6 @@
-"""Check a `JobSpec` before anything is recorded: pure, and says which field is wrong.
+"""Pure functions that validate a `JobSpec` before it is recorded, and parse its fields.
 
-What only a launch step can know (a taken port, a missing layer, no memory) is not asked here. Called by `hostd.jobs`,
-and by the launch steps for what they read out of a spec.
+Problems that depend on the state of the host, such as a port in use or a missing layer, are detected at launch.
 """
 
 from __future__ import annotations
@@ -37,16 +36,16 @@ from rootfs.types import hex_of
 DEFAULT_CAPABILITIES = (
     "CHOWN DAC_OVERRIDE FOWNER FSETID KILL NET_BIND_SERVICE SETFCAP SETGID SETPCAP SETUID SYS_CHROOT"
 ).split()
-"""What root inside a job may do. Source: `default_capabilities` of containers-common (a test compares)."""
+"""The capabilities of root inside a job. Source: `default_capabilities` in containers-common."""
 SECRETS = "/run/secrets"
 STORE_FILES = {
     "STORE_CA": f"{SECRETS}/store/ca.pem",
     "STORE_CERT": f"{SECRETS}/store/cert.pem",
     "STORE_KEY": f"{SECRETS}/store/key.pem",
 }
-"""Where a job finds its certificate for the store, by the variable that says so."""
+"""The paths of a job's store credentials, by the environment variable that points to each."""
 RANGE_IDS = 65536
-"""So many user ids has a job's user namespace."""
+"""The number of user IDs in a job's user namespace."""
 RESERVED_IDS = frozenset({"discovery", "spawner", "hostd"})
 VOLUME_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,127}")
 _EXEC_MARK = ".exec-"
@@ -65,7 +64,7 @@ _RANGES = {
     "cpu_millis": (2, 256_000, "2 to 256000"),
     "pids_max": (2, 4_000_000, "2 to 4000000"),
     "swap_bytes": (0, 2**50, "0 (none) or more"),
-    "io_weight": (1, 1000, "1 to 1000, 100 is everybody's"),
+    "io_weight": (1, 1000, "1 to 1000 (the default is 100)"),
     "open_files_max": (16, 1_000_000, "16 to 1000000"),
 }
 _RANGES_OR_0 = {
@@ -78,17 +77,17 @@ _RANGES_OR_0 = {
 
 
 def check(spec: JobSpec) -> None:
-    """Refuse a spec that can never run. Raises `Invalid`: `detail["field"]` names the field."""
+    """Validate a job spec. Raises `Invalid`, with the name of the field in `detail["field"]`."""
     if spec.id in RESERVED_IDS:
-        raise _refuse("id", spec.id, "the name is taken by a part of the node")
+        raise _refuse("id", spec.id, "a name that is not reserved for a hostd component")
     check_files(spec)
     _check_args(spec.args)
     _check_env(spec.env)
     highest_id = max(*user_of(spec), *groups_of(spec))
     if spec.user_namespace == "job" and highest_id >= RANGE_IDS:
-        raise _refuse("user", spec.user, f"at most {RANGE_IDS - 1}, a job's user namespace has no more")
+        raise _refuse("user", spec.user, f"at most {RANGE_IDS - 1}, the highest ID in a job's user namespace")
     if spec.user_namespace == "host" and spec.has_own_mounts:
-        raise _refuse("has_own_mounts", True, "false with the host's users: its mounts would be the host's")
+        raise _refuse("has_own_mounts", True, "false if user_namespace is host")
     if spec.hostname and not _NAME.fullmatch(spec.hostname):
         raise _refuse("hostname", spec.hostname, "1 to 63 letters, digits, dots and dashes")
     _check_store(spec.store_prefixes)
@@ -99,17 +98,17 @@ def check(spec: JobSpec) -> None:
     if not 1 <= spec.stop_signal <= 64:
         raise _refuse("stop_signal", spec.stop_signal, "1 to 64")
     if spec.is_singleton and spec.restart != "never":
-        raise _refuse("restart", spec.restart, "never, for a singleton: another host may have it by then")
+        raise _refuse("restart", spec.restart, "never for a singleton, which another host may have started")
     for field in ("stop_grace_s", "drain_timeout_s", "attach_timeout_s"):
         _check_wait(field, getattr(spec, field))
     _check_terminal(spec.rows, spec.columns)
     if sum(len(key) + len(value) for key, value in spec.labels.items()) > _LABEL_BYTES_MAX:
-        raise _refuse("labels", f"{len(spec.labels)} labels", f"at most {_LABEL_BYTES_MAX} bytes together")
+        raise _refuse("labels", f"{len(spec.labels)} labels", f"at most {_LABEL_BYTES_MAX} bytes in total")
     capabilities_of(spec)
 
 
 def check_exec(spec: ExecSpec) -> None:
-    """Refuse what can never run inside any job. Raises `Invalid`: `detail["field"]` names the field."""
+    """Validate an exec spec. Raises `Invalid`, with the name of the field in `detail["field"]`."""
     _check_args(spec.args)
     _check_env(spec.env)
     if spec.working_dir:
@@ -120,13 +119,13 @@ def check_exec(spec: ExecSpec) -> None:
 
 
 def check_files(spec: JobSpec) -> None:
-    """Refuse names and paths that could lead elsewhere; asked again at each launch, for the record may be older.
+    """Reject names and paths that could escape their directory.
 
-    Raises `InvalidSpec`: says which one, and what it should look like.
+    This is repeated at each launch, because an older version may have recorded the spec. Raises `InvalidSpec`.
     """
     parse_job_id(spec.id)
     if not spec.layers:
-        raise InvalidSpec("layers: a job needs at least one", hint="name an image", field="layers")
+        raise InvalidSpec("layers: at least one is required", hint="specify an image", field="layers")
     try:
         for layer in spec.layers:
             hex_of(layer.digest)
@@ -137,14 +136,14 @@ def check_files(spec: JobSpec) -> None:
     except NameInvalid as error:
         raise InvalidSpec(str(error), hint=error.hint) from error
     if doubled := {path for path in targets if targets.count(path) > 1}:
-        raise InvalidSpec(f"two mounts at {min(doubled)}")
+        raise InvalidSpec(f"more than one mount at {min(doubled)}")
     _check_path("working_dir", spec.working_dir, 1024)
     for mount in spec.mounts:
         _check_path("mounts.source", mount.source)
     for volume in spec.volumes:
         check_volume_name(volume.name)
         if volume.size_bytes and not VOLUME_BYTES_MIN <= volume.size_bytes <= VOLUME_BYTES_MAX:
-            raise _refuse("volumes.size_bytes", volume.size_bytes, "0 (no bound), or 16 MiB to 16 TiB")
+            raise _refuse("volumes.size_bytes", volume.size_bytes, "0 (no limit), or 16 MiB to 16 TiB")
 
 
 def is_volume_name(name: str) -> bool:
@@ -153,58 +152,61 @@ def is_volume_name(name: str) -> bool:
 
 
 def check_volume_name(name: str) -> str:
-    """Accept a volume's (or snapshot's) name: 1 to 128 of `a-z 0-9 . _ -`, starting with a letter or digit.
+    """Validate the name of a volume or snapshot, and return it.
 
-    Raises `InvalidSpec`.
+    Raises:
+        InvalidSpec: it is not 1 to 128 characters of `a-z 0-9 . _ -` that start with a letter or digit.
     """
     if not is_volume_name(name):
-        raise InvalidSpec(f"volume name {name[:80]!r}", hint="1 to 128 lowercase letters, digits, dots, dashes")
+        raise InvalidSpec(
+            f"invalid volume name {name[:80]!r}", hint="use 1 to 128 lowercase letters, digits, dots and dashes"
+        )
     return name
 
 
 def capabilities_of(spec: JobSpec) -> tuple[str, ...]:
-    """Return the names, without `CAP_`, of all that the job may ever have. Raises `InvalidSpec`."""
+    """Return the job's capability bounding set, as names without `CAP_`. Raises `InvalidSpec`."""
     added = [name.upper().removeprefix("CAP_") for name in spec.capabilities_add]
     for name in added:
         if name not in CAPABILITIES:
-            raise InvalidSpec(f"capability {name!r}", hint="such as NET_ADMIN; see capabilities(7)")
+            raise InvalidSpec(f"unknown capability {name!r}", hint="use a name from capabilities(7), such as NET_ADMIN")
     return tuple(sorted({*DEFAULT_CAPABILITIES, *added}))
 
 
 def user_of(spec: JobSpec | ExecSpec) -> tuple[int, int]:
-    """Return uid and gid; the gid is the uid's number unless given. Raises `InvalidSpec`."""
+    """Return the UID and GID. The GID defaults to the UID. Raises `InvalidSpec`."""
     match = _USER.fullmatch(spec.user)
     if match is None:
-        raise _refuse("user", spec.user, "uid, uid:gid or uid:gid,gid…, as numbers")
+        raise _refuse("user", spec.user, "a numeric uid, uid:gid or uid:gid,gid…")
     uid = int(match[1])
     return uid, int(match[2]) if match[2] else uid
 
 
 def groups_of(spec: JobSpec | ExecSpec) -> tuple[int, ...]:
-    """Return the groups beside the first one. Raises `InvalidSpec`."""
+    """Return the supplementary groups. Raises `InvalidSpec`."""
     user_of(spec)
     return tuple(int(gid) for gid in spec.user.split(",")[1:])
 
 
 def path_of(secret: SecretFile) -> str:
-    """Return where the job finds it; a plain name is one below `SECRETS`."""
+    """Return the secret's absolute path inside the job. A relative path is resolved against `SECRETS_DIR`."""
     return secret.path if secret.path.startswith("/") else f"{SECRETS}/{secret.path}"
 
 
 def content_of(secret: SecretFile) -> bytes:
-    """Return its bytes. Raises `InvalidSpec`: `content_base64` is none."""
+    """Return the secret's decoded content. Raises `InvalidSpec` if `content_base64` is malformed."""
     if not secret.content_base64:
         return secret.content.encode()
     try:
         return base64.b64decode(secret.content_base64, validate=True)
     except binascii.Error:
-        raise _refuse_secret(secret, "content_base64 is not base64") from None
+        raise _refuse_secret(secret, "content_base64 is not valid base64") from None
 
 
 def check_secrets(secrets: Sequence[SecretFile]) -> None:
-    """Check all that can be known of a job's secrets; no message shows any content. Raises `InvalidSpec`."""
+    """Validate a job's secrets. Raises `InvalidSpec`, whose message never includes a secret's content."""
     if len(secrets) > _SECRETS_MAX:
-        raise InvalidSpec(f"{len(secrets)} secrets", hint=f"at most {_SECRETS_MAX}", field="secrets")
+        raise InvalidSpec(f"too many secrets: {len(secrets)}", hint=f"the limit is {_SECRETS_MAX}", field="secrets")
     total, paths = 0, set()
     for secret in secrets:
         try:
@@ -212,38 +214,37 @@ def check_secrets(secrets: Sequence[SecretFile]) -> None:
         except NameInvalid as error:
             raise InvalidSpec(str(error), hint=error.hint, field="secrets.path") from error
         if path in paths or path == SECRETS:
-            raise _refuse_secret(secret, "each path once")
+            raise _refuse_secret(secret, "the path is already in use")
         paths.add(path)
         if secret.content and secret.content_base64:
-            raise _refuse_secret(secret, "content or content_base64, not both")
+            raise _refuse_secret(secret, "set content or content_base64, not both")
         if not (0 <= secret.mode <= 0o777 and 0 <= secret.uid < RANGE_IDS and 0 <= secret.gid < RANGE_IDS):
-            raise _refuse_secret(secret, "a mode up to 0777, owners up to 65535")
+            raise _refuse_secret(secret, "mode must be at most 0777, and uid and gid at most 65535")
         total += len(content_of(secret))
     if total > _SECRET_BYTES_MAX:
-        raise InvalidSpec(f"secrets of {total} bytes", hint=f"at most {_SECRET_BYTES_MAX} together", field="secrets")
+        raise InvalidSpec(f"secrets total {total} bytes", hint=f"the limit is {_SECRET_BYTES_MAX}", field="secrets")
     for path in paths:
         if any(other.startswith(path + "/") for other in paths):
-            raise InvalidSpec(f"secret {path!r} would have to be a directory as well", field="secrets.path")
+            raise InvalidSpec(f"secret {path!r} is also the parent directory of another secret", field="secrets.path")
 
 
 def exec_id(job_id: str, token: str) -> str:
-    """Return what the spawner calls a process beside a job's own: no job id, for it has a dot."""
+    """Return the spawner's process ID for an exec. It contains a dot, so it cannot collide with a job ID."""
     return f"{job_id}{_EXEC_MARK}{token}"
 
 
 def is_exec(process_id: str) -> bool:
-    """Tell whether a process of the spawner is one beside a job's own."""
+    """Return whether a process ID of the spawner belongs to an exec."""
     return _EXEC_MARK in process_id
 
 
 def is_job(process_id: str) -> bool:
-    """Tell whether a process of the spawner is a job's own: not a part of the node, and not beside a job's own."""
+    """Return whether a process ID of the spawner belongs to a job, as opposed to an exec or a hostd component."""
     return process_id not in RESERVED_IDS and not is_exec(process_id)
 
 
-def _refuse(field: str, value: object, hint: str = "") -> InvalidSpec:
-    shown = repr(value)
-    return InvalidSpec(f"{field}: {shown[:100]} is not possible", hint=hint, field=field)
+def _refuse(field: str, value: object, expected: str) -> InvalidSpec:
+    return InvalidSpec(f"{field}: invalid value {repr(value)[:100]}", hint=f"expected {expected}", field=field)
 
 
 def _refuse_secret(secret: SecretFile, why: str) -> InvalidSpec:
@@ -257,7 +258,7 @@ def _check_path(field: str, path: str, length_max: int = 4096) -> None:
 
 def _check_wait(field: str, seconds: float, low: float = 0.0) -> None:
     if not math.isfinite(seconds) or not low <= seconds <= _WAIT_S_MAX:
-        raise _refuse(field, seconds, f"seconds, {low:g} to {_WAIT_S_MAX:g}")
+        raise _refuse(field, seconds, f"{low:g} to {_WAIT_S_MAX:g} seconds")
 
 
 def _check_texts(field: str, texts: Iterable[str]) -> None:
@@ -265,21 +266,21 @@ def _check_texts(field: str, texts: Iterable[str]) -> None:
     for text in texts:
         total += len(text.encode("utf-8", "surrogatepass")) + 1
         if "\0" in text:
-            raise _refuse(field, text, "no NUL bytes")
+            raise _refuse(field, text, "text without NUL bytes")
     if total > _TEXT_BYTES_MAX:
-        raise InvalidSpec(f"{field}: {total} bytes together", hint=f"at most {_TEXT_BYTES_MAX}", field=field)
+        raise InvalidSpec(f"{field}: {total} bytes in total", hint=f"the limit is {_TEXT_BYTES_MAX}", field=field)
 
 
 def _check_env(env: Mapping[str, str]) -> None:
     _check_texts("env", [f"{name}={value}" for name, value in env.items()])
     for name in env:
         if not name or "=" in name:
-            raise _refuse("env", name, "names are not empty and have no =")
+            raise _refuse("env", name, "a non-empty name without =")
 
 
 def _check_args(args: Sequence[str]) -> None:
     if not args or not args[0]:
-        raise InvalidSpec("args: a command is needed", hint="the full command, program first", field="args")
+        raise InvalidSpec("args: a command is required", hint="give the program and its arguments", field="args")
     _check_texts("args", args)
 
 
@@ -293,37 +294,37 @@ def _check_ports(ports: tuple[Port, ...], *, has_host_network: bool) -> None:
         _check_port(port, has_host_network=has_host_network)
     wanted = [(port.protocol, port.number) for port in ports if port.number]
     if len(wanted) != len(set(wanted)):
-        raise _refuse("ports", wanted, "each number once")
+        raise _refuse("ports", wanted, "no duplicate port numbers")
     if len(ports) > 64:
-        raise _refuse("ports", len(ports), "at most 64")
+        raise _refuse("ports", len(ports), "at most 64 ports")
 
 
 def _check_port(port: Port, *, has_host_network: bool) -> None:
     if not 0 <= port.number <= 65535:
         raise _refuse("ports.number", port.number, "0 (any) to 65535")
     if port.number in APP_PORTS:
-        raise _refuse("ports.number", port.number, f"ports from {APP_PORTS.start} on are reserved for apps")
+        raise _refuse("ports.number", port.number, f"a port below {APP_PORTS.start}; higher ones are reserved for apps")
     if not all(first in APP_PORTS and last in APP_PORTS and first <= last for first, last in port.ranges):
         raise _refuse("ports.ranges", port.ranges, f"pairs of first and last port, {APP_PORTS.start} to 65535")
     if port.target and (has_host_network or not 1 <= port.target <= 65535):
-        raise _refuse("ports.target", port.target, "1 to 65535, and only in a network of the job's own")
+        raise _refuse("ports.target", port.target, "1 to 65535, or 0 on the host's network")
     if isinstance(port.check.status, int) and (
         port.check.kind not in ("http", "https") or not 200 <= port.check.status <= 599
     ):
-        raise _refuse("ports.check.status", port.check.status, "200 to 599, and only for the check http")
+        raise _refuse("ports.check.status", port.check.status, "200 to 599, with a check of kind http or https")
     if port.service and not _SERVICE.fullmatch(port.service):
-        raise _refuse("ports.service", port.service, "1 to 63 of a-z 0-9 -, no dash at either end")
+        raise _refuse("ports.service", port.service, "1 to 63 characters of a-z 0-9 -, with no dash at either end")
     if port.service and port.protocol == "udp" and port.check.kind not in ("none", "command"):
-        raise _refuse("ports.check.kind", port.check.kind, "an udp port can only have the checks command and none")
+        raise _refuse("ports.check.kind", port.check.kind, "command or none for a UDP port")
     if bool(port.check.command) != (port.check.kind == "command"):
-        raise _refuse("ports.check.command", port.check.command, "the check command has one, the others have none")
+        raise _refuse("ports.check.command", port.check.command, "a command if and only if the kind is command")
     _check_texts("ports.check.command", port.check.command)
     if port.is_shared and not (port.number and has_host_network):
-        raise _refuse("ports.is_shared", port.number, "only a fixed number on the host's network can be shared")
+        raise _refuse("ports.is_shared", port.number, "a fixed port number on the host's network")
     if port.check.host and not re.fullmatch(r"[A-Za-z0-9.-]{1,253}", port.check.host):
         raise _refuse("ports.check.host", port.check.host, "a host name, such as example.com")
     if not port.check.path.startswith("/") or any(ord(char) < 33 for char in port.check.path):
-        raise _refuse("ports.check.path", port.check.path, "begins with / and has no spaces")
+        raise _refuse("ports.check.path", port.check.path, "a path that starts with / and has no spaces")
     for name, low in (("interval_s", 0.1), ("timeout_s", 0.05), ("start_timeout_s", 0.0), ("down_timeout_s", 0.0)):
         _check_wait(f"ports.check.{name}", getattr(port.check, name), low)
     if not 1 <= port.check.failures_until_down <= 1000:
@@ -340,13 +341,13 @@ def _check_resources(resources: Resources) -> None:
 
 
 def _check_store(prefixes: Sequence[str]) -> None:
-    """Refuse prefixes that are none; and those that lead to what discovery itself keeps, such as the grants."""
+    """Reject malformed prefixes, and those that overlap discovery's own keys, which include the grants."""
     if len(prefixes) > _STORE_PREFIXES_MAX or len(set(prefixes)) != len(prefixes):
-        raise _refuse("store_prefixes", prefixes, f"each once, at most {_STORE_PREFIXES_MAX}")
+        raise _refuse("store_prefixes", prefixes, f"at most {_STORE_PREFIXES_MAX} distinct prefixes")
     for prefix in prefixes:
         if not 0 < len(prefix.encode("utf-8", "surrogatepass")) <= _STORE_PREFIX_BYTES_MAX or "\0" in prefix:
-            raise _refuse("store_prefixes", prefix, f"1 to {_STORE_PREFIX_BYTES_MAX} bytes, no NUL")
+            raise _refuse("store_prefixes", prefix, f"1 to {_STORE_PREFIX_BYTES_MAX} bytes without NUL")
         if not prefix.isprintable():
             raise _refuse("store_prefixes", prefix, "printable characters")
         if _STORE_OWN.startswith(prefix) or prefix.startswith(_STORE_OWN):
-            raise _refuse("store_prefixes", prefix, f"{_STORE_OWN} is discovery's own")
+            raise _refuse("store_prefixes", prefix, f"no overlap with {_STORE_OWN}, which is reserved")

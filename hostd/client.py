@@ -1,7 +1,6 @@
-"""The front door of hostd for other rooms: one method for each endpoint of its API that one of them calls.
+"""Clients for hostd's API and for the cluster's node records.
 
-`address` is `unix:///run/hostd/api/hostd.sock` or, from another host, an `https://` one. Every
-method raises what hostd raised (`hostd.errors`), or `Unavailable` when hostd cannot be reached.
+Every `HostClient` method raises the error that hostd raised (`hostd.errors`), or `Unavailable` if hostd is unreachable.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ if TYPE_CHECKING:
 
 
 def labels_query(labels: Mapping[str, str] | None) -> str:
-    """Write labels as the repeated `label=KEY=VALUE` of a query string (without `?`)."""
+    """Encode labels as repeated `label=KEY=VALUE` query parameters, without the leading `?`."""
     return urlencode([("label", f"{key}={value}") for key, value in sorted((labels or {}).items())])
 
 
@@ -75,7 +74,7 @@ def _volume(name: str) -> str:
 
 
 class HostClient:
-    """Speaks to the hostd of one host."""
+    """A client for the hostd API of one host."""
 
     def __init__(
         self,
@@ -85,7 +84,7 @@ class HostClient:
         tls: ssl.SSLContext | None = None,
         fencing_token: Callable[[], int] = lambda: 0,
     ) -> None:
-        """Take an address and, for an `https://` one, the context with our certificate (`wire.tls.contexts`).
+        """Create a client for a `unix://` or `https://` address. The latter needs `tls` with a client certificate.
 
         `fencing_token` is called for each command. It returns the leader's token, or 0 to send none.
         """
@@ -114,7 +113,7 @@ class HostClient:
     # jobs
 
     async def jobs(self, labels: Mapping[str, str] | None = None, *, is_active: bool = False) -> list[Job]:
-        """Return the jobs that have all `labels`, oldest first; with `is_active` only those not ended."""
+        """Return the jobs that have all `labels`, oldest first. `is_active` excludes ended jobs."""
         path = _path("/jobs", labels_query(labels), "active" if is_active else "")
         return await self._caller.request("GET", path, into=list[Job])
 
@@ -127,32 +126,32 @@ class HostClient:
         return await self._caller.request("GET", _job(job_id) + "?wait", into=Job, timeout_s=timeout_s)
 
     async def start(self, spec: JobSpec) -> Job:
-        """Have the job recorded and started; answers when it is recorded. The same spec again is the same job."""
+        """Submit a job, and return once it is recorded. Submitting the same spec again returns the same job."""
         return await self._caller.request("PUT", _job(spec.id), into=Job, body=spec, query=self._fence())
 
     async def stop(self, job_id: str, *, is_waiting: bool = False, timeout_s: float = 120.0) -> Job:
-        """Have the job stopped (deregister, drain, signal, kill); with `is_waiting` answers when it has ended."""
+        """Stop a job: deregister, drain, signal, then kill. With `is_waiting`, return only once it has ended."""
         path = _path(_job(job_id) + "/stop", "wait" if is_waiting else "")
         return await self._caller.request("POST", path, into=Job, query=self._fence(), timeout_s=timeout_s)
 
     def attach(self, job_id: str, *, has_logs: bool = False) -> AbstractAsyncContextManager[WebSocket]:
-        """Open an attach connection (`wire.attach` frames); releases a job that waits for its first client."""
+        """Open a WebSocket that carries `wire.attach` frames. This starts a job that waits for its first client."""
         return self._caller.websocket(_job(job_id) + "/attach", {"logs": "true"} if has_logs else None)
 
     # logs and events
 
     def log(self, job_id: str, *, is_following: bool = False, lines: int | None = None) -> AsyncIterator[LogLine]:
-        """Read one job's log: the last `lines` (all if `None`), then live if `is_following`."""
+        """Yield the last `lines` of a job's log (all if `None`), then new lines if `is_following`."""
         return self._caller.events(_path(_job(job_id) + "/log", _tail(is_following, lines)), LogLine)
 
     def logs(
         self, labels: Mapping[str, str] | None = None, *, is_following: bool = False, lines: int | None = None
     ) -> AsyncIterator[LogLine]:
-        """Read the logs of all jobs that have all `labels`, merged by time; new jobs join while following."""
+        """Yield the logs of all jobs that have all `labels`, merged by time. Following includes new jobs."""
         return self._caller.events(_path("/log", labels_query(labels), _tail(is_following, lines)), LogLine)
 
     def events(self, labels: Mapping[str, str] | None = None) -> AsyncIterator[JobEvent]:
-        """Watch jobs: a `snapshot` of each, `current`, then every change."""
+        """Yield a `snapshot` event for each job, then `current`, then every change."""
         return self._caller.events(_path("/events", labels_query(labels)), JobEvent)
 
     # the host
@@ -162,7 +161,7 @@ class HostClient:
         return await self._caller.request("GET", "/status", into=HostStatus)
 
     async def conditions(self, *, timeout_s: float = 3.0) -> list[Condition]:
-        """Return what is wrong with the host. It answers from memory, so this is cheap enough to poll."""
+        """Return the host's conditions. They are served from memory, so this is cheap enough to poll."""
         return await self._caller.request("GET", "/conditions", into=list[Condition], timeout_s=timeout_s)
 
     async def time_s(self, *, timeout_s: float) -> float:
@@ -202,7 +201,7 @@ class HostClient:
 
     async def remove_volume(self, name: str) -> None:
         """Delete a volume that no job uses, with its content."""
-        await self._caller.request("DELETE", "/volumes/" + quote(name, safe=""), query=self._fence(), timeout_s=600.0)
+        await self._caller.request("DELETE", _volume(name), query=self._fence(), timeout_s=600.0)
 
     async def volumes(self) -> list[Volume]:
         """Return all volumes of the host."""
@@ -221,7 +220,7 @@ class HostClient:
         await self._caller.request("POST", _volume(name) + "/rename", query={"to": new_name, **(self._fence() or {})})
 
     async def pull_volume(self, name: str, source: VolumeSource) -> None:
-        """Have the host copy an unused volume from another node; returns when the copy is verified and on disk."""
+        """Copy an unused volume from another node to this host. Return once the copy is verified and durable."""
         await self._caller.request(
             "POST", _volume(name) + "/pull", body=source, query=self._fence(), timeout_s=UPLOAD_S
         )
@@ -231,15 +230,15 @@ class HostClient:
         return await self._caller.request("POST", _volume(name) + "/digest", into=str, timeout_s=UPLOAD_S)
 
     def volume(self, name: str, *, is_unused: bool = False) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
-        """Open a volume's content as it is now, a tar; jobs that use it are held still while it is copied.
+        """Stream a volume's content as a tar archive. Jobs that use the volume are frozen while it is copied.
 
-        With `is_unused` it is read in place, and refused with `VolumeInUse` if a job has it.
+        With `is_unused` the volume is read in place, and `VolumeInUse` is raised if a job has it mounted.
         """
         return self._caller.stream("POST", _volume(name) + "/content", query={"unused": "1"} if is_unused else None)
 
     async def put_volume(self, name: str, content: AsyncIterator[bytes]) -> None:
-        """Make a volume that no job uses what `volume` has read."""
-        path = f"/volumes/{quote(name, safe='')}/content"
+        """Replace the content of an unused volume with a tar archive from `export_volume`."""
+        path = _volume(name) + "/content"
         await self._caller.request("PUT", path, data=content, query=self._fence(), timeout_s=UPLOAD_S)
 
     async def images(self) -> list[Image]:
@@ -247,7 +246,10 @@ class HostClient:
         return await self._caller.request("GET", "/images", into=list[Image])
 
     async def blob(self, digest: str) -> AsyncIterator[bytes]:
-        """Yield a layer of one of the host's images; resume it while each try brings more. Raises `ImageNotFound`."""
+        """Yield a layer's content. An interrupted download resumes as long as it makes progress.
+
+        Raises `ImageNotFound`.
+        """
         size_bytes = 0
         while True:
             offset_bytes = size_bytes
@@ -264,13 +266,13 @@ class HostClient:
 
 
 class Nodes:
-    """The nodes of the cluster, as the store keeps them. Every method raises `Unavailable` when the store is away."""
+    """The cluster's node records in the store. Methods raise `Unavailable` if the store is unreachable."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
 
     async def list(self) -> list[Node]:
-        """Return all nodes by id."""
+        """Return all nodes, sorted by name."""
         return [_node(item.value) for item in (await self._store.range(NODES)).items]
 
     async def roster(self) -> Roster:
@@ -286,7 +288,7 @@ class Nodes:
         return Roster(cluster=cluster, nodes=nodes, revision=found.revision), revisions
 
     async def update(self, changed: Callable[[Roster], Roster]) -> Roster:
-        """Replace the roster with `changed(roster)` in one transaction, retrying after conflicts; return the result."""
+        """Replace the roster with `transform(roster)` in one transaction, retrying after conflicts; return the result."""
         while True:
             before, revisions = await self._read_roster()
             after = changed(before)
@@ -306,18 +308,20 @@ class Nodes:
         await self.update(lambda roster: msgspec.structs.replace(roster, cluster=next_generation(roster.cluster)))
 
     async def add(self, node: Node) -> None:
-        """Add a node. Raises `Conflict`: the cluster has one of this name."""
+        """Add a node. Raises `Conflict` if its name is taken."""
         try:
             await self._store.create(NODES + node.id, msgspec.json.encode(node))
         except TransactionFailed:
-            raise Conflict(f"the cluster has a node {node.id}", hint=f"hostd remove {node.id}, if it is gone") from None
+            raise Conflict(
+                f"the cluster already has a node named {node.id}", hint=f"if it is gone, run `hostd remove {node.id}`"
+            ) from None
 
     async def change(self, id: str, changed: Callable[[Node], Node]) -> Node:
-        """Replace a node by what `changed` makes of it, and return that. Raises `NotFound`."""
+        """Replace a node with `transform(node)`, retrying after conflicts, and return the result. Raises `NotFound`."""
         while True:
             kept = await self._store.get(NODES + id)
             if kept is None:
-                raise NotFound(f"no node {id[:80]!r}", hint="hostd nodes lists them")
+                raise NotFound(f"node {id[:80]!r} not found", hint="run `hostd nodes` to list the nodes")
             node = changed(_node(kept.value))
             try:
                 await self._store.replace(NODES + id, msgspec.json.encode(node), mod_revision=kept.mod_revision)
@@ -329,12 +333,12 @@ class Nodes:
         """Return the app volumes whose data is on a node, whether it is up or not."""
         items = (await self._store.range(APP_VOLUMES)).items
         records = (msgspec.json.decode(item.value, type=VolumeRecord) for item in items)
-        return [each for each in records if each.host_id == id and each.has_data and each.state != "missing"]
+        return [volume for volume in records if volume.host_id == id and volume.has_data and volume.state != "missing"]
 
     async def check_no_volumes(self, id: str) -> None:
         """Raise `NodeHasVolumes`, naming each volume and its app, if a node holds the data of apps."""
         if volumes := await self.volumes(id):
-            names = ", ".join(sorted(f"{each.name} of app {each.app_name}" for each in volumes))
+            names = ", ".join(sorted(f"{volume.name} of app {volume.app_name}" for volume in volumes))
             raise NodeHasVolumes(
                 f"node {id} has volumes that would be lost: {names}",
                 hint="while it is up, move each with `flynn -a APP volume move NAME NODE`; "
@@ -343,11 +347,11 @@ class Nodes:
             )
 
     async def remove(self, id: str) -> None:
-        """Remove a node; gone already is fine."""
+        """Remove a node, if it exists."""
         await self._store.delete(NODES + id)
 
     async def watch(self) -> AsyncIterator[dict[str, Node]]:
-        """Yield all nodes by id, at once and after every change; never ends, and does not raise."""
+        """Yield all nodes by name, initially and after every change. The iterator never ends and does not raise."""
         nodes: dict[str, Node] = {}
         is_current = False
         async for event in self._store.watch(NODES):

@@ -1,4 +1,4 @@
-"""The conditions of this node: what is wrong with it right now, as `GET /conditions` serves it.
+"""The conditions of this node: its current problems, such as a full disk or a skewed clock.
 
 Conditions are kept in memory only, because a node with a full disk or without the store must still report them.
 """
@@ -22,7 +22,7 @@ CLOCK_SKEW_MAX_S = 5.0
 
 
 class Conditions:
-    """At most one condition of each kind. The part of hostd that sets a kind also clears it."""
+    """At most one condition of each kind. The component that sets a kind also clears it."""
 
     def __init__(self, node: str) -> None:
         self._node = node
@@ -60,8 +60,8 @@ class Conditions:
         published: list[tuple[str, bool]] = []
         while await self._updated.wait():
             self._updated.clear()
-            serious = [each for each in self.current() if each.blocks_placement or each.kind == "clock"]
-            if (kinds := [(each.kind, each.blocks_placement) for each in serious]) != published:
+            serious = [item for item in self.current() if item.blocks_placement or item.kind == "clock"]
+            if (kinds := [(item.kind, item.blocks_placement) for item in serious]) != published:
                 meta = own.meta | {"conditions": msgspec.json.encode(serious).decode()}
                 register(msgspec.structs.replace(own, meta=meta))
                 published = kinds
@@ -72,7 +72,7 @@ def clock_condition(
 ) -> Condition | None:
     """Return a condition if the clock of `node` does not agree with a majority of the measured clocks.
 
-    `offsets_s` says how far each node's clock is ahead of any common reference. If no majority agrees, as with two
+    `offsets_s` is how far each node's clock is ahead of any common reference. If no majority agrees, as with two
     nodes, it is unknown which clock is wrong. Every node then has the condition, and none blocks placement.
     """
 
@@ -98,6 +98,6 @@ def version_condition(node: str, versions: Mapping[str, str]) -> Condition | Non
     """Return a condition unless `node` runs the same program as a majority of the nodes in `versions`."""
     if 2 * Counter(versions.values())[versions[node]] > len(versions):
         return None
-    others = ", ".join(f"{name} runs {each}" for name, each in sorted(versions.items()) if each != versions[node])
+    others = ", ".join(f"{name} runs {other}" for name, other in sorted(versions.items()) if other != versions[node])
     hint = "Run `hostd update` on a node that has the version you want."
     return Condition("version", f"Node {node} runs hostd {versions[node]}, but {others}.", hint)

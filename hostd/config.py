@@ -1,7 +1,7 @@
-"""The settings of one hostd, and the paths that follow from them.
+"""hostd's settings, and the paths derived from them.
 
-Read once, by `daemon` and `cli`; everything below receives values. Several nodes on one machine
-differ in `state_dir`, `run_dir`, `bridge`, `subnet`, `nat_name`, `cgroup_parent` and `host_id`.
+The settings are read once at startup and passed down as a `Config`. Several nodes on one machine must differ in
+`state_dir`, `run_dir`, `bridge`, `subnet`, `nat_name`, `cgroup_parent` and `host_id`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ DEFAULT_FILE = Path("/etc/hostd/hostd.toml")
 DEFAULT_RUN_DIR = Path("/run/hostd")
 ANY_ADDRESS = "0.0.0.0"  # noqa: S104 — compared, not bound
 _HOST = "host"
-"""In the place of an address: `host_ip`, and for the cluster's nodes only."""
+"""In a listen address, stands for `host_ip` and restricts the port to the cluster's nodes."""
 _UNIX_PATH_MAX = 107
 _MESH = "mesh"
 LEAN_MALLOC = {
@@ -34,7 +34,7 @@ LEAN_MALLOC = {
     "MALLOC_TRIM_THRESHOLD_": "131072",
     "MALLOC_MMAP_THRESHOLD_": "65536",
 }
-"""How our daemons give memory back: without it hostd keeps 16 MiB more after unpacking an image (measured)."""
+"""glibc settings that make the daemons return freed memory. They save hostd 16 MiB after it unpacks an image."""
 
 
 def _matching(pattern: str, hint: str) -> Callable[[str], str]:
@@ -46,12 +46,13 @@ def _matching(pattern: str, hint: str) -> Callable[[str], str]:
     return parse
 
 
-_NAME = _matching(r"[a-z0-9][a-z0-9_-]{0,31}", "1 to 32 of a-z 0-9 - _")
-_NAT_NAME = _matching(r"[a-z][a-z0-9_]{0,14}", "1 to 15 of a-z 0-9 _, a letter first")
-_HOST_ID = _matching(r"[a-z0-9]{0,32}", "1 to 32 of a-z 0-9, no dashes")
-_SUITE = _matching("[a-z]{1,32}", "the code name of a Debian release, such as trixie")
-_BACKEND = _matching("auto|nft|legacy", "auto, nft or legacy")
-_BRIDGE = _matching(r"[a-z][a-z0-9]{0,9}", "1 to 10 of a-z 0-9, a letter first (our links' names are longer by 5)")
+_NAME = _matching(r"[a-z0-9][a-z0-9_-]{0,31}", "must be 1 to 32 characters of a-z 0-9 - _")
+_NAT_NAME = _matching(r"[a-z][a-z0-9_]{0,14}", "must be 1 to 15 characters of a-z 0-9 _, starting with a letter")
+_HOST_ID = _matching(r"[a-z0-9]{0,32}", "must be 1 to 32 characters of a-z 0-9, without dashes")
+_SUITE = _matching("[a-z]{1,32}", "must be the code name of a Debian release, such as trixie")
+_BACKEND = _matching("auto|nft|legacy", "must be auto, nft or legacy")
+# Interface names have at most 15 characters, and those derived from the bridge's name are up to 5 longer.
+_BRIDGE = _matching(r"[a-z][a-z0-9]{0,9}", "must be 1 to 10 characters of a-z 0-9, starting with a letter")
 
 
 def _subnet(text: str) -> str:
@@ -59,7 +60,7 @@ def _subnet(text: str) -> str:
         return ""
     network = ipaddress.IPv4Network(text)
     if not 16 <= network.prefixlen <= 28:
-        raise ValueError("a network of /16 to /28")
+        raise ValueError("must have a prefix length of /16 to /28")
     return str(network)
 
 
@@ -77,14 +78,14 @@ def _listen(text: str) -> str:
         if host != _HOST:
             ipaddress.ip_address(host.strip("[]"))
         if not colon or not 0 <= int(port) <= 65535:
-            raise ValueError("ADDRESS:PORT, or host:PORT")
+            raise ValueError("must be ADDRESS:PORT or host:PORT")
     return text
 
 
 def _store_listen(text: str) -> str:
     host, _, port = text.rpartition(":")
     if text and not 0 < int(port) <= 65535:
-        raise ValueError("gateway:PORT or IPv4:PORT")
+        raise ValueError("must be gateway:PORT or IPv4:PORT")
     if text and host != "gateway":
         ipaddress.IPv4Address(host)
     return text
@@ -92,13 +93,13 @@ def _store_listen(text: str) -> str:
 
 def _urls(text: str) -> str:
     if text and not all(re.fullmatch(r"https://[^/\s,]+:\d+/?", url.strip()) for url in text.split(",")):
-        raise ValueError("https://HOST:PORT,…")
+        raise ValueError("must be a comma-separated list of https://HOST:PORT")
     return text
 
 
 def _mtu(text: str) -> int:
     if (mtu := int(text)) and not 576 <= mtu <= 9000:
-        raise ValueError("0, or 576 to 9000")
+        raise ValueError("must be 0, or 576 to 9000")
     return mtu
 
 
@@ -106,7 +107,7 @@ def _between(low: int, high: int, kind: type[int] | type[float] = int) -> Callab
     def parse(text: str) -> int | float:
         number = kind(text)
         if not low <= number <= high:
-            raise ValueError(f"{low} to {high}")
+            raise ValueError(f"must be {low} to {high}")
         return number
 
     return parse
@@ -116,72 +117,71 @@ _PORT, _COUNT, _PERCENT = _between(1, 65535), _between(0, 1_000_000), _between(1
 _BYTES, _SECONDS = _between(4096, 2**40), _between(0, 366 * 86400, float)
 
 SETTINGS: tuple[Setting, ...] = (
-    Setting("state_dir", "/var/lib/hostd", str, "what survives a reboot: records, images, layers, volumes, logs"),
-    Setting("run_dir", str(DEFAULT_RUN_DIR), str, "sockets and pid files of the running daemon"),
-    Setting("cache_dir", "/var/cache/hostd/images", str, "what image builds keep between runs"),
-    Setting("image_suite", DEBIAN_SUITE, _SUITE, "the Debian release that images stand on"),
-    Setting(
-        "host_id", "", _HOST_ID, "this host's name in the cluster; empty: the machine's hostname when it first started"
-    ),
-    Setting("host_ip", "", _address, "the address that others reach this host at; empty asks the default route"),
-    Setting("bridge", "hostd0", _BRIDGE, "the bridge that jobs hang on"),
-    Setting("subnet", "", _subnet, "the addresses of jobs; empty: hostd looks for a free range and keeps it"),
+    Setting("state_dir", "/var/lib/hostd", str, "directory for persistent state: job records, images, volumes, logs"),
+    Setting("run_dir", str(DEFAULT_RUN_DIR), str, "directory for sockets and PID files"),
+    Setting("cache_dir", "/var/cache/hostd/images", str, "cache directory for image builds"),
+    Setting("image_suite", DEBIAN_SUITE, _SUITE, "Debian release that the platform's images are based on"),
+    Setting("host_id", "", _HOST_ID, "name of this node in the cluster; defaults to the hostname at the first start"),
+    Setting("host_ip", "", _address, "address of this node; defaults to the source address of the default route"),
+    Setting("bridge", "hostd0", _BRIDGE, "name of the bridge that jobs are attached to"),
+    Setting("subnet", "", _subnet, "address range for jobs; by default hostd selects a free range and remembers it"),
     Setting(
         "blocked_networks",
         "",
         _networks,
         "comma-separated IPv4 networks that jobs cannot connect to; nodes' published ports stay reachable",
     ),
-    Setting("nat_backend", "auto", _BACKEND, "nft, legacy (python-iptables), or auto"),
-    Setting("nat_name", "hostd", _NAT_NAME, "name of our nftables table, or prefix of our iptables chains"),
-    Setting("cgroup_parent", "hostd", _NAME, "our directory under each cgroup controller"),
+    Setting("nat_backend", "auto", _BACKEND, "firewall backend: nft, legacy (iptables) or auto"),
+    Setting("nat_name", "hostd", _NAT_NAME, "name of hostd's nftables table, or prefix of its iptables chains"),
+    Setting("cgroup_parent", "hostd", _NAME, "name of the cgroup that contains all jobs"),
     Setting(
         "api_listen",
         "host:1113",
         _listen,
-        "where the API is for other nodes; with ADDRESS:PORT in place of host:PORT, for every holder of a certificate; "
-        "empty: not over TCP, and no other node can join",
+        "TLS listen address of the API; host:PORT accepts only cluster nodes, ADDRESS:PORT any client with a "
+        "certificate; empty disables TCP, so that no other node can join",
     ),
-    Setting("join_port", 1114, _PORT, "where new nodes are let in, while a token of `hostd token` is valid"),
-    Setting("peer_port", 1115, _PORT, "where nodes announce a new address to each other; the same on all nodes"),
-    Setting("mesh_port", 51820, _PORT, "where nodes on a mesh (`hostd token --mesh`) reach this one, by UDP"),
-    Setting("mesh_mtu", 0, _mtu, "the largest packet on the mesh, in bytes; 0: the default route's MTU minus 80"),
-    Setting("port_low", 55000, _PORT, "lowest port given to a job that asks for any"),
-    Setting("port_high", APP_PORTS.start - 1, _PORT, "highest such port; the ports above 56999 are reserved for apps"),
-    Setting("default_registry", "", str, "the registry of images whose name does not say one; empty: none"),
-    Setting("raft_address", "host:4001", _listen, "where the store's members speak to each other"),
-    Setting("store", "", _urls, "https://HOST:PORT,… of an etcd (3.4 or later) in place of the nodes' own store"),
-    Setting("store_ca", "", str, "the authority that its certificates are from"),
-    Setting("store_cert", "", str, "the certificate that it lets the nodes in with, and its key, in one file"),
+    Setting("join_port", 1114, _PORT, "TCP port for joining nodes, open while a token from `hostd token` is valid"),
+    Setting("peer_port", 1115, _PORT, "port on which nodes announce address changes; must be the same on all nodes"),
+    Setting("mesh_port", 51820, _PORT, "UDP port of the WireGuard mesh (`hostd token --mesh`)"),
+    Setting("mesh_mtu", 0, _mtu, "MTU of the mesh in bytes; 0 uses the default route's MTU minus 80"),
+    Setting("port_low", 55000, _PORT, "lowest port that is allocated automatically to a job"),
+    Setting("port_high", APP_PORTS.start - 1, _PORT, "highest such port; ports above 56999 are reserved for apps"),
+    Setting("default_registry", "", str, "registry for image references that do not name one"),
+    Setting("raft_address", "host:4001", _listen, "listen address for Raft traffic between the store's members"),
+    Setting("store", "", _urls, "comma-separated https URLs of an etcd (3.4 or later) to replace the built-in store"),
+    Setting("store_ca", "", str, "file with the CA certificate of the external etcd"),
+    Setting("store_cert", "", str, "file with the client certificate and key for the external etcd"),
     Setting(
         "discovery_listen",
         "gateway:1111",
         _store_listen,
-        "ADDRESS:PORT of the store for holders of a certificate; gateway: the bridge's, for jobs with a grant only; "
-        "0.0.0.0: for other hosts, too; empty: nowhere",
+        "TLS listen address of the store; gateway:PORT serves only local jobs with a grant, 0.0.0.0:PORT also other "
+        "hosts with a certificate; empty disables TCP",
     ),
-    Setting("has_discovery", True, config.parse_bool, "start discovery on this host (tests without it turn it off)"),
-    Setting("is_kept", True, config.parse_bool, "a daemon that `hostd up` started is started again when it is killed"),
+    Setting("has_discovery", True, config.parse_bool, "run the discovery daemon on this host; only tests disable it"),
+    Setting("is_kept", True, config.parse_bool, "restart a daemon that was started by `hostd up` if it is killed"),
     Setting(
         "shares_proxy_credentials",
         False,
         config.parse_bool,
-        "builds and `hostd run` get the user and password in the host's proxy variables; every pusher can read them",
+        "pass the credentials in the host's proxy variables to builds and `hostd run`; any user who can push can "
+        "read them",
     ),
-    Setting("netns_pool", 4, _COUNT, "network namespaces kept ready for the next jobs"),
-    Setting("temp_disk_pool", 4, _COUNT, "temp disks kept ready for the next jobs; 0: no disks, jobs write unbounded"),
-    Setting("starts_max", 4, _COUNT, "jobs that may be starting at the same time"),
-    Setting("log_segment_bytes", 16 * 1024 * 1024, _BYTES, "a job's log keeps its newest two segments of this size"),
-    Setting("ended_keep_count", 100, _COUNT, "ended jobs that stay listed, newest first"),
-    Setting("gc_layer_keep_s", 86400.0, _SECONDS, "seconds for which an unpacked layer stays that nobody needs"),
-    Setting("gc_disk_high_percent", 85, _PERCENT, "above this use of the disk, unused layers, logs and images go"),
-    Setting("gc_disk_low_percent", 75, _PERCENT, "and they go until its use is below this"),
-    Setting("ended_keep_s", 3600.0, _SECONDS, "seconds for which every ended job stays listed"),
+    Setting("netns_pool", 4, _COUNT, "number of network namespaces to create in advance"),
+    Setting("temp_disk_pool", 4, _COUNT, "number of temp disks to create in advance; 0 disables the temp disk limit"),
+    Setting("starts_max", 4, _COUNT, "maximum number of jobs that start concurrently"),
+    Setting("log_segment_bytes", 16 * 1024 * 1024, _BYTES, "size of a log segment; each job retains its newest two"),
+    Setting("ended_keep_count", 100, _COUNT, "number of most recently ended jobs to retain"),
+    Setting("ended_keep_s", 3600.0, _SECONDS, "minimum time in seconds to retain an ended job"),
+    Setting("gc_layer_keep_s", 86400.0, _SECONDS, "time in seconds to retain an unused, unpacked layer"),
+    Setting("gc_disk_high_percent", 85, _PERCENT, "disk usage above which unused layers, logs and images are deleted"),
+    Setting("gc_disk_low_percent", 75, _PERCENT, "disk usage below which that deletion stops"),
 )
 
 
 class _Below:
-    """A path of `Config` that follows from another one, which `folder` names."""
+    """A descriptor for a path relative to the `Config` attribute that `parent` names."""
 
     def __init__(self, folder: str, name: str) -> None:
         self._folder, self._name = folder, name
@@ -191,7 +191,7 @@ class _Below:
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings' values, checked; see `SETTINGS` for what each means."""
+    """The validated settings. `SETTINGS` describes each of them."""
 
     state_dir: Path
     run_dir: Path
@@ -231,28 +231,28 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     gc_disk_high_percent: int
     gc_disk_low_percent: int
     outside_ip: str = ""
-    """Where machines that are no nodes reach this host. It is `host_ip`, unless nodes are on a mesh."""
+    """The address at which external clients reach this host. It equals `host_ip`, except on a mesh."""
 
     api_socket = _Below("run_dir", "api/hostd.sock")
     discovery_socket = _Below("run_dir", "discovery/discovery.sock")
     pid_file = _Below("run_dir", "hostd.pid")
     subnet_file = _Below("state_dir", "subnet")
-    """The range of jobs' addresses that hostd has chosen."""
-    keeper_file = _Below("state_dir", "keeper.pid")
-    """The pid of the daemon's keeper, if `hostd up` started one."""
+    """The jobs' address range, as selected by hostd."""
+    keeper_file = _Below("state_dir", "supervisor.pid")
+    """The PID of the daemon's supervisor, if `hostd up` started one."""
     daemon_log = _Below("state_dir", "hostd.log")
-    """The daemon's own log, when no supervisor collects it."""
+    """The daemon's own log, unless systemd collects it."""
     database = _Below("state_dir", "hostd.db")
     logs_dir = _Below("state_dir", "logs")
     images_dir = _Below("state_dir", "images")
     discovery_state_dir = _Below("state_dir", "discovery")
     tls_dir = _Below("state_dir", "tls")
     member_pem = _Below("tls_dir", "member.pem")
-    """This node's certificate and key towards the others."""
+    """The certificate and key that this node presents to other nodes."""
     mesh_key = _Below("tls_dir", "mesh.key")
     """This node's private key for the mesh."""
     mesh_file = _Below("state_dir", _MESH)
-    """This node's address on the mesh; without a mesh there is no such file."""
+    """This node's address on the mesh. The file exists only if there is a mesh."""
     uuid_file = _Below("state_dir", "uuid")
     """This node's random ID."""
     node_pem = _Below("tls_dir", "node.pem")
@@ -260,31 +260,31 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     retired_file = _Below("state_dir", "retired")
     """A symlink that exists once this node must no longer serve; its target is the reason."""
     nodes_file = _Below("state_dir", "nodes.json")
-    """The cluster's nodes as they were last seen: a cold start needs them."""
+    """The last known nodes of the cluster, which a cold start needs."""
     nodes_backup_file = _Below("state_dir", "nodes.json.backup")
     """A second copy of `nodes_file`, used when that file is missing or damaged."""
     registry_credentials = _Below("state_dir", "registries.json")
-    """The names and passwords of `hostd image login`."""
+    """The credentials saved by `hostd image login`."""
 
     @property
     def gateway(self) -> str:
-        """Return the bridge's own address: the first of the subnet, which is known once the daemon has started."""
+        """The bridge's address, which is the first in the subnet. It is known only once the daemon has started."""
         return str(ipaddress.IPv4Network(self.subnet)[1])
 
     def at_host(self, listen: str) -> str:
-        """Return an ADDRESS:PORT with this host's address in the place of `host`."""
+        """Return the listen address with the placeholder `host` replaced by `host_ip`."""
         host, _, port = listen.rpartition(":")
         return f"{self.host_ip}:{port}" if host == _HOST else listen
 
     @property
     def member_ports(self) -> tuple[int, ...]:
-        """Return the ports of this host that only the cluster's nodes may reach."""
+        """The ports of this host that only the cluster's nodes may reach."""
         listens = (self.api_listen, self.raft_address)
-        return tuple(int(port) for host, _, port in (each.rpartition(":") for each in listens) if host == _HOST)
+        return tuple(int(port) for host, _, port in (listen.rpartition(":") for listen in listens) if host == _HOST)
 
     @property
     def discovery_api(self) -> str:
-        """Return the ADDRESS:PORT where discovery listens for holders of a certificate; empty: nowhere."""
+        """The ADDRESS:PORT of discovery's TLS listener, or empty if it has none."""
         if not self.has_discovery or not self.discovery_listen:
             return ""
         host, _, port = self.discovery_listen.rpartition(":")
@@ -292,29 +292,29 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def store_url(self) -> str:
-        """Return where jobs of this host find the store, if their spec grants any of it; empty: nowhere."""
+        """The URL at which local jobs with a grant reach the store, or empty if they cannot."""
         return f"https://{self.store_address}" if self.store_address else ""
 
     @property
     def store_address(self) -> str:
-        """Return the ADDRESS:PORT of `store_url`; empty: nowhere."""
+        """The ADDRESS:PORT of `store_url`, or empty."""
         host, _, port = self.discovery_api.rpartition(":")
         return f"{self.gateway if host == ANY_ADDRESS else host}:{port}" if port else ""
 
     @property
     def guarded_ports(self) -> tuple[int, ...]:
-        """Return the ports of hosts that no job may reach: ours (taken to be the others' too), the members'."""
+        """The API, store and Raft ports, which jobs must not reach. Other nodes are assumed to use the same ones."""
         addresses = (self.discovery_listen, self.api_listen, self.raft_address, *self.store.split(","))
         ports = (address.strip().rstrip("/").rpartition(":")[2] for address in addresses)
         return tuple(sorted({int(port) for port in ports if port.isdigit() and port != "0"}))
 
     @property
     def mesh_device(self) -> str:
-        """Return the name of the WireGuard device, if the nodes are on a mesh."""
+        """The name of the mesh's WireGuard device."""
         return f"{self.bridge}wg"
 
     def flags(self) -> list[str]:
-        """Return the flags that give another process exactly these settings."""
+        """Return command-line flags that reproduce these settings in another process."""
         found = []
         for setting in SETTINGS:
             value = getattr(self, setting.name)
@@ -323,17 +323,17 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def settings_file() -> Path:
-    """Return where the settings are, if there are any."""
+    """Return the path of the settings file, which need not exist."""
     return Path(os.environ.get("HOSTD_CONFIG", DEFAULT_FILE))
 
 
 def load(flags: Mapping[str, Any] | None = None, *, file: Path | None = None) -> Config:
-    """Read the settings from file, environment (`HOSTD_…`) and flags.
+    """Read the settings from the file, the environment (`HOSTD_…`) and flags. Later sources take precedence.
 
-    `host_ip` may still be empty; `with_host_ip` fills it when the daemon starts.
+    `host_ip` may be empty until the daemon calls `with_host_ip`.
 
     Raises:
-        Invalid: a value is nonsense, an unknown key is in the file, or paths are too long for a socket.
+        Invalid: a value is invalid, the file has an unknown key, or `run_dir` is too long for a socket path.
     """
     values = config.load(SETTINGS, prefix="HOSTD", file=file or settings_file(), flags=flags)
     for name in ("state_dir", "run_dir", "cache_dir"):
@@ -342,20 +342,23 @@ def load(flags: Mapping[str, Any] | None = None, *, file: Path | None = None) ->
     try:
         read = msgspec.convert(values, Config, strict=False)
     except msgspec.ValidationError as error:
-        raise Invalid(f"settings: {error}") from error
+        raise Invalid(f"invalid settings: {error}") from error
     if read.store and not (read.store_ca and read.store_cert):
-        raise Invalid("store needs store_ca and store_cert", hint="who reaches it without a certificate is root here")
+        raise Invalid(
+            "the setting store requires store_ca and store_cert",
+            hint="without client certificates, anyone who can reach etcd has root on this node",
+        )
     if read.port_low > read.port_high:
-        raise Invalid(f"port_low {read.port_low} is above port_high {read.port_high}")
+        raise Invalid(f"port_low {read.port_low} is greater than port_high {read.port_high}")
     if read.port_high in APP_PORTS:
         raise Invalid(f"port_high {read.port_high} is in the range for apps", hint=f"set it below {APP_PORTS.start}")
     if len(str(read.discovery_socket)) > _UNIX_PATH_MAX:
-        raise Invalid(f"run_dir {read.run_dir} is too long", hint="socket paths have at most 107 bytes")
+        raise Invalid(f"run_dir {read.run_dir} is too long", hint="socket paths are limited to 107 bytes")
     return read
 
 
 def kept_host_id(state_dir: Path) -> str:
-    """Return the name that this host has in its cluster, whatever the machine is called by now; empty: none yet."""
+    """Return the name stored at this node's first start, or empty. It does not follow changes of the hostname."""
     try:
         return (state_dir / "host_id").read_text().strip()
     except OSError:  # only root may read it
@@ -363,7 +366,7 @@ def kept_host_id(state_dir: Path) -> str:
 
 
 def kept_mesh(state_dir: Path) -> ipaddress.IPv4Interface | None:
-    """Return this node's address on the mesh, with the mesh's range; `None`: nodes speak to each other without one."""
+    """Return this node's mesh address with its prefix length, or `None` if there is no mesh."""
     try:
         return ipaddress.IPv4Interface((state_dir / _MESH).read_text().strip())
     except FileNotFoundError:
@@ -371,17 +374,18 @@ def kept_mesh(state_dir: Path) -> ipaddress.IPv4Interface | None:
 
 
 def machine_host_id() -> str:
-    """Return the machine's hostname without what a host id may not have."""
+    """Derive a valid host ID from the machine's hostname."""
     return re.sub(r"[^a-z0-9]", "", socket.gethostname().split(".")[0].lower())[:32] or "host"
 
 
 def with_host_ip(settings: Config) -> Config:
-    """Return the settings with `host_ip` and `outside_ip` filled: the source address of the default route.
+    """Return the settings with `host_ip` and `outside_ip` filled in.
 
-    On a mesh `host_ip` is the address there; what the setting says is then the one outside.
+    `outside_ip` is the configured `host_ip`, or else the source address of the default route. `host_ip` is the same,
+    except on a mesh, where it is the mesh address.
 
     Raises:
-        Unavailable: no default route says which address others would use.
+        Unavailable: `host_ip` is not configured and there is no default route.
     """
     outside_ip = settings.host_ip or _source_address()
     on_mesh = kept_mesh(settings.state_dir)
@@ -394,6 +398,7 @@ def _source_address() -> str:
             probe.connect(("192.0.2.1", 9))  # TEST-NET: nothing is sent, the kernel only picks a route
         except OSError as error:
             raise Unavailable(
-                "no default route tells this host's address", hint="set host_ip in /etc/hostd/hostd.toml or --host-ip"
+                "cannot determine this host's address because there is no default route",
+                hint="set host_ip in /etc/hostd/hostd.toml, or pass --host-ip",
             ) from error
         return str(probe.getsockname()[0])

@@ -1,4 +1,4 @@
-"""What hostd can refuse."""
+"""The errors of hostd's API."""
 
 from __future__ import annotations
 
@@ -6,24 +6,32 @@ from discovery.wire.errors import AlreadyExists, Conflict, Internal, Invalid, No
 
 
 class JobNotFound(NotFound):
+    """The host has no record of the job."""
+
     code = "job_not_found"
 
 
 class ImageNotFound(NotFound):
+    """The host does not have the image or layer."""
+
     code = "image_not_found"
 
 
 class JobExists(AlreadyExists):
-    """The id is taken by a job with another spec (the same spec is answered with that job)."""
+    """A job with this ID and a different spec exists. Repeating the same spec is not an error."""
 
     code = "job_exists"
 
 
 class JobNotRunning(Conflict):
+    """The operation requires a running job."""
+
     code = "job_not_running"
 
 
 class VolumeInUse(Conflict):
+    """A job has the volume mounted."""
+
     code = "volume_in_use"
 
 
@@ -40,10 +48,14 @@ class NodeHasVolumes(Conflict):
 
 
 class InvalidSpec(Invalid):
+    """A job or exec spec is invalid. `detail["field"]`, if present, names the field."""
+
     code = "invalid_spec"
 
 
 class PortTaken(Conflict):
+    """The requested host port is in use."""
+
     code = "port_taken"
 
 
@@ -54,16 +66,18 @@ class StaleLeader(Conflict):
 
 
 class LaunchFailed(Internal):
-    """A launch step failed; `detail["step"]` names it, and every earlier step was undone."""
+    """A launch step failed, and all earlier steps were undone. `detail["step"]` names the step."""
 
     code = "launch_failed"
 
 
 class SpawnerUnavailable(Unavailable):
+    """hostd has no connection to the spawner."""
+
     code = "spawner_unavailable"
 
 
 class HostFull(Unavailable):
-    """No address, port, disk or memory is left for another job."""
+    """The host has run out of addresses, ports, disk space or memory."""
 
     code = "host_full"

@@ -45,13 +45,13 @@ class Fence:
         await self._store.close()
 
     def protect(self, endpoints: Iterable[Endpoint]) -> list[Endpoint]:
-        """Add the `fencing_token` parameter to every endpoint that changes something. Operators send no token."""
+        """Add the `fencing_token` parameter to every mutating endpoint. Operators send no token."""
         parameter = {"fencing_token": "the lease ID of the leading controller; any other is rejected"}
         return [
-            each
-            if each.method == "GET"
-            else replace(each, handler=self._guard(each.handler), query=each.query | parameter)
-            for each in endpoints
+            endpoint
+            if endpoint.method == "GET"
+            else replace(endpoint, handler=self._guard(endpoint.handler), query=endpoint.query | parameter)
+            for endpoint in endpoints
         ]
 
     def _guard(self, handler: Handler) -> Handler:
@@ -63,18 +63,18 @@ class Fence:
         return guarded
 
     async def check(self, token: int, command: str) -> None:
-        """Return if `token` belongs to the current leader.
+        """Verify that `token` belongs to the current leader.
 
         Raises:
             StaleLeader: it does not.
-            Unavailable: the store did not answer.
+            Unavailable: the store did not respond.
         """
         try:
             async with asyncio.timeout(CHECK_TIMEOUT_S), self._in_order:
                 leader = await self._store.get(CONTROLLER_LEADER)
         except (TimeoutError, Unavailable) as error:
             raise Unavailable(
-                f"node {self._host_id} cannot reach the store to check which controller leads", hint="run hostd doctor"
+                f"node {self._host_id} cannot reach the store to check the controller's leadership", hint="run hostd doctor"
             ) from error
         if leader is None or leader.lease != token:
             log.warning("rejected %s from a controller that is no longer the leader", command)

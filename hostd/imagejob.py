@@ -1,11 +1,10 @@
-"""Says what an image's config means for a job: pure. Called by `hostd run`.
+"""Pure functions that translate an image's configuration into fields of a job spec.
 
-A word of the operator wins over the image's. `VOLUME` paths stay in the job's own writable layer, with what the image
-has there and its owners, or empty, and go with the job; a volume that somebody names keeps them. `EXPOSE` publishes
-nothing until it is asked for, and then under the same number. Labels become `image.KEY`: those without it are the
-platform's words. Refuses stop signals and ports that are none.
+The operator's options override the image's. A `VOLUME` path is an ordinary directory in the job's writable layer, and
+is deleted with the job, unless the operator mounts a named volume there. `EXPOSE` ports are published only on request,
+under the same numbers. Labels get the prefix `image.`, so that an image cannot set the platform's labels.
 
-Source: OCI image-spec `config.md`; Docker's reference of ENTRYPOINT, CMD, VOLUME, EXPOSE, STOPSIGNAL.
+Source: OCI image-spec `config.md`; Docker's reference for ENTRYPOINT, CMD, VOLUME, EXPOSE and STOPSIGNAL.
 """
 
 from __future__ import annotations
@@ -25,28 +24,28 @@ _REAL_TIME = re.compile(r"RT(MIN|MAX)(?:([+-])(\d{1,2}))?")
 
 
 def command(config: ImageConfig, args: Sequence[str], entrypoint: str | None = None) -> tuple[str, ...]:
-    """Return what to run: the entrypoint, then the operator's arguments or the image's.
+    """Return the command to run: the entrypoint, followed by `args` or else the image's `cmd`.
 
-    With an `entrypoint` of the operator's (empty: none) the image's arguments are for another program, so they go too.
-    Raises `Invalid`: there is nothing to run.
+    `entrypoint` overrides the image's, and an empty string removes it. The image's `cmd` is then ignored, because it
+    was meant for another program. Raises `Invalid` if the resulting command is empty.
     """
     if entrypoint is not None:
         words = (*((entrypoint,) if entrypoint else ()), *args)
     else:
         words = (*config.entrypoint, *(args or config.cmd))
     if not words:
-        raise Invalid("the image does not say what to run", hint="hostd run --image NAME -- COMMAND")
+        raise Invalid("the image has no default command", hint="give one: hostd run --image NAME -- COMMAND")
     return tuple(words)
 
 
 def stop_signal(config: ImageConfig) -> int:
-    """Return the number of the signal that ends the image's program. Raises `Invalid`."""
+    """Return the number of the image's stop signal. Raises `Invalid` if it is not a signal."""
     text = config.stop_signal.upper().removeprefix("SIG")
     if not text:
         return DEFAULT_STOP_SIGNAL
     number = int(text) if text.isascii() and text.isdigit() and len(text) < 4 else _named(text)
     if not 1 <= number <= 64:
-        raise Invalid(f"the image's stop signal {config.stop_signal[:40]!r}", hint="--stop-signal names another")
+        raise Invalid(f"invalid stop signal {config.stop_signal[:40]!r}", hint="set a valid one with --stop-signal")
     return number
 
 
@@ -61,14 +60,14 @@ def _named(text: str) -> int:
 
 
 def exposed(config: ImageConfig) -> tuple[Port, ...]:
-    """Return the ports that the image says it listens on, each under its own number. Raises `Invalid`."""
+    """Return the image's exposed ports, each published under the same number. Raises `Invalid` for a malformed one."""
     found: dict[tuple[int, str], Port] = {}
     for text in config.exposed_ports:
         match = _PORT.fullmatch(text)
         low = int(match[1]) if match else 0
         high = int(match[2]) if match and match[2] else low
         if match is None or match[3] == "sctp" or not 0 < low <= high <= 65535 or high - low > 64:
-            raise Invalid(f"the image's port {text[:40]!r}", hint="such as 8080/tcp")
+            raise Invalid(f"invalid port {text[:40]!r}", hint="use NUMBER[/PROTOCOL], such as 8080/tcp")
         protocol = "udp" if match[3] == "udp" else "tcp"
         for number in range(low, high + 1):
             found[number, protocol] = Port(number=number, protocol=protocol)  # type: ignore[arg-type]
@@ -76,7 +75,7 @@ def exposed(config: ImageConfig) -> tuple[Port, ...]:
 
 
 def labels(config: ImageConfig) -> dict[str, str]:
-    """Return the image's labels as a job may have them; long ones stay behind, `hostd image inspect` shows all."""
+    """Return the image's labels with the prefix `image.`, omitting those that exceed the size limits or contain `=`."""
     found: dict[str, str] = {}
     size = 0
     for key, value in sorted(config.labels.items()):
@@ -88,6 +87,6 @@ def labels(config: ImageConfig) -> dict[str, str]:
 
 
 def forgotten(config: ImageConfig, mounted: Sequence[str]) -> tuple[str, ...]:
-    """Return the image's volume paths that nothing is mounted at: what is written there goes with the job."""
+    """Return the image's volume paths that no mount covers. Data written there is deleted with the job."""
     paths = [posixpath.normpath("/" + path.lstrip("/")) for path in config.volumes]
-    return tuple(path for path in paths if not any(path == at or path.startswith(at + "/") for at in mounted))
+    return tuple(path for path in paths if not any(path == mount or path.startswith(mount + "/") for mount in mounted))

@@ -1,7 +1,7 @@
-"""The nouns of hostd: what a job is told to be (`JobSpec`) and what it is (`Job`).
+"""The types of hostd's API. `JobSpec` is the desired state of a job, and `Job` is its observed state.
 
-Frozen, decoded once at the edge with unknown fields refused. `labels` are for the caller: hostd
-stores, filters and returns them, and never reads meaning into them.
+All types are frozen. Requests are decoded once, at the edge, and unknown fields are rejected. hostd stores `labels`,
+filters by them and returns them, but does not interpret them.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ JobId = NewType("JobId", str)
 
 _JOB_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
 API_VERSION = 1
-"""Every path of the API is there as it is and under `/v1`; what a client of `/v1` relies on never changes."""
+"""Every API path is served both with and without the prefix `/v1`. Changes to `/v1` are backward compatible."""
 NODES = "/discoverd/nodes/"
-"""Below it the store has each `Node` under its id."""
+"""Key prefix of each `Node`, followed by its name."""
 ROSTER = "/discoverd/nodes"
 """The key of the `ClusterRecord`. It is a prefix of `NODES`, so that one read returns a consistent `Roster`."""
 ROUTED_PORTS = "/discoverd/routed_ports/"
-"""Below it, by a host's address: the TCP ports of routes that the router there listens on, as a JSON list."""
+"""Key prefix, followed by a host's address, of a JSON list of the TCP route ports that its router listens on."""
 UPDATES = "/update/"
 """The store prefix of the state of `hostd update`."""
 PROBLEMS = "/problems/"
@@ -33,10 +33,10 @@ PROBLEMS = "/problems/"
 CONTROLLER_LEADER = "/controller/leader"
 """Key that holds the job ID of the leading controller."""
 PLATFORM_SERVICES = {
-    "controller": "nothing can be deployed or scaled",
-    "router": "no app can be reached from outside",
+    "controller": "apps cannot be deployed or scaled",
+    "router": "apps are unreachable from outside the cluster",
     "gitreceive": "`git push` does not work",
-    "blobstore": "apps cannot be pushed, nor started where they never ran",
+    "blobstore": "apps cannot be pushed, or started on a node where they have not run before",
 }
 """The platform's services, each with the consequence of having no instance."""
 APP_VOLUMES = "/controller/desired/volumes/"
@@ -52,31 +52,40 @@ VOLUME_BYTES_MIN, VOLUME_BYTES_MAX = 16 * MIB, 2**24 * MIB
 
 
 def parse_job_id(text: str) -> JobId:
-    """Accept a job id: 1 to 63 of `a-z 0-9 -`, starting with a letter or digit (it is a hostname, too).
+    """Validate a job ID, which also serves as a hostname.
 
-    Raises `Invalid`.
+    Raises:
+        Invalid: it is not 1 to 63 characters of `a-z 0-9 -` that start with a letter or digit.
     """
     if not _JOB_ID.fullmatch(text):
-        raise Invalid(f"job id {text[:80]!r}", hint="1 to 63 lowercase letters, digits and dashes")
+        raise Invalid(f"invalid job ID {text[:80]!r}", hint="use 1 to 63 lowercase letters, digits and dashes")
     return JobId(text)
 
 
 class Strict(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Base of what arrives from outside."""
+    """Base class of external input. Decoding rejects unknown fields."""
 
 
 class HealthCheck(Strict, frozen=True, kw_only=True):
-    """How to see that a port serves: `tcp` connects, `http` wants a status below 400 from `path`, `none` trusts.
+    """The health check of a port.
 
-    With `status`, `http` wants exactly that one; `host` is the name that it asks for, else the job's address.
-    `https` is `http` over TLS; it sends no secret, so it does not verify the certificate.
-    `answer` wants any answer to an HTTP request for `path` within `start_timeout_s` to come up; then it connects.
-    `command` runs inside the job, as the job's user, and has to end with 0 within `timeout_s`.
-    A job whose port does not serve `start_timeout_s` after its start is complained about; with `has_to_start_in_time`
-    it is killed, and its restart policy decides. So is one whose port was down for `down_timeout_s`; 0: never.
+    The kinds are:
+
+    - `tcp`: healthy if a connection succeeds.
+    - `http`: healthy if a request for `path` returns a status below 400, or exactly `status` if that is set. `host` is
+      the Host header and defaults to the job's address.
+    - `https`: like `http`, over TLS. The check sends no secret, so it does not verify the certificate.
+    - `http-any`: comes up when a request for `path` gets any HTTP response within `start_timeout_s`, then acts as
+    `tcp`.
+    - `command`: runs inside the job as the job's user. Healthy if it exits 0 within `timeout_s`.
+    - `none`: always healthy.
+
+    hostd logs a warning for a job that is not healthy `start_timeout_s` after its start. With `kills_on_start_timeout`
+    it kills the job, and the restart policy applies. It also kills a job whose port has been down for `down_timeout_s`,
+    unless that is 0.
     """
 
-    kind: Literal["tcp", "http", "https", "answer", "command", "none"] = "tcp"
+    kind: Literal["tcp", "http", "https", "http-any", "command", "none"] = "tcp"
     path: str = "/"
     command: tuple[str, ...] = ()
     interval_s: float = 2.0
@@ -90,10 +99,10 @@ class HealthCheck(Strict, frozen=True, kw_only=True):
 
 
 class ExecSpec(Strict, frozen=True, kw_only=True):
-    """A program to run inside a living job, beside its own; what is empty is as in the job's spec.
+    """An additional command to run inside a running job. Empty fields default to the job's spec.
 
-    `env` comes on top of the job's. `user` may be a name that the job's image knows. `has_tty` gives a terminal of
-    `rows` x `columns`; `has_stdin` keeps stdin open.
+    `env` is merged over the job's environment. `user` may be a name from the job's image. `has_tty` allocates a
+    terminal of `rows` x `columns`. `has_stdin` keeps stdin open.
     """
 
     args: tuple[str, ...]
@@ -107,7 +116,7 @@ class ExecSpec(Strict, frozen=True, kw_only=True):
 
 
 class ExecStarted(msgspec.Struct, frozen=True, kw_only=True):
-    """A program that was started inside a job and left alone. `pid` is the host's number of it."""
+    """A detached command inside a job. `pid` is its PID in the host's namespace."""
 
     id: str
     job_id: str
@@ -117,12 +126,15 @@ class ExecStarted(msgspec.Struct, frozen=True, kw_only=True):
 class Port(Strict, frozen=True, kw_only=True):
     """A port that the job listens on, published as `host_ip:number`.
 
-    The program listens on the same number, or on `target`: then that is in its environment, and the start takes longer.
-    `number=0` takes a free port from `ranges` (inclusive pairs within `APP_PORTS`), or without them the next free one
-    from 55000 on. The first port is `PORT` in the environment, each is `PORT_i`.
-    `service` registers the instance under that name once `check` passes. `is_public` opens it to everyone.
-    `is_shared`: the program listens with SO_REUSEPORT and drains by itself when told to stop, so that a successor may
-    take over the same fixed number while this job still has it; only on the host's network.
+    The program listens on `number`, or on `target` if that is not 0. A `target` makes the start slower. The port to
+    listen on is in the environment as `PORT_i`, and the first one also as `PORT`.
+
+    `number=0` allocates a free port from `ranges` (inclusive pairs within `APP_PORTS`), or else from the host's range,
+    which starts at 55000 by default. With `service`, the job is registered under that name once `check` passes.
+    `is_public` opens the port to all clients.
+
+    `is_shared` lets a successor bind the same fixed port while this job still has it. It requires the host's network,
+    and a program that listens with SO_REUSEPORT and drains its own connections on the stop signal.
     """
 
     number: int = 0
@@ -136,10 +148,11 @@ class Port(Strict, frozen=True, kw_only=True):
 
 
 class Layer(Strict, frozen=True, kw_only=True):
-    """One image layer. `url` may be empty when the layer lies in the host's own image store.
+    """A reference to an image layer.
 
-    `url` is `http://HOST:PORT/PATH` or `http[s]://SERVICE.discoverd/PATH`, resolved when fetched. `unpacked_bytes_max`
-    is how much it may unpack to, with a file or folder for each 16 KiB of that; 0: what an image of the operator's may.
+    `url` is `http://HOST:PORT/PATH` or `http[s]://SERVICE.discoverd/PATH`, and is resolved at download time. It may be
+    empty if the layer is in the host's image store. `unpacked_bytes_max` limits the unpacked size, and allows one file
+    or directory per 16 KiB of that limit. 0 selects the limit for images that the operator imports.
     """
 
     digest: str
@@ -150,7 +163,7 @@ class Layer(Strict, frozen=True, kw_only=True):
 
 
 class ImageConfig(Strict, frozen=True, kw_only=True):
-    """What an image asks of its jobs, from the OCI config."""
+    """The defaults that an image sets for its jobs, from its OCI configuration."""
 
     entrypoint: tuple[str, ...] = ()
     cmd: tuple[str, ...] = ()
@@ -164,7 +177,7 @@ class ImageConfig(Strict, frozen=True, kw_only=True):
 
 
 class Image(Strict, frozen=True, kw_only=True):
-    """An image of the host's store: bottom layer first. `reference` is what it was pulled by, if it was."""
+    """An image in the host's store. `layers` start with the lowest. `reference` is empty unless it was pulled."""
 
     name: str
     digest: str
@@ -174,9 +187,9 @@ class Image(Strict, frozen=True, kw_only=True):
 
 
 class ImageUser(Strict, frozen=True, kw_only=True):
-    """Whom a name means in an image, by its own /etc/passwd and /etc/group; `home` may be empty.
+    """A user as resolved from an image's /etc/passwd and /etc/group.
 
-    `groups` are those that the user is in beside the first.
+    `groups` are the supplementary groups. `home` may be empty.
     """
 
     uid: int
@@ -186,24 +199,26 @@ class ImageUser(Strict, frozen=True, kw_only=True):
 
     @property
     def numbers(self) -> str:
-        """The user as `JobSpec` has it."""
+        """The user in the format of `JobSpec.user`."""
         return ",".join(map(str, (f"{self.uid}:{self.gid}", *self.groups)))
 
 
 class Pruned(Strict, frozen=True, kw_only=True):
-    """What `hostd image prune` removed: bytes of blobs and of broken-off pulls, and unpacked layers."""
+    """The result of `hostd image prune`: bytes of blobs and partial downloads, and the number of unpacked layers."""
 
     freed_bytes: int
     layers: int
 
 
 class VolumeMount(Strict, frozen=True, kw_only=True):
-    """A persistent directory of this host by name, made on first use, kept when the job ends.
+    """A mount of a named, persistent directory on this host. It is created on first use and outlives the job.
 
-    `size_bytes` bounds what it holds; one that exists and is smaller grows when no job has it mounted. 0: a new one is
-    bounded by nothing but the host's disk. One that was made without a bound stays so.
-    `is_exclusive`: no other job may have it at the same time, as a database needs it. Shared is the default, so that
-    a successor can start while its predecessor still runs.
+    `size_bytes` limits the volume's size. An existing, smaller volume grows if no job has it mounted. With 0, a new
+    volume is limited only by the host's disk. A volume that was created without a limit stays unlimited.
+
+    `is_exclusive` prevents other jobs from mounting it at the same time, as a database requires. Volumes are shared by
+    default, so that a successor can start while its predecessor is still running.
+
     A name that contains an ID (`VolumeName`) is never created on first use: the launch fails with `VolumeMissing`.
     """
 
@@ -215,7 +230,7 @@ class VolumeMount(Strict, frozen=True, kw_only=True):
 
 
 class BindMount(Strict, frozen=True, kw_only=True):
-    """A path of the host inside the job. Privileged: only the platform's own jobs get one."""
+    """A host path mounted into the job. This is privileged and reserved for the platform's own jobs."""
 
     source: str
     path: str
@@ -223,10 +238,10 @@ class BindMount(Strict, frozen=True, kw_only=True):
 
 
 class SecretFile(Strict, frozen=True, kw_only=True):
-    """A file that the job finds read-only and that never lies on a disk outside hostd's own records.
+    """A read-only file in the job. Its content is never written to disk, except in hostd's own database.
 
-    `path` is absolute, or a name below `/run/secrets`. The content is a text, or bytes as base64; hostd takes it and
-    never shows it again. `uid` and `gid` are the job's.
+    `path` is absolute, or relative to `/run/secrets`. Set either `content` (text) or `content_base64`. The API never
+    returns the content. `uid` and `gid` are IDs inside the job.
     """
 
     path: str
@@ -237,22 +252,26 @@ class SecretFile(Strict, frozen=True, kw_only=True):
     gid: int = 0
 
     def __repr__(self) -> str:
-        return f"SecretFile(path={self.path!r})"  # wherever a spec may be printed
+        return f"SecretFile(path={self.path!r})"  # keep the content out of logs and tracebacks
 
 
 def without_content(secrets: tuple[SecretFile, ...]) -> tuple[SecretFile, ...]:
-    """Return what may be shown of secrets."""
+    """Return copies of `secrets` with the content removed."""
     return tuple(msgspec.structs.replace(secret, content="", content_base64="") for secret in secrets)
 
 
 class Resources(Strict, frozen=True, kw_only=True):
-    """Limits of one job. `cpu_millis` is a weight (1000 = one full share); `cpu_quota_millis` 0 = no hard cap.
+    """The resource limits of a job.
 
-    `is_batch`: a build or other batch work. It only gets the CPU time that nobody else wants, whatever its weight.
-    `swap_bytes` may be swapped out beyond `memory_bytes`. `io_weight` (1 to 1000) and the io limits (0 = none) are for
-    the disk under the state directory; on cgroup v1 they do not hold for buffered writes.
-    `temp_disk_bytes` bounds all that the job writes outside its volumes, `/tmp` included; it goes with the job.
-    `shm_bytes` is the size of `/dev/shm`, which is memory.
+    `cpu_millis` is a weight, where 1000 is one full share. `cpu_quota_millis` is a hard limit, or 0 for none. A job
+    with `is_batch`, such as a build, gets only otherwise idle CPU time, regardless of its weight.
+
+    `swap_bytes` is allowed in addition to `memory_bytes`. `shm_bytes` is the size of `/dev/shm`, which counts as
+    memory.
+
+    `io_weight` (1 to 1000) and the I/O limits (0 for none) apply to the disk that holds the state directory. On cgroup
+    v1 they do not cover buffered writes. `temp_disk_bytes` limits everything that the job writes outside its volumes,
+    including `/tmp`. That data is deleted when the job ends.
     """
 
     memory_bytes: int = 1024 * MIB
@@ -274,22 +293,27 @@ class Resources(Strict, frozen=True, kw_only=True):
 class JobSpec(Strict, frozen=True, kw_only=True):
     """Everything that hostd needs to run one job.
 
-    `args` is the full command. `user` is `uid[:gid[,gid…]]` numeric (0 = root of the job), further groups after the
-    first. `restart="always"` makes hostd start a successor (fresh id, same spec) whenever the job ends unasked, also
-    after a power cut, `"on-failure"` unless it ended by itself with 0; everything else is for a scheduler to decide.
-    `has_tty` gives a pseudo-terminal of `rows` x `columns`; `has_stdin` keeps stdin open until an attached client
-    ends it (a job with either waits, before exec, until the first client is attached or `attach_timeout_s` has
-    passed). `has_log=False`
-    keeps output out of the log (it goes only to attached clients). `inherits_proxy` adds the host's proxy variables.
-    `store_prefixes`: it may read and write the keys of discovery's store that begin with one of these (`/app` is how
-    `/apple` begins, too), at `STORE_URL`, with the certificate that `STORE_CERT`, `STORE_KEY` and `STORE_CA` name.
-    `reaches_metadata`: it may ask the cloud's metadata addresses (with the host's network it can anyway).
-    `user_namespace="host"` is privileged: root of the job is the host's, held only by its capabilities and seccomp.
-    `folders` are made, as root's, where the image has none.
-    `read_only_paths` are directories of the image that the job cannot change; `/` leaves `/tmp` and mounts writable.
-    `has_own_mounts`: it may make mount namespaces, and bind mounts of its own files in them, as builders of images do.
-    `is_singleton`: it must never run twice in the cluster. It is killed when this host loses its place there, before
-    another host may start it, and never started again by hostd.
+    Attributes:
+        args: The full command.
+        user: Numeric `uid[:gid[,gid…]]`. 0 is root inside the job. Groups after the first are supplementary.
+        has_tty: Allocate a pseudo-terminal of `rows` x `columns`.
+        has_stdin: Keep stdin open until an attached client closes it.
+        attach_timeout_s: How long a job with `has_tty` or `has_stdin` waits for its first client before it starts.
+        has_log: If false, output goes only to attached clients.
+        directories: Directories to create, owned by root, if the image lacks them.
+        read_only_paths: Image directories that the job cannot change. `/` leaves `/tmp` and mounts writable.
+        has_own_mounts: Allow mount namespaces and bind mounts of the job's own files, which image builders need.
+        reaches_metadata: Allow connections to cloud metadata addresses. A job on the host's network always has them.
+        store_prefixes: Key prefixes in the cluster store that the job may read and write. `/app` also matches `/apple`.
+            The job connects to `STORE_URL` with the files named by `STORE_CERT`, `STORE_KEY` and `STORE_CA`.
+        user_namespace: `host` is privileged. Root in the job is then the host's root, confined only by capabilities
+            and seccomp.
+        inherits_proxy: Add the host's proxy variables to the environment.
+        restart: With `always`, hostd starts a successor (new ID, same spec) whenever the job ends without a stop
+            request, including after a power failure. `on-failure` does the same unless the job exited 0. Any other
+            policy is up to a scheduler.
+        is_singleton: The job must never run twice in the cluster. It is killed when this host loses its lease, before
+            another host may start it. hostd never restarts it.
     """
 
     id: str
@@ -332,16 +356,24 @@ ENDED: frozenset[str] = frozenset({"done", "crashed", "failed"})
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):
-    """A job as hostd knows it. Times are seconds since the epoch, 0 = not yet.
+    """The observed state of a job. Times are seconds since the epoch, or 0 if the event has not happened.
 
-    `done` ended with 0 or was told to stop; `crashed` ended otherwise unasked; `failed` never ran (`error` says why).
-    `exit_status` is the exit code, 128+N for signal N, `None` while running or unknown.
-    `is_stop_asked`: somebody told it to end.
-    `end_reason` is `exited`, `signaled`, `oom` (killed because memory ran out), `disk-full` (it failed with its temp
-    disk full), `stopped` (told to end), `start-failed`, `start-timeout` (killed because it did not serve in time),
-    `down-timeout` (because it was down for too long), `lost` (it went down with the machine) or `unknown` (nobody could
-    see how it ended); empty while it lives.
-    `is_up`: running and every service port registered. `ports` are the published numbers, in the spec's order.
+    A job is `done` if it exited 0 or was stopped on request, and `crashed` if it ended in any other way. It is
+    `failed` if it never ran, and `error` then has the reason. `exit_status` is the exit code, 128+N for signal N, or
+    `None` if the job is running or the status is unknown. `is_up` means that the job is running and all its service
+    ports are registered. `ports` are the published ports, in the order of the spec.
+
+    `end_reason` is empty until the job ends, and then one of:
+
+    - `exited`, `signaled`
+    - `oom`: killed because it ran out of memory
+    - `disk-full`: failed while its temp disk was full
+    - `stopped`: stopped on request
+    - `start-failed`
+    - `start-timeout`: killed because it did not become healthy in time
+    - `down-timeout`: killed because it was unhealthy for too long
+    - `lost`: the machine went down
+    - `unknown`: its exit was not observed
     """
 
     spec: JobSpec
@@ -362,17 +394,17 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Pressure(msgspec.Struct, frozen=True, kw_only=True):
-    """For how long, since the beginning, `some` tasks waited, and all of them did (PSI)."""
+    """Total time during which some tasks, or all tasks, were stalled (the kernel's pressure stall information, PSI)."""
 
     some_s: float
     full_s: float
 
 
 class Usage(msgspec.Struct, frozen=True, kw_only=True):
-    """What a job uses now, and what it has used since it began; 0 where the machine cannot say.
+    """A job's current and cumulative resource usage. A value is 0 if the kernel does not report it.
 
-    `memory_bytes` is without the page cache that can be dropped at once. `forks_refused` counts new processes and
-    threads that the limit forbade.
+    `memory_bytes` excludes page cache that can be reclaimed immediately. `forks_refused` counts the processes and
+    threads that the PID limit prevented.
     """
 
     memory_bytes: int = 0
@@ -388,7 +420,7 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobStats(msgspec.Struct, frozen=True, kw_only=True):
-    """One living job at one moment. `network_*` are what its veth carried, `log_bytes` all that it has ever printed."""
+    """A sample of one running job. `network_*` are its veth's counters, and `log_bytes` is its total output."""
 
     id: str
     usage: Usage
@@ -406,7 +438,7 @@ class JobStats(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeStats(msgspec.Struct, frozen=True, kw_only=True):
-    """The machine at one moment; `cpu_s` is what all its cores were busy since it booted."""
+    """A sample of the machine. `cpu_s` is the busy time of all cores since boot."""
 
     cpus: int
     cpu_s: float
@@ -424,7 +456,7 @@ class NodeStats(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Stats(msgspec.Struct, frozen=True, kw_only=True):
-    """What `hostd stats` shows. Rates come from two of these."""
+    """A sample of the machine and its jobs. Rates are computed from two samples."""
 
     at: float
     node: NodeStats
@@ -435,9 +467,10 @@ EventKind = Literal["snapshot", "current", "created", "started", "up", "down", "
 
 
 class JobEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """A change of one job, with the job after it. The stream begins with a `snapshot` of each job, then `current`.
+    """A change to a job, with the job's new state.
 
-    `sequence` grows by one per event of this host.
+    A stream begins with one `snapshot` event per job, followed by `current`. `sequence` increases by one for each
+    event on this host.
     """
 
     sequence: int
@@ -447,7 +480,7 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LogLine(msgspec.Struct, frozen=True, kw_only=True):
-    """One line of a job's output. `stream` is 1 stdout, 2 stderr, 0 hostd's own word. `sequence` is per job."""
+    """One line of a job's log. `stream` is 1 for stdout, 2 for stderr and 0 for hostd. `sequence` is per job."""
 
     job_id: str
     sequence: int
@@ -458,11 +491,13 @@ class LogLine(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SignalRequest(Strict, frozen=True, kw_only=True):
+    """A signal to send to a job, 1 to 64."""
+
     number: int
 
 
 class Condition(msgspec.Struct, frozen=True):
-    """Something that is wrong with a node, an app or the cluster.
+    """A problem with a node, an app or the cluster.
 
     `kind` is a stable name for programs, such as `disk` or `clock`. `message` names the object and the reason, and
     `hint` gives the next step. The scheduler avoids a node that has a condition with `blocks_placement`.
@@ -486,11 +521,11 @@ def serious_conditions(meta: dict[str, str]) -> tuple[Condition, ...]:
 
 
 class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """What `hostd status` shows. `obstacles` are what on the machine is in the jobs' way, each with what helps.
+    """The status of a host.
 
-    Nodes reach the host at `host_ip`, others at `outside_ip`; the two differ on a mesh.
-
-    `program` tells builds of one version apart; empty where hostd runs from a checkout.
+    Other nodes reach the host at `host_ip`, and external clients at `outside_ip`. The two differ only on a mesh.
+    `network_problems` describes host settings that interfere with the jobs' network, each with a remedy.
+    `program` distinguishes builds of the same version. It is empty if hostd runs from a checkout.
 
     `uuid` is the node's random ID. `cluster_id` never changes. `generation` is an opaque string that changes when the
     cluster is forced or restored. Both are empty until a new cluster's store has started.
@@ -519,10 +554,10 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Node(msgspec.Struct, frozen=True, kw_only=True):
-    """A host that belongs to the cluster, whether it is up or not; the store has it below `NODES`.
+    """A host that belongs to the cluster, whether it is up or not. It is stored under `NODES`.
 
-    A node that is `is_draining` gets no new jobs, and the controller moves those that it has. On a mesh, `mesh_key` is
-    its public key, and `endpoint` the ADDRESS:PORT where others reach it by UDP.
+    A node that `is_draining` gets no new jobs, and the controller moves its existing jobs. On a mesh, `mesh_key` is its
+    WireGuard public key and `endpoint` is its UDP ADDRESS:PORT.
 
     `id` is the readable name, which a later machine may reuse. `uuid` is the random identity, which is never reused.
     `certificate` is the PEM of the node's own key. `address_serial` counts its address changes. A node that
@@ -569,7 +604,7 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
 
 
 Standing = Literal["member", "removed", "superseded", "replaced", "unknown"]
-"""What a node is to a cluster. `replaced`: another node has its name."""
+"""A node's membership status in a cluster. `replaced` means that another node now has its name."""
 
 
 class Greeting(msgspec.Struct, frozen=True, kw_only=True):
@@ -590,9 +625,9 @@ class GreetingReply(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeStatus(Node, frozen=True, kw_only=True):
-    """A node as another sees it. `vote` is what it is in the store: leader, voter, learner, or nothing.
+    """A node's status as observed by another node.
 
-    It is `elsewhere` where the nodes follow a store that is not theirs.
+    `raft_role` is `leader`, `voter`, `learner` or empty. It is `external` if the cluster uses an external etcd.
     """
 
     is_up: bool = False
@@ -603,7 +638,7 @@ class StoreView(msgspec.Struct, frozen=True, kw_only=True):
     """The state of the cluster, read from the store by a node that is in contact with a quorum.
 
     `services` maps `hostd` and each platform service to the nodes where it is up. `controller_leader` is a node name,
-    or empty. `problems` is everything below `PROBLEMS`.
+    or empty. `problems` is everything stored under `PROBLEMS`.
     """
 
     is_external: bool = False
@@ -616,8 +651,8 @@ class StoreView(msgspec.Struct, frozen=True, kw_only=True):
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     """A node's description of itself.
 
-    `clock_offsets_s` says how far the clock of each node that answers probes is ahead of this node's.
-    `store` is `None` if the node has no discovery, or if it cannot read the store; then `store_error` says why.
+    `clock_offsets_s` is how far the clock of each node that responds to probes is ahead of this node's.
+    `store` is `None` if the node runs no discovery or cannot read the store. `store_error` then has the reason.
     """
 
     host_id: str
@@ -635,7 +670,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The nodes that the node `host_id` knows, and the reports of those that answered it, by name."""
+    """The nodes known to the node `host_id`, and the reports of those that responded, by name."""
 
     host_id: str
     nodes: tuple[Node, ...]
@@ -643,21 +678,23 @@ class ClusterReport(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def own(self) -> NodeReport:
-        """The report of the node that asked."""
+        """The report of the node that collected the others."""
         return self.reports[self.host_id]
 
     @property
     def store(self) -> StoreView | None:
         """The store as this node sees it, or else as any other node does."""
-        return next((each.store for each in (self.own, *self.reports.values()) if each.store), None)
+        return next((report.store for report in (self.own, *self.reports.values()) if report.store), None)
 
 
 class NewToken(Strict, frozen=True, kw_only=True):
+    """A request for a `JoinToken` that is valid for `valid_s` seconds."""
+
     valid_s: int = 3600
 
 
 class Token(msgspec.Struct, frozen=True, kw_only=True):
-    """What lets one new machine into the cluster until `ends_at`: a URL and the password for it."""
+    """A URL and a secret that let one machine join the cluster until `expires_at` (seconds since the epoch)."""
 
     url: str
     secret: str
@@ -676,10 +713,10 @@ class NewAuthority(Strict, frozen=True, kw_only=True):
 
 
 class JoinRequest(Strict, frozen=True, kw_only=True):
-    """A machine that wants to join, with the name that it would like, and what a mesh has to know of it.
+    """A machine's request to join the cluster, with its preferred name and its mesh parameters.
 
-    `secret` is random and known only to this machine; a repeated request must have the same one. `previous_uuid` is the
-    ID that the machine had if it was a node before.
+    `secret` is random and known only to this machine. A repeated request must have the same one. `previous_uuid` is the
+    machine's former ID, if it was a node before.
     """
 
     host_id: str
@@ -707,10 +744,10 @@ class JoinRequest(Strict, frozen=True, kw_only=True):
 
 
 class JoinResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """What makes a node of it: the name that it has now, the authority with its key, and all nodes.
+    """Everything that a machine needs to become a node: its assigned name, the CA with its key, and the roster.
 
-    `store`, its authority and our certificate for it are empty where the nodes have a store of their own.
-    `mesh` is the range of the nodes' addresses, if they are on a mesh.
+    `store`, `store_ca` and `store_cert` are empty unless the cluster uses an external etcd. `mesh` is the address range
+    of the mesh, or empty if there is none.
     """
 
     host_id: str
@@ -724,9 +761,9 @@ class JoinResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Volume(msgspec.Struct, frozen=True, kw_only=True):
-    """A persistent directory of this host; `used_by` are the jobs that have it mounted now.
+    """A persistent directory on this host.
 
-    `size_bytes` is how much it can hold; 0: as much as the host's disk.
+    `used_by` lists the jobs that have it mounted. `size_bytes` is its capacity, or 0 if only the host's disk limits it.
     """
 
     name: str
@@ -768,7 +805,7 @@ class VolumeRecord(Strict, frozen=True, kw_only=True):
     """The identity and location of an app's volume. The controller writes it; `hostd remove` reads it.
 
     `state` is `new` until a host has durably created the volume, and no job mounts it before that. It is `missing`
-    if `host_id` answered and did not have it. `error` is why the last move failed. `obsolete` maps the names of
+    if `host_id` responded and did not have it. `error` is why the last move failed. `obsolete` maps the names of
     replaced copies that are still to be deleted to their hosts.
     """
 
@@ -800,7 +837,7 @@ class VolumeSource(Strict, frozen=True, kw_only=True):
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """A volume as it was; `frozen` are the jobs that were held still while it was copied."""
+    """A point-in-time copy of a volume. `frozen` lists the jobs that were frozen during the copy."""
 
     volume: str
     name: str
@@ -809,7 +846,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DiskUse(msgspec.Struct, frozen=True, kw_only=True):
-    """What one kind of thing takes on the host's disk, and how much of it a `gc` would free now."""
+    """The disk space used by one kind of object, and how much of it garbage collection would free now."""
 
     kind: str
     count: int
@@ -818,7 +855,7 @@ class DiskUse(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Removed(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that nobody needed, and what it took on the disk."""
+    """An object that garbage collection removed, and the disk space that it used."""
 
     kind: str
     name: str
