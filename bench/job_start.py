@@ -20,7 +20,7 @@ from pathlib import Path
 from bench.job_start_spawner import PER_ROUND, Crun
 from bench.measure import Row, interleave, row
 from hostd.client import HostClient
-from hostd.types import JobEvent, JobSpec, Layer, Resources
+from hostd.types import JobEvent, JobSpec, LayerRef, Resources
 from vagrant.lab.node import Node, node
 from vagrant.lab.timeouts import wait_until
 
@@ -33,7 +33,7 @@ class Ours:
     def __init__(self, lab: Node, resources: Resources = LIMITS) -> None:
         self._resources = resources
         self._loop = asyncio.new_event_loop()
-        self._layers: tuple[Layer, ...] = lab.image().layers
+        self._layers: tuple[LayerRef, ...] = lab.image().layers
         self._number = 0
         self._loop.run_until_complete(self._open(f"unix://{lab.run_dir}/api/hostd.sock"))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from hostd.types import ImageConfig
+from hostd.types import ImageDefaults
 
 
 class Bundle(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,4 +41,4 @@ class BuildResult(msgspec.Struct, frozen=True, kw_only=True):
     media_type: str
     files: tuple[str, ...] = ()
     paths: tuple[str, ...] = ()
-    image: ImageConfig | None = None
+    image: ImageDefaults | None = None

@@ -45,7 +45,7 @@ from discovery.wire.errors import Invalid
 from discovery.wire.http.server import listen_tcp
 from discovery.wire.logging import configure
 from discovery.wire.tls.services import TlsFiles
-from hostd.client import Nodes
+from hostd.client import NodeRecords
 from hostd.types import ENDED, MIB, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN
 from router.client import Routes
 
@@ -104,7 +104,7 @@ class Controller:
         self._missing_blobs = MissingBlobs(store, services, settings.tls) if settings.tls else None
         self.store = ControllerStore(store, volume_bytes=settings.volume_bytes)
         self.routes = Routes(store)
-        self.hosts = HostTracker(services, Nodes(store), socket_dir=settings.hosts_dir)
+        self.hosts = HostTracker(services, NodeRecords(store), socket_dir=settings.hosts_dir)
         self.desired = DesiredState(store)
         self.jobs = AppJobs(self.store, self.hosts)
         self.backend = ApiBackend(

@@ -8,7 +8,7 @@ from typing import Any, Literal
 import msgspec
 
 from controller.errors import InvalidName
-from hostd.types import ImageConfig, Layer, Port, Resources, Strict, VolumeMount
+from hostd.types import ImageDefaults, LayerRef, Port, Resources, Strict, VolumeMount
 
 APP_NAME_LENGTH_MAX = 40
 DEPLOY_TIMEOUT_MAX_S = 3600.0
@@ -147,8 +147,8 @@ class NewArtifact(Strict, frozen=True, kw_only=True):
 
     id: str = ""
     kind: Literal["image", "slug"]
-    layers: tuple[Layer, ...]
-    config: ImageConfig = ImageConfig()
+    layers: tuple[LayerRef, ...]
+    config: ImageDefaults = ImageDefaults()
     meta: dict[str, str] = {}
 
 

@@ -37,14 +37,14 @@ DEFAULT_CAPABILITIES = (
     "CHOWN DAC_OVERRIDE FOWNER FSETID KILL NET_BIND_SERVICE SETFCAP SETGID SETPCAP SETUID SYS_CHROOT"
 ).split()
 """The capabilities of root inside a job. Source: `default_capabilities` in containers-common."""
-SECRETS = "/run/secrets"
+SECRETS_DIR = "/run/secrets"
 STORE_FILES = {
-    "STORE_CA": f"{SECRETS}/store/ca.pem",
-    "STORE_CERT": f"{SECRETS}/store/cert.pem",
-    "STORE_KEY": f"{SECRETS}/store/key.pem",
+    "STORE_CA": f"{SECRETS_DIR}/store/ca.pem",
+    "STORE_CERT": f"{SECRETS_DIR}/store/cert.pem",
+    "STORE_KEY": f"{SECRETS_DIR}/store/key.pem",
 }
 """The paths of a job's store credentials, by the environment variable that points to each."""
-RANGE_IDS = 65536
+USERNS_ID_COUNT = 65536
 """The number of user IDs in a job's user namespace."""
 RESERVED_IDS = frozenset({"discovery", "spawner", "hostd"})
 VOLUME_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,127}")
@@ -54,9 +54,9 @@ _SERVICE = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _USER = re.compile(r"(\d{1,10})(?::(\d{1,10})((?:,\d{1,10}){0,64}))?")
 _TEXT_BYTES_MAX = 1024 * 1024
 _LABEL_BYTES_MAX = 4096
-_WAIT_S_MAX = 86400.0
+_DURATION_MAX_S = 86400.0
 _SECRETS_MAX, _SECRET_BYTES_MAX = 64, 1024 * 1024
-_STORE_PREFIXES_MAX, _STORE_PREFIX_BYTES_MAX, _STORE_OWN = 16, 512, "/discoverd/"
+_STORE_PREFIXES_MAX, _STORE_PREFIX_BYTES_MAX, _STORE_RESERVED_PREFIX = 16, 512, "/discoverd/"
 _RANGES = {
     "memory_bytes": (4 * MIB, 2**50, "at least 4 MiB"),
     "temp_disk_bytes": (TEMP_DISK_BYTES_MIN, TEMP_DISK_BYTES_MAX, "8 MiB to 1 TiB"),
@@ -79,31 +79,33 @@ _RANGES_OR_0 = {
 def check(spec: JobSpec) -> None:
     """Validate a job spec. Raises `Invalid`, with the name of the field in `detail["field"]`."""
     if spec.id in RESERVED_IDS:
-        raise _refuse("id", spec.id, "a name that is not reserved for a hostd component")
+        raise _invalid_field("id", spec.id, "a name that is not reserved for a hostd component")
     check_files(spec)
     _check_args(spec.args)
     _check_env(spec.env)
     highest_id = max(*user_of(spec), *groups_of(spec))
-    if spec.user_namespace == "job" and highest_id >= RANGE_IDS:
-        raise _refuse("user", spec.user, f"at most {RANGE_IDS - 1}, the highest ID in a job's user namespace")
+    if spec.user_namespace == "job" and highest_id >= USERNS_ID_COUNT:
+        raise _invalid_field(
+            "user", spec.user, f"at most {USERNS_ID_COUNT - 1}, the highest ID in a job's user namespace"
+        )
     if spec.user_namespace == "host" and spec.has_own_mounts:
-        raise _refuse("has_own_mounts", True, "false if user_namespace is host")
+        raise _invalid_field("has_own_mounts", True, "false if user_namespace is host")
     if spec.hostname and not _NAME.fullmatch(spec.hostname):
-        raise _refuse("hostname", spec.hostname, "1 to 63 letters, digits, dots and dashes")
+        raise _invalid_field("hostname", spec.hostname, "1 to 63 letters, digits, dots and dashes")
     _check_store(spec.store_prefixes)
     granted = STORE_FILES.values() if spec.store_prefixes else ()
     check_secrets((*spec.secrets, *(SecretFile(path=path) for path in granted)))
     _check_ports(spec.ports, has_host_network=spec.has_host_network)
     _check_resources(spec.resources)
     if not 1 <= spec.stop_signal <= 64:
-        raise _refuse("stop_signal", spec.stop_signal, "1 to 64")
+        raise _invalid_field("stop_signal", spec.stop_signal, "1 to 64")
     if spec.is_singleton and spec.restart != "never":
-        raise _refuse("restart", spec.restart, "never for a singleton, which another host may have started")
+        raise _invalid_field("restart", spec.restart, "never for a singleton, which another host may have started")
     for field in ("stop_grace_s", "drain_timeout_s", "attach_timeout_s"):
-        _check_wait(field, getattr(spec, field))
+        _check_duration(field, getattr(spec, field))
     _check_terminal(spec.rows, spec.columns)
     if sum(len(key) + len(value) for key, value in spec.labels.items()) > _LABEL_BYTES_MAX:
-        raise _refuse("labels", f"{len(spec.labels)} labels", f"at most {_LABEL_BYTES_MAX} bytes in total")
+        raise _invalid_field("labels", f"{len(spec.labels)} labels", f"at most {_LABEL_BYTES_MAX} bytes in total")
     capabilities_of(spec)
 
 
@@ -131,19 +133,19 @@ def check_files(spec: JobSpec) -> None:
             hex_of(layer.digest)
         paths = [*(volume.path for volume in spec.volumes), *(mount.path for mount in spec.mounts)]
         targets = [check_target(path) for path in paths]
-        for path in {*spec.folders, *(path for path in spec.read_only_paths if path != "/")}:
+        for path in {*spec.directories, *(path for path in spec.read_only_paths if path != "/")}:
             check_target(path)
     except NameInvalid as error:
         raise InvalidSpec(str(error), hint=error.hint) from error
-    if doubled := {path for path in targets if targets.count(path) > 1}:
-        raise InvalidSpec(f"more than one mount at {min(doubled)}")
+    if duplicates := {path for path in targets if targets.count(path) > 1}:
+        raise InvalidSpec(f"more than one mount at {min(duplicates)}")
     _check_path("working_dir", spec.working_dir, 1024)
     for mount in spec.mounts:
         _check_path("mounts.source", mount.source)
     for volume in spec.volumes:
         check_volume_name(volume.name)
         if volume.size_bytes and not VOLUME_BYTES_MIN <= volume.size_bytes <= VOLUME_BYTES_MAX:
-            raise _refuse("volumes.size_bytes", volume.size_bytes, "0 (no limit), or 16 MiB to 16 TiB")
+            raise _invalid_field("volumes.size_bytes", volume.size_bytes, "0 (no limit), or 16 MiB to 16 TiB")
 
 
 def is_volume_name(name: str) -> bool:
@@ -177,7 +179,7 @@ def user_of(spec: JobSpec | ExecSpec) -> tuple[int, int]:
     """Return the UID and GID. The GID defaults to the UID. Raises `InvalidSpec`."""
     match = _USER.fullmatch(spec.user)
     if match is None:
-        raise _refuse("user", spec.user, "a numeric uid, uid:gid or uid:gid,gid…")
+        raise _invalid_field("user", spec.user, "a numeric uid, uid:gid or uid:gid,gid…")
     uid = int(match[1])
     return uid, int(match[2]) if match[2] else uid
 
@@ -188,19 +190,19 @@ def groups_of(spec: JobSpec | ExecSpec) -> tuple[int, ...]:
     return tuple(int(gid) for gid in spec.user.split(",")[1:])
 
 
-def path_of(secret: SecretFile) -> str:
+def secret_path(secret: SecretFile) -> str:
     """Return the secret's absolute path inside the job. A relative path is resolved against `SECRETS_DIR`."""
-    return secret.path if secret.path.startswith("/") else f"{SECRETS}/{secret.path}"
+    return secret.path if secret.path.startswith("/") else f"{SECRETS_DIR}/{secret.path}"
 
 
-def content_of(secret: SecretFile) -> bytes:
+def secret_content(secret: SecretFile) -> bytes:
     """Return the secret's decoded content. Raises `InvalidSpec` if `content_base64` is malformed."""
     if not secret.content_base64:
         return secret.content.encode()
     try:
         return base64.b64decode(secret.content_base64, validate=True)
     except binascii.Error:
-        raise _refuse_secret(secret, "content_base64 is not valid base64") from None
+        raise _invalid_secret(secret, "content_base64 is not valid base64") from None
 
 
 def check_secrets(secrets: Sequence[SecretFile]) -> None:
@@ -210,17 +212,17 @@ def check_secrets(secrets: Sequence[SecretFile]) -> None:
     total, paths = 0, set()
     for secret in secrets:
         try:
-            path = check_target(path_of(secret))
+            path = check_target(secret_path(secret))
         except NameInvalid as error:
             raise InvalidSpec(str(error), hint=error.hint, field="secrets.path") from error
-        if path in paths or path == SECRETS:
-            raise _refuse_secret(secret, "the path is already in use")
+        if path in paths or path == SECRETS_DIR:
+            raise _invalid_secret(secret, "the path is already in use")
         paths.add(path)
         if secret.content and secret.content_base64:
-            raise _refuse_secret(secret, "set content or content_base64, not both")
-        if not (0 <= secret.mode <= 0o777 and 0 <= secret.uid < RANGE_IDS and 0 <= secret.gid < RANGE_IDS):
-            raise _refuse_secret(secret, "mode must be at most 0777, and uid and gid at most 65535")
-        total += len(content_of(secret))
+            raise _invalid_secret(secret, "set content or content_base64, not both")
+        if not (0 <= secret.mode <= 0o777 and 0 <= secret.uid < USERNS_ID_COUNT and 0 <= secret.gid < USERNS_ID_COUNT):
+            raise _invalid_secret(secret, "mode must be at most 0777, and uid and gid at most 65535")
+        total += len(secret_content(secret))
     if total > _SECRET_BYTES_MAX:
         raise InvalidSpec(f"secrets total {total} bytes", hint=f"the limit is {_SECRET_BYTES_MAX}", field="secrets")
     for path in paths:
@@ -243,111 +245,117 @@ def is_job(process_id: str) -> bool:
     return process_id not in RESERVED_IDS and not is_exec(process_id)
 
 
-def _refuse(field: str, value: object, expected: str) -> InvalidSpec:
+def _invalid_field(field: str, value: object, expected: str) -> InvalidSpec:
     return InvalidSpec(f"{field}: invalid value {repr(value)[:100]}", hint=f"expected {expected}", field=field)
 
 
-def _refuse_secret(secret: SecretFile, why: str) -> InvalidSpec:
-    return InvalidSpec(f"secret {secret.path[:100]!r}: {why}", field="secrets")
+def _invalid_secret(secret: SecretFile, reason: str) -> InvalidSpec:
+    return InvalidSpec(f"secret {secret.path[:100]!r}: {reason}", field="secrets")
 
 
 def _check_path(field: str, path: str, length_max: int = 4096) -> None:
     if not path.startswith("/") or ".." in PurePosixPath(path).parts or "\0" in path or len(path) > length_max:
-        raise _refuse(field, path, "an absolute path without ..")
+        raise _invalid_field(field, path, "an absolute path without ..")
 
 
-def _check_wait(field: str, seconds: float, low: float = 0.0) -> None:
-    if not math.isfinite(seconds) or not low <= seconds <= _WAIT_S_MAX:
-        raise _refuse(field, seconds, f"{low:g} to {_WAIT_S_MAX:g} seconds")
+def _check_duration(field: str, seconds: float, low: float = 0.0) -> None:
+    if not math.isfinite(seconds) or not low <= seconds <= _DURATION_MAX_S:
+        raise _invalid_field(field, seconds, f"{low:g} to {_DURATION_MAX_S:g} seconds")
 
 
-def _check_texts(field: str, texts: Iterable[str]) -> None:
+def _check_strings(field: str, texts: Iterable[str]) -> None:
     total = 0
     for text in texts:
         total += len(text.encode("utf-8", "surrogatepass")) + 1
         if "\0" in text:
-            raise _refuse(field, text, "text without NUL bytes")
+            raise _invalid_field(field, text, "text without NUL bytes")
     if total > _TEXT_BYTES_MAX:
         raise InvalidSpec(f"{field}: {total} bytes in total", hint=f"the limit is {_TEXT_BYTES_MAX}", field=field)
 
 
 def _check_env(env: Mapping[str, str]) -> None:
-    _check_texts("env", [f"{name}={value}" for name, value in env.items()])
+    _check_strings("env", [f"{name}={value}" for name, value in env.items()])
     for name in env:
         if not name or "=" in name:
-            raise _refuse("env", name, "a non-empty name without =")
+            raise _invalid_field("env", name, "a non-empty name without =")
 
 
 def _check_args(args: Sequence[str]) -> None:
     if not args or not args[0]:
         raise InvalidSpec("args: a command is required", hint="give the program and its arguments", field="args")
-    _check_texts("args", args)
+    _check_strings("args", args)
 
 
 def _check_terminal(rows: int, columns: int) -> None:
     if not (0 < rows <= 65535 and 0 < columns <= 65535):
-        raise _refuse("rows, columns", (rows, columns), "1 to 65535")
+        raise _invalid_field("rows, columns", (rows, columns), "1 to 65535")
 
 
 def _check_ports(ports: tuple[Port, ...], *, has_host_network: bool) -> None:
     for port in ports:
         _check_port(port, has_host_network=has_host_network)
-    wanted = [(port.protocol, port.number) for port in ports if port.number]
-    if len(wanted) != len(set(wanted)):
-        raise _refuse("ports", wanted, "no duplicate port numbers")
+    fixed = [(port.protocol, port.number) for port in ports if port.number]
+    if len(fixed) != len(set(fixed)):
+        raise _invalid_field("ports", fixed, "no duplicate port numbers")
     if len(ports) > 64:
-        raise _refuse("ports", len(ports), "at most 64 ports")
+        raise _invalid_field("ports", len(ports), "at most 64 ports")
 
 
 def _check_port(port: Port, *, has_host_network: bool) -> None:
     if not 0 <= port.number <= 65535:
-        raise _refuse("ports.number", port.number, "0 (any) to 65535")
+        raise _invalid_field("ports.number", port.number, "0 (any) to 65535")
     if port.number in APP_PORTS:
-        raise _refuse("ports.number", port.number, f"a port below {APP_PORTS.start}; higher ones are reserved for apps")
+        raise _invalid_field(
+            "ports.number", port.number, f"a port below {APP_PORTS.start}; higher ones are reserved for apps"
+        )
     if not all(first in APP_PORTS and last in APP_PORTS and first <= last for first, last in port.ranges):
-        raise _refuse("ports.ranges", port.ranges, f"pairs of first and last port, {APP_PORTS.start} to 65535")
+        raise _invalid_field("ports.ranges", port.ranges, f"pairs of first and last port, {APP_PORTS.start} to 65535")
     if port.target and (has_host_network or not 1 <= port.target <= 65535):
-        raise _refuse("ports.target", port.target, "1 to 65535, or 0 on the host's network")
+        raise _invalid_field("ports.target", port.target, "1 to 65535, or 0 on the host's network")
     if isinstance(port.check.status, int) and (
         port.check.kind not in ("http", "https") or not 200 <= port.check.status <= 599
     ):
-        raise _refuse("ports.check.status", port.check.status, "200 to 599, with a check of kind http or https")
+        raise _invalid_field("ports.check.status", port.check.status, "200 to 599, with a check of kind http or https")
     if port.service and not _SERVICE.fullmatch(port.service):
-        raise _refuse("ports.service", port.service, "1 to 63 characters of a-z 0-9 -, with no dash at either end")
+        raise _invalid_field(
+            "ports.service", port.service, "1 to 63 characters of a-z 0-9 -, with no dash at either end"
+        )
     if port.service and port.protocol == "udp" and port.check.kind not in ("none", "command"):
-        raise _refuse("ports.check.kind", port.check.kind, "command or none for a UDP port")
+        raise _invalid_field("ports.check.kind", port.check.kind, "command or none for a UDP port")
     if bool(port.check.command) != (port.check.kind == "command"):
-        raise _refuse("ports.check.command", port.check.command, "a command if and only if the kind is command")
-    _check_texts("ports.check.command", port.check.command)
+        raise _invalid_field("ports.check.command", port.check.command, "a command if and only if the kind is command")
+    _check_strings("ports.check.command", port.check.command)
     if port.is_shared and not (port.number and has_host_network):
-        raise _refuse("ports.is_shared", port.number, "a fixed port number on the host's network")
+        raise _invalid_field("ports.is_shared", port.number, "a fixed port number on the host's network")
     if port.check.host and not re.fullmatch(r"[A-Za-z0-9.-]{1,253}", port.check.host):
-        raise _refuse("ports.check.host", port.check.host, "a host name, such as example.com")
+        raise _invalid_field("ports.check.host", port.check.host, "a host name, such as example.com")
     if not port.check.path.startswith("/") or any(ord(char) < 33 for char in port.check.path):
-        raise _refuse("ports.check.path", port.check.path, "a path that starts with / and has no spaces")
+        raise _invalid_field("ports.check.path", port.check.path, "a path that starts with / and has no spaces")
     for name, low in (("interval_s", 0.1), ("timeout_s", 0.05), ("start_timeout_s", 0.0), ("down_timeout_s", 0.0)):
-        _check_wait(f"ports.check.{name}", getattr(port.check, name), low)
+        _check_duration(f"ports.check.{name}", getattr(port.check, name), low)
     if not 1 <= port.check.failures_until_down <= 1000:
-        raise _refuse("ports.check.failures_until_down", port.check.failures_until_down, "1 to 1000")
+        raise _invalid_field("ports.check.failures_until_down", port.check.failures_until_down, "1 to 1000")
 
 
 def _check_resources(resources: Resources) -> None:
     for name, (low, high, hint) in _RANGES.items():
         if not low <= (value := getattr(resources, name)) <= high:
-            raise _refuse(f"resources.{name}", value, hint)
+            raise _invalid_field(f"resources.{name}", value, hint)
     for name, (low, high) in _RANGES_OR_0.items():
         if (value := getattr(resources, name)) and not low <= value <= high:
-            raise _refuse(f"resources.{name}", value, f"0 (no limit) or {low} to {high}")
+            raise _invalid_field(f"resources.{name}", value, f"0 (no limit) or {low} to {high}")
 
 
 def _check_store(prefixes: Sequence[str]) -> None:
     """Reject malformed prefixes, and those that overlap discovery's own keys, which include the grants."""
     if len(prefixes) > _STORE_PREFIXES_MAX or len(set(prefixes)) != len(prefixes):
-        raise _refuse("store_prefixes", prefixes, f"at most {_STORE_PREFIXES_MAX} distinct prefixes")
+        raise _invalid_field("store_prefixes", prefixes, f"at most {_STORE_PREFIXES_MAX} distinct prefixes")
     for prefix in prefixes:
         if not 0 < len(prefix.encode("utf-8", "surrogatepass")) <= _STORE_PREFIX_BYTES_MAX or "\0" in prefix:
-            raise _refuse("store_prefixes", prefix, f"1 to {_STORE_PREFIX_BYTES_MAX} bytes without NUL")
+            raise _invalid_field("store_prefixes", prefix, f"1 to {_STORE_PREFIX_BYTES_MAX} bytes without NUL")
         if not prefix.isprintable():
-            raise _refuse("store_prefixes", prefix, "printable characters")
-        if _STORE_OWN.startswith(prefix) or prefix.startswith(_STORE_OWN):
-            raise _refuse("store_prefixes", prefix, f"no overlap with {_STORE_OWN}, which is reserved")
+            raise _invalid_field("store_prefixes", prefix, "printable characters")
+        if _STORE_RESERVED_PREFIX.startswith(prefix) or prefix.startswith(_STORE_RESERVED_PREFIX):
+            raise _invalid_field(
+                "store_prefixes", prefix, f"no overlap with {_STORE_RESERVED_PREFIX}, which is reserved"
+            )

@@ -44,24 +44,24 @@ from hostd.types import (
     DiskUse,
     ExecSpec,
     ExecStarted,
+    HostImage,
     HostStatus,
-    Image,
     ImageUser,
     Job,
     JobEvent,
     JobSpec,
+    JoinToken,
+    JoinTokenRequest,
     LogLine,
     NewAuthority,
-    NewToken,
     NodeReport,
     NodeStatus,
-    Pruned,
-    Removed,
+    PruneResult,
+    RemovedObject,
     SignalRequest,
-    Snapshot,
     Stats,
-    Token,
     Volume,
+    VolumeSnapshot,
     VolumeSource,
 )
 
@@ -250,10 +250,10 @@ class Api:
     async def metrics(self, _: RequestContext) -> Response:
         return Response(await self._host.metrics(), headers={"Content-Type": metrics.CONTENT_TYPE})
 
-    async def snapshots(self, call: RequestContext) -> list[Snapshot]:
+    async def snapshots(self, call: RequestContext) -> list[VolumeSnapshot]:
         return list(await asyncio.to_thread(self._host.volumes.store.snapshots, call.path.get("name", "")))
 
-    async def make_snapshot(self, call: RequestContext) -> Snapshot:
+    async def make_snapshot(self, call: RequestContext) -> VolumeSnapshot:
         name, snapshot = call.path["name"], call.path["snapshot"]
         return await self._host.volumes.snapshot(name, snapshot, may_freeze=call.query_flag("freeze"))
 
@@ -266,7 +266,7 @@ class Api:
     async def df(self, call: RequestContext) -> list[DiskUse]:
         return await (self._host.gc.df_volumes() if call.query_flag("volumes") else self._host.gc.df())
 
-    async def gc(self, call: RequestContext) -> list[Removed]:
+    async def gc(self, call: RequestContext) -> list[RemovedObject]:
         return await self._host.gc.gc(
             is_dry_run=call.query_flag("dry_run"), has_disk_pressure=call.query_flag("pressure")
         )
@@ -356,8 +356,9 @@ class Api:
                 },
             ),
             Endpoint("GET", "/metrics", self.metrics, "The same for Prometheus, as text", bytes, kind="bytes"),
-            Endpoint("GET", "/images", lambda _: host.images.list(), "List images", list[Image]),
-            Endpoint("GET", "/images/{name}", lambda call: host.images.get(call.path["name"]), "Show one image", Image),
+            Endpoint("GET", "/images", lambda _: host.images.list(), "List images", list[HostImage]),
+            Endpoint("GET", "/images/{name}", lambda call: host.images.get(call.path["name"]), "Show one image",
+                     HostImage),
             Endpoint(
                 "GET", "/images/{name}/user", self.image_user, "Say whom a user's name means in an image", ImageUser,
                 query={"user": "USER[:GROUP], or the image's own"},
@@ -368,7 +369,7 @@ class Api:
             ),
             Endpoint(
                 "POST", "/images/prune", lambda _: host.images.prune(), "Remove layers that no image and no job needs",
-                Pruned,
+                PruneResult,
             ),
             Endpoint("GET", "/blobs/{digest}", self.blob, "Read a layer of an image", bytes, kind="bytes"),
             Endpoint(
@@ -396,8 +397,9 @@ class Api:
             ),
             Endpoint(
                 "POST", "/tokens", lambda call: host.join_server.issue(call.body.valid_s), 
-                "Let one new node join", Token,
-                request=NewToken,
+                "Let one new node join",
+                JoinToken,
+                request=JoinTokenRequest,
             ),
             Endpoint(
                 "POST", "/authority", lambda _: rotation.generate(host.config), "Generate a CA without storing it",
@@ -441,11 +443,12 @@ class Api:
                 "Let an unused volume hold more, or give it a bound", Volume,
                 query={"size_bytes": "how much it is to hold; it never shrinks"},
             ),
-            Endpoint("GET", "/volumes/{name}/snapshots", self.snapshots, "List a volume's snapshots", list[Snapshot]),
-            Endpoint("GET", "/snapshots", self.snapshots, "List all volumes' snapshots", list[Snapshot]),
+            Endpoint("GET", "/volumes/{name}/snapshots", self.snapshots, "List a volume's snapshots",
+                     list[VolumeSnapshot]),
+            Endpoint("GET", "/snapshots", self.snapshots, "List all volumes' snapshots", list[VolumeSnapshot]),
             Endpoint(
                 "PUT", "/volumes/{name}/snapshots/{snapshot}", self.make_snapshot, "Copy a volume as it is now",
-                Snapshot, query={"freeze": "hold jobs that use it still meanwhile, instead of refusing"},
+                VolumeSnapshot, query={"freeze": "hold jobs that use it still meanwhile, instead of refusing"},
             ),
             Endpoint(
                 "POST", "/volumes/{name}/snapshots/{snapshot}/restore", self.restore_snapshot,
@@ -457,7 +460,8 @@ class Api:
                 query={"volumes": "each volume and snapshot instead"},
             ),
             Endpoint(
-                "POST", "/gc", self.gc, "Remove what nobody needs: ended jobs, layers and blobs by age", list[Removed],
+                "POST", "/gc", self.gc, "Remove what nobody needs: ended jobs, layers and blobs by age",
+                list[RemovedObject],
                 query={"dry_run": "only say what", "pressure": "as if the disk were full: any age, and unused images"},
             ),
             Endpoint(

@@ -26,8 +26,8 @@ from hostd.types import (
     ROSTER,
     ClusterRecord,
     Condition,
+    HostImage,
     HostStatus,
-    Image,
     Job,
     JobEvent,
     JobSpec,
@@ -42,8 +42,8 @@ from hostd.types import (
     VolumeSource,
 )
 
-_AUTHORITY_S = 150.0
-UPLOAD_S = 24 * 3600.0
+_ROTATION_TIMEOUT_S = 150.0
+TRANSFER_TIMEOUT_S = 24 * 3600.0
 
 if TYPE_CHECKING:
     from discovery.client import Store
@@ -60,16 +60,16 @@ def _path(base: str, *parts: str) -> str:
     return base + ("?" + query if query else "")
 
 
-def _tail(is_following: bool, lines: int | None) -> str:
-    words = ["follow"] if is_following else []
-    return "&".join(words if lines is None else [*words, f"lines={lines}"])
+def _log_query(is_following: bool, lines: int | None) -> str:
+    parameters = ["follow"] if is_following else []
+    return "&".join(parameters if lines is None else [*parameters, f"lines={lines}"])
 
 
-def _job(job_id: str) -> str:
+def _job_path(job_id: str) -> str:
     return "/jobs/" + quote(job_id, safe="")
 
 
-def _volume(name: str) -> str:
+def _volume_path(name: str) -> str:
     return "/volumes/" + quote(name, safe="")
 
 
@@ -89,12 +89,12 @@ class HostClient:
         `fencing_token` is called for each command. It returns the leader's token, or 0 to send none.
         """
         self._fencing_token = fencing_token
-        self._caller = HttpClient(address, timeout_s=timeout_s, tls=tls, prefix=f"/v{API_VERSION}")
+        self._http = HttpClient(address, timeout_s=timeout_s, tls=tls, prefix=f"/v{API_VERSION}")
         self.address = address
 
     async def close(self) -> None:
         """Close all connections."""
-        await self._caller.close()
+        await self._http.close()
 
     async def __aenter__(self) -> HostClient:
         return self
@@ -102,148 +102,152 @@ class HostClient:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    def _fence(self) -> dict[str, str] | None:
+    def _fencing_query(self) -> dict[str, str] | None:
         token = self._fencing_token()
         return {"fencing_token": str(token)} if token else None
 
     async def fence(self, *, timeout_s: float) -> list[Job]:
         """Wait until the host has applied or rejected the commands of earlier leaders, and return its active jobs."""
-        return await self._caller.request("POST", "/fence", into=list[Job], query=self._fence(), timeout_s=timeout_s)
+        return await self._http.request(
+            "POST", "/fence", into=list[Job], query=self._fencing_query(), timeout_s=timeout_s
+        )
 
     # jobs
 
     async def jobs(self, labels: Mapping[str, str] | None = None, *, is_active: bool = False) -> list[Job]:
         """Return the jobs that have all `labels`, oldest first. `is_active` excludes ended jobs."""
         path = _path("/jobs", labels_query(labels), "active" if is_active else "")
-        return await self._caller.request("GET", path, into=list[Job])
+        return await self._http.request("GET", path, into=list[Job])
 
     async def job(self, job_id: str) -> Job:
         """Return one job."""
-        return await self._caller.request("GET", _job(job_id), into=Job)
+        return await self._http.request("GET", _job_path(job_id), into=Job)
 
     async def wait(self, job_id: str, *, timeout_s: float = 3600.0) -> Job:
         """Return the job once it has ended."""
-        return await self._caller.request("GET", _job(job_id) + "?wait", into=Job, timeout_s=timeout_s)
+        return await self._http.request("GET", _job_path(job_id) + "?wait", into=Job, timeout_s=timeout_s)
 
     async def start(self, spec: JobSpec) -> Job:
         """Submit a job, and return once it is recorded. Submitting the same spec again returns the same job."""
-        return await self._caller.request("PUT", _job(spec.id), into=Job, body=spec, query=self._fence())
+        return await self._http.request("PUT", _job_path(spec.id), into=Job, body=spec, query=self._fencing_query())
 
     async def stop(self, job_id: str, *, is_waiting: bool = False, timeout_s: float = 120.0) -> Job:
         """Stop a job: deregister, drain, signal, then kill. With `is_waiting`, return only once it has ended."""
-        path = _path(_job(job_id) + "/stop", "wait" if is_waiting else "")
-        return await self._caller.request("POST", path, into=Job, query=self._fence(), timeout_s=timeout_s)
+        path = _path(_job_path(job_id) + "/stop", "wait" if is_waiting else "")
+        return await self._http.request("POST", path, into=Job, query=self._fencing_query(), timeout_s=timeout_s)
 
     def attach(self, job_id: str, *, has_logs: bool = False) -> AbstractAsyncContextManager[WebSocket]:
         """Open a WebSocket that carries `wire.attach` frames. This starts a job that waits for its first client."""
-        return self._caller.websocket(_job(job_id) + "/attach", {"logs": "true"} if has_logs else None)
+        return self._http.websocket(_job_path(job_id) + "/attach", {"logs": "true"} if has_logs else None)
 
     # logs and events
 
     def log(self, job_id: str, *, is_following: bool = False, lines: int | None = None) -> AsyncIterator[LogLine]:
         """Yield the last `lines` of a job's log (all if `None`), then new lines if `is_following`."""
-        return self._caller.events(_path(_job(job_id) + "/log", _tail(is_following, lines)), LogLine)
+        return self._http.events(_path(_job_path(job_id) + "/log", _log_query(is_following, lines)), LogLine)
 
     def logs(
         self, labels: Mapping[str, str] | None = None, *, is_following: bool = False, lines: int | None = None
     ) -> AsyncIterator[LogLine]:
         """Yield the logs of all jobs that have all `labels`, merged by time. Following includes new jobs."""
-        return self._caller.events(_path("/log", labels_query(labels), _tail(is_following, lines)), LogLine)
+        return self._http.events(_path("/log", labels_query(labels), _log_query(is_following, lines)), LogLine)
 
     def events(self, labels: Mapping[str, str] | None = None) -> AsyncIterator[JobEvent]:
         """Yield a `snapshot` event for each job, then `current`, then every change."""
-        return self._caller.events(_path("/events", labels_query(labels)), JobEvent)
+        return self._http.events(_path("/events", labels_query(labels)), JobEvent)
 
     # the host
 
     async def status(self) -> HostStatus:
         """Return the state of the host."""
-        return await self._caller.request("GET", "/status", into=HostStatus)
+        return await self._http.request("GET", "/status", into=HostStatus)
 
     async def conditions(self, *, timeout_s: float = 3.0) -> list[Condition]:
         """Return the host's conditions. They are served from memory, so this is cheap enough to poll."""
-        return await self._caller.request("GET", "/conditions", into=list[Condition], timeout_s=timeout_s)
+        return await self._http.request("GET", "/conditions", into=list[Condition], timeout_s=timeout_s)
 
     async def time_s(self, *, timeout_s: float) -> float:
         """Return the host's wall clock, in seconds since the epoch."""
-        return await self._caller.request("GET", "/time", into=float, timeout_s=timeout_s)
+        return await self._http.request("GET", "/time", into=float, timeout_s=timeout_s)
 
     async def forget(self, job_id: str) -> None:
         """Remove an ended job and its log. Raises `Conflict` if it has not ended."""
-        await self._caller.request("DELETE", _job(job_id), timeout_s=5.0)
+        await self._http.request("DELETE", _job_path(job_id), timeout_s=5.0)
 
     async def report(self, *, timeout_s: float) -> NodeReport:
         """Return the host's description of itself and of the store."""
-        return await self._caller.request("GET", "/report", into=NodeReport, timeout_s=timeout_s)
+        return await self._http.request("GET", "/report", into=NodeReport, timeout_s=timeout_s)
 
     async def generate_authority(self) -> NewAuthority:
         """Return a new CA with its key. The host stores neither."""
-        return await self._caller.request("POST", "/authority", into=NewAuthority, timeout_s=_AUTHORITY_S)
+        return await self._http.request("POST", "/authority", into=NewAuthority, timeout_s=_ROTATION_TIMEOUT_S)
 
     async def change_authority(self, step: str, new: NewAuthority) -> None:
         """Run one step of replacing the CA: `trust`, `switch`, `drop` or `verify`.
 
         Raises `Conflict` if the host has not run the previous step, or fails the verification.
         """
-        await self._caller.request("POST", f"/authority/{step}", body=new, timeout_s=_AUTHORITY_S)
+        await self._http.request("POST", f"/authority/{step}", body=new, timeout_s=_ROTATION_TIMEOUT_S)
 
     async def configure_cli(self) -> None:
         """Write the cluster's current key and pin to root's `flynn` configuration on the host."""
-        await self._caller.request("POST", "/cli-config", timeout_s=_AUTHORITY_S)
+        await self._http.request("POST", "/cli-config", timeout_s=_ROTATION_TIMEOUT_S)
 
     async def nodes(self) -> list[NodeStatus]:
         """Return all nodes of the host's cluster."""
-        return await self._caller.request("GET", "/nodes", into=list[NodeStatus])
+        return await self._http.request("GET", "/nodes", into=list[NodeStatus])
 
-    async def image(self, name: str) -> Image:
+    async def image(self, name: str) -> HostImage:
         """Return one image."""
-        return await self._caller.request("GET", "/images/" + quote(name, safe=""), into=Image)
+        return await self._http.request("GET", "/images/" + quote(name, safe=""), into=HostImage)
 
     async def remove_volume(self, name: str) -> None:
         """Delete a volume that no job uses, with its content."""
-        await self._caller.request("DELETE", _volume(name), query=self._fence(), timeout_s=600.0)
+        await self._http.request("DELETE", _volume_path(name), query=self._fencing_query(), timeout_s=600.0)
 
     async def volumes(self) -> list[Volume]:
         """Return all volumes of the host."""
-        return await self._caller.request("GET", "/volumes", into=list[Volume])
+        return await self._http.request("GET", "/volumes", into=list[Volume])
 
     async def get_volume(self, name: str) -> Volume:
         """Return one volume. Raises `NotFound`."""
-        return await self._caller.request("GET", _volume(name), into=Volume)
+        return await self._http.request("GET", _volume_path(name), into=Volume)
 
     async def reserve_volume(self, name: str) -> None:
         """Durably create an empty volume, unless it exists."""
-        await self._caller.request("PUT", _volume(name), query=self._fence())
+        await self._http.request("PUT", _volume_path(name), query=self._fencing_query())
 
     async def rename_volume(self, name: str, new_name: str) -> None:
         """Durably rename an unused volume; may be repeated. Raises `NotFound`, `VolumeInUse`."""
-        await self._caller.request("POST", _volume(name) + "/rename", query={"to": new_name, **(self._fence() or {})})
+        await self._http.request(
+            "POST", _volume_path(name) + "/rename", query={"to": new_name, **(self._fencing_query() or {})}
+        )
 
     async def pull_volume(self, name: str, source: VolumeSource) -> None:
         """Copy an unused volume from another node to this host. Return once the copy is verified and durable."""
-        await self._caller.request(
-            "POST", _volume(name) + "/pull", body=source, query=self._fence(), timeout_s=UPLOAD_S
+        await self._http.request(
+            "POST", _volume_path(name) + "/pull", body=source, query=self._fencing_query(), timeout_s=TRANSFER_TIMEOUT_S
         )
 
     async def volume_digest(self, name: str) -> str:
         """Return a SHA-256 (hex) of an unused volume's content."""
-        return await self._caller.request("POST", _volume(name) + "/digest", into=str, timeout_s=UPLOAD_S)
+        return await self._http.request("POST", _volume_path(name) + "/digest", into=str, timeout_s=TRANSFER_TIMEOUT_S)
 
-    def volume(self, name: str, *, is_unused: bool = False) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
+    def export_volume(self, name: str, *, is_unused: bool = False) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
         """Stream a volume's content as a tar archive. Jobs that use the volume are frozen while it is copied.
 
         With `is_unused` the volume is read in place, and `VolumeInUse` is raised if a job has it mounted.
         """
-        return self._caller.stream("POST", _volume(name) + "/content", query={"unused": "1"} if is_unused else None)
+        return self._http.stream("POST", _volume_path(name) + "/content", query={"unused": "1"} if is_unused else None)
 
-    async def put_volume(self, name: str, content: AsyncIterator[bytes]) -> None:
+    async def import_volume(self, name: str, content: AsyncIterator[bytes]) -> None:
         """Replace the content of an unused volume with a tar archive from `export_volume`."""
-        path = _volume(name) + "/content"
-        await self._caller.request("PUT", path, data=content, query=self._fence(), timeout_s=UPLOAD_S)
+        path = _volume_path(name) + "/content"
+        await self._http.request("PUT", path, data=content, query=self._fencing_query(), timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def images(self) -> list[Image]:
+    async def images(self) -> list[HostImage]:
         """Return the images of the host's store."""
-        return await self._caller.request("GET", "/images", into=list[Image])
+        return await self._http.request("GET", "/images", into=list[HostImage])
 
     async def blob(self, digest: str) -> AsyncIterator[bytes]:
         """Yield a layer's content. An interrupted download resumes as long as it makes progress.
@@ -255,7 +259,7 @@ class HostClient:
             offset_bytes = size_bytes
             headers = {"Range": f"bytes={offset_bytes}-"} if offset_bytes else {}
             try:
-                async with self._caller.stream("GET", "/blobs/" + quote(digest, safe=""), headers=headers) as parts:
+                async with self._http.stream("GET", "/blobs/" + quote(digest, safe=""), headers=headers) as parts:
                     async for part in parts:
                         size_bytes += len(part)
                         yield part
@@ -265,7 +269,7 @@ class HostClient:
                     raise
 
 
-class Nodes:
+class NodeRecords:
     """The cluster's node records in the store. Methods raise `Unavailable` if the store is unreachable."""
 
     def __init__(self, store: Store) -> None:
@@ -273,25 +277,25 @@ class Nodes:
 
     async def list(self) -> list[Node]:
         """Return all nodes, sorted by name."""
-        return [_node(item.value) for item in (await self._store.range(NODES)).items]
+        return [_decode_node(item.value) for item in (await self._store.range(NODES)).items]
 
     async def roster(self) -> Roster:
         """Return the cluster's record and all nodes, as of one revision."""
         return (await self._read_roster())[0]
 
     async def _read_roster(self) -> tuple[Roster, dict[str, int]]:
-        found = await self._store.range(ROSTER)
-        values = {item.key: item.value for item in found.items}
+        result = await self._store.range(ROSTER)
+        values = {item.key: item.value for item in result.items}
         cluster = msgspec.json.decode(values.get(ROSTER, b"{}"), type=ClusterRecord)
-        nodes = {key.removeprefix(NODES): _node(value) for key, value in values.items() if key.startswith(NODES)}
-        revisions = {item.key: item.mod_revision for item in found.items}
-        return Roster(cluster=cluster, nodes=nodes, revision=found.revision), revisions
+        nodes = {key.removeprefix(NODES): _decode_node(value) for key, value in values.items() if key.startswith(NODES)}
+        revisions = {item.key: item.mod_revision for item in result.items}
+        return Roster(cluster=cluster, nodes=nodes, revision=result.revision), revisions
 
-    async def update(self, changed: Callable[[Roster], Roster]) -> Roster:
-        """Replace the roster with `transform(roster)` in one transaction, retrying after conflicts; return the result."""
+    async def update(self, transform: Callable[[Roster], Roster]) -> Roster:
+        """Atomically replace the roster with `transform(roster)`, retrying after conflicts. Return the result."""
         while True:
             before, revisions = await self._read_roster()
-            after = changed(before)
+            after = transform(before)
             writes: dict[str, Operation] = {NODES + id: Delete(NODES + id) for id in before.nodes.keys() - after.nodes}
             for id, node in after.nodes.items():
                 if node != before.nodes.get(id):
@@ -316,15 +320,15 @@ class Nodes:
                 f"the cluster already has a node named {node.id}", hint=f"if it is gone, run `hostd remove {node.id}`"
             ) from None
 
-    async def change(self, id: str, changed: Callable[[Node], Node]) -> Node:
+    async def change(self, id: str, transform: Callable[[Node], Node]) -> Node:
         """Replace a node with `transform(node)`, retrying after conflicts, and return the result. Raises `NotFound`."""
         while True:
-            kept = await self._store.get(NODES + id)
-            if kept is None:
+            stored = await self._store.get(NODES + id)
+            if stored is None:
                 raise NotFound(f"node {id[:80]!r} not found", hint="run `hostd nodes` to list the nodes")
-            node = changed(_node(kept.value))
+            node = transform(_decode_node(stored.value))
             try:
-                await self._store.replace(NODES + id, msgspec.json.encode(node), mod_revision=kept.mod_revision)
+                await self._store.replace(NODES + id, msgspec.json.encode(node), mod_revision=stored.mod_revision)
             except TransactionFailed:
                 continue
             return node
@@ -357,7 +361,7 @@ class Nodes:
         async for event in self._store.watch(NODES):
             is_current = is_current or event.is_current
             if event.value is not None:
-                nodes[event.key.removeprefix(NODES)] = _node(event.value)
+                nodes[event.key.removeprefix(NODES)] = _decode_node(event.value)
             elif not event.is_current:
                 nodes.pop(event.key.removeprefix(NODES), None)
             if is_current:
@@ -370,5 +374,5 @@ def next_generation(cluster: ClusterRecord) -> ClusterRecord:
     return msgspec.structs.replace(cluster, generation=f"{number}-{secrets.token_hex(6)}")
 
 
-def _node(value: bytes) -> Node:
+def _decode_node(value: bytes) -> Node:
     return msgspec.json.decode(value, type=Node)

@@ -52,7 +52,7 @@ class Conditions:
         """Return the conditions, sorted by kind."""
         return tuple(self._by_kind[kind] for kind in sorted(self._by_kind))
 
-    async def publish(self, own: Instance, register: Callable[[Instance], None]) -> None:
+    async def publish(self, instance: Instance, register: Callable[[Instance], None]) -> None:
         """Keep the serious conditions in the metadata of this host's service instance, until cancelled.
 
         Controllers and routers already watch that instance. A message that merely changes causes no write.
@@ -62,8 +62,8 @@ class Conditions:
             self._updated.clear()
             serious = [item for item in self.current() if item.blocks_placement or item.kind == "clock"]
             if (kinds := [(item.kind, item.blocks_placement) for item in serious]) != published:
-                meta = own.meta | {"conditions": msgspec.json.encode(serious).decode()}
-                register(msgspec.structs.replace(own, meta=meta))
+                meta = instance.meta | {"conditions": msgspec.json.encode(serious).decode()}
+                register(msgspec.structs.replace(instance, meta=meta))
                 published = kinds
 
 

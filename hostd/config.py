@@ -29,7 +29,7 @@ _HOST = "host"
 """In a listen address, stands for `host_ip` and restricts the port to the cluster's nodes."""
 _UNIX_PATH_MAX = 107
 _MESH = "mesh"
-LEAN_MALLOC = {
+MALLOC_ENV = {
     "MALLOC_ARENA_MAX": "1",
     "MALLOC_TRIM_THRESHOLD_": "131072",
     "MALLOC_MMAP_THRESHOLD_": "65536",
@@ -160,7 +160,7 @@ SETTINGS: tuple[Setting, ...] = (
         "hosts with a certificate; empty disables TCP",
     ),
     Setting("has_discovery", True, config.parse_bool, "run the discovery daemon on this host; only tests disable it"),
-    Setting("is_kept", True, config.parse_bool, "restart a daemon that was started by `hostd up` if it is killed"),
+    Setting("is_supervised", True, config.parse_bool, "restart the daemon if it is killed (with `hostd up` only)"),
     Setting(
         "shares_proxy_credentials",
         False,
@@ -180,14 +180,14 @@ SETTINGS: tuple[Setting, ...] = (
 )
 
 
-class _Below:
+class _Subpath:
     """A descriptor for a path relative to the `Config` attribute that `parent` names."""
 
-    def __init__(self, folder: str, name: str) -> None:
-        self._folder, self._name = folder, name
+    def __init__(self, parent: str, name: str) -> None:
+        self._parent, self._name = parent, name
 
     def __get__(self, settings: Config, _: type) -> Path:
-        return Path(getattr(settings, self._folder), self._name)
+        return Path(getattr(settings, self._parent), self._name)
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
@@ -219,7 +219,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     store_cert: str
     discovery_listen: str
     has_discovery: bool
-    is_kept: bool
+    is_supervised: bool
     shares_proxy_credentials: bool
     netns_pool: int
     temp_disk_pool: int
@@ -233,37 +233,37 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     outside_ip: str = ""
     """The address at which external clients reach this host. It equals `host_ip`, except on a mesh."""
 
-    api_socket = _Below("run_dir", "api/hostd.sock")
-    discovery_socket = _Below("run_dir", "discovery/discovery.sock")
-    pid_file = _Below("run_dir", "hostd.pid")
-    subnet_file = _Below("state_dir", "subnet")
+    api_socket = _Subpath("run_dir", "api/hostd.sock")
+    discovery_socket = _Subpath("run_dir", "discovery/discovery.sock")
+    pid_file = _Subpath("run_dir", "hostd.pid")
+    subnet_file = _Subpath("state_dir", "subnet")
     """The jobs' address range, as selected by hostd."""
-    keeper_file = _Below("state_dir", "supervisor.pid")
+    supervisor_pid_file = _Subpath("state_dir", "supervisor.pid")
     """The PID of the daemon's supervisor, if `hostd up` started one."""
-    daemon_log = _Below("state_dir", "hostd.log")
+    daemon_log = _Subpath("state_dir", "hostd.log")
     """The daemon's own log, unless systemd collects it."""
-    database = _Below("state_dir", "hostd.db")
-    logs_dir = _Below("state_dir", "logs")
-    images_dir = _Below("state_dir", "images")
-    discovery_state_dir = _Below("state_dir", "discovery")
-    tls_dir = _Below("state_dir", "tls")
-    member_pem = _Below("tls_dir", "member.pem")
+    database = _Subpath("state_dir", "hostd.db")
+    logs_dir = _Subpath("state_dir", "logs")
+    images_dir = _Subpath("state_dir", "images")
+    discovery_state_dir = _Subpath("state_dir", "discovery")
+    tls_dir = _Subpath("state_dir", "tls")
+    member_pem = _Subpath("tls_dir", "member.pem")
     """The certificate and key that this node presents to other nodes."""
-    mesh_key = _Below("tls_dir", "mesh.key")
+    mesh_key = _Subpath("tls_dir", "mesh.key")
     """This node's private key for the mesh."""
-    mesh_file = _Below("state_dir", _MESH)
+    mesh_file = _Subpath("state_dir", _MESH)
     """This node's address on the mesh. The file exists only if there is a mesh."""
-    uuid_file = _Below("state_dir", "uuid")
+    uuid_file = _Subpath("state_dir", "uuid")
     """This node's random ID."""
-    node_pem = _Below("tls_dir", "node.pem")
+    node_pem = _Subpath("tls_dir", "node.pem")
     """This node's own key and self-signed certificate (`hostd.node.identity`)."""
-    retired_file = _Below("state_dir", "retired")
+    retired_file = _Subpath("state_dir", "retired")
     """A symlink that exists once this node must no longer serve; its target is the reason."""
-    nodes_file = _Below("state_dir", "nodes.json")
+    nodes_file = _Subpath("state_dir", "nodes.json")
     """The last known nodes of the cluster, which a cold start needs."""
-    nodes_backup_file = _Below("state_dir", "nodes.json.backup")
+    nodes_backup_file = _Subpath("state_dir", "nodes.json.backup")
     """A second copy of `nodes_file`, used when that file is missing or damaged."""
-    registry_credentials = _Below("state_dir", "registries.json")
+    registry_credentials = _Subpath("state_dir", "registries.json")
     """The credentials saved by `hostd image login`."""
 
     @property
@@ -271,7 +271,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         """The bridge's address, which is the first in the subnet. It is known only once the daemon has started."""
         return str(ipaddress.IPv4Network(self.subnet)[1])
 
-    def at_host(self, listen: str) -> str:
+    def resolve_listen_address(self, listen: str) -> str:
         """Return the listen address with the placeholder `host` replaced by `host_ip`."""
         host, _, port = listen.rpartition(":")
         return f"{self.host_ip}:{port}" if host == _HOST else listen
@@ -315,11 +315,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
     def flags(self) -> list[str]:
         """Return command-line flags that reproduce these settings in another process."""
-        found = []
+        flags = []
         for setting in SETTINGS:
             value = getattr(self, setting.name)
-            found += [setting.flag, str(value).lower() if isinstance(value, bool) else str(value)]
-        return found
+            flags += [setting.flag, str(value).lower() if isinstance(value, bool) else str(value)]
+        return flags
 
 
 def settings_file() -> Path:
@@ -338,26 +338,28 @@ def load(flags: Mapping[str, Any] | None = None, *, file: Path | None = None) ->
     values = config.load(SETTINGS, prefix="HOSTD", file=file or settings_file(), flags=flags)
     for name in ("state_dir", "run_dir", "cache_dir"):
         values[name] = Path(values[name]).absolute()
-    values["host_id"] = values["host_id"] or kept_host_id(values["state_dir"]) or machine_host_id()
+    values["host_id"] = values["host_id"] or stored_host_id(values["state_dir"]) or machine_host_id()
     try:
-        read = msgspec.convert(values, Config, strict=False)
+        settings = msgspec.convert(values, Config, strict=False)
     except msgspec.ValidationError as error:
         raise Invalid(f"invalid settings: {error}") from error
-    if read.store and not (read.store_ca and read.store_cert):
+    if settings.store and not (settings.store_ca and settings.store_cert):
         raise Invalid(
             "the setting store requires store_ca and store_cert",
             hint="without client certificates, anyone who can reach etcd has root on this node",
         )
-    if read.port_low > read.port_high:
-        raise Invalid(f"port_low {read.port_low} is greater than port_high {read.port_high}")
-    if read.port_high in APP_PORTS:
-        raise Invalid(f"port_high {read.port_high} is in the range for apps", hint=f"set it below {APP_PORTS.start}")
-    if len(str(read.discovery_socket)) > _UNIX_PATH_MAX:
-        raise Invalid(f"run_dir {read.run_dir} is too long", hint="socket paths are limited to 107 bytes")
-    return read
+    if settings.port_low > settings.port_high:
+        raise Invalid(f"port_low {settings.port_low} is greater than port_high {settings.port_high}")
+    if settings.port_high in APP_PORTS:
+        raise Invalid(
+            f"port_high {settings.port_high} is in the range for apps", hint=f"set it below {APP_PORTS.start}"
+        )
+    if len(str(settings.discovery_socket)) > _UNIX_PATH_MAX:
+        raise Invalid(f"run_dir {settings.run_dir} is too long", hint="socket paths are limited to 107 bytes")
+    return settings
 
 
-def kept_host_id(state_dir: Path) -> str:
+def stored_host_id(state_dir: Path) -> str:
     """Return the name stored at this node's first start, or empty. It does not follow changes of the hostname."""
     try:
         return (state_dir / "host_id").read_text().strip()
@@ -365,7 +367,7 @@ def kept_host_id(state_dir: Path) -> str:
         return ""
 
 
-def kept_mesh(state_dir: Path) -> ipaddress.IPv4Interface | None:
+def stored_mesh_address(state_dir: Path) -> ipaddress.IPv4Interface | None:
     """Return this node's mesh address with its prefix length, or `None` if there is no mesh."""
     try:
         return ipaddress.IPv4Interface((state_dir / _MESH).read_text().strip())
@@ -388,8 +390,10 @@ def with_host_ip(settings: Config) -> Config:
         Unavailable: `host_ip` is not configured and there is no default route.
     """
     outside_ip = settings.host_ip or _source_address()
-    on_mesh = kept_mesh(settings.state_dir)
-    return msgspec.structs.replace(settings, host_ip=str(on_mesh.ip) if on_mesh else outside_ip, outside_ip=outside_ip)
+    mesh_address = stored_mesh_address(settings.state_dir)
+    return msgspec.structs.replace(
+        settings, host_ip=str(mesh_address.ip) if mesh_address else outside_ip, outside_ip=outside_ip
+    )
 
 
 def _source_address() -> str:

@@ -33,7 +33,7 @@ from discovery.wire.version import VERSION
 from hostd import config as settings_of
 from hostd.api import Api
 from hostd.conditions import Conditions
-from hostd.config import Config, kept_mesh
+from hostd.config import Config, stored_mesh_address
 from hostd.fencing import Fence
 from hostd.host.canary import Canary
 from hostd.host.service import HostService
@@ -246,7 +246,7 @@ def _peers(config: Config, cluster: ClusterView | None) -> PeerProber | None:
     port = tls_listener.split_address(config.api_listen)[1]
     if cluster is None or not port:
         return None
-    device = config.mesh_device if kept_mesh(config.state_dir) else ""
+    device = config.mesh_device if stored_mesh_address(config.state_dir) else ""
     return PeerProber(config.host_id, (config.host_ip, port), self_update.version(), lambda: cluster.nodes, device)
 
 

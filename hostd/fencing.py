@@ -74,7 +74,8 @@ class Fence:
                 leader = await self._store.get(CONTROLLER_LEADER)
         except (TimeoutError, Unavailable) as error:
             raise Unavailable(
-                f"node {self._host_id} cannot reach the store to check the controller's leadership", hint="run hostd doctor"
+                f"node {self._host_id} cannot reach the store to check the controller's leadership",
+                hint="run hostd doctor",
             ) from error
         if leader is None or leader.lease != token:
             log.warning("rejected %s from a controller that is no longer the leader", command)

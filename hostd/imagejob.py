@@ -15,7 +15,7 @@ import signal
 from collections.abc import Sequence
 
 from discovery.wire.errors import Invalid
-from hostd.types import ImageConfig, Port
+from hostd.types import ImageDefaults, Port
 
 DEFAULT_STOP_SIGNAL = 15
 _LABEL_BYTES_MAX, _LABELS_BYTES_MAX = 256, 2048
@@ -23,33 +23,33 @@ _PORT = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp))?")
 _REAL_TIME = re.compile(r"RT(MIN|MAX)(?:([+-])(\d{1,2}))?")
 
 
-def command(config: ImageConfig, args: Sequence[str], entrypoint: str | None = None) -> tuple[str, ...]:
+def command(config: ImageDefaults, args: Sequence[str], entrypoint: str | None = None) -> tuple[str, ...]:
     """Return the command to run: the entrypoint, followed by `args` or else the image's `cmd`.
 
     `entrypoint` overrides the image's, and an empty string removes it. The image's `cmd` is then ignored, because it
     was meant for another program. Raises `Invalid` if the resulting command is empty.
     """
     if entrypoint is not None:
-        words = (*((entrypoint,) if entrypoint else ()), *args)
+        argv = (*((entrypoint,) if entrypoint else ()), *args)
     else:
-        words = (*config.entrypoint, *(args or config.cmd))
-    if not words:
+        argv = (*config.entrypoint, *(args or config.cmd))
+    if not argv:
         raise Invalid("the image has no default command", hint="give one: hostd run --image NAME -- COMMAND")
-    return tuple(words)
+    return tuple(argv)
 
 
-def stop_signal(config: ImageConfig) -> int:
+def stop_signal(config: ImageDefaults) -> int:
     """Return the number of the image's stop signal. Raises `Invalid` if it is not a signal."""
     text = config.stop_signal.upper().removeprefix("SIG")
     if not text:
         return DEFAULT_STOP_SIGNAL
-    number = int(text) if text.isascii() and text.isdigit() and len(text) < 4 else _named(text)
+    number = int(text) if text.isascii() and text.isdigit() and len(text) < 4 else _parse_signal_name(text)
     if not 1 <= number <= 64:
         raise Invalid(f"invalid stop signal {config.stop_signal[:40]!r}", hint="set a valid one with --stop-signal")
     return number
 
 
-def _named(text: str) -> int:
+def _parse_signal_name(text: str) -> int:
     if match := _REAL_TIME.fullmatch(text):
         base = signal.SIGRTMIN if match[1] == "MIN" else signal.SIGRTMAX
         return int(base) + int(f"{match[2]}{match[3]}" if match[3] else "0")
@@ -59,9 +59,9 @@ def _named(text: str) -> int:
         return 0
 
 
-def exposed(config: ImageConfig) -> tuple[Port, ...]:
+def exposed_ports(config: ImageDefaults) -> tuple[Port, ...]:
     """Return the image's exposed ports, each published under the same number. Raises `Invalid` for a malformed one."""
-    found: dict[tuple[int, str], Port] = {}
+    ports: dict[tuple[int, str], Port] = {}
     for text in config.exposed_ports:
         match = _PORT.fullmatch(text)
         low = int(match[1]) if match else 0
@@ -70,23 +70,23 @@ def exposed(config: ImageConfig) -> tuple[Port, ...]:
             raise Invalid(f"invalid port {text[:40]!r}", hint="use NUMBER[/PROTOCOL], such as 8080/tcp")
         protocol = "udp" if match[3] == "udp" else "tcp"
         for number in range(low, high + 1):
-            found[number, protocol] = Port(number=number, protocol=protocol)  # type: ignore[arg-type]
-    return tuple(found[key] for key in sorted(found))
+            ports[number, protocol] = Port(number=number, protocol=protocol)  # type: ignore[arg-type]
+    return tuple(ports[key] for key in sorted(ports))
 
 
-def labels(config: ImageConfig) -> dict[str, str]:
+def labels(config: ImageDefaults) -> dict[str, str]:
     """Return the image's labels with the prefix `image.`, omitting those that exceed the size limits or contain `=`."""
-    found: dict[str, str] = {}
-    size = 0
+    job_labels: dict[str, str] = {}
+    total_bytes = 0
     for key, value in sorted(config.labels.items()):
-        size_of_both = len(f"image.{key}{value}".encode("utf-8", "replace"))
-        if size_of_both <= _LABEL_BYTES_MAX and size + size_of_both <= _LABELS_BYTES_MAX and "=" not in key:
-            found[f"image.{key}"] = value
-            size += size_of_both
-    return found
+        label_bytes = len(f"image.{key}{value}".encode("utf-8", "replace"))
+        if label_bytes <= _LABEL_BYTES_MAX and total_bytes + label_bytes <= _LABELS_BYTES_MAX and "=" not in key:
+            job_labels[f"image.{key}"] = value
+            total_bytes += label_bytes
+    return job_labels
 
 
-def forgotten(config: ImageConfig, mounted: Sequence[str]) -> tuple[str, ...]:
+def unmounted_volumes(config: ImageDefaults, mounted: Sequence[str]) -> tuple[str, ...]:
     """Return the image's volume paths that no mount covers. Data written there is deleted with the job."""
     paths = [posixpath.normpath("/" + path.lstrip("/")) for path in config.volumes]
     return tuple(path for path in paths if not any(path == mount or path.startswith(mount + "/") for mount in mounted))

@@ -92,7 +92,7 @@ class HealthCheck(Strict, frozen=True, kw_only=True):
     timeout_s: float = 2.0
     start_timeout_s: float = 30.0
     failures_until_down: int = 3
-    has_to_start_in_time: bool = False
+    kills_on_start_timeout: bool = False
     down_timeout_s: float = 0
     status: int | msgspec.UnsetType = msgspec.UNSET
     host: str | msgspec.UnsetType = msgspec.UNSET
@@ -147,7 +147,7 @@ class Port(Strict, frozen=True, kw_only=True):
     target: int = 0
 
 
-class Layer(Strict, frozen=True, kw_only=True):
+class LayerRef(Strict, frozen=True, kw_only=True):
     """A reference to an image layer.
 
     `url` is `http://HOST:PORT/PATH` or `http[s]://SERVICE.discoverd/PATH`, and is resolved at download time. It may be
@@ -162,7 +162,7 @@ class Layer(Strict, frozen=True, kw_only=True):
     unpacked_bytes_max: int = 0
 
 
-class ImageConfig(Strict, frozen=True, kw_only=True):
+class ImageDefaults(Strict, frozen=True, kw_only=True):
     """The defaults that an image sets for its jobs, from its OCI configuration."""
 
     entrypoint: tuple[str, ...] = ()
@@ -176,13 +176,13 @@ class ImageConfig(Strict, frozen=True, kw_only=True):
     labels: dict[str, str] = {}
 
 
-class Image(Strict, frozen=True, kw_only=True):
+class HostImage(Strict, frozen=True, kw_only=True):
     """An image in the host's store. `layers` start with the lowest. `reference` is empty unless it was pulled."""
 
     name: str
     digest: str
-    layers: tuple[Layer, ...]
-    config: ImageConfig = ImageConfig()
+    layers: tuple[LayerRef, ...]
+    config: ImageDefaults = ImageDefaults()
     reference: str = ""
 
 
@@ -198,12 +198,12 @@ class ImageUser(Strict, frozen=True, kw_only=True):
     groups: tuple[int, ...] = ()
 
     @property
-    def numbers(self) -> str:
+    def numeric(self) -> str:
         """The user in the format of `JobSpec.user`."""
         return ",".join(map(str, (f"{self.uid}:{self.gid}", *self.groups)))
 
 
-class Pruned(Strict, frozen=True, kw_only=True):
+class PruneResult(Strict, frozen=True, kw_only=True):
     """The result of `hostd image prune`: bytes of blobs and partial downloads, and the number of unpacked layers."""
 
     freed_bytes: int
@@ -255,7 +255,7 @@ class SecretFile(Strict, frozen=True, kw_only=True):
         return f"SecretFile(path={self.path!r})"  # keep the content out of logs and tracebacks
 
 
-def without_content(secrets: tuple[SecretFile, ...]) -> tuple[SecretFile, ...]:
+def redact_secrets(secrets: tuple[SecretFile, ...]) -> tuple[SecretFile, ...]:
     """Return copies of `secrets` with the content removed."""
     return tuple(msgspec.structs.replace(secret, content="", content_base64="") for secret in secrets)
 
@@ -317,7 +317,7 @@ class JobSpec(Strict, frozen=True, kw_only=True):
     """
 
     id: str
-    layers: tuple[Layer, ...]
+    layers: tuple[LayerRef, ...]
     args: tuple[str, ...]
     env: dict[str, str] = {}
     working_dir: str = "/"
@@ -333,7 +333,7 @@ class JobSpec(Strict, frozen=True, kw_only=True):
     volumes: tuple[VolumeMount, ...] = ()
     mounts: tuple[BindMount, ...] = ()
     secrets: tuple[SecretFile, ...] = ()
-    folders: tuple[str, ...] = ()
+    directories: tuple[str, ...] = ()
     read_only_paths: tuple[str, ...] = ()
     resources: Resources = Resources()
     capabilities_add: tuple[str, ...] = ()
@@ -388,7 +388,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     started_at: float = 0
     ended_at: float = 0
     exit_status: int | None = None
-    is_stop_asked: bool = False
+    is_stop_requested: bool = False
     end_reason: str = ""
     error: ErrorBody | None = None
 
@@ -447,7 +447,7 @@ class NodeStats(msgspec.Struct, frozen=True, kw_only=True):
     disk_bytes: int
     disk_free_bytes: int
     networks_ready: int
-    networks_wanted: int
+    networks_target: int
     hostd_memory_bytes: int
     hostd_cpu_s: float
     spawner_memory_bytes: int
@@ -549,7 +549,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     run_dir: str = ""
     features: dict[str, str] = {}
     sysctls: dict[str, str] = {}
-    obstacles: tuple[str, ...] = ()
+    network_problems: tuple[str, ...] = ()
     conditions: tuple[Condition, ...] = ()
 
 
@@ -631,7 +631,7 @@ class NodeStatus(Node, frozen=True, kw_only=True):
     """
 
     is_up: bool = False
-    vote: str = ""
+    raft_role: str = ""
 
 
 class StoreView(msgspec.Struct, frozen=True, kw_only=True):
@@ -663,7 +663,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     memory_bytes: int = 0
     memory_available_bytes: int = 0
     conditions: tuple[Condition, ...] = ()
-    obstacles: tuple[str, ...] = ()
+    network_problems: tuple[str, ...] = ()
     clock_offsets_s: dict[str, float] = {}
     store: StoreView | None = None
     store_error: str = ""
@@ -687,18 +687,18 @@ class ClusterReport(msgspec.Struct, frozen=True, kw_only=True):
         return next((report.store for report in (self.own, *self.reports.values()) if report.store), None)
 
 
-class NewToken(Strict, frozen=True, kw_only=True):
+class JoinTokenRequest(Strict, frozen=True, kw_only=True):
     """A request for a `JoinToken` that is valid for `valid_s` seconds."""
 
     valid_s: int = 3600
 
 
-class Token(msgspec.Struct, frozen=True, kw_only=True):
+class JoinToken(msgspec.Struct, frozen=True, kw_only=True):
     """A URL and a secret that let one machine join the cluster until `expires_at` (seconds since the epoch)."""
 
     url: str
     secret: str
-    ends_at: float
+    expires_at: float
 
 
 class NewAuthority(Strict, frozen=True, kw_only=True):
@@ -836,7 +836,7 @@ class VolumeSource(Strict, frozen=True, kw_only=True):
     name: str
 
 
-class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
+class VolumeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     """A point-in-time copy of a volume. `frozen` lists the jobs that were frozen during the copy."""
 
     volume: str
@@ -854,7 +854,7 @@ class DiskUse(msgspec.Struct, frozen=True, kw_only=True):
     reclaimable_bytes: int = 0
 
 
-class Removed(msgspec.Struct, frozen=True, kw_only=True):
+class RemovedObject(msgspec.Struct, frozen=True, kw_only=True):
     """An object that garbage collection removed, and the disk space that it used."""
 
     kind: str

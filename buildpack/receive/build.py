@@ -43,7 +43,7 @@ from controller.types import (
 )
 from discovery.wire import clock
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
-from hostd.types import MIB, ImageConfig, Layer, Port, Resources, VolumeMount
+from hostd.types import MIB, ImageDefaults, LayerRef, Port, Resources, VolumeMount
 
 log = logging.getLogger(__name__)
 
@@ -370,7 +370,7 @@ class Builder:
             raise AppBuildFailed(f"failed to parse the build result: {error}") from error
         if blob.digest != result.digest:
             raise AppBuildFailed("the uploaded slug does not match the digest in the build result", hint="push again")
-        layer = Layer(
+        layer = LayerRef(
             digest=blob.digest,
             size_bytes=blob.size_bytes,
             media_type=result.media_type,
@@ -381,7 +381,7 @@ class Builder:
             NewArtifact(
                 kind="slug",
                 layers=(layer,),
-                config=result.image or ImageConfig(env={"HOME": "/app"}, working_dir="/app"),
+                config=result.image or ImageDefaults(env={"HOME": "/app"}, working_dir="/app"),
                 meta={"git.commit": source.commit, "buildpack": result.buildpack[:100]},
             )
         )

@@ -115,7 +115,7 @@ class Rotation:
 
     async def run(self) -> None:
         """Replace and verify everything. Raises `ServiceError`."""
-        if any(node.vote == "elsewhere" for node in self._nodes):
+        if any(node.raft_role == "external" for node in self._nodes):
             print_line(_EXTERNAL_STORE)
         message = "A key rotation is running or was interrupted, so old keys may still be valid."
         unfinished = Condition("rotation", message, "If `hostd rotate` is not running, run it again.")

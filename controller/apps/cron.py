@@ -233,7 +233,7 @@ class Cron:
             if is_overdue and job.status != "stopping":
                 await self._hosts.stop(run.job_id)
             return None
-        if job.is_stop_asked:
+        if job.is_stop_requested:
             reason = f"stopped after its timeout of {timeout_s:g} s" if is_overdue else "it was stopped"
         elif job.error is not None:
             reason = job.error.message

@@ -202,7 +202,7 @@ class Rollout:
     def _was_crashing(self, type: str) -> bool:
         """Return whether the old jobs of a type are in a crash loop."""
         jobs = self._jobs(self._deployment.old_release_id, type)
-        crashes = [job for job in jobs if job.exit_status and not job.is_stop_asked]
+        crashes = [job for job in jobs if job.exit_status and not job.is_stop_requested]
         return len(crashes) > 1 and not any(
             _is_up(job) and clock.monotonic_s() - self._hosts.times(job).changed_s > MIN_UPTIME_S for job in jobs
         )
@@ -291,7 +291,7 @@ class Rollout:
             for job in self._jobs(release_id, type)
             if job.status in ENDED
             and self._is_recent(job)
-            and not (job.is_stop_asked or self._hosts.was_stop_requested(job.spec.id))
+            and not (job.is_stop_requested or self._hosts.was_stop_requested(job.spec.id))
         ]
         failed_hosts: set[str] = set()
         for job in sorted(ended, key=lambda job: self._hosts.times(job).changed_s):

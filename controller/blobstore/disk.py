@@ -178,7 +178,7 @@ class BlobDisk:
         return blob
 
     def store_temp(self, upload: Upload, name: str, *, expires_at: float) -> Blob:
-        """Keep `incoming` as a blob under `name` until `ends_at`. Raises `BlobExists`."""
+        """Keep `incoming` as a blob under `name` until `expires_at`. Raises `BlobExists`."""
         blob = upload.finish(is_durable=False)
         if next(self._temp_paths(name), None) is not None:
             raise BlobExists(f"blob {name} was stored already")

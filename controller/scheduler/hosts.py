@@ -24,7 +24,7 @@ from discovery.client import Services
 from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.errors import NotFound, ServiceError
-from hostd.client import HostClient, Nodes
+from hostd.client import HostClient, NodeRecords
 from hostd.types import ENDED, Condition, Job, JobSpec, Node, serious_conditions
 
 log = logging.getLogger(__name__)
@@ -127,7 +127,7 @@ def observed_job(job: Job, host_id: str, created_s: float) -> ObservedJob:
 class HostTracker:
     """All hosts of the cluster and their jobs."""
 
-    def __init__(self, services: Services, nodes: Nodes, *, socket_dir: str = "") -> None:
+    def __init__(self, services: Services, nodes: NodeRecords, *, socket_dir: str = "") -> None:
         """Create a tracker, which is idle until `run` is called.
 
         `socket_dir` holds a socket `HOST_ID.sock` for each host. If it is empty, each host's registered URL is used.

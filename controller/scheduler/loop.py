@@ -39,7 +39,7 @@ from controller.types import App, Artifact, ProcessType, Release
 from discovery.types import Put
 from discovery.wire import clock
 from discovery.wire.errors import NotFound, ServiceError
-from hostd.client import Nodes
+from hostd.client import NodeRecords
 from hostd.errors import HostFull, StaleLeader
 from hostd.types import ENDED, Job, JobSpec
 from router.client import Routes
@@ -482,7 +482,7 @@ class Scheduler:
         if not group.type or job.status not in ENDED or (before is not None and before.status in ENDED):
             return
         # The stop may also have been requested by another controller or by an operator on the host.
-        if job.is_stop_asked or self._hosts.was_stop_requested(job.spec.id):
+        if job.is_stop_requested or self._hosts.was_stop_requested(job.spec.id):
             return
         uptime_s = job.ended_at - job.started_at if job.started_at else 0.0
         crashes = self._crashes[group.app_id]
@@ -527,7 +527,7 @@ class Scheduler:
         for route_id in self._orphan_routes.older_than(SWEEP_INTERVAL_S, orphans):
             log.info("removing route %s because its app no longer exists", route_id)
             await self._routes.remove(route_id)
-        addresses = [node.address for node in await Nodes(self._store.raw).list()]
+        addresses = [node.address for node in await NodeRecords(self._store.raw).list()]
         if self._desired.is_current:
             await self._ports.release_unused({*self._desired.apps, *self._desired.deleted_apps}, addresses)
 

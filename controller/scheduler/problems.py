@@ -118,7 +118,7 @@ class AppProblems:
         ended = {job.spec.id: job for job in self._hosts.jobs() if job.status in ENDED}
         for id in ended.keys() - self._ended if self._ended is not None else ():
             job = ended[id]
-            if not job.is_stop_asked and job.end_reason != "lost":
+            if not job.is_stop_requested and job.end_reason != "lost":
                 self._failures[group_of(job)].append((now_s, job))
         self._ended = set(ended)
         for group, failures in list(self._failures.items()):

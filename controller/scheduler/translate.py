@@ -33,7 +33,7 @@ from controller.types import (
 )
 from discovery.types import Instance
 from discovery.wire.tls.services import SERVICES_DIR
-from hostd.types import BindMount, HealthCheck, ImageConfig, Job, JobSpec, Layer, Port
+from hostd.types import BindMount, HealthCheck, ImageDefaults, Job, JobSpec, LayerRef, Port
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 DEFAULT_RUN_DIR = "/run/hostd"
@@ -81,7 +81,7 @@ def ports_of(app_name: str, type: str, process: ProcessType, *, tcp_services: Co
     if not is_web(type):
         return process.ports
     return tuple(
-        msgspec.structs.replace(port, check=msgspec.structs.replace(port.check, kind="answer"))
+        msgspec.structs.replace(port, check=msgspec.structs.replace(port.check, kind="http-any"))
         if _is_default_check(port.check) and port.protocol == "tcp" and port.service not in tcp_services
         else port
         for port in process.ports or (Port(service=service_name(app_name, type)),)
@@ -100,16 +100,16 @@ def _is_default_check(check: HealthCheck) -> bool:
     return check == HealthCheck(start_timeout_s=check.start_timeout_s)
 
 
-def layers_of(artifacts: Sequence[Artifact]) -> tuple[Layer, ...]:
+def layers_of(artifacts: Sequence[Artifact]) -> tuple[LayerRef, ...]:
     return tuple(layer for artifact in artifacts for layer in artifact.layers)
 
 
-def config_of(artifacts: Sequence[Artifact]) -> ImageConfig:
+def config_of(artifacts: Sequence[Artifact]) -> ImageDefaults:
     """Merge the artifacts' image configurations. Values that an upper artifact sets take precedence."""
-    merged = ImageConfig()
+    merged = ImageDefaults()
     for artifact in artifacts:
         config = artifact.config
-        merged = ImageConfig(
+        merged = ImageDefaults(
             entrypoint=config.entrypoint or merged.entrypoint,
             cmd=config.cmd or merged.cmd,
             env={**merged.env, **config.env},

@@ -99,15 +99,15 @@ def _start(config: Config) -> tuple[subprocess.Popen[bytes], int]:
         log_offset = output.tell()
         argv = [sys.executable, "-P", "-m", "hostd.cli", "daemon", *config.flags()]
         process = subprocess.Popen(
-            ["/bin/sh", "-c", _SUPERVISOR_SCRIPT, _SUPERVISOR_NAME, *argv] if config.is_kept else argv,
+            ["/bin/sh", "-c", _SUPERVISOR_SCRIPT, _SUPERVISOR_NAME, *argv] if config.is_supervised else argv,
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
             start_new_session=True,
             cwd="/",
         )
-    if config.is_kept:
-        config.keeper_file.write_text(f"{process.pid}\n")
+    if config.is_supervised:
+        config.supervisor_pid_file.write_text(f"{process.pid}\n")
     return process, log_offset
 
 
@@ -144,7 +144,7 @@ def down(config: Config, progress: Callable[[str], None]) -> None:
 
 def _supervisor_pid(config: Config) -> int | None:
     with contextlib.suppress(OSError, ValueError):
-        pid = int(config.keeper_file.read_text())
+        pid = int(config.supervisor_pid_file.read_text())
         if f"\0{_SUPERVISOR_NAME}\0".encode() in Path(f"/proc/{pid}/cmdline").read_bytes():
             return pid
     return None
@@ -161,7 +161,7 @@ def _stop_supervisor(config: Config) -> None:
             deadline_s = clock.monotonic_s() + START_TIMEOUT_S
             while _daemon_in_session(pid) and not is_running(config) and clock.monotonic_s() < deadline_s:
                 time.sleep(_POLL_INTERVAL_S)
-    config.keeper_file.unlink(missing_ok=True)
+    config.supervisor_pid_file.unlink(missing_ok=True)
 
 
 def daemon_pid(config: Config) -> int:

@@ -28,11 +28,11 @@ def _update_node(config: Config, node_id: str, change: Callable[[Node], Node]) -
     import asyncio
 
     from discovery.client import Store
-    from hostd.client import Nodes
+    from hostd.client import NodeRecords
 
     async def update() -> Node:
         async with Store(f"unix://{config.discovery_socket}") as store:
-            return await Nodes(store).change(node_id, change)
+            return await NodeRecords(store).change(node_id, change)
 
     return asyncio.run(update())
 

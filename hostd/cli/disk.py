@@ -8,7 +8,7 @@ from discovery.wire.cli import CliCommand
 from hostd.cli.options import json_option
 from hostd.cli.output import format_mib, print_list
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget
-from hostd.types import DiskUse, Removed
+from hostd.types import DiskUse, RemovedObject
 
 
 @click.command("df", cls=CliCommand, example="hostd df")
@@ -32,7 +32,7 @@ def show_disk_usage(target: DaemonTarget, as_json: bool) -> None:
 def collect_garbage(target: DaemonTarget, dry_run: bool, pressure: bool, as_json: bool) -> None:
     """Remove unused data to free disk space."""
     query = {name: "" for name, is_set in (("dry_run", dry_run), ("pressure", pressure)) if is_set}
-    removed = target.client(SLOW_TIMEOUT_S).request("POST", "/gc", into=list[Removed], query=query)
+    removed = target.client(SLOW_TIMEOUT_S).request("POST", "/gc", into=list[RemovedObject], query=query)
     rows = [(item.kind, item.name, format_mib(item.size_bytes)) for item in removed]
     print_list(removed, ("KIND", "NAME", "SIZE"), rows, as_json=as_json)
     if not as_json:

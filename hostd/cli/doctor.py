@@ -44,8 +44,8 @@ def _diagnose_reachable(cluster: ClusterReport, report: NodeReport) -> Iterator[
     kinds = {condition.kind for condition in report.conditions}
     # If no node has the store, one finding covers all of them.
     yield from (condition for condition in report.conditions if store or condition.kind != "store")
-    for obstacle in report.obstacles:
-        yield Condition("network", f"Node {name}: {obstacle}", f"`hostd status` on {name} checks this again.")
+    for problem in report.network_problems:
+        yield Condition("network", f"Node {name}: {problem}", f"`hostd status` on {name} checks this again.")
     if store and "store" not in kinds:
         hint = f"Check that {name} and the other nodes reach each other on TCP port 4001, and discovery.log on {name}."
         if report.store_error:

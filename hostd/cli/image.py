@@ -15,7 +15,7 @@ from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound, Un
 from hostd.cli.options import SETTINGS_EPILOG, always_json_option, hidden_setting_options, json_option
 from hostd.cli.output import format_mib, print_json, print_list
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget, image_path
-from hostd.types import Image, Pruned
+from hostd.types import HostImage, PruneResult
 
 _replace_option = click.option("--replace", is_flag=True, help="Replace an existing image with the same name.")
 _insecure_option = click.option(
@@ -33,7 +33,7 @@ def image_group() -> None:
 @click.pass_obj
 def list_images(target: DaemonTarget, as_json: bool) -> None:
     """List images (alias: ls)."""
-    images = target.client().request("GET", "/images", into=list[Image])
+    images = target.client().request("GET", "/images", into=list[HostImage])
     rows = [
         (
             image.name,
@@ -52,7 +52,7 @@ def list_images(target: DaemonTarget, as_json: bool) -> None:
 @click.pass_obj
 def inspect_image(target: DaemonTarget, name: str) -> None:
     """Print an image's layers and configuration as JSON."""
-    print_json(target.client().request("GET", image_path(name), into=Image))
+    print_json(target.client().request("GET", image_path(name), into=HostImage))
 
 
 @image_group.command("build", example="hostd image build", epilog=SETTINGS_EPILOG)
@@ -194,7 +194,7 @@ def remove_images(target: DaemonTarget, names: Sequence[str]) -> None:
 @click.pass_obj
 def prune_images(target: DaemonTarget, as_json: bool) -> None:
     """Remove unused layers and the leftovers of pulls."""
-    pruned = target.client(SLOW_TIMEOUT_S).request("POST", "/images/prune", into=Pruned)
+    pruned = target.client(SLOW_TIMEOUT_S).request("POST", "/images/prune", into=PruneResult)
     if as_json:
         print_json(pruned)
     else:

@@ -27,7 +27,7 @@ from hostd.cli.options import json_option
 from hostd.cli.output import print_json
 from hostd.cli.target import DaemonTarget
 from hostd.config import Config, settings_file, with_host_ip
-from hostd.types import JoinRequest, JoinResponse, NewToken, NodeStatus, Token
+from hostd.types import JoinRequest, JoinResponse, JoinToken, JoinTokenRequest, NodeStatus
 
 _MESH_TIMEOUT_S = 60.0
 _UNITS_S = {"m": 60, "h": 3600, "d": 86400}
@@ -67,17 +67,17 @@ def print_token(target: DaemonTarget, valid_s: int, mesh: bool, cloud_init: bool
     config, client = target.local_config(), target.client()
     if mesh:
         _enable_mesh(client, SyncHttpClient(f"unix://{config.discovery_socket}"))
-    token = client.request("POST", "/tokens", into=Token, body=NewToken(valid_s=valid_s))
+    token = client.request("POST", "/tokens", into=JoinToken, body=JoinTokenRequest(valid_s=valid_s))
     # echo is a shell builtin, so the token appears in no process's arguments.
     fetch = f"echo user=join:{token.secret} | curl -sSfk -K - --pinnedpubkey '{_public_key_pin(config)}' {token.url}"
     line = f"({fetch} || echo exit 1) | sh"
     if as_json:
-        print_json({"line": line, "url": token.url, "secret": token.secret, "ends_at": token.ends_at})
+        print_json({"line": line, "url": token.url, "secret": token.secret, "expires_at": token.expires_at})
     elif cloud_init:
         print(f'#cloud-config\nruncmd:\n  - "{line}"')
     else:
-        time_format = "%H:%M" if token.ends_at - clock.now_s() < _UNITS_S["d"] else "%F %H:%M"
-        expiry = time.strftime(time_format, time.localtime(token.ends_at))
+        time_format = "%H:%M" if token.expires_at - clock.now_s() < _UNITS_S["d"] else "%F %H:%M"
+        expiry = time.strftime(time_format, time.localtime(token.expires_at))
         print(
             f"Paste this as root on a Debian 12 or 13 machine. It is valid for one machine, until {expiry}:\n\n{line}"
         )

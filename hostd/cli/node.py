@@ -16,7 +16,7 @@ from discovery.wire.version import VERSION
 from hostd.cli.options import SETTINGS_EPILOG, hidden_setting_options, json_option
 from hostd.cli.output import print_json
 from hostd.cli.target import DaemonTarget
-from hostd.config import LEAN_MALLOC, SETTINGS, Config
+from hostd.config import MALLOC_ENV, SETTINGS, Config
 from hostd.types import HostStatus
 
 
@@ -33,9 +33,9 @@ def run_daemon(target: DaemonTarget, /, **settings: str | None) -> int:
 
 
 def _run_in_foreground(config: Config) -> int:
-    if not LEAN_MALLOC.items() <= os.environ.items():
+    if not MALLOC_ENV.items() <= os.environ.items():
         # glibc reads its malloc variables only when a process starts.
-        os.execve(sys.executable, sys.orig_argv, os.environ | LEAN_MALLOC)  # noqa: S606 — no shell is needed
+        os.execve(sys.executable, sys.orig_argv, os.environ | MALLOC_ENV)  # noqa: S606 — no shell is needed
     try:
         from hostd import daemon
 
@@ -63,8 +63,8 @@ def up(target: DaemonTarget, /, foreground: bool, **settings: str | None) -> int
 
     status = background.up(config)
     print(f"hostd is up: host {status.host_id} at {status.host_ip}, {status.jobs_running} jobs")
-    for obstacle in status.obstacles:
-        print(f"hostd: {obstacle}", file=sys.stderr)
+    for problem in status.network_problems:
+        print(f"hostd: {problem}", file=sys.stderr)
     return 0
 
 
@@ -93,7 +93,7 @@ def show_status(target: DaemonTarget, as_json: bool) -> None:
         return
     fields = msgspec.structs.asdict(status)
     details = [*fields.pop("features").items(), *fields.pop("sysctls").items()]
-    details += [("obstacle", text) for text in fields.pop("obstacles") or ("none",)]
+    details += [("network problem", text) for text in fields.pop("network_problems") or ("none",)]
     details += [("condition", f"{condition.message} {condition.hint}") for condition in fields.pop("conditions")]
     summary = [(name.replace("_", " "), value) for name, value in fields.items()]
     for name, value in summary + details:

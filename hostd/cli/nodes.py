@@ -43,7 +43,7 @@ def node_rows(cluster: ClusterReport) -> list[NodeRow]:
             NodeRow(
                 **msgspec.structs.asdict(node),
                 is_up=node.id in store.services["hostd"] if store else report is not None,
-                vote="elsewhere" if store and store.is_external else roles.get(node.id, ""),
+                raft_role="external" if store and store.is_external else roles.get(node.id, ""),
                 state=state,
                 is_controller_leader=store is not None and store.controller_leader == node.id,
                 conditions=tuple(kind for kind in kinds if not kind.startswith("node-")),
@@ -91,7 +91,8 @@ def _cells(row: NodeRow) -> list[str]:
         metrics = [report.version, disk, memory, str(report.jobs_running)]
     tags = ",".join(f"{key}={value}" for key, value in sorted(row.tags.items()))
     return [
-        cell or "-" for cell in (row.id, row.address, row.state, row.vote, *metrics, ",".join(row.conditions), tags)
+        cell or "-"
+        for cell in (row.id, row.address, row.state, row.raft_role, *metrics, ",".join(row.conditions), tags)
     ]
 
 

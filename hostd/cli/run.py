@@ -32,8 +32,8 @@ from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget, image_path, job_path
 from hostd.types import (
     MIB,
     BindMount,
-    Image,
-    ImageConfig,
+    HostImage,
+    ImageDefaults,
     ImageUser,
     Job,
     JobSpec,
@@ -261,13 +261,13 @@ def run_job(
     """
     limits: dict[str, Any] = {limit.field: int(params.pop(limit.field) * limit.scale) for limit in _LIMIT_OPTIONS}
     client = target.client()
-    image = client.request("GET", image_path(image_name), into=Image)
+    image = client.request("GET", image_path(image_name), into=HostImage)
     # The daemon unpacks the image to resolve the user, which is slow the first time.
     image_user = target.client(SLOW_TIMEOUT_S).request(
         "GET", image_path(image.name) + "/user", into=ImageUser, query={"user": user}
     )
     spec = _job_spec(_JobOptions(**params), Resources(is_batch=batch, **limits), image, image_user)
-    for path in spec.folders:
+    for path in spec.directories:
         print(f"hostd: data in {path} is deleted with the job; pass -v NAME:{path} to keep it", file=sys.stderr)
     client.request("PUT", job_path(spec.id), into=Job, body=spec)
     if detach:
@@ -276,7 +276,7 @@ def run_job(
     return attach_terminal(client, spec, detach_keys, replay_log=True)
 
 
-def _job_spec(options: _JobOptions, resources: Resources, image: Image, user: ImageUser) -> JobSpec:
+def _job_spec(options: _JobOptions, resources: Resources, image: HostImage, user: ImageUser) -> JobSpec:
     from discovery.wire import terminal
 
     volume_bytes = options.volume_size_mib * MIB
@@ -285,14 +285,14 @@ def _job_spec(options: _JobOptions, resources: Resources, image: Image, user: Im
     env = ({"HOME": user.home} if user.home else {}) | image.config.env | dict(options.env)
     if options.tty and "TERM" in os.environ:
         env.setdefault("TERM", os.environ["TERM"])
-    signal_config = ImageConfig(stop_signal=options.stop_signal) if options.stop_signal else image.config
+    signal_config = ImageDefaults(stop_signal=options.stop_signal) if options.stop_signal else image.config
     return JobSpec(
         id=options.name or f"run-{secrets.token_hex(6)}",
         layers=image.layers,
         args=imagejob.command(image.config, options.command, options.entrypoint),
         env=env,
         working_dir=options.workdir or image.config.working_dir,
-        user=user.numbers,
+        user=user.numeric,
         has_tty=options.tty,
         rows=rows,
         columns=columns,
@@ -305,7 +305,7 @@ def _job_spec(options: _JobOptions, resources: Resources, image: Image, user: Im
         resources=resources,
         capabilities_add=tuple(options.capabilities),
         hostname=options.hostname,
-        folders=imagejob.forgotten(image.config, [volume.path for volume in volumes]),
+        directories=imagejob.unmounted_volumes(image.config, [volume.path for volume in volumes]),
         store_prefixes=tuple(options.store_prefixes),
         reaches_metadata=options.metadata,
         has_log=not options.no_log,
@@ -318,11 +318,11 @@ def _job_spec(options: _JobOptions, resources: Resources, image: Image, user: Im
     )
 
 
-def _job_ports(options: _JobOptions, image: Image) -> tuple[Port, ...]:
+def _job_ports(options: _JobOptions, image: HostImage) -> tuple[Port, ...]:
     ports = [Port() for _ in range(options.port_count)]
-    ports += imagejob.exposed(ImageConfig(exposed_ports=tuple(options.publish)))
+    ports += imagejob.exposed_ports(ImageDefaults(exposed_ports=tuple(options.publish)))
     if options.publish_all:
-        ports += [port for port in imagejob.exposed(image.config) if port not in ports]
+        ports += [port for port in imagejob.exposed_ports(image.config) if port not in ports]
     if options.service:
         ports[:1] = [msgspec.structs.replace(ports[0] if ports else Port(), service=options.service)]
     return tuple(msgspec.structs.replace(port, is_public=options.public) for port in ports)

@@ -75,7 +75,7 @@ def _node_summary(node: NodeStats, job_count: int, cpu_percent: float) -> list[s
         f"{job_count} jobs   cpu {cpu_percent:.0f} % of {node.cpus * 100} %"
         f"   memory {format_bytes(used_bytes)} of {format_bytes(node.memory_bytes)}"
         f"   disk free {format_bytes(node.disk_free_bytes)} of {format_bytes(node.disk_bytes)}",
-        f"{daemons}   networks ready {node.networks_ready} of {node.networks_wanted}"
+        f"{daemons}   networks ready {node.networks_ready} of {node.networks_target}"
         + (f"   stalled since boot: {stalls}" if stalls else ""),
     ]
 

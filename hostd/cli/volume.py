@@ -11,7 +11,7 @@ from discovery.wire.errors import Invalid
 from hostd.cli.options import json_option
 from hostd.cli.output import format_age, format_mib, print_list
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget
-from hostd.types import MIB, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, DiskUse, Snapshot, Volume
+from hostd.types import MIB, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, DiskUse, Volume, VolumeSnapshot
 
 _COPY_TIMEOUT_S = 3600.0
 
@@ -88,7 +88,7 @@ def resize_volume(target: DaemonTarget, volume: str, size_mib: int) -> None:
 def list_snapshots(target: DaemonTarget, volume: str | None, as_json: bool) -> None:
     """List the snapshots of one volume, or of all volumes."""
     path = _volume_path(volume) + "/snapshots" if volume else "/snapshots"
-    snapshots = target.client().request("GET", path, into=list[Snapshot])
+    snapshots = target.client().request("GET", path, into=list[VolumeSnapshot])
     rows = [(snapshot.volume, snapshot.name, format_age(snapshot.created_at)) for snapshot in snapshots]
     print_list(snapshots, ("VOLUME", "SNAPSHOT", "AGE"), rows, as_json=as_json)
 
@@ -101,7 +101,7 @@ def list_snapshots(target: DaemonTarget, volume: str | None, as_json: bool) -> N
 def create_snapshot(target: DaemonTarget, volume: str, snapshot: str, freeze: bool) -> None:
     """Take a snapshot of a volume."""
     path, query = _snapshot_path(volume, snapshot), {"freeze": ""} if freeze else None
-    created = target.client(_COPY_TIMEOUT_S).request("PUT", path, into=Snapshot, query=query)
+    created = target.client(_COPY_TIMEOUT_S).request("PUT", path, into=VolumeSnapshot, query=query)
     frozen = f" ({', '.join(created.frozen)} frozen during the copy)" if created.frozen else ""
     print(f"snapshot {created.name} of volume {created.volume} created{frozen}")
 

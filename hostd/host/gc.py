@@ -27,7 +27,7 @@ from discovery.wire import clock
 from hostd.config import Config
 from hostd.jobs.jobs import JobManager, expired_job_ids, needs_restart
 from hostd.runtime.storage.manager import FilesStep
-from hostd.types import ENDED, DiskUse, Removed
+from hostd.types import ENDED, DiskUse, RemovedObject
 from rootfs import types as rootfs_types
 from rootfs.errors import StoreBusy
 
@@ -100,7 +100,7 @@ class GarbageCollector:
 
     # Collection
 
-    async def gc(self, *, is_dry_run: bool = False, has_disk_pressure: bool = False) -> list[Removed]:
+    async def gc(self, *, is_dry_run: bool = False, has_disk_pressure: bool = False) -> list[RemovedObject]:
         """Remove garbage and return what was removed, or with `is_dry_run` what would be removed.
 
         `has_disk_pressure` applies the rules for a disk above the high watermark.
@@ -113,13 +113,13 @@ class GarbageCollector:
                 removed += await self._gc_images(is_dry_run=is_dry_run)
         return removed
 
-    async def _gc_ended(self, *, is_dry_run: bool, has_disk_pressure: bool) -> list[Removed]:
+    async def _gc_ended(self, *, is_dry_run: bool, has_disk_pressure: bool) -> list[RemovedObject]:
         keep_count, keep_s = (
             (0, PRESSURE_KEEP_S) if has_disk_pressure else (self._config.ended_keep_count, self._config.ended_keep_s)
         )
         expired = expired_job_ids(self._jobs.records, now=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
         removed = [
-            Removed(kind="logs", name=job_id, size_bytes=tree_bytes(self._jobs.logs.directory(job_id)))
+            RemovedObject(kind="logs", name=job_id, size_bytes=tree_bytes(self._jobs.logs.directory(job_id)))
             for job_id in expired
         ]
         if not is_dry_run and expired:
@@ -131,7 +131,7 @@ class GarbageCollector:
         records = [record for record in self._jobs.records if record.job.status not in ENDED or needs_restart(record)]
         return {layer.digest for record in records for layer in record.job.spec.layers} | self._files.in_use()
 
-    async def _gc_layers(self, *, is_dry_run: bool, has_disk_pressure: bool) -> list[Removed]:
+    async def _gc_layers(self, *, is_dry_run: bool, has_disk_pressure: bool) -> list[RemovedObject]:
         layers, images = self._files.layers, await asyncio.to_thread(self._files.images.images)
         keep_s = 0.0 if has_disk_pressure else self._config.gc_layer_keep_s
         stored = {layer.digest for image in images for layer in image.layers}
@@ -142,9 +142,9 @@ class GarbageCollector:
             keep = {digest for digest in layers.digests() if digest not in sizes} | self._needed_layers()
             sizes = {digest: size for digest, size in sizes.items() if digest not in keep}
             await layers.collect(keep)
-        return [Removed(kind="layers", name=digest, size_bytes=size) for digest, size in sizes.items()]
+        return [RemovedObject(kind="layers", name=digest, size_bytes=size) for digest, size in sizes.items()]
 
-    async def _gc_blobs(self, *, is_dry_run: bool) -> list[Removed]:
+    async def _gc_blobs(self, *, is_dry_run: bool) -> list[RemovedObject]:
         store = self._files.images
         try:
             freed = await asyncio.to_thread(
@@ -152,11 +152,11 @@ class GarbageCollector:
             )
         except StoreBusy:  # An image is being imported. The next collection tries again.
             return []
-        return [Removed(kind="images", name="unreferenced blobs", size_bytes=freed)] if freed else []
+        return [RemovedObject(kind="images", name="unreferenced blobs", size_bytes=freed)] if freed else []
 
-    async def _gc_images(self, *, is_dry_run: bool) -> list[Removed]:
+    async def _gc_images(self, *, is_dry_run: bool) -> list[RemovedObject]:
         """Remove unused images, least recently used first, until usage is below the low watermark."""
-        removed: list[Removed] = []
+        removed: list[RemovedObject] = []
         to_free = excess_bytes(self._config.state_dir, self._config.gc_disk_low_percent)
         for image in self._unused_images(await asyncio.to_thread(self._files.images.images)):
             if sum(item.size_bytes for item in removed) >= to_free:
@@ -175,7 +175,7 @@ class GarbageCollector:
         ]
         return sorted(unused, key=lambda image: self._files.layers.used_at(image.layers[-1].digest))
 
-    async def _remove_image(self, image: rootfs_types.Image, *, is_dry_run: bool) -> Removed:
+    async def _remove_image(self, image: rootfs_types.Image, *, is_dry_run: bool) -> RemovedObject:
         store, layers = self._files.images, self._files.layers
         shared = {
             layer.digest
@@ -196,7 +196,7 @@ class GarbageCollector:
             await layers.collect({*layers.digests()} - unneeded)
             for digest in unneeded:
                 await asyncio.to_thread(store.remove_blob, digest)
-        return Removed(kind="images", name=image.name, size_bytes=size)
+        return RemovedObject(kind="images", name=image.name, size_bytes=size)
 
     # Periodic collection
 
@@ -209,7 +209,7 @@ class GarbageCollector:
             except OSError as error:  # A full disk can make even a removal fail.
                 log.warning("garbage collection failed: %s", error)
 
-    async def run_once(self) -> list[Removed]:
+    async def run_once(self) -> list[RemovedObject]:
         """Run one collection, under disk pressure if usage is above the high watermark."""
         has_disk_pressure = excess_bytes(self._config.state_dir, self._config.gc_disk_high_percent) > 0
         removed = await self.gc(has_disk_pressure=has_disk_pressure)

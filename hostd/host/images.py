@@ -14,7 +14,7 @@ from hostd.client import HostClient
 from hostd.errors import ImageNotFound
 from hostd.jobs.records import JobRecords
 from hostd.runtime.storage.manager import FilesStep
-from hostd.types import Image, ImageUser, Pruned
+from hostd.types import HostImage, ImageUser, PruneResult
 from rootfs.errors import RootfsError, StoreBusy
 from rootfs.types import PLATFORM_IMAGES
 from rootfs.types import ImageConfig as StoredConfig
@@ -31,19 +31,19 @@ class ImageService:
         self._files = files
         self._records = records
 
-    async def list(self) -> list[Image]:
+    async def list(self) -> list[HostImage]:
         """Return all stored images."""
         stored = await asyncio.to_thread(self._files.images.images)
-        return [msgspec.convert(image, Image, from_attributes=True) for image in stored]
+        return [msgspec.convert(image, HostImage, from_attributes=True) for image in stored]
 
-    async def get(self, name: str) -> Image:
+    async def get(self, name: str) -> HostImage:
         """Return one image. Raises `ImageNotFound`."""
         try:
             stored = await asyncio.to_thread(self._files.images.image, name)
         except RootfsError as error:
             hint = "list images with `hostd image list`, or build them with `hostd image build`"
             raise ImageNotFound(f"no image {name[:80]!r}", hint=hint) from error
-        return msgspec.convert(stored, Image, from_attributes=True)
+        return msgspec.convert(stored, HostImage, from_attributes=True)
 
     def blob(self, digest: str) -> Path:
         """Return the path of a layer's blob. Raises `ImageNotFound`."""
@@ -72,7 +72,7 @@ class ImageService:
             await asyncio.sleep(_COPY_RETRY_S)
         await self._files.unpack_images()
 
-    async def _copy(self, image: Image) -> None:
+    async def _copy(self, image: HostImage) -> None:
         store = self._files.images
         for layer in image.layers:
             await self._files.fetch(layer, store)
@@ -96,11 +96,11 @@ class ImageService:
                 raise Conflict(f"image {image.name} is in use by {spec.id}", hint="stop that job first")
         await asyncio.to_thread(self._files.images.remove_image, image.name)
 
-    async def prune(self) -> Pruned:
+    async def prune(self) -> PruneResult:
         """Remove the blobs and layers that no image or job needs. Raises `Conflict` if the image store is busy."""
         digests = {layer.digest for record in self._records for layer in record.job.spec.layers}
         try:
             freed_bytes = await asyncio.to_thread(self._files.images.collect, digests)
         except StoreBusy as error:
             raise Conflict(str(error), hint=error.hint) from error
-        return Pruned(freed_bytes=freed_bytes, layers=await self._files.collect(digests))
+        return PruneResult(freed_bytes=freed_bytes, layers=await self._files.collect(digests))

@@ -50,7 +50,7 @@ _NODE_METRICS: list[tuple[str, str, Callable[[NodeStats], float]]] = [
     ("disk_bytes", "Size of the state directory's file system.", lambda node: node.disk_bytes),
     ("disk_free_bytes", "Free space on the state directory's file system.", lambda node: node.disk_free_bytes),
     ("network_pool", "Network namespaces that are ready for a job.", lambda node: node.networks_ready),
-    ("network_pool_target", "Configured size of the network namespace pool.", lambda node: node.networks_wanted),
+    ("network_pool_target", "Configured size of the network namespace pool.", lambda node: node.networks_target),
 ]
 
 

@@ -55,7 +55,7 @@ async def node_report(context: HostContext) -> NodeReport:
         memory_bytes=memory.size_bytes,
         memory_available_bytes=memory.available_bytes,
         conditions=context.conditions.current(),
-        obstacles=await context.network.find_problems(),
+        network_problems=await context.network.find_problems(),
         clock_offsets_s=context.peers.clock_offsets_s() if context.peers else {},
         store=store,
         store_error=store_error,

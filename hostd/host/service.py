@@ -112,7 +112,7 @@ class HostService:
             run_dir=str(config.run_dir),
             features=self._features(),
             sysctls=context.network.sysctls(),
-            obstacles=await context.network.find_problems(),
+            network_problems=await context.network.find_problems(),
             conditions=self.conditions.current(),
         )
 

@@ -80,7 +80,7 @@ def _node_stats(context: HostContext) -> NodeStats:
         disk_bytes=disk.f_blocks * disk.f_frsize,
         disk_free_bytes=disk.f_bavail * disk.f_frsize,
         networks_ready=context.network.pool_size,
-        networks_wanted=context.config.netns_pool,
+        networks_target=context.config.netns_pool,
         hostd_memory_bytes=hostd_memory,
         hostd_cpu_s=hostd_cpu_s,
         spawner_memory_bytes=spawner_memory,

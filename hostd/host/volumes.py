@@ -22,7 +22,7 @@ from hostd.node import tarstream
 from hostd.runtime.cgroup.tree import CgroupStep
 from hostd.runtime.storage.manager import FilesStep
 from hostd.runtime.storage.volumes import DATA, EXPORT_PREFIX, digest
-from hostd.types import Snapshot, Volume, parse_volume_name
+from hostd.types import Volume, VolumeSnapshot, parse_volume_name
 from rootfs.layers.removal import remove_tree
 from rootfs.oci.store import sync_dir
 
@@ -62,7 +62,7 @@ class VolumeService:
         await asyncio.to_thread(self.store.resize, name, size_bytes)
         return self.get(name)
 
-    async def snapshot(self, name: str, snapshot: str, *, may_freeze: bool) -> Snapshot:
+    async def snapshot(self, name: str, snapshot: str, *, may_freeze: bool) -> VolumeSnapshot:
         """Snapshot a volume, freezing the jobs that use it during the copy.
 
         Raises `VolumeInUse` if jobs use the volume and `may_freeze` is false.
@@ -130,7 +130,7 @@ class VolumeService:
         staging = self.store.stage()
         try:
             expected = await source.volume_digest(source_name)
-            async with source.volume(source_name, is_unused=True) as content:
+            async with source.export_volume(source_name, is_unused=True) as content:
                 await _extract(name, content, staging)
             if await _run_to_completion(digest, staging / DATA) != expected:
                 raise Internal(f"the copy of volume {source_name} differs from the original", hint="try again")

@@ -157,7 +157,7 @@ class ExecManager:
         if spec.user:
             user = await self._context.files.resolve_user(job.spec.layers, spec.user)
             env = {"HOME": user.home or ("/" if user.uid else "/root")} | spec.env
-            spec = msgspec.structs.replace(spec, user=user.numbers, env=env)
+            spec = msgspec.structs.replace(spec, user=user.numeric, env=env)
         admission.check_exec(spec)
         process_id = admission.exec_id(job_id, secrets.token_hex(4))
         request = self._context.launcher.exec_request(process_id, job.spec, job.ports, spec)

@@ -4,7 +4,7 @@ The first successful probe registers a port, and `failures_until_down` consecuti
 either connects from the host to the job's address or executes a command in the job. Probes are frequent at first, so
 that a job is up milliseconds after it starts listening. After that there is one every `interval_s`.
 
-With the check kind `answer`, a port comes up once it responds to a request, because many servers listen before they
+With the check kind `http-any`, a port comes up once it responds to a request, because many servers listen before they
 have loaded the app. It then stays up as long as it accepts connections, so that a busy app keeps receiving traffic.
 Status 500 counts as a failure only if another instance of the service passes the check. This keeps a broken release
 from taking traffic from the previous one.
@@ -51,10 +51,10 @@ _PEERS_MAX = 3
 
 async def probe(host: str, port: int, check: HealthCheck) -> str:
     """Probe a port once. Return the reason for the failure, or an empty string if the port is healthy."""
-    timeout_s = check.start_timeout_s if check.kind == "answer" else check.timeout_s
+    timeout_s = check.start_timeout_s if check.kind == "http-any" else check.timeout_s
     try:
         async with asyncio.timeout(timeout_s):
-            if check.kind in ("http", "https", "answer"):
+            if check.kind in ("http", "https", "http-any"):
                 return await _probe_http(host, port, check)
             if check.kind == "tcp":
                 _, writer = await asyncio.open_connection(host, port)
@@ -79,15 +79,15 @@ def _unverified_tls_context() -> ssl.SSLContext:
 async def _probe_http(host: str, port: int, check: HealthCheck) -> str:
     """Send an HTTP request on a new connection. Return the reason for the failure, or an empty string.
 
-    The method is GET, because some WebSocket servers close the connection on HEAD. The kind `answer` also accepts other
-    protocols, since an HTTP/2 server sends its preface first. It reads the response to the end, because many servers
-    log an error when a client disconnects early.
+    The method is GET, because some WebSocket servers close the connection on HEAD. The kind `http-any` also accepts
+    other protocols, since an HTTP/2 server sends its preface first. It reads the response to the end, because many
+    servers log an error when a client disconnects early.
     """
     reader, writer = await asyncio.open_connection(
         host, port, ssl=_unverified_tls_context() if check.kind == "https" else None
     )
     try:
-        name = check.host or ("localhost" if check.kind == "answer" else f"{host}:{port}")
+        name = check.host or ("localhost" if check.kind == "http-any" else f"{host}:{port}")
         request = f"GET {check.path} HTTP/1.1\r\nHost: {name}\r\nUser-Agent: hostd\r\nConnection: close\r\n\r\n"
         writer.write(request.encode())
         if check.kind in ("http", "https"):
@@ -213,7 +213,7 @@ class HealthChecker:
             if waited_s > self.check.start_timeout_s and not has_reported_timeout:
                 has_reported_timeout = True
                 self.on_change(False, f"not up after {self.check.start_timeout_s:g} s: {problem}")
-                if self.check.has_to_start_in_time and not has_been_up:
+                if self.check.kills_on_start_timeout and not has_been_up:
                     self.on_timeout("start-timeout")
             elif waited_s > report_s and not has_reported_timeout:
                 report_s = 3 * waited_s
@@ -227,7 +227,7 @@ class HealthChecker:
         self.on_change(True, "")
 
     async def _until_down(self) -> None:
-        check = msgspec.structs.replace(self.check, kind="tcp") if self.check.kind == "answer" else self.check
+        check = msgspec.structs.replace(self.check, kind="tcp") if self.check.kind == "http-any" else self.check
         failures = 0
         while failures < self.check.failures_until_down:
             await asyncio.sleep(self.check.interval_s)

@@ -203,7 +203,7 @@ class JobManager:
             "ended",
             status="done" if is_stopped else "crashed",
             is_up=False,
-            is_stop_asked=is_stopped,
+            is_stop_requested=is_stopped,
             ended_at=clock.now_s(),
             end_reason=reason,
             error=None if is_stopped else job_lost_error(cause),

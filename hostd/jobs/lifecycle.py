@@ -515,7 +515,7 @@ class JobRun:
             status=status,
             is_up=False,
             exit_status=None if exited is None or status == "failed" else exited.status,
-            is_stop_asked=self._stop.is_set(),
+            is_stop_requested=self._stop.is_set(),
             end_reason=reason,
             ended_at=clock.now_s() if exited is None else exited.at,
             error=self._error,

@@ -16,7 +16,7 @@ from discovery.wire import clock
 from discovery.wire.errors import ErrorBody, Unavailable
 from hostd.errors import JobNotFound
 from hostd.jobs.store import JobRecord, JobStore
-from hostd.types import ENDED, EventKind, Job, JobEvent, without_content
+from hostd.types import ENDED, EventKind, Job, JobEvent, redact_secrets
 
 _SUBSCRIBER_EVENTS_MAX = 10_000
 _SEQUENCE = "event_sequence"
@@ -73,7 +73,7 @@ class JobRecords:
             order = predecessor.order or predecessor.number
         secrets = job.spec.secrets
         if secrets:
-            redacted = msgspec.structs.replace(job.spec, secrets=without_content(secrets))
+            redacted = msgspec.structs.replace(job.spec, secrets=redact_secrets(secrets))
             job = msgspec.structs.replace(job, spec=redacted)
         record = JobRecord(job=job, number=self._number, restarts=restarts, root=root, order=order, secrets=secrets)
         changed = [record]

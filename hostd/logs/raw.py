@@ -30,7 +30,7 @@ _MARKERS = (DROPPED, SKIPPED, MIDLINE)
 _SENDFILE_MIN_BYTES, _SENDFILE_MAX_BYTES = 64 * 1024, 512 * 1024
 """Shorter fragments are cheaper to copy than to send from the file. Longer ones are split."""
 _BLOCK_BYTES = 32 * 1024
-"""Small enough that malloc does not map and unmap each buffer (see `config.LEAN_MALLOC`)."""
+"""Small enough that malloc does not map and unmap each buffer (see `config.MALLOC_ENV`)."""
 
 
 def _header(fragment: LogFragment, length: int) -> bytes:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from discovery.wire.errors import AlreadyExists
-from hostd.config import Config, kept_host_id
+from hostd.config import Config, stored_host_id
 from hostd.node.discovery_process import log_path
 from rootfs.layers.removal import remove_tree
 from rootfs.oci.store import try_lock
@@ -31,7 +31,7 @@ def create_dirs(config: Config) -> None:
     for path in (config.state_dir, config.run_dir, granted_dirs(config)):
         path.mkdir(parents=True, exist_ok=True)
         path.chmod(0o700)
-    if not kept_host_id(config.state_dir):
+    if not stored_host_id(config.state_dir):
         (config.state_dir / "host_id").write_text(config.host_id + "\n")
     for link in (config.api_socket.parent, config.discovery_socket.parent):
         target = granted_dirs(config) / link.name

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
-from hostd.config import ANY_ADDRESS, LEAN_MALLOC, Config
+from hostd.config import ANY_ADDRESS, MALLOC_ENV, Config
 from hostd.errors import JobNotFound
 from hostd.node import self_update
 from hostd.node.cluster.roster import read_nodes
@@ -53,7 +53,7 @@ def command(config: Config) -> tuple[str, ...]:
         *command_prefix(config),
         f"--socket={config.discovery_socket}",
         f"--dns-address={config.gateway}:53",
-        f"--raft-address={config.at_host(config.raft_address)}",
+        f"--raft-address={config.resolve_listen_address(config.raft_address)}",
         f"--member-id={config.host_id}",
         f"--node-uuid={node_uuid(config)}",
         *_member_flags(config),
@@ -153,7 +153,7 @@ class DiscoveryProcess:
             SpawnRequest(
                 id=NAME,
                 args=command(self._config),
-                env={"PATH": os.environ.get("PATH", os.defpath), "LANG": "C.UTF-8", **LEAN_MALLOC}
+                env={"PATH": os.environ.get("PATH", os.defpath), "LANG": "C.UTF-8", **MALLOC_ENV}
                 | {"DISCOVERY_INITIAL_MEMBERS": _initial_members(self._config)},  # these change, so they are not flags
                 log_path=str(log_path(self._config)),
             )

@@ -79,9 +79,13 @@ async def _verify(config: Config, new: NewAuthority) -> None:
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
     has_raft = config.has_discovery and not config.store
     for name, listen, request in (
-        ("hostd's API", config.at_host(config.api_listen), _PING),
+        ("hostd's API", config.resolve_listen_address(config.api_listen), _PING),
         ("the store's API", config.discovery_api, _PING),
-        ("the Raft port", config.at_host(config.raft_address) if has_raft else "", b""),  # a member sends first
+        (
+            "the Raft port",
+            config.resolve_listen_address(config.raft_address) if has_raft else "",
+            b"",
+        ),  # a member sends first
     ):
         if listen:
             host, port = split_address(listen)

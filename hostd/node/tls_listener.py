@@ -38,7 +38,7 @@ def split_address(listen: str) -> tuple[str, int]:
 
 def certificate_names(config: Config) -> list[str]:
     """Return the alternative names for the node's certificate: its addresses, its host name and its ID."""
-    listens = (config.at_host(config.api_listen), config.discovery_api)
+    listens = (config.resolve_listen_address(config.api_listen), config.discovery_api)
     hosts = [split_address(listen)[0] for listen in listens if listen]
     listen_hosts = [host for host in hosts if host not in (ANY_ADDRESS, "::")]
     gateways = [config.gateway] if config.discovery_api else []
@@ -162,7 +162,7 @@ async def listen(
     async with contextlib.AsyncExitStack() as stack:
         bound_port = 0
         if config.api_listen:
-            host, port = split_address(config.at_host(config.api_listen))
+            host, port = split_address(config.resolve_listen_address(config.api_listen))
             app = make_app(authorize_with(is_node))
             try:
                 bound_port = await stack.enter_async_context(listen_tcp(app, host, port, context=context))

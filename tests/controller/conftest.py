@@ -20,7 +20,7 @@ from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewArtifact, NewDeployment, NewRelease, ProcessType, Release, Scale
 from discovery.client import Services, Store
 from discovery.wire.http.client import HttpClient
-from hostd.types import Layer
+from hostd.types import LayerRef
 from tests.controller.client import ControllerClient
 from tests.controller.fake_host import DIGEST, FakeHost
 from tests.support.waiting import async_wait_until
@@ -141,7 +141,7 @@ async def new_release(
     env: dict[str, str] | None = None,
 ) -> Release:
     """Create a release whose web jobs run `args`."""
-    layers = (Layer(digest=DIGEST, size_bytes=1),)
+    layers = (LayerRef(digest=DIGEST, size_bytes=1),)
     artifact = await client.create_artifact(NewArtifact(kind="image", layers=layers))
     return await client.create_release(
         app.id,

@@ -51,12 +51,12 @@ from hostd.types import (
     API_VERSION,
     ENDED,
     Condition,
+    HostImage,
     HostStatus,
-    Image,
     Job,
     JobEvent,
     JobSpec,
-    Layer,
+    LayerRef,
     LogLine,
     Port,
     Volume,
@@ -79,7 +79,7 @@ class FakeHost:
         self.attach_delay_s = 0.0
         self.lines: dict[str, list[LogLine]] = {}
         self.images = {
-            name: Image(name=name, digest=DIGEST, layers=(Layer(digest=DIGEST, size_bytes=1),))
+            name: HostImage(name=name, digest=DIGEST, layers=(LayerRef(digest=DIGEST, size_bytes=1),))
             for name in ("system", "stack", "build")
         }
         self.volumes: set[str] = set()
@@ -126,7 +126,9 @@ class FakeHost:
     def running(self, type: str = "web") -> list[Job]:
         return [job for job in self.jobs.values() if job.status == "running" and job.spec.labels.get("type") == type]
 
-    def end(self, job_id: str, *, status: str = "crashed", exit_status: int = 137, is_stop_asked: bool = False) -> None:
+    def end(
+        self, job_id: str, *, status: str = "crashed", exit_status: int = 137, is_stop_requested: bool = False
+    ) -> None:
         """End a job. By default this simulates an unexpected `kill -9`."""
         job = self.jobs[job_id]
         if job.status not in ENDED:
@@ -136,7 +138,7 @@ class FakeHost:
                 exit_status=exit_status,
                 ended_at=clock.now_s(),
                 status=status,
-                is_stop_asked=is_stop_asked,
+                is_stop_requested=is_stop_requested,
             )
             self.emit("ended", ended)
 
@@ -323,7 +325,7 @@ class FakeHost:
                 process.terminate()
                 await process.wait()
             await asyncio.sleep(self.stop_delay_s)
-            self.end(job.spec.id, status="done", exit_status=143, is_stop_asked=True)
+            self.end(job.spec.id, status="done", exit_status=143, is_stop_requested=True)
 
         self._tasks.append(self._group.create_task(finish()))
         return stopping
@@ -437,10 +439,10 @@ class FakeHost:
             raise NotFound(f"no volume {name}")
         self.volumes.remove(name)
 
-    async def list_images(self, _: RequestContext) -> list[Image]:
+    async def list_images(self, _: RequestContext) -> list[HostImage]:
         return list(self.images.values())
 
-    async def get_image(self, request: RequestContext) -> Image:
+    async def get_image(self, request: RequestContext) -> HostImage:
         return self.images[request.path["name"]]
 
     # Serving and registration

@@ -13,7 +13,7 @@ from controller.errors import AppJobNotFound
 from controller.scheduler import gc, problems
 from controller.types import NewRoute
 from discovery.client import Store
-from hostd.client import Nodes
+from hostd.client import NodeRecords
 from hostd.types import Condition, LogLine, Node
 from router.errors import InvalidRoute
 from tests.controller.client import ControllerClient
@@ -53,7 +53,7 @@ async def test_down_node_is_reported_and_drops_logs_of_a_deleted_app_when_it_ret
     client: ControllerClient, controller: Controller, host: FakeHost, discovery: DiscoveryDaemon, raw: Store
 ) -> None:
     for id in ("one", "two"):
-        await Nodes(raw).add(Node(id=id, address="127.0.0.1"))
+        await NodeRecords(raw).add(Node(id=id, address="127.0.0.1"))
     other = FakeHost("two", discovery.directory / "two", discovery.address)
     async with other.served():
         async with other.registered():

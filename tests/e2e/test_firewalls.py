@@ -32,18 +32,18 @@ def rules(lab: Lab, request: pytest.FixtureRequest) -> Iterator[str]:
     lab.run("nft", "delete", "table", "ip", "filter")
 
 
-def obstacles(lab: Lab) -> list[str]:
-    return list(json.loads(lab.run("hostd", "status", "--json").out)["obstacles"])
+def network_problems(lab: Lab) -> list[str]:
+    return list(json.loads(lab.run("hostd", "status", "--json").out)["network_problems"])
 
 
 @pytest.mark.parametrize("rules", ["DOCKER", "UFW", "TAILSCALE"], indirect=True)
 def test_push_and_curl_from_outside(lab: Lab, app: Faulty, rules: str) -> None:
-    found = obstacles(lab)
+    found = network_problems(lab)
     if rules == "UFW":  # its operator decides who comes in
         assert [text.partition("to allow it, run: ")[2] for text in found] == ["ufw allow 80,443,2222/tcp"]
         allowed = "-p tcp -m multiport --dports 80,443,2222 -j ACCEPT"  # as that command does it
         lab.run("iptables-nft", "-A", "ufw-user-input", *allowed.split())
-        found = obstacles(lab)
+        found = network_problems(lab)
     assert found == []
     page = app.change()
     environment = lab.environment | {"GIT_SSH_COMMAND": f"ssh -F {lab.folder}/faulty_ssh -o HostName={lab.host_ip}"}

@@ -16,7 +16,7 @@ from hostd.runtime import launch
 from hostd.runtime.cgroup.tree import CgroupState
 from hostd.runtime.network.manager import NetworkState
 from hostd.runtime.storage.manager import FilesState
-from hostd.types import BindMount, HealthCheck, Job, JobSpec, Layer, Port, Resources, VolumeMount
+from hostd.types import BindMount, HealthCheck, Job, JobSpec, LayerRef, Port, Resources, VolumeMount
 from rootfs import mounts
 from tests.fuzz import mutation
 from tests.fuzz.harness import Violation
@@ -25,7 +25,7 @@ from tests.fuzz.harness import Violation
 def spec(**more: object) -> JobSpec:
     fields: dict[str, object] = {
         "id": "job-1",
-        "layers": (Layer(digest="sha256:" + "a" * 64, size_bytes=10, url="http://blobs.discoverd/x"),),
+        "layers": (LayerRef(digest="sha256:" + "a" * 64, size_bytes=10, url="http://blobs.discoverd/x"),),
         "args": ("/bin/sh", "-c", "true"),
         "env": {"A": "1"},
         "hostname": "name",

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from discovery.wire.errors import Invalid
 from hostd.admission import check
-from hostd.types import BindMount, HealthCheck, JobSpec, Layer, Port, Resources, SecretFile, VolumeMount
+from hostd.types import BindMount, HealthCheck, JobSpec, LayerRef, Port, Resources, SecretFile, VolumeMount
 
-GOOD = JobSpec(id="web-1", layers=(Layer(digest="sha256:" + "a" * 64, size_bytes=1),), args=("/bin/true",))
+GOOD = JobSpec(id="web-1", layers=(LayerRef(digest="sha256:" + "a" * 64, size_bytes=1),), args=("/bin/true",))
 
 
 def test_a_plain_spec_is_fine() -> None:
@@ -30,7 +30,7 @@ def test_a_plain_spec_is_fine() -> None:
         {"id": "x" * 64},
         {"id": "discovery"},
         {"layers": ()},
-        {"layers": (Layer(digest="../../etc", size_bytes=1),)},
+        {"layers": (LayerRef(digest="../../etc", size_bytes=1),)},
         {"args": ()},
         {"args": ("",)},
         {"args": ("a\0b",)},

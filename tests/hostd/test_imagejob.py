@@ -6,7 +6,7 @@ import pytest
 
 from discovery.wire.errors import Invalid
 from hostd import imagejob
-from hostd.types import ImageConfig, Port
+from hostd.types import ImageDefaults, Port
 
 
 @pytest.mark.parametrize(
@@ -23,12 +23,12 @@ from hostd.types import ImageConfig, Port
 def test_command(
     entrypoint: tuple[str, ...], cmd: tuple[str, ...], args: tuple[str, ...], own: str | None, wanted: tuple[str, ...]
 ) -> None:
-    assert imagejob.command(ImageConfig(entrypoint=entrypoint, cmd=cmd), args, own) == wanted
+    assert imagejob.command(ImageDefaults(entrypoint=entrypoint, cmd=cmd), args, own) == wanted
 
 
 def test_nothing_to_run() -> None:
-    with pytest.raises(Invalid, match="what to run"):
-        imagejob.command(ImageConfig(), ())
+    with pytest.raises(Invalid, match="no default command"):
+        imagejob.command(ImageDefaults(), ())
 
 
 @pytest.mark.parametrize(
@@ -43,18 +43,18 @@ def test_nothing_to_run() -> None:
     ],
 )
 def test_stop_signal(text: str, number: int) -> None:
-    assert imagejob.stop_signal(ImageConfig(stop_signal=text)) == number
+    assert imagejob.stop_signal(ImageDefaults(stop_signal=text)) == number
 
 
 @pytest.mark.parametrize("text", ["0", "65", "SIGNOTHING", "-1", "9999999999", "RTMIN+99", "²"])
 def test_stop_signal_that_is_none(text: str) -> None:
     with pytest.raises(Invalid):
-        imagejob.stop_signal(ImageConfig(stop_signal=text))
+        imagejob.stop_signal(ImageDefaults(stop_signal=text))
 
 
 def test_exposed_ports() -> None:
-    config = ImageConfig(exposed_ports=("53/udp", "8080", "90-91/tcp"))
-    assert imagejob.exposed(config) == (
+    config = ImageDefaults(exposed_ports=("53/udp", "8080", "90-91/tcp"))
+    assert imagejob.exposed_ports(config) == (
         Port(number=53, protocol="udp"), Port(number=90), Port(number=91), Port(number=8080)
     )  # fmt: skip
 
@@ -62,11 +62,11 @@ def test_exposed_ports() -> None:
 @pytest.mark.parametrize("text", ["", "0", "70000/tcp", "x", "9-1", "1-60000", "5/sctp"])
 def test_ports_that_are_none(text: str) -> None:
     with pytest.raises(Invalid):
-        imagejob.exposed(ImageConfig(exposed_ports=(text,)))
+        imagejob.exposed_ports(ImageDefaults(exposed_ports=(text,)))
 
 
 def test_labels_are_marked_as_the_images_own() -> None:
-    config = ImageConfig(
+    config = ImageDefaults(
         labels={"app": "x", "long": "y" * 300, "a=b": "z"} | {f"k{i:03}": "v" * 200 for i in range(50)}
     )
     found = imagejob.labels(config)
@@ -76,5 +76,5 @@ def test_labels_are_marked_as_the_images_own() -> None:
 
 
 def test_volumes_that_nobody_keeps() -> None:
-    config = ImageConfig(volumes=("/data", "/srv/www", "/db"))
-    assert imagejob.forgotten(config, ["/data", "/srv"]) == ("/db",)
+    config = ImageDefaults(volumes=("/data", "/srv/www", "/db"))
+    assert imagejob.unmounted_volumes(config, ["/data", "/srv"]) == ("/db",)

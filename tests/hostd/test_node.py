@@ -23,7 +23,7 @@ from hostd.client import HostClient
 from hostd.errors import JobExists, JobNotRunning
 from hostd.jobs.drain import count_connections
 from hostd.jobs.store import JobRecord
-from hostd.types import HealthCheck, Job, Layer, Port, VolumeMount
+from hostd.types import HealthCheck, Job, LayerRef, Port, VolumeMount
 from tests.hostd.runtime.isolation import HAS_EXIT_INFO
 from tests.support.waiting import SLOWNESS, wait_until
 from vagrant.lab.node import Node, sh, snapshot, up_node
@@ -121,7 +121,7 @@ def test_a_job_whose_layer_does_not_come_can_be_stopped(node: Node) -> None:
         node.inside(sys.executable, "-c", "import socket, time; s = socket.create_server(('', 8099)); time.sleep(600)")
     )
     try:
-        layer = Layer(digest="sha256:" + "1" * 64, size_bytes=1000, url=f"http://{node.host_ip}:8099/never")
+        layer = LayerRef(digest="sha256:" + "1" * 64, size_bytes=1000, url=f"http://{node.host_ip}:8099/never")
         node.start(msgspec.structs.replace(node.spec("unlayered", "/bin/true"), layers=(layer,)))
         wait_until("it is being started", lambda: node.job("unlayered").status == "starting")
         assert node.stop("unlayered").status == "done"
@@ -131,7 +131,7 @@ def test_a_job_whose_layer_does_not_come_can_be_stopped(node: Node) -> None:
 
 
 def test_a_layer_that_is_nowhere_fails_the_job_with_a_hint(node: Node) -> None:
-    layer = Layer(digest="sha256:" + "2" * 64, size_bytes=1000)
+    layer = LayerRef(digest="sha256:" + "2" * 64, size_bytes=1000)
     node.start(msgspec.structs.replace(node.spec("nowhere", "/bin/true"), layers=(layer,)))
     job = node.wait_ended("nowhere")
     assert (job.status, job.error and job.error.code) == ("failed", "image_not_found")
@@ -596,7 +596,7 @@ def test_a_job_that_ended_unseen_has_no_invented_status(node: Node) -> None:
 
 def test_a_killed_hostd_comes_back_by_itself_until_down() -> None:
     with new_node(3, has_discovery=False) as node:
-        node.is_kept = True
+        node.is_supervised = True
         before = snapshot(node)
         node.up()
         job = node.start(node.spec("steady", "/bin/sleep", "600"))
@@ -614,10 +614,10 @@ def test_a_killed_hostd_comes_back_by_itself_until_down() -> None:
 
 def test_down_waits_for_a_daemon_that_is_just_being_started_again() -> None:
     with new_node(6, has_discovery=False) as node:
-        node.is_kept = True
+        node.is_supervised = True
         before = snapshot(node)
         node.up()
-        keeper = int((node.state_dir / "keeper.pid").read_text())
+        keeper = int((node.state_dir / "supervisor.pid").read_text())
         killed = node.pid
         os.kill(killed, signal.SIGKILL)
         wait_until("it is dead", lambda: daemon_of(keeper) != killed)
@@ -669,7 +669,7 @@ def test_after_a_power_cut_jobs_come_back_in_the_order_of_their_first_start() ->
 
 
 def test_a_job_that_does_not_serve_in_time_is_killed_and_tried_again(node: Node) -> None:
-    check = HealthCheck(start_timeout_s=0.3, has_to_start_in_time=True)
+    check = HealthCheck(start_timeout_s=0.3, kills_on_start_timeout=True)
     port = Port(service="late", check=check)
     node.start(node.spec("late", "/bin/sleep", "600", ports=(port,), restart="on-failure"))
     job = node.wait_ended("late")

@@ -95,7 +95,7 @@ def test_the_walk_on_a_real_etcd(lab: Lab, etcd: EtcdCluster) -> None:
     two = lab.add(is_empty=True)
     assert two.try_run("sh", "-c", json.loads(one.run("hostd", "token", "--json"))["line"]).status == 0
     nodes = json.loads(two.run("hostd", "nodes", "--json"))
-    assert [(node["id"], node["vote"]) for node in nodes] == [(one.name, "elsewhere"), (two.name, "elsewhere")]
+    assert [(node["id"], node["raft_role"]) for node in nodes] == [(one.name, "external"), (two.name, "external")]
     one.try_run("flynn", "-a", "hello", "scale", "web=4")  # the new node gets the images first, which may take longer
     wait_until("there are four", lambda: processes(one) == 4, 300)
     wait_until("both nodes serve", lambda: "Hello" in answer(one) and "Hello" in answer(two), 120)

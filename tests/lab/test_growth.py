@@ -24,7 +24,9 @@ def test_from_one_node_to_five_and_back(lab: Lab, node: Machine) -> None:
 
 def grow_and_shrink(lab: Lab, node: Machine) -> None:
     def votes() -> int:
-        return sum(each["vote"] in ("leader", "voter") for each in json.loads(node.run("hostd", "nodes", "--json")))
+        return sum(
+            each["raft_role"] in ("leader", "voter") for each in json.loads(node.run("hostd", "nodes", "--json"))
+        )
 
     def hosts() -> list[str]:
         return sorted(job["host_id"] for job in json.loads(node.run("flynn", "-a", "hello", "ps", "--json")))

@@ -47,7 +47,7 @@ def status(machine: Machine) -> HostStatus:
 
 def is_whole(machine: Machine, names: str) -> bool:
     nodes = machine.ask("api/hostd.sock", "/nodes", list[NodeStatus])
-    votes = len(names) < 3 or all(node.vote in ("leader", "voter") for node in nodes)
+    votes = len(names) < 3 or all(node.raft_role in ("leader", "voter") for node in nodes)
     return "".join(node.id for node in nodes) == names and all(node.is_up for node in nodes) and votes
 
 

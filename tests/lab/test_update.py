@@ -40,7 +40,7 @@ def cluster(lab: Lab, node: Machine) -> Sequence[Machine]:
     machines = lab.machines()
     node.run("flynn", "-a", "hello", "scale", "web=3")
     wait_until("every node serves the app", lambda: all(map(is_serving, machines)), 240)
-    wait_until("every node votes", lambda: all(each.vote in ("leader", "voter") for each in node_list(node)), 60)
+    wait_until("every node votes", lambda: all(each.raft_role in ("leader", "voter") for each in node_list(node)), 60)
     wait_until("the scheduler has spread the app", lambda: len(set(app_jobs(node).values())) == 3, 120)
     return machines
 

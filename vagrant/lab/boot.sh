@@ -48,4 +48,4 @@ cd /
 echo "$pid" >&3
 exec 3>&-
 # That file is there from `hostd up` to `hostd down`.
-exec tini -- sh -c '[ ! -e /var/lib/hostd/keeper.pid ] || hostd up; exec sleep infinity'
+exec tini -- sh -c '[ ! -e /var/lib/hostd/supervisor.pid ] || hostd up; exec sleep infinity'

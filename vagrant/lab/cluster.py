@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 
-from hostd.types import Image
+from hostd.types import HostImage
 from vagrant.lab.machine import NAMES, Machine, cut_power
 from vagrant.lab.sandbox import ROOT, give_number_back, let_out, sh, take_number
 
@@ -163,7 +163,7 @@ def make_begin(image: Path, *, own: Iterable[str] = OWN, node: Machine | None = 
 def keep_ready(node: Machine) -> None:
     """Keep program, images and unpacked layers for new machines, unless others with the same libraries are kept."""
     image = Path("/", CACHE, "machine.img")
-    stack = node.ask("api/hostd.sock", "/images/stack", Image).digest
+    stack = node.ask("api/hostd.sock", "/images/stack", HostImage).digest
     kept, now = image.with_suffix(".txt"), f"{stack}\n{node.run('readlink', '/opt/hostd/venv/libraries')}"
     if not image.exists() or not kept.exists() or kept.read_text() != now:
         make_begin(image, node=node)

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from discovery.wire.http.sync_client import SyncHttpClient
-from hostd.types import HostStatus, Image, Job, JobSpec, LogLine, Port, Resources
+from hostd.types import HostImage, HostStatus, Job, JobSpec, LogLine, Port, Resources
 from vagrant.lab.timeouts import DEFAULT_TIMEOUT_S, SLOWNESS, wait_until
 
 DEADLINE_S = DEFAULT_TIMEOUT_S * SLOWNESS
@@ -37,7 +37,7 @@ class Node:
     name: str
     folder: Path
     has_discovery: bool = True
-    is_kept: bool = False
+    is_supervised: bool = False
     """Whether hostd comes back by itself when a test kills it."""
     host_ip: str = "192.0.2.1"
     api_listen: str = ""
@@ -65,7 +65,7 @@ class Node:
             "HOSTD_SUBNET": self.subnet,
             "HOSTD_NAT_NAME": f"t{os.getpid()}",
             "HOSTD_CGROUP_PARENT": self.name,
-            "HOSTD_IS_KEPT": str(self.is_kept).lower(),
+            "HOSTD_IS_SUPERVISED": str(self.is_supervised).lower(),
             "HOSTD_HAS_DISCOVERY": str(self.has_discovery).lower(),
             "HOSTD_API_LISTEN": self.api_listen,
             "HOSTD_RAFT_ADDRESS": "127.0.0.1:4001",
@@ -110,8 +110,8 @@ class Node:
     def status(self) -> HostStatus:
         return self.caller().request("GET", "/status", into=HostStatus)
 
-    def image(self, name: str = "base") -> Image:
-        return self.caller().request("GET", f"/images/{name}", into=Image)
+    def image(self, name: str = "base") -> HostImage:
+        return self.caller().request("GET", f"/images/{name}", into=HostImage)
 
     def spec(self, job_id: str, *args: str, image: str = "base", **more: object) -> JobSpec:
         more.setdefault("stop_grace_s", 5.0)

@@ -42,7 +42,7 @@ from controller.state.store import ControllerStore, encode
 from controller.state.validation import is_system
 from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Conflict
-from hostd.client import Nodes
+from hostd.client import NodeRecords
 from hostd.types import VolumeRecord
 from router.client import Routes
 
@@ -99,7 +99,7 @@ class ClusterRestore:
         bootstrapper = await Bootstrapper.open(self._clients)
         controller = await bootstrapper.app("controller")
         await bootstrapper.stop_all(controller.id)  # they only listen to the key that they were started with
-        await Nodes(self._store).new_generation()
+        await NodeRecords(self._store).new_generation()
         await self._routes.remove_owned(controller.id)  # one has the certificate
         for record in records:
             if record.key.startswith(PREFIX) and not record.key.startswith((IMAGE_PREFIX, IN_PROGRESS_KEY, *replaced)):
@@ -153,7 +153,7 @@ async def upload_volume(
     """Store a volume of a backup on a host under a new ID, and return its record, which the caller writes."""
     volume = msgspec.structs.replace(as_missing(saved), id=new_volume_id(), host_id=host_id, state="ready")
     async with clients.node(host_id) as host:
-        await host.put_volume(volume.name_on_host, as_body(chunks))
+        await host.import_volume(volume.name_on_host, as_body(chunks))
     return volume
 
 

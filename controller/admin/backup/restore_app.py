@@ -57,7 +57,7 @@ from discovery.client import compare_exists, compare_missing, compare_revision, 
 from discovery.types import Compare, Delete, Operation, Put
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Unavailable
-from hostd.client import Nodes
+from hostd.client import NodeRecords
 from hostd.types import Strict, VolumeRecord, serious_conditions
 from router import client as router
 from router.types import Route
@@ -306,7 +306,7 @@ class AppRestore:
     async def _place_volumes(self) -> dict[str, VolumeRecord]:
         """Return new records for the volumes in the archive, by entry name. Volumes that shared a node do so again."""
         up = {each.id: each for each in await self._clients.services.instances("hostd")}
-        nodes = [each for each in await Nodes(self._store).list() if each.id in up and not each.is_superseded]
+        nodes = [each for each in await NodeRecords(self._store).list() if each.id in up and not each.is_superseded]
         current = [each for each in (await self._records.volumes(self._app.id)).values() if each.has_data]
         saved = {entry: each for entry, each in self._saved.volumes.items() if entry in self._saved.entries}
         placed = {}
@@ -345,7 +345,7 @@ class AppRestore:
             if volume := volumes.get(entry):
                 print_line(f"Copying volume {volume.name} to node {volume.host_id}")
                 async with self._clients.node(volume.host_id) as host:
-                    await host.put_volume(volume.name_on_host, as_body(chunks))  # returns when it is on disk
+                    await host.import_volume(volume.name_on_host, as_body(chunks))  # returns when it is on disk
             elif entry in pending:
                 await blobs.keep(entry.removeprefix("blobs/"), as_body(chunks))
             pending.discard(entry)

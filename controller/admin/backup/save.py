@@ -35,7 +35,7 @@ from controller.state.missing_blobs import find_missing
 from discovery.types import KeyValue
 from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Conflict, Internal, Invalid, NotFound, Unavailable
-from hostd.client import Nodes
+from hostd.client import NodeRecords
 from hostd.types import MIB, NODES, UPDATES, Strict, VolumeRecord
 
 _EXCLUDED_PREFIXES = (
@@ -89,14 +89,14 @@ def volumes_of(records: Iterable[BackupRecord]) -> dict[str, VolumeRecord]:
 
 async def _save_volumes(clients: RootClients, records: Iterable[BackupRecord], archive: BackupWriter) -> None:
     """Add each volume to the archive, or note why it is missing and what ends that."""
-    members = {node.id for node in await Nodes(clients.store).list() if not node.is_superseded}
+    members = {node.id for node in await NodeRecords(clients.store).list() if not node.is_superseded}
     for name, volume in volumes_of(records).items():
         if volume.host_id not in members:
             archive.add_missing(problem_of(volume, "removed"))
             continue
         async with clients.node(volume.host_id) as host, AsyncExitStack() as stack:
             try:
-                content = await stack.enter_async_context(host.volume(volume.name_on_host))
+                content = await stack.enter_async_context(host.export_volume(volume.name_on_host))
             except NotFound:
                 archive.add_missing(problem_of(msgspec.structs.replace(volume, state="missing"), "up"))
             except Unavailable as error:

@@ -8,7 +8,7 @@ from controller.types import (
     ClusterInfo,
 )
 from discovery.wire.version import VERSION
-from hostd.client import Nodes
+from hostd.client import NodeRecords
 
 _GIT_HOST_KEY = "/bootstrap/gitreceive-key"
 """The store key under which the bootstrap step `gitreceive-key` saves git-receive's SSH host key."""
@@ -20,7 +20,7 @@ endpoints = EndpointGroup()
 async def get_cluster(request: ApiRequest[None]) -> ClusterInfo:
     """Get the version, domain and addresses of the cluster."""
     backend = request.backend
-    nodes = await Nodes(backend.store.raw).list()
+    nodes = await NodeRecords(backend.store.raw).list()
     host_key = await backend.store.get(_GIT_HOST_KEY, dict[str, str])
     return ClusterInfo(
         version=VERSION,

@@ -28,13 +28,13 @@ from discovery.wire.errors import AlreadyExists, Conflict, Invalid, Unauthorized
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import Application, Endpoint, RequestContext, application, listen_tcp, password_of
 from discovery.wire.version import VERSION
-from hostd.config import Config, kept_mesh
+from hostd.config import Config, stored_mesh_address
 from hostd.node import self_update
 from hostd.node.cluster import mesh
 from hostd.node.cluster import roster as rosters
 from hostd.node.cluster.nodes import ClusterView
 from hostd.node.tls_listener import ensure_certificate, is_rotating, server_pem
-from hostd.types import JoinRequest, JoinResponse, Node, Roster, Token
+from hostd.types import JoinRequest, JoinResponse, JoinToken, Node, Roster
 
 log = logging.getLogger(__name__)
 
@@ -82,7 +82,7 @@ class JoinServer:
         """Close the connections to the store."""
         await self._store.close()
 
-    async def issue(self, valid_s: int) -> Token:
+    async def issue(self, valid_s: int) -> JoinToken:
         """Create a token for one new node.
 
         Raises:
@@ -105,7 +105,7 @@ class JoinServer:
             port = self._config.join_port
             raise Unavailable(f"hostd cannot listen on join_port {port}", hint="its log has the reason") from None
         url = f"https://{self._config.outside_ip}:{self._config.join_port}/join"
-        return Token(url=url, secret=token, ends_at=clock.now_s() + valid_s)
+        return JoinToken(url=url, secret=token, expires_at=clock.now_s() + valid_s)
 
     async def run(self) -> None:
         """Listen on `join_port` whenever this node has a valid token, until cancelled."""
@@ -223,7 +223,7 @@ class JoinServer:
             store=store,
             store_ca=Path(self._config.store_ca).read_text() if store else "",
             store_cert=Path(self._config.store_cert).read_text() if store else "",
-            mesh=str(interface.network) if (interface := kept_mesh(self._config.state_dir)) else "",
+            mesh=str(interface.network) if (interface := stored_mesh_address(self._config.state_dir)) else "",
         )
 
     async def _use_token(self, request: RequestContext) -> Node:
@@ -260,7 +260,7 @@ class JoinServer:
             address=applicant.address,
             joined_at=clock.now_s(),
         )
-        if not (interface := kept_mesh(self._config.state_dir)):
+        if not (interface := stored_mesh_address(self._config.state_dir)):
             return node
         return msgspec.structs.replace(
             node,

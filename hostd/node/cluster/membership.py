@@ -21,7 +21,7 @@ from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls import identity as tls_identity
-from hostd.client import Nodes, next_generation
+from hostd.client import NodeRecords, next_generation
 from hostd.config import Config
 from hostd.node import identity
 from hostd.node.cluster import mesh, roster_exchange
@@ -48,7 +48,7 @@ class NodeMembership:
         self._store = Store(address, timeout_s=_STORE_TIMEOUT_S)
         self._services = Services(address, timeout_s=_STORE_TIMEOUT_S)
         self._discovery = HttpClient(address, timeout_s=_STORE_TIMEOUT_S)
-        self._records = Nodes(self._store)
+        self._records = NodeRecords(self._store)
         self._adopting = asyncio.Lock()
         self._is_stale = asyncio.Event()
         self._has_peers = asyncio.Event()

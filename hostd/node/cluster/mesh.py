@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
 from discovery.wire.errors import Conflict, Unavailable
-from hostd.config import Config, kept_mesh
+from hostd.config import Config, stored_mesh_address
 from hostd.runtime.network import subnet
 from hostd.types import Node
 from netns.addresses import free_subnet
@@ -28,12 +28,12 @@ _OVERHEAD_BYTES = 80
 
 def is_up(config: Config) -> bool:
     """Return whether the mesh device exists or is not needed."""
-    return kept_mesh(config.state_dir) is None or bool(link_index(config.mesh_device))
+    return stored_mesh_address(config.state_dir) is None or bool(link_index(config.mesh_device))
 
 
 async def ensure(config: Config, nodes: Mapping[str, Node]) -> None:
     """Ensure that the device exists with exactly these peers, if there is a mesh. Raises `Unavailable`."""
-    interface = kept_mesh(config.state_dir)
+    interface = stored_mesh_address(config.state_dir)
     if interface is None:
         return
     await _ensure_device(config, interface)
@@ -78,7 +78,7 @@ async def create(config: Config, nodes: Mapping[str, Node]) -> bool:
         Conflict: the cluster already has other nodes, which would lose contact.
         Unavailable: WireGuard is not available, or no address range is free.
     """
-    if kept_mesh(config.state_dir) is not None:
+    if stored_mesh_address(config.state_dir) is not None:
         return False
     if nodes.keys() - {config.host_id}:
         raise Conflict(
@@ -124,7 +124,7 @@ def _is_private(address: str) -> bool:
 
 async def own_key(config: Config) -> str:
     """Return this node's public key, or an empty string without a mesh. Raises `Unavailable`."""
-    return await public_key(config) if kept_mesh(config.state_dir) else ""
+    return await public_key(config) if stored_mesh_address(config.state_dir) else ""
 
 
 async def public_key(config: Config) -> str:

@@ -29,7 +29,7 @@ from discovery.wire.http.server import close_distrusted_forever
 from discovery.wire.keepalive import DEAD_PEER_TIMEOUT_S, enable_keepalive
 from discovery.wire.tls import identity as tls_identity
 from discovery.wire.tls.contexts import ReloadingContext, client_context
-from hostd.client import Nodes
+from hostd.client import NodeRecords
 from hostd.config import Config
 from hostd.node.cluster import mesh
 from hostd.node.cluster.membership import NodeMembership
@@ -55,7 +55,7 @@ class ClusterView:
         self._services = Services(f"unix://{config.discovery_socket}")
         self._sockets_dir = config.api_socket.parent / "nodes"
         self._servers: dict[str, tuple[Node, asyncio.Server]] = {}
-        self.records = Nodes(self._store)
+        self.records = NodeRecords(self._store)
         self.nodes = read_nodes(config)  # the API listens before `open`, and must already accept members
         self.membership = NodeMembership(config, self._apply_members)
         self._connections: WeakKeyDictionary[asyncio.WriteTransport, str] = WeakKeyDictionary()
@@ -110,9 +110,9 @@ class ClusterView:
             member.id: "leader" if member.is_leader else "voter" if member.is_voter else "learner"
             for member in store.members
         }
-        default_vote = "elsewhere" if store.role == "agent" else ""
+        default_role = "external" if store.role == "agent" else ""
         return [
-            NodeStatus(**msgspec.structs.asdict(node), is_up=id in up, vote=votes.get(id, default_vote))
+            NodeStatus(**msgspec.structs.asdict(node), is_up=id in up, raft_role=votes.get(id, default_role))
             for id, node in sorted(self.membership.roster.nodes.items())
         ]
 

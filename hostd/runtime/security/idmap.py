@@ -5,11 +5,11 @@ Source: user_namespaces(7); systemd's UIDS-GIDS.md for the range that is reserve
 
 from __future__ import annotations
 
-from hostd.admission import RANGE_IDS
+from hostd.admission import USERNS_ID_COUNT
 from hostd.errors import HostFull
 
 FIRST_ID, LAST_ID = 524288, 1879048191
-_RANGE_COUNT = (LAST_ID + 1 - FIRST_ID) // RANGE_IDS
+_RANGE_COUNT = (LAST_ID + 1 - FIRST_ID) // USERNS_ID_COUNT
 
 
 class UidAllocator:
@@ -26,7 +26,7 @@ class UidAllocator:
             return base
         in_use = set(self._base_of.values())
         for index in range(_RANGE_COUNT):
-            base = FIRST_ID + (self._start + index) % _RANGE_COUNT * RANGE_IDS
+            base = FIRST_ID + (self._start + index) % _RANGE_COUNT * USERNS_ID_COUNT
             if base not in in_use:
                 self.reserve(job_id, base)
                 return base

@@ -37,7 +37,7 @@ from hostd.runtime.storage.hostlayer import HostLayers, make_open_dir
 from hostd.runtime.storage.temp_disks import POOL_SIZE, ROOT, SECRETS, UPPER, WORK, DiskUsage, TempDisk, TempDiskPool
 from hostd.runtime.storage.volume_disks import DATA, VolumeDisk
 from hostd.runtime.storage.volumes import VolumeStore
-from hostd.types import ImageUser, JobSpec, Layer, Resources, parse_job_id
+from hostd.types import ImageUser, JobSpec, LayerRef, Resources, parse_job_id
 from netns.syscalls import closing
 from rootfs import mounts
 from rootfs.artifacts import Artifacts, Resolve, ServiceTls
@@ -176,7 +176,7 @@ class FilesStep:
             # Creating a few files is faster than waking a thread.
             return self._prepare(spec, lower, etc, uid_base, cgroups)
 
-    async def _lower(self, layers: tuple[Layer, ...]) -> list[Path]:
+    async def _lower(self, layers: tuple[LayerRef, ...]) -> list[Path]:
         missing = {layer.digest: layer for layer in layers if not self.layers.has(layer.digest)}
         try:
             async with asyncio.TaskGroup() as group:
@@ -188,7 +188,7 @@ class FilesStep:
             self.layers.touch(layer.digest)
         return stacked(self.layers.path_of(layer.digest) for layer in layers)
 
-    async def _ensure(self, layer: Layer) -> None:
+    async def _ensure(self, layer: LayerRef) -> None:
         async def get_blob() -> Path:
             if self.images.has_blob(layer.digest):
                 return self.images.blob(layer.digest)
@@ -202,13 +202,13 @@ class FilesStep:
         finally:
             self._downloads.remove_blob(layer.digest)
 
-    async def fetch(self, layer: Layer, into: Store) -> Path:
+    async def fetch(self, layer: LayerRef, into: Store) -> Path:
         """Fetch a layer of an image from the first other host that has it. Raises `BlobMissing`, `DiskFull`."""
         lock = self._fetching.setdefault(layer.digest, asyncio.Lock())
         async with lock:  # A new node's first jobs need the layers that it is already replicating.
             return into.blob(layer.digest) if into.has_blob(layer.digest) else await self._fetch(layer, into)
 
-    async def _fetch(self, layer: Layer, into: Store) -> Path:
+    async def _fetch(self, layer: LayerRef, into: Store) -> Path:
         for address in self._peer_addresses():
             try:
                 async with HostClient(address) as host, asyncio.timeout(FETCH_STALL_S) as deadline:
@@ -226,7 +226,7 @@ class FilesStep:
             hint="list the images with `hostd image list`, or build them with `hostd image build`",
         )
 
-    async def resolve_user(self, layers: tuple[Layer, ...], text: str) -> ImageUser:
+    async def resolve_user(self, layers: tuple[LayerRef, ...], text: str) -> ImageUser:
         """Resolve `USER[:GROUP]` in an image, unpacking its layers first if necessary.
 
         Raises `InvalidSpec` for an unknown user or group, and the layer errors of `apply`.
@@ -242,7 +242,7 @@ class FilesStep:
                 images = await asyncio.to_thread(self.images.images)
                 for image in sorted(images, key=lambda image: sum(layer.size_bytes for layer in image.layers)):
                     for layer in image.layers:
-                        await self._ensure(Layer(digest=layer.digest, size_bytes=layer.size_bytes))
+                        await self._ensure(LayerRef(digest=layer.digest, size_bytes=layer.size_bytes))
         except (ServiceError, OSError) as error:  # A job that needs the layer will report the error too.
             _log.warning("failed to unpack images in advance: %s", error)
 
@@ -273,7 +273,7 @@ class FilesStep:
             shm_bytes=spec.resources.shm_bytes,
             attached=attached,
         )
-        directories = [*spec.folders, *([spec.working_dir] if spec.working_dir != "/" else ())]
+        directories = [*spec.directories, *([spec.working_dir] if spec.working_dir != "/" else ())]
         steps += [("mkdir", path, 0o755) for path in directories]
         steps += mounts.read_only(spec.read_only_paths)
         writable = job if disk is None else disk.path

@@ -14,7 +14,7 @@ import os
 import posixpath
 from collections.abc import Sequence
 
-from hostd.admission import SECRETS, content_of, path_of
+from hostd.admission import SECRETS_DIR, secret_content, secret_path
 from hostd.types import SecretFile
 from netns import syscalls
 from netns.errors import KernelError
@@ -42,10 +42,10 @@ def make(secrets: Sequence[SecretFile], uid_base: int) -> int:
 
 def binds(secrets: Sequence[SecretFile], mount_point: str) -> list[Bind]:
     """Return the bind mounts that expose the secrets once the tmpfs is attached at `mount_point`."""
-    files = {_inner_path(index, secret): path_of(secret) for index, secret in enumerate(secrets)}
+    files = {_inner_path(index, secret): secret_path(secret) for index, secret in enumerate(secrets)}
     targets = [(inner, path, True) for inner, path in files.items() if not inner.startswith(_SECRETS_SUBDIR + "/")]
     if len(targets) < len(files):
-        targets.append((_SECRETS_SUBDIR, SECRETS, False))
+        targets.append((_SECRETS_SUBDIR, SECRETS_DIR, False))
     return [
         Bind(source=f"{mount_point}/{inner}", target=path, is_read_only=True, is_file=is_file, flags=mounts.MS_NOEXEC)
         for inner, path, is_file in targets
@@ -53,9 +53,9 @@ def binds(secrets: Sequence[SecretFile], mount_point: str) -> list[Bind]:
 
 
 def _inner_path(index: int, secret: SecretFile) -> str:
-    path = path_of(secret)
-    if path.startswith(SECRETS + "/"):
-        return _SECRETS_SUBDIR + path.removeprefix(SECRETS)
+    path = secret_path(secret)
+    if path.startswith(SECRETS_DIR + "/"):
+        return _SECRETS_SUBDIR + path.removeprefix(SECRETS_DIR)
     return _STANDALONE_FILE.format(index)
 
 
@@ -76,6 +76,6 @@ def _write(mount: int, path: str, secret: SecretFile, uid_base: int) -> None:
         os.chown(directory, uid_base, uid_base, dir_fd=mount)
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600, dir_fd=mount)
     with os.fdopen(fd, "wb") as file:
-        file.write(content_of(secret))
+        file.write(secret_content(secret))
         os.fchown(fd, uid_base + secret.uid, uid_base + secret.gid)
         os.fchmod(fd, secret.mode)

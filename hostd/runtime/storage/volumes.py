@@ -34,7 +34,7 @@ from hostd.admission import check_volume_name, is_volume_name
 from hostd.errors import HostFull, VolumeInUse, VolumeMissing
 from hostd.runtime.storage import loopdev, volume_disks
 from hostd.runtime.storage.volume_disks import VolumeDisk
-from hostd.types import MIB, Snapshot, VolumeMount, parse_volume_name
+from hostd.types import MIB, VolumeMount, VolumeSnapshot, parse_volume_name
 from rootfs import commands
 from rootfs.layers.removal import remove_tree
 from rootfs.oci.store import sync_dir
@@ -265,16 +265,16 @@ class VolumeStore:
 
     # Snapshots
 
-    def snapshots(self, name: str = "") -> tuple[Snapshot, ...]:
+    def snapshots(self, name: str = "") -> tuple[VolumeSnapshot, ...]:
         """Return the snapshots of one volume, or of all volumes, oldest first."""
         snapshots = [
-            Snapshot(volume=path.parent.name, name=path.name, created_at=path.stat().st_mtime)
+            VolumeSnapshot(volume=path.parent.name, name=path.name, created_at=path.stat().st_mtime)
             for path in self._snapshots.glob(f"{check_volume_name(name) if name else '*'}/*")
             if not path.name.startswith(".")
         ]
         return tuple(sorted(snapshots, key=lambda snapshot: (snapshot.created_at, snapshot.name)))
 
-    def snapshot(self, name: str, snapshot: str) -> Snapshot:
+    def snapshot(self, name: str, snapshot: str) -> VolumeSnapshot:
         """Take a snapshot of a volume. The caller must prevent writes until it returns.
 
         Raises `NotFound`, `AlreadyExists` if the snapshot name is taken, or `HostFull`. A failure leaves nothing
@@ -296,7 +296,7 @@ class VolumeStore:
             except BaseException:
                 remove_tree(staging)
                 raise
-        return Snapshot(volume=name, name=snapshot, created_at=target.stat().st_mtime)
+        return VolumeSnapshot(volume=name, name=snapshot, created_at=target.stat().st_mtime)
 
     @contextlib.contextmanager
     def _frozen(self, name: str, path: Path) -> Iterator[None]:

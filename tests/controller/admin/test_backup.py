@@ -27,7 +27,7 @@ from discovery.client import Services
 from discovery.types import KeyValue
 from discovery.wire.errors import Invalid
 from hostd.client import HostClient
-from hostd.types import Layer, VolumeRecord
+from hostd.types import LayerRef, VolumeRecord
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import DiscoveryDaemon
 from tests.controller.fake_host import DIGEST, FakeHost
@@ -125,7 +125,7 @@ def test_a_damaged_file_is_refused_unless_every_piece_is_there(backup: Path, tmp
 async def test_what_ran_in_an_image_of_the_old_platform_runs_in_this_ones(
     discovery: DiscoveryDaemon, host: FakeHost, store: ControllerStore
 ) -> None:
-    old = (Layer(digest="sha256:" + "b" * 64, size_bytes=1),)
+    old = (LayerRef(digest="sha256:" + "b" * 64, size_bytes=1),)
     stack = Artifact(id="1" * 32, kind="image", layers=old, meta={"image": "stack"})
     own = msgspec.structs.replace(stack, id="2" * 32)
     records = [

@@ -18,7 +18,7 @@ from controller.state.store import ControllerStore, encode
 from controller.types import Deployment, NewApp, NewDeployment, ProcessType
 from discovery.client import Services, Store
 from discovery.wire.errors import Conflict, Invalid
-from hostd.client import HostClient, Nodes
+from hostd.client import HostClient, NodeRecords
 from hostd.types import Node, Port, VolumeMount
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import DOMAIN, DiscoveryDaemon, new_release
@@ -57,7 +57,7 @@ class Backup:
 async def backup(
     discovery: DiscoveryDaemon, host: FakeHost, raw: Store, client: ControllerClient
 ) -> AsyncIterator[Backup]:
-    await Nodes(raw).add(Node(id=host.id, address="127.0.0.1"))
+    await NodeRecords(raw).add(Node(id=host.id, address="127.0.0.1"))
     await raw.put("/bootstrap/cluster", encode({"domain": DOMAIN}))
     app = await client.create_app(NewApp(name="shop"))
     release = await new_release(client, app, processes=PROCESSES)

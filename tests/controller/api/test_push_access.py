@@ -24,12 +24,12 @@ from controller.types import (
     ProcessType,
 )
 from discovery.wire.errors import Forbidden
-from hostd.types import Layer, Port, VolumeMount
+from hostd.types import LayerRef, Port, VolumeMount
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import PUSH_KEY, new_release
 from tests.controller.fake_host import DIGEST, FakeHost
 
-LAYERS = (Layer(digest=DIGEST, size_bytes=1),)
+LAYERS = (LayerRef(digest=DIGEST, size_bytes=1),)
 
 
 @pytest.fixture

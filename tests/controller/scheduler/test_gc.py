@@ -23,7 +23,7 @@ from controller.types import (
     Release,
     Scale,
 )
-from hostd.types import MIB, Layer, VolumeMount
+from hostd.types import MIB, LayerRef, VolumeMount
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_controller
 from tests.controller.fake_host import DIGEST, FakeHost
@@ -97,7 +97,7 @@ async def test_key_restricted_to_a_deleted_app_gains_no_other_access(client: Con
 
 async def test_unused_slugs_are_deleted(client: ControllerClient, controller: Controller) -> None:
     app = await client.create_app(NewApp(name="example"))
-    layers = (Layer(digest=DIGEST, size_bytes=1),)
+    layers = (LayerRef(digest=DIGEST, size_bytes=1),)
     used, unused = [await client.create_artifact(NewArtifact(kind="slug", layers=layers)) for _ in range(2)]
     image = await client.create_artifact(NewArtifact(kind="image", layers=layers))
     await client.create_release(app.id, NewRelease(artifact_ids=(used.id,)))
@@ -135,7 +135,7 @@ async def test_old_releases_are_deleted_with_their_slugs(
 ) -> None:
     monkeypatch.setattr(gc, "SLUG_MIN_AGE_S", -60)
     app = await client.create_app(NewApp(name="example", meta={"gc.max_inactive_slug_releases": "1"}))
-    layers = (Layer(digest=DIGEST, size_bytes=1),)
+    layers = (LayerRef(digest=DIGEST, size_bytes=1),)
     for _ in range(4):
         slug = await client.create_artifact(NewArtifact(kind="slug", layers=layers))
         release = await client.create_release(app.id, NewRelease(artifact_ids=(slug.id,)))

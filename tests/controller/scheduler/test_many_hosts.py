@@ -17,7 +17,7 @@ from controller.types import App, NewApp, NewDeployment, NewJob, ProcessType, Sc
 from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire.errors import Invalid
-from hostd.client import Nodes
+from hostd.client import NodeRecords
 from hostd.types import ENDED, Condition, JobSpec, Node, Port, VolumeMount
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import DiscoveryDaemon, new_release
@@ -26,8 +26,8 @@ from tests.support.waiting import async_wait_until
 
 
 @pytest.fixture
-async def nodes(raw: Store) -> Nodes:
-    nodes = Nodes(raw)
+async def nodes(raw: Store) -> NodeRecords:
+    nodes = NodeRecords(raw)
     for id in ("one", "two"):
         await nodes.add(Node(id=id, address="127.0.0.1"))
     return nodes
@@ -70,7 +70,7 @@ def up_counts(*hosts: FakeHost) -> tuple[int, ...]:
 
 
 async def test_draining_moves_jobs_without_reducing_capacity(
-    client: ControllerClient, host: FakeHost, other: FakeHost, nodes: Nodes
+    client: ControllerClient, host: FakeHost, other: FakeHost, nodes: NodeRecords
 ) -> None:
     await deploy_app(client, "example", 4)
     await async_wait_until("each host runs two jobs", lambda: up_counts(host, other) == (2, 2))
@@ -93,7 +93,7 @@ async def test_draining_moves_jobs_without_reducing_capacity(
 
 
 async def test_jobs_with_a_volume_or_fixed_port_stay_on_a_drained_node(
-    client: ControllerClient, host: FakeHost, other: FakeHost, nodes: Nodes
+    client: ControllerClient, host: FakeHost, other: FakeHost, nodes: NodeRecords
 ) -> None:
     await deploy_app(client, "data", 2, volumes=(VolumeMount(name="data", path="/data"),))
     await deploy_app(client, "port", 2, ports=(Port(number=8080),))
@@ -110,7 +110,7 @@ async def test_build_cache_is_recreated_on_another_node_but_a_data_volume_is_not
     client: ControllerClient,
     host: FakeHost,
     other: FakeHost,
-    nodes: Nodes,
+    nodes: NodeRecords,
     controller: Controller,
     registration: AsyncExitStack,
 ) -> None:
@@ -138,7 +138,7 @@ async def test_build_cache_is_recreated_on_another_node_but_a_data_volume_is_not
 
 
 async def test_job_waits_for_a_node_with_its_tags_and_reports_the_reason(
-    client: ControllerClient, host: FakeHost, other: FakeHost, nodes: Nodes, controller: Controller
+    client: ControllerClient, host: FakeHost, other: FakeHost, nodes: NodeRecords, controller: Controller
 ) -> None:
     await deploy_app(client, "example", 2, tags={"ssd": "true"})
     await async_wait_until(
@@ -179,7 +179,7 @@ async def test_global_type_runs_once_on_each_node_including_new_ones(
 
 @pytest.mark.timing
 async def test_singleton_of_a_lost_host_is_replaced_only_after_the_grace_period(
-    client: ControllerClient, host: FakeHost, other: FakeHost, registration: AsyncExitStack, nodes: Nodes
+    client: ControllerClient, host: FakeHost, other: FakeHost, registration: AsyncExitStack, nodes: NodeRecords
 ) -> None:
     await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=True))
     await deploy_app(client, "clock", 1, is_singleton=True)
@@ -335,7 +335,7 @@ async def test_a_host_whose_clock_is_ahead_does_not_delay_restarts(client: Contr
 
 
 async def test_an_app_with_a_volume_restarts_and_runs_commands_on_its_drained_node(
-    client: ControllerClient, host: FakeHost, nodes: Nodes, controller: Controller
+    client: ControllerClient, host: FakeHost, nodes: NodeRecords, controller: Controller
 ) -> None:
     app = await deploy_app(client, "data", 1, volumes=(VolumeMount(name="data", path="/data"),))
     await async_wait_until("the job is up", host.up)

@@ -19,21 +19,21 @@ from controller.scheduler.translate import (
 )
 from controller.types import App, Artifact, NewJob, ProcessType, Release, parse_app_name
 from discovery.types import Instance
-from hostd.types import BindMount, HealthCheck, ImageConfig, Job, JobSpec, Layer, Port, Resources, parse_job_id
+from hostd.types import BindMount, HealthCheck, ImageDefaults, Job, JobSpec, LayerRef, Port, Resources, parse_job_id
 
 APP = App(id="app1", name="example")
 HOST = TargetHost(host_id="one", host_ip="10.0.0.1", run_dir="/run/lab")
 STACK = Artifact(
     id="s",
     kind="image",
-    layers=(Layer(digest="sha256:" + "1" * 64, size_bytes=1),),
-    config=ImageConfig(env={"PATH": "/bin", "LANG": "C.UTF-8"}, user="0"),
+    layers=(LayerRef(digest="sha256:" + "1" * 64, size_bytes=1),),
+    config=ImageDefaults(env={"PATH": "/bin", "LANG": "C.UTF-8"}, user="0"),
 )
 SLUG = Artifact(
     id="g",
     kind="slug",
-    layers=(Layer(digest="sha256:" + "2" * 64, size_bytes=1),),
-    config=ImageConfig(env={"HOME": "/app"}, working_dir="/app"),
+    layers=(LayerRef(digest="sha256:" + "2" * 64, size_bytes=1),),
+    config=ImageDefaults(env={"HOME": "/app"}, working_dir="/app"),
 )
 
 
@@ -90,10 +90,10 @@ def test_web_check_defaults_to_answer_unless_overridden_or_tcp_routed() -> None:
         return ports_of("example", type, process, tcp_services=tcp_services)[0].check.kind
 
     port = Port(service="example-web")  # an explicit port with the default check
-    assert kind(ProcessType()) == kind(ProcessType(ports=(port,))) == kind(ProcessType(), "other-web") == "answer"
+    assert kind(ProcessType()) == kind(ProcessType(ports=(port,))) == kind(ProcessType(), "other-web") == "http-any"
     slow_port = Port(service="example-web", check=HealthCheck(start_timeout_s=300))
     assert ports_of("example", "web", ProcessType(ports=(slow_port,)))[0].check == HealthCheck(
-        kind="answer", start_timeout_s=300
+        kind="http-any", start_timeout_s=300
     )
     assert kind(ProcessType(), "example-web") == kind(ProcessType(ports=(port,)), "example-web") == "tcp"
     assert kind(ProcessType(ports=(port,)), type="db") == "tcp"
@@ -135,7 +135,7 @@ def test_an_app_has_30_s_to_stop() -> None:
 
 
 def test_dockerfile_image_runs_without_the_slug_runner() -> None:
-    image = Artifact(id="i", kind="slug", layers=SLUG.layers, config=ImageConfig(cmd=("serve",), user="5:6"))
+    image = Artifact(id="i", kind="slug", layers=SLUG.layers, config=ImageDefaults(cmd=("serve",), user="5:6"))
     new = NewJob(args=("id",), has_own_mounts=True)
     built = one_off_spec(app=APP, release=None, new=new, artifacts=[image], host=HOST, id="job-1")
     assert (built.args, built.user, built.has_own_mounts) == (("id",), "5:6", True)

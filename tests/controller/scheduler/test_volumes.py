@@ -14,7 +14,7 @@ from controller.state.store import ControllerStore
 from controller.types import App, AppVolume, NewApp, NewDeployment, NewJob, ProcessType
 from discovery.client import Store
 from discovery.wire.errors import Conflict, Invalid, NotFound
-from hostd.client import Nodes
+from hostd.client import NodeRecords
 from hostd.errors import NodeHasVolumes
 from hostd.types import Node, VolumeMount, VolumeRecord
 from tests.controller.client import ControllerClient
@@ -36,7 +36,7 @@ def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
 class FakeCluster:
     """Two fake nodes. Node `one` is always up. Node `two` holds the volume of app `shop` and can be stopped."""
 
-    def __init__(self, one: FakeHost, two: FakeHost, nodes: Nodes) -> None:
+    def __init__(self, one: FakeHost, two: FakeHost, nodes: NodeRecords) -> None:
         self.one, self.two, self.nodes = one, two, nodes
         self.registration = AsyncExitStack()
 
@@ -51,7 +51,7 @@ class FakeCluster:
 
 @pytest.fixture
 async def cluster(discovery: DiscoveryDaemon, host: FakeHost, raw: Store) -> AsyncIterator[FakeCluster]:
-    two_nodes = FakeCluster(host, FakeHost("two", discovery.directory / "two", discovery.address), Nodes(raw))
+    two_nodes = FakeCluster(host, FakeHost("two", discovery.directory / "two", discovery.address), NodeRecords(raw))
     for id in ("one", "two"):
         await two_nodes.nodes.add(Node(id=id, address="127.0.0.1"))
     async with two_nodes.two.served(), two_nodes.registration:

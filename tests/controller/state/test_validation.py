@@ -15,7 +15,7 @@ from controller.state import validation
 from controller.types import NewArtifact, parse_app_name
 from discovery.wire.errors import Invalid
 from discovery.wire.http.server import password_of
-from hostd.types import Layer
+from hostd.types import LayerRef
 
 KEY = "k" * 32
 
@@ -67,7 +67,7 @@ def test_layer_urls_must_point_to_cluster_services() -> None:
     """A host could otherwise be made to fetch from its local services or from a cloud metadata endpoint."""
 
     def validated_url(url: str) -> str:
-        layer = Layer(digest="sha256:" + "1" * 64, size_bytes=1, url=url)
+        layer = LayerRef(digest="sha256:" + "1" * 64, size_bytes=1, url=url)
         return validation.artifact(NewArtifact(kind="image", layers=(layer,)), 0).layers[0].url
 
     for url in ("", "http://blobstore.discoverd/sha256/11"):

@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 from hostd.errors import LaunchFailed
-from hostd.types import ExecSpec, ExecStarted, JobSpec, Layer, VolumeMount
+from hostd.types import ExecSpec, ExecStarted, JobSpec, LayerRef, VolumeMount
 from rootfs.build import layer_tar
 from rootfs.oci.store import Store
 from rootfs.types import ImageConfig
@@ -56,15 +56,15 @@ def machine() -> Iterator[Node]:
         assert snapshot(node) == before
 
 
-def links(machine: Node, name: str, targets: Mapping[str, str | bytes]) -> Layer:
+def links(machine: Node, name: str, targets: Mapping[str, str | bytes]) -> LayerRef:
     """Store a layer on the node and return it. String values become symlinks and bytes values become files."""
     path = machine.folder / f"{name}.tar.zst"
     node = layer_tar.from_files([(link, target, 0o777) for link, target in targets.items()], path)
     Store(machine.state_dir / "images").add_blob(path, node.digest, node.size_bytes)
-    return Layer(digest=node.digest, size_bytes=node.size_bytes)
+    return LayerRef(digest=node.digest, size_bytes=node.size_bytes)
 
 
-def marker_search_job(machine: Node, job_id: str, working_dir: str, *layers: Layer, off: str = "") -> JobSpec:
+def marker_search_job(machine: Node, job_id: str, working_dir: str, *layers: LayerRef, off: str = "") -> JobSpec:
     """Return a job that prints the marker if it is reachable from its working directory."""
     env = {"OUTSIDE": str(machine.folder), "WEAKEN": off}
     spec = machine.spec(job_id, "sh", "-c", FIND_MARKER, working_dir=working_dir, env=env)

@@ -20,7 +20,7 @@ from hostd.jobs.jobs import expired_job_ids
 from hostd.jobs.store import JobRecord
 from hostd.logs.logs import LogManager
 from hostd.runtime.storage.manager import FilesStep
-from hostd.types import JobSpec, Layer
+from hostd.types import JobSpec, LayerRef
 from rootfs.layers.removal import remove_tree
 from rootfs.types import ImageConfig
 from rootfs.types import Layer as ImageLayer
@@ -62,27 +62,27 @@ class GcHarness:
         jobs: Any = self.jobs
         self.collector = GarbageCollector(self.config, self.files, jobs)
 
-    async def add_layer(self, name: str, *, kib: int = 64) -> Layer:
+    async def add_layer(self, name: str, *, kib: int = 64) -> LayerRef:
         raw = tar_of(file(name, os.urandom(kib * 1024)))
-        layer = Layer(digest=self.files.images.add_blob(raw), size_bytes=len(raw))
+        layer = LayerRef(digest=self.files.images.add_blob(raw), size_bytes=len(raw))
         await self.files.apply(JobSpec(id="x", layers=(layer,), args=("x",)), hostname="x")
         await self.files.undo("x")
         await asyncio.to_thread(self.files.layers.settle)  # Otherwise it may reset the layer's age during a test.
         return layer
 
-    def add_image(self, name: str, *layers: Layer) -> None:
+    def add_image(self, name: str, *layers: LayerRef) -> None:
         image_layers = [
             ImageLayer(digest=item.digest, size_bytes=item.size_bytes, media_type=item.media_type, diff_id=item.digest)
             for item in layers
         ]
         self.files.images.set_image(name, image_layers, ImageConfig())
 
-    def age(self, *layers: Layer, by_s: float = 1e6) -> None:
+    def age(self, *layers: LayerRef, by_s: float = 1e6) -> None:
         for layer in layers:
             path = self.files.layers.path_of(layer.digest)
             os.utime(path.with_name(path.name + ".ready"), times=(clock.now_s() - by_s,) * 2)
 
-    def add_running_job(self, job_id: str, *layers: Layer) -> None:
+    def add_running_job(self, job_id: str, *layers: LayerRef) -> None:
         record = make_record(job_id)
         spec = msgspec.structs.replace(record.job.spec, layers=layers)
         self.jobs.records.append(

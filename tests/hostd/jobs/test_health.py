@@ -102,7 +102,7 @@ HTTP2_SETTINGS = bytes.fromhex("000000040000000000")
 )
 async def test_answer_check_requires_a_response_in_any_protocol(response: bytes | None, problem: str) -> None:
     async with raw_server(response) as port:
-        assert await probe("127.0.0.1", port, HealthCheck(kind="answer", start_timeout_s=0.2)) == problem
+        assert await probe("127.0.0.1", port, HealthCheck(kind="http-any", start_timeout_s=0.2)) == problem
 
 
 @pytest.mark.parametrize(("older", "is_taken"), [("200 OK", False), ("500 Error", True), ("", True)])
@@ -121,7 +121,7 @@ async def test_status_500_is_accepted_only_if_no_other_instance_is_healthy(
         checker = HealthChecker(
             host="127.0.0.1",
             port=port,
-            check=HealthCheck(kind="answer"),
+            check=HealthCheck(kind="http-any"),
             instance=new,
             registry=registry,
             on_change=lambda is_up, _: ended.put_nowait("up") if is_up else None,
@@ -137,7 +137,7 @@ async def test_status_500_is_accepted_only_if_no_other_instance_is_healthy(
 @pytest.mark.timing
 async def test_busy_job_stays_up_after_its_first_response() -> None:
     registry, changes = FakeRegistry(), asyncio.Queue[bool]()
-    check = HealthCheck(kind="answer", interval_s=0.1, timeout_s=0.5, start_timeout_s=0.5, failures_until_down=1)
+    check = HealthCheck(kind="http-any", interval_s=0.1, timeout_s=0.5, start_timeout_s=0.5, failures_until_down=1)
     connections = 0
     is_busy = False
 

@@ -14,14 +14,14 @@ from discovery.wire.errors import Unavailable
 from hostd.errors import HostFull
 from hostd.jobs.store import JobRecord, JobStore
 from hostd.runtime.network.manager import NetworkState
-from hostd.types import Job, JobSpec, Layer, Port
+from hostd.types import Job, JobSpec, LayerRef, Port
 from tests.hostd.disk import fill, on_small_disk
 from tests.support.waiting import async_wait_until
 
 
 def make_record(job_id: str, number: int = 1) -> JobRecord:
     spec = JobSpec(
-        id=job_id, layers=(Layer(digest="sha256:" + "0" * 64, size_bytes=1),), args=("true",), ports=(Port(),)
+        id=job_id, layers=(LayerRef(digest="sha256:" + "0" * 64, size_bytes=1),), args=("true",), ports=(Port(),)
     )
     return JobRecord(job=Job(spec=spec, host_id="h", status="pending"), number=number)
 

@@ -26,7 +26,7 @@ from hostd.errors import InvalidSpec
 from hostd.node import grants
 from hostd.node.grants import StoreGrants
 from hostd.runtime.launch import NoStore
-from hostd.types import BindMount, JobSpec, Layer, SecretFile
+from hostd.types import BindMount, JobSpec, LayerRef, SecretFile
 from tests.hostd import faulty_daemon
 from tests.hostd.faulty_daemon import GRANT_POINTS
 from tests.support.waiting import wait_until
@@ -291,7 +291,7 @@ def test_hostd_run_grants_a_store_prefix(node: Node) -> None:
     result = node.hostd("run", *args)
     assert (result.returncode, result.stdout) == (0, "200\n"), result.stderr
     refused = node.hostd("run", "--store-prefix", "/", "--", "/bin/true")
-    assert (refused.returncode, "discovery's own" in refused.stderr) == (64, True)
+    assert (refused.returncode, "which is reserved" in refused.stderr) == (64, True)
 
 
 @pytest.mark.needs_root
@@ -315,7 +315,7 @@ def test_curl_on_the_host_works_with_a_client_certificate(node: Node) -> None:
 
 
 SPEC = JobSpec(
-    id="a", layers=(Layer(digest="sha256:" + "a" * 64, size_bytes=1),), args=("/x",), store_prefixes=("/app/",)
+    id="a", layers=(LayerRef(digest="sha256:" + "a" * 64, size_bytes=1),), args=("/x",), store_prefixes=("/app/",)
 )
 
 

@@ -25,7 +25,7 @@ from hostd.runtime.security.seccomp import SeccompCache
 from hostd.runtime.spawner.client import ProcessStep, Spawner
 from hostd.runtime.spawner.messages import Spawned, SpawnRequest
 from hostd.runtime.storage.manager import FilesState, FilesStep
-from hostd.types import BindMount, JobSpec, Layer, Port, Resources
+from hostd.types import BindMount, JobSpec, LayerRef, Port, Resources
 from netns.errors import KernelError
 from rootfs.oci.store import Store
 from tests.hostd.runtime.isolation import DEADLINE_S, exit_of, read_all, spawner_in, wait_for_exit
@@ -284,7 +284,7 @@ class RealLauncher:
         await self.cgroups.teardown()
 
     def spec(self, job_id: str, *args: str, **fields: Any) -> JobSpec:
-        layer = Layer(digest="sha256:" + hashlib.sha256(self.blob).hexdigest(), size_bytes=len(self.blob))
+        layer = LayerRef(digest="sha256:" + hashlib.sha256(self.blob).hexdigest(), size_bytes=len(self.blob))
         return JobSpec(id=job_id, layers=(layer,), args=args, mounts=(BindMount(source="/usr", path="/usr"),), **fields)
 
 

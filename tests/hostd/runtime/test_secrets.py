@@ -30,13 +30,13 @@ SECRET_VALUE = "hunter2-not-to-be-found-anywhere"
     [
         ({"path": "../x"}, "path"),
         ({"path": "/proc/x"}, "system directory"),
-        ({"path": "/run/secrets"}, "each path once"),
+        ({"path": "/run/secrets"}, "already in use"),
         ({"path": "a/../b"}, "path"),
         ({"path": "x", "content": SECRET_VALUE, "content_base64": "aGk="}, "not both"),
-        ({"path": "x", "content_base64": "!!" + SECRET_VALUE}, "not base64"),
+        ({"path": "x", "content_base64": "!!" + SECRET_VALUE}, "not valid base64"),
         ({"path": "x", "mode": 0o4755}, "mode"),
-        ({"path": "x", "uid": 65536}, "owners"),
-        ({"path": "x", "content": SECRET_VALUE * 40000}, "at most"),
+        ({"path": "x", "uid": 65536}, "uid and gid"),
+        ({"path": "x", "content": SECRET_VALUE * 40000}, "the limit is"),
     ],
 )
 def test_invalid_secret_is_rejected_without_revealing_it(fields: dict[str, Any], complaint: str) -> None:

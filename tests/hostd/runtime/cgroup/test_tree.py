@@ -240,7 +240,7 @@ async def test_limit_events_are_counted_while_the_job_runs(step: CgroupStep) -> 
 async def test_job_id_cannot_escape_the_parent_cgroup(tmp_path: Path) -> None:
     step = CgroupV2(tmp_path, "hostd")
     for name in ("..", "a/b", "", "."):
-        with pytest.raises(Exception, match="job id"):
+        with pytest.raises(Exception, match="job ID"):
             await step.undo(name)
     with pytest.raises(ValueError):
         CgroupV2(tmp_path, "..")

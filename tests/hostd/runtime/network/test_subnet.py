@@ -134,14 +134,14 @@ def test_subnet_change_waits_for_down_and_preserves_volumes() -> None:
         node.curl(f"http://{node.host_ip}:{old.ports[0]}/")
         status = node.status()
         assert status.subnet == "100.100.0.0/22"
-        assert "run `hostd down` and `hostd up` to move to " in status.obstacles[0]
+        assert "run `hostd down` and `hostd up` to move to " in status.network_problems[0]
         node.down()
         node.up()
         (restarted,) = wait_until("the job is restarted", lambda: node.jobs(active=""))
         new = node.wait_up(restarted.spec.id)
         node.curl(f"http://{node.host_ip}:{new.ports[0]}/")
         status = node.status()
-        assert status.obstacles == ()
+        assert status.network_problems == ()
         assert IPv4Address(new.ip) in IPv4Network(status.subnet)
         assert not IPv4Network(status.subnet).overlaps(subnet.CGNAT_RANGE)
         assert node.log(new.spec.id)[:2] == ["started", "started"]

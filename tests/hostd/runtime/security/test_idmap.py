@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from hostd.admission import RANGE_IDS, check
+from hostd.admission import USERNS_ID_COUNT, check
 from hostd.errors import InvalidSpec
 from hostd.runtime.security.idmap import FIRST_ID, LAST_ID, UidAllocator
-from hostd.types import BindMount, JobSpec, Layer, Port, Resources, VolumeMount
+from hostd.types import BindMount, JobSpec, LayerRef, Port, Resources, VolumeMount
 from tests.support.waiting import wait_until
 from vagrant.lab.node import Node, sh, up_node
 
@@ -56,7 +56,7 @@ def test_inotify_quota_is_separate_for_each_job_and_root() -> None:
         assert process.stdout is not None
         process.stdout.readline()
         for kind in ("uid_map", "gid_map"):
-            Path(f"/proc/{process.pid}/{kind}").write_text(f"0 0 1\n65536 {LAST_ID + 1} {2 * RANGE_IDS}")
+            Path(f"/proc/{process.pid}/{kind}").write_text(f"0 0 1\n65536 {LAST_ID + 1} {2 * USERNS_ID_COUNT}")
         counts, _ = process.communicate("\n", timeout=60)
     assert counts.split() == ["5", "5", "5"]
 
@@ -65,7 +65,9 @@ def test_each_job_gets_a_distinct_range_within_the_container_ids() -> None:
     allocator = UidAllocator(start=2**32 - 1)
     bases = [allocator.allocate(f"job-{number}") for number in range(300)]
     assert len(set(bases)) == 300
-    assert all(base % RANGE_IDS == 0 and FIRST_ID <= base and base + RANGE_IDS - 1 <= LAST_ID for base in bases)
+    assert all(
+        base % USERNS_ID_COUNT == 0 and FIRST_ID <= base and base + USERNS_ID_COUNT - 1 <= LAST_ID for base in bases
+    )
 
 
 def test_range_is_reused_only_after_release() -> None:
@@ -82,13 +84,13 @@ def test_reserved_ranges_are_not_allocated() -> None:
     allocator = UidAllocator()
     allocator.reserve("old", FIRST_ID)
     allocator.reserve("none", 0)
-    assert allocator.allocate("new") == FIRST_ID + RANGE_IDS
+    assert allocator.allocate("new") == FIRST_ID + USERNS_ID_COUNT
     allocator.release("old")
     assert allocator.allocate("newer") == FIRST_ID
 
 
 def test_user_outside_the_id_range_is_rejected() -> None:
-    layers = (Layer(digest="sha256:" + "0" * 64, size_bytes=1),)
+    layers = (LayerRef(digest="sha256:" + "0" * 64, size_bytes=1),)
     for user in ("65536", "0:65536", "0:0,65536", "0,1", "0:0,"):
         with pytest.raises(InvalidSpec):
             check(JobSpec(id="a", layers=layers, args=("true",), user=user))
@@ -139,7 +141,7 @@ class TestRealJobs:
             node.start(node.spec(job_id, "sleep", "600"))
         pids = [wait_for_pid(node, job_id) for job_id in ("one", "two")]
         maps = [uid_map(pid) for pid in pids]
-        assert all(first == 0 and FIRST_ID <= base and count == RANGE_IDS for first, base, count in maps)
+        assert all(first == 0 and FIRST_ID <= base and count == USERNS_ID_COUNT for first, base, count in maps)
         assert maps[0][1] != maps[1][1]
         assert Path(f"/proc/{pids[0]}").stat().st_uid == maps[0][1]
         for job_id in ("one", "two"):

@@ -21,7 +21,7 @@ from hostd.errors import HostFull, ImageNotFound, InvalidSpec, LaunchFailed
 from hostd.runtime.spawner import init
 from hostd.runtime.storage import manager
 from hostd.runtime.storage.manager import FilesState, FilesStep
-from hostd.types import MIB, BindMount, JobSpec, Layer, VolumeMount
+from hostd.types import MIB, BindMount, JobSpec, LayerRef, VolumeMount
 from rootfs.types import ImageConfig
 from rootfs.types import Layer as ImageLayer
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
@@ -78,16 +78,16 @@ async def step(tmp_path: Path) -> AsyncIterator[FilesStep]:
     await found.close()
 
 
-def layer(step: FilesStep, *members: Any) -> Layer:
+def layer(step: FilesStep, *members: Any) -> LayerRef:
     raw = tar_of(*members)
-    return Layer(digest=step.images.add_blob(raw), size_bytes=len(raw))
+    return LayerRef(digest=step.images.add_blob(raw), size_bytes=len(raw))
 
 
-def base(step: FilesStep) -> Layer:
+def base(step: FilesStep) -> LayerRef:
     return layer(step, folder("./"), folder("etc"), file("etc/passwd", b"root"), folder("data"), link("var", "/data"))
 
 
-def job(*layers: Layer, **fields: Any) -> JobSpec:
+def job(*layers: LayerRef, **fields: Any) -> JobSpec:
     return JobSpec(id="web-1", layers=layers, args=("true",), **fields)
 
 
@@ -364,7 +364,7 @@ async def test_restart_cleans_up_after_crash_and_keeps_layers(step: FilesStep, t
 
 async def test_missing_layer_is_reported(step: FilesStep, tmp_path: Path) -> None:
     with pytest.raises(ImageNotFound, match="no reachable host has it"):
-        await step.apply(job(Layer(digest="sha256:" + "0" * 64, size_bytes=1)), hostname="web-1")
+        await step.apply(job(LayerRef(digest="sha256:" + "0" * 64, size_bytes=1)), hostname="web-1")
     assert tree(tmp_path / "state/jobs") == []
 
 
@@ -407,12 +407,12 @@ async def test_layer_is_fetched_once_and_download_is_deleted(step: FilesStep, tm
     raw = tar_of(folder("./"), file("app", b"x"))
     digest = "sha256:" + hashlib.sha256(raw).hexdigest()
     async with serving(raw) as (address, requests):
-        remote = Layer(digest=digest, size_bytes=len(raw), url=f"{address}/x")
+        remote = LayerRef(digest=digest, size_bytes=len(raw), url=f"{address}/x")
         for number in range(3):
             await step.apply(JobSpec(id=f"web-{number}", layers=(remote,), args=("true",)), hostname="web")
     assert len(requests) == 1
     assert list((tmp_path / "state/downloads/blobs/sha256").iterdir()) == []
-    gone = Layer(digest="sha256:" + "0" * 64, size_bytes=1, url=f"{address}/x")
+    gone = LayerRef(digest="sha256:" + "0" * 64, size_bytes=1, url=f"{address}/x")
     with pytest.raises(Unavailable):
         await step.apply(job(gone), hostname="web-1")
 
@@ -423,7 +423,7 @@ async def test_layer_from_peer_can_be_served_to_third_host(tmp_path: Path) -> No
     async with serving(raw) as (address, _):
         step = FilesStep(tmp_path / "state", peer_addresses=lambda: [address])
         await step.open()
-        await step.apply(job(Layer(digest=digest, size_bytes=len(raw))), hostname="web-1")
+        await step.apply(job(LayerRef(digest=digest, size_bytes=len(raw))), hostname="web-1")
         await step.close()
     assert step.images.blob(digest).read_bytes() == raw
 
@@ -482,14 +482,14 @@ async def test_missing_init_error_names_package(tmp_path: Path, monkeypatch: pyt
     await step.close()
 
 
-ZERO = Layer(digest="sha256:" + "0" * 64, size_bytes=1)
+ZERO = LayerRef(digest="sha256:" + "0" * 64, size_bytes=1)
 
 
 @pytest.mark.parametrize(
     "fields",
     [
         {"layers": ()},
-        {"layers": (Layer(digest="sha256:../../x", size_bytes=1),)},
+        {"layers": (LayerRef(digest="sha256:../../x", size_bytes=1),)},
         {"volumes": (VolumeMount(name="..", path="/data"),)},
         {"volumes": (VolumeMount(name="a/b", path="/data"),)},
         {"volumes": (VolumeMount(name="A b", path="/data"),)},
@@ -550,7 +550,7 @@ async def test_partially_unpacked_layers_are_ignored(tmp_path: Path) -> None:
     assert not (layers / digest[7:]).exists()
     await setup.open()
     assert tree(layers) == []
-    await setup.apply(job(Layer(digest=digest, size_bytes=len(raw))), hostname="web-1")
+    await setup.apply(job(LayerRef(digest=digest, size_bytes=len(raw))), hostname="web-1")
     assert len(list((layers / digest[7:]).iterdir())) == 4_000
     await setup.close()
     shutil.rmtree(tmp_path / "state")
@@ -580,7 +580,7 @@ async def test_concurrent_requests_fetch_layer_once(tmp_path: Path) -> None:
     other = Server()
     async with web.serving(other.answer) as other.port:
         step = FilesStep(tmp_path / "state", peer_addresses=lambda: [f"http://127.0.0.1:{other.port}"])
-        layer = Layer(digest=DIGEST, size_bytes=len(CONTENT))
+        layer = LayerRef(digest=DIGEST, size_bytes=len(CONTENT))
         await asyncio.gather(step.fetch(layer, step.images), step.fetch(layer, step.images))
     assert len(other.requests) == 1
 
@@ -600,5 +600,5 @@ async def test_layer_fetch_skips_a_host_that_stalls(
         ports = frozen.sockets[0].getsockname()[1], port
         step = FilesStep(tmp_path / "state", peer_addresses=lambda: [f"http://127.0.0.1:{item}" for item in ports])
         async with asyncio.timeout(5 * SLOWNESS):
-            path = await step.fetch(Layer(digest=DIGEST, size_bytes=len(CONTENT)), step.images)
+            path = await step.fetch(LayerRef(digest=DIGEST, size_bytes=len(CONTENT)), step.images)
     assert path.read_bytes() == CONTENT
