@@ -187,10 +187,8 @@ class Scheduler:
         """Start and stop the jobs of one app to match its desired state."""
         self._reconcile_at.pop(app_id, None)
         counts = self._desired.counts(app_id)
-        backing_off, global_hosts = (
-            await self._groups_backing_off(app_id, counts, now),
-            await self._global_hosts(counts),
-        )
+        backing_off = await self._groups_backing_off(app_id, counts, now)
+        global_hosts = await self._global_hosts(counts)
 
         def make_plan() -> ReconcilePlan:
             jobs, deleted_apps = self._fleet.jobs_of(app_id), self._desired.deleted_apps
@@ -253,7 +251,7 @@ class Scheduler:
                 self._moving.discard(last.id)  # its replacement did not come up and is now surplus
                 self._requeue(last.group.app_id, now)
             return
-        self._moved_at = {kind: at for kind, at in self._moved_at.items() if now - at < MOVE_COOLDOWN_S}
+        self._moved_at = {workload: at for workload, at in self._moved_at.items() if now - at < MOVE_COOLDOWN_S}
         if len(stable_hosts) > 1 and (job := await self._job_to_rebalance(stable_hosts, now)):
             log.info("moving %s from %s to a less loaded node", job.id, job.host_id)
             self._moving.add(job.id)
@@ -399,15 +397,15 @@ class Scheduler:
                     return
                 except StaleLeader:
                     return  # not a job failure; the next leader decides again
-                # Not a job failure. The job waits once the volume's record shows the problem.
                 except VolumeUnavailable as error:
+                    # Not a job failure. The job waits once the volume's record shows the problem.
                     log.warning("failed to start %s: %s", spec.id, error.message)
                     await asyncio.sleep(RETRY_DELAY_S)
                     self._fleet.remove(spec.id)
                     self._hosts.notifier.notify()
                 except ServiceError as error:
                     attempts += 1
-                    # A singleton is retried indefinitely, because an unacknowledged attempt may have started it.
+                    # A singleton has no attempt limit, because an unacknowledged attempt may have started it.
                     is_last = attempts >= START_ATTEMPTS_MAX and not spec.is_singleton
                     if spec.id in self._fleet.jobs and (is_last or not error.retry or isinstance(error, HostFull)):
                         self._record_rejection(host_id, spec, error)

@@ -14,6 +14,7 @@ class ChangeNotifier:
         self._event = asyncio.Event()
 
     def notify(self) -> None:
+        """Increment the version and wake all waiting tasks."""
         self.version += 1
         self._event.set()
         self._event = asyncio.Event()

@@ -40,9 +40,8 @@ def rejection_reason(constraints: Constraints, host: HostLoad) -> str:
             return f"volume {volume.removeprefix(constraints.workload[0] + '.')} is on {host_id}"
     if not info.is_reachable:
         return "is unreachable"
-    if (
-        info.is_draining and not constraints.is_global and not constraints.volume_hosts
-    ):  # neither kind can run elsewhere
+    # Global jobs and jobs with volumes cannot run elsewhere, so draining does not exclude them.
+    if info.is_draining and not constraints.is_global and not constraints.volume_hosts:
         return "is being drained"
     for name, value in constraints.tags.items():
         if info.tags.get(name) != value:

@@ -71,6 +71,7 @@ def outcome_put(app_id: str, release_id: str, error: str = "") -> Put:
 
 
 def event_from(value: bytes, revision: int) -> Event:
+    """Decode a stored event, using its store revision as its ID."""
     return msgspec.structs.replace(msgspec.json.decode(value, type=Event), id=revision)
 
 

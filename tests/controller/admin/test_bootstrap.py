@@ -161,14 +161,14 @@ async def test_a_controller_of_an_older_image_that_does_not_come_up_is_replaced(
 
 OLDER = """
 import runpy
-from controller.state import validation as admit
+from controller.state import validation
 from discovery.wire.errors import Invalid
-known = admit.release
+known = validation.release
 def release(new, *more):
     if "NEW_FIELD" in new.env:
         raise Invalid("unknown field")
     return known(new, *more)
-admit.release = release
+validation.release = release
 runpy.run_module("controller.daemon", run_name="__main__")
 """
 

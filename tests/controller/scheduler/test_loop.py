@@ -68,7 +68,7 @@ async def test_job_rejected_by_its_host_is_listed_with_the_reason(client: Contro
         return [job for job in await client.jobs("example", include_ended=True) if job.state == "failed"]
 
     failed = await async_wait_until("the rejected job is listed", failed_jobs, 10)
-    assert failed[0].error == "not this one"
+    assert failed[0].error == "the job spec is invalid"
     assert await client.jobs("example") == []
 
 

@@ -129,7 +129,7 @@ def test_rejection_reason_names_the_failed_constraint(constraints: Constraints, 
 def test_rejection_reasons_are_grouped() -> None:
     draining = [HostLoad(f"n{number}", HostInfo(is_draining=True)) for number in range(5)]
     hosts = [*draining, HostLoad("far", HostInfo(is_reachable=False))]
-    expected = "no eligible node: is unreachable (far); is being drained (n0, n1, n2 and 2 more)"
+    expected = "no eligible node: is being drained (n0, n1, n2 and 2 more); is unreachable (far)"
     assert explain_unplaceable(Constraints(WORKLOAD), hosts) == expected
     assert explain_unplaceable(Constraints(WORKLOAD), []) == "no nodes are available"
 
