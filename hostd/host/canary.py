@@ -1,6 +1,6 @@
 """Decide whether failing starts are the node's fault, and set the `starts` condition.
 
-An error alone does not say whether the app or the node is broken. So after repeated failures hostd starts a canary job
+An error alone does not show whether the app or the node is broken. So after repeated failures hostd starts a canary job
 that is known to be good. The condition is set while the canary fails to start. It clears without any other job
 being sent to the node.
 """

@@ -63,7 +63,7 @@ async def node_report(context: HostContext) -> NodeReport:
 
 
 async def _store_view(address: str) -> StoreView:
-    """Read the store. Raises `Unavailable` if this node is not in contact with a quorum."""
+    """Read the store. Raises `Unavailable` if this node cannot reach a quorum."""
     async with Store(address) as store, Services(address) as services, HttpClient(address) as client:
         leader = await store.get(CONTROLLER_LEADER)  # linearizable, so what follows is current
         status = await client.request("GET", "/status", into=StoreStatus)

@@ -115,11 +115,11 @@ async def _serve(jobs: JobManager, run: JobRun, websocket: WebSocket, *, replay_
     async def send_all() -> None:
         await run.launched_or_ended.wait()
         if run.output is not None:
-            with run.output.subscribe() as listener:
+            with run.output.subscribe() as subscriber:
                 if replay_log and run.spec.has_log:
                     await _replay(jobs, job_id, jobs.logs.position(job_id), websocket)
                 run.release()
-                await _forward_output(listener, websocket)
+                await _forward_output(subscriber, websocket)
         await run.ended.wait()
         await _send_job_end(jobs.records.get(job_id).job, websocket)
 

@@ -197,7 +197,7 @@ class Input:
             rest = memoryview(data)
             while rest:
                 if self._fd < 0:
-                    raise JobNotRunning("the job has no open stdin", hint="start it with stdin kept open")
+                    raise JobNotRunning("the job has no open stdin", hint="start it with `hostd run -i`")
                 try:
                     rest = rest[os.write(self._fd, rest) :]
                 except BlockingIOError:

@@ -6,7 +6,7 @@ that resumes at the `sequence` of its last line neither misses nor repeats a lin
 within a line, because `unfinished_lines` looks up the part before the position.
 
 Lines are processed in blocks, so only callers that need `LogLine` objects pay a cost per line. Readers never block the
-writer. A reader that falls behind rotation is told how many bytes it missed.
+writer. A reader that falls behind rotation gets a notice of the bytes it missed.
 """
 
 from __future__ import annotations

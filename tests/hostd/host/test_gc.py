@@ -102,7 +102,7 @@ async def harness(tmp_path: Path) -> AsyncIterator[GcHarness]:
 async def test_old_unused_layers_are_removed(harness: GcHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gc, "BLOB_KEEP_S", -1.0)
     old, young, stored, in_use, starting = [await harness.add_layer(name) for name in ("a", "b", "c", "d", "e")]
-    harness.add_image("mine", stored)
+    harness.add_image("stored", stored)
     harness.add_running_job("job", in_use)
     await harness.files.apply(JobSpec(id="launching", layers=(starting,), args=("x",)), hostname="x")
     harness.age(old, stored, in_use, starting)
@@ -135,12 +135,12 @@ async def test_disk_pressure_removes_least_recently_used_images_until_below_low_
     for by_s, name in enumerate(("newest", "older", "oldest", "used", "base"), 1):
         harness.age(layers[name], by_s=by_s * 1e5)
     harness.add_running_job("job", layers["used"])
-    monkeypatch.setattr(gc, "used_bytes", lambda *_: 3 << 20)  # an image takes 2 MiB: blob and layer
+    monkeypatch.setattr(gc, "excess_bytes", lambda *_: 3 << 20)  # an image takes 2 MiB: blob and layer
     removed = await harness.collector.run_once()
     assert [item.name for item in removed] == ["oldest", "older"]
     assert {image.name for image in harness.files.images.images()} == {"base", "newest", "used"}
     assert not harness.files.images.blob(layers["oldest"].digest).exists()
-    monkeypatch.setattr(gc, "used_bytes", lambda *_: 1 << 40)
+    monkeypatch.setattr(gc, "excess_bytes", lambda *_: 1 << 40)
     await harness.collector.run_once()
     assert {image.name for image in harness.files.images.images()} == {"base", "used"}
 

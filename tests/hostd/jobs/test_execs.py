@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reas
 def node() -> Iterator[Node]:
     with new_node(has_discovery=False) as instance:
         instance.up()
-        spec = instance.spec("host", "/bin/sh", "-c", "sleep 100000 & wait", env={"OF_JOB": "yes"})
+        spec = instance.spec("host", "/bin/sh", "-c", "sleep 100000 & wait", env={"JOB_VAR": "yes"})
         instance.start(spec)
         wait_until("the job is running", lambda: any(line.startswith("sleep 100000") for line in processes(instance)))
         yield instance
@@ -76,7 +76,7 @@ def test_exec_runs_in_the_job_and_returns_its_exit_status(node: Node) -> None:
 
 
 def test_exec_inherits_environment_user_and_limits_unless_overridden(node: Node) -> None:
-    script = 'echo "$OF_JOB $EXTRA $(id -u):$(id -g) $(pwd) $(ulimit -n)"'
+    script = 'echo "$JOB_VAR $EXTRA $(id -u):$(id -g) $(pwd) $(ulimit -n)"'
     assert run(node, "host", "--", "/bin/sh", "-c", script)[1] == "yes  0:0 / 10000\n"
     overridden = run(
         node, "-e", "EXTRA=more", "-u", "1000:1001", "--cwd", "/tmp", "host", "--", "/bin/sh", "-c", script
@@ -110,10 +110,10 @@ def test_user_is_resolved_in_the_image(node: Node) -> None:
 
 
 def test_exec_in_an_ended_job_is_rejected(node: Node) -> None:
-    node.start(node.spec("over", "/bin/true"))
-    node.wait_ended("over")
-    assert run(node, "over", "--", "/bin/true")[0] == 75
-    for path, error_type in (("/jobs/over/exec", JobNotRunning), ("/jobs/nosuch/exec", NotFound)):
+    node.start(node.spec("ended", "/bin/true"))
+    node.wait_ended("ended")
+    assert run(node, "ended", "--", "/bin/true")[0] == 75
+    for path, error_type in (("/jobs/ended/exec", JobNotRunning), ("/jobs/nosuch/exec", NotFound)):
         with pytest.raises(error_type):
             node.caller().request("POST", path, body=ExecSpec(args=("/bin/true",)), into=ExecStarted)
 
@@ -127,7 +127,7 @@ def test_stdin_is_forwarded_completely_and_closed(node: Node) -> None:
 
 
 def test_stdin_is_empty_without_the_interactive_option(node: Node) -> None:
-    assert run(node, "host", "--", "/bin/cat", stdin="not for you")[:2] == (0, "")
+    assert run(node, "host", "--", "/bin/cat", stdin="ignored")[:2] == (0, "")
 
 
 def test_large_output_arrives_complete_and_in_order(node: Node) -> None:
@@ -173,9 +173,9 @@ def test_stopping_the_job_kills_the_exec_process(node: Node) -> None:
 
 
 def test_detached_process_runs_until_hostd_restarts(node: Node) -> None:
-    result = node.hostd("exec", "-d", "host", "--", "/bin/sh", "-c", "while :; do echo much; sleep 0.01; done")
+    result = node.hostd("exec", "-d", "host", "--", "/bin/sh", "-c", "while :; do echo tick; sleep 0.01; done")
     assert result.stdout.startswith("host.exec-")
-    wait_until("the detached process is running", lambda: any("echo much" in line for line in processes(node)))
+    wait_until("the detached process is running", lambda: any("echo tick" in line for line in processes(node)))
     with popen(node, "host", "--", "/bin/sh", "-c", "echo ready; sleep 1000", stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"
@@ -203,7 +203,7 @@ def is_idle(pid: int) -> bool:
 def test_signal_is_delivered_while_stdin_is_blocked(node: Node) -> None:
     script = "trap 'exit 7' INT; echo ready; while :; do sleep 0.05; done"
     command = node.inside(
-        sys.executable, "-m", "hostd.cli", "run", "-i", "--name", "deaf", "--", "/bin/sh", "-c", script
+        sys.executable, "-m", "hostd.cli", "run", "-i", "--name", "no-reader", "--", "/bin/sh", "-c", script
     )
     with (
         Path("/dev/zero").open("rb") as zeros,

@@ -43,19 +43,19 @@ class FakeRegistry(Registry):
 
 @asynccontextmanager
 async def server(port: int = 0, status: Callable[[], int] = lambda: 200) -> AsyncIterator[int]:
-    async def answer(request: Request) -> Response:
+    async def handle(request: Request) -> Response:
         return Response(status_code=status() if request.url.path == "/health" else 404)
 
-    async with serving(answer, port) as bound:
+    async with serving(handle, port) as bound:
         yield bound
 
 
-@pytest.mark.parametrize(("status", "is_fine"), [(200, True), (204, True), (302, True), (404, False), (500, False)])
-async def test_http_check_requires_a_status_below_400(status: int, is_fine: bool) -> None:
+@pytest.mark.parametrize(("status", "is_healthy"), [(200, True), (204, True), (302, True), (404, False), (500, False)])
+async def test_http_check_requires_a_status_below_400(status: int, is_healthy: bool) -> None:
     async with server(status=lambda: status) as port:
         problem = await probe("127.0.0.1", port, HealthCheck(kind="http", path="/health"))
-    assert (problem == "") is is_fine
-    assert is_fine or str(status) in problem
+    assert (problem == "") is is_healthy
+    assert is_healthy or str(status) in problem
 
 
 async def test_closed_port_fails_with_a_reason() -> None:
@@ -74,7 +74,7 @@ async def test_unresponsive_server_fails_after_the_timeout() -> None:
 async def raw_server(response: bytes | None) -> AsyncIterator[int]:
     """Send `response` to each GET request. With `None`, keep the connection open without responding."""
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer):
             line = await reader.readline()
             if response is None:
@@ -82,7 +82,7 @@ async def raw_server(response: bytes | None) -> AsyncIterator[int]:
             elif line.startswith(b"GET "):
                 writer.write(response)
 
-    async with await asyncio.start_server(answer, "127.0.0.1", 0) as tcp_server:
+    async with await asyncio.start_server(handle, "127.0.0.1", 0) as tcp_server:
         yield tcp_server.sockets[0].getsockname()[1]
 
 
@@ -105,32 +105,32 @@ async def test_answer_check_requires_a_response_in_any_protocol(response: bytes 
         assert await probe("127.0.0.1", port, HealthCheck(kind="http-any", start_timeout_s=0.2)) == problem
 
 
-@pytest.mark.parametrize(("older", "is_taken"), [("200 OK", False), ("500 Error", True), ("", True)])
+@pytest.mark.parametrize(("peer_status", "is_accepted"), [("200 OK", False), ("500 Error", True), ("", True)])
 async def test_status_500_is_accepted_only_if_no_other_instance_is_healthy(
-    older: str, is_taken: bool, monkeypatch: pytest.MonkeyPatch
+    peer_status: str, is_accepted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(health, "_STATUS_500_GRACE_S", 0.2)
-    registry, ended = FakeRegistry(), asyncio.Queue[str]()
+    registry, outcomes = FakeRegistry(), asyncio.Queue[str]()
     async with (
         raw_server(b"HTTP/1.1 500 Error\r\n\r\n") as port,
-        raw_server(f"HTTP/1.1 {older}\r\n\r\n".encode()) as other,
+        raw_server(f"HTTP/1.1 {peer_status}\r\n\r\n".encode()) as other,
     ):
         new = Instance(id="new", service="s", host="127.0.0.1", port=port)
         old = Instance(id="old", service="s", host="127.0.0.1", port=other)
-        registry.others = (new, old) if older else (new,)
+        registry.others = (new, old) if peer_status else (new,)
         checker = HealthChecker(
             host="127.0.0.1",
             port=port,
             check=HealthCheck(kind="http-any"),
             instance=new,
             registry=registry,
-            on_change=lambda is_up, _: ended.put_nowait("up") if is_up else None,
-            on_timeout=ended.put_nowait,
+            on_change=lambda is_up, _: outcomes.put_nowait("up") if is_up else None,
+            on_timeout=outcomes.put_nowait,
         )
         async with asyncio.timeout(15 * SLOWNESS), asyncio.TaskGroup() as group:
             checking = group.create_task(checker.run())
-            assert await ended.get() == ("up" if is_taken else "start-timeout")
-            assert registry.registered == ({"new"} if is_taken else set())
+            assert await outcomes.get() == ("up" if is_accepted else "start-timeout")
+            assert registry.registered == ({"new"} if is_accepted else set())
             checking.cancel()
 
 
@@ -141,14 +141,14 @@ async def test_busy_job_stays_up_after_its_first_response() -> None:
     connections = 0
     is_busy = False
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         nonlocal connections
         connections += 1
         if not is_busy:
             writer.write(await reader.readline())
         writer.close()
 
-    tcp_server = await asyncio.start_server(answer, "127.0.0.1", 0)
+    tcp_server = await asyncio.start_server(handle, "127.0.0.1", 0)
     port = tcp_server.sockets[0].getsockname()[1]
     checker = HealthChecker(
         host="127.0.0.1",
@@ -242,9 +242,9 @@ async def test_http_check_can_require_an_exact_status(status: int, problem: str)
 
 
 async def test_http_check_sends_the_configured_host_header() -> None:
-    async def answer(request: Request) -> Response:
+    async def handle(request: Request) -> Response:
         return Response(status_code=200 if request.headers["host"] == "shop.example" else 400)
 
-    async with serving(answer, 0) as port:
+    async with serving(handle, 0) as port:
         assert await probe("127.0.0.1", port, HealthCheck(kind="http")) == "GET / returned 400"
         assert await probe("127.0.0.1", port, HealthCheck(kind="http", host="shop.example")) == ""

@@ -21,8 +21,8 @@ BOMB = "import os\nwhile True:\n    try: os.fork()\n    except OSError: pass\n"
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    with up_node(has_discovery=False) as made:
-        yield made
+    with up_node(has_discovery=False) as running_node:
+        yield running_node
 
 
 @pytest.mark.parametrize(

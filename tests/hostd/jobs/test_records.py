@@ -55,7 +55,7 @@ async def test_watch_yields_snapshot_then_current_then_changes(records: JobRecor
     assert [event.sequence for event in later] == [first[-1].sequence + n for n in (1, 2, 3)]
 
 
-async def test_a_watch_sees_only_jobs_with_its_labels(records: JobRecords) -> None:
+async def test_watch_sees_only_jobs_with_its_labels(records: JobRecords) -> None:
     await records.add(make_job("a", app="x"))
     await records.add(make_job("b", app="y"))
     events = records.watch({"app": "y"})
@@ -100,7 +100,7 @@ async def test_successor_is_linked_to_its_predecessor(records: JobRecords) -> No
     assert second.root == "a"
 
 
-async def test_an_unknown_job_is_not_found(records: JobRecords) -> None:
+async def test_unknown_job_is_not_found(records: JobRecords) -> None:
     with pytest.raises(JobNotFound):
         records.get("nosuch")
 

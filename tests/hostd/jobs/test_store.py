@@ -137,7 +137,7 @@ async def _check_reject_and_defer(small_disk: Path) -> None:
 
 
 @pytest.mark.needs_root
-async def test_a_store_opens_and_reads_on_a_full_disk(tmp_path: Path) -> None:
+async def test_store_opens_and_reads_on_a_full_disk(tmp_path: Path) -> None:
     with on_small_disk(tmp_path) as directory:
         await _open_and_read(directory)
 
@@ -158,14 +158,14 @@ async def _open_and_read(small_disk: Path) -> None:
 async def test_saves_during_a_write_are_batched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = JobStore(tmp_path / "hostd.db")
     await store.open()
-    writes, unblocked, real = [], threading.Event(), store._write
+    writes, unblocked, real_write = [], threading.Event(), store._write
 
-    def slowly(rows: Any) -> None:
+    def blocking_write(rows: Any) -> None:
         writes.append(sorted(rows.jobs))
         assert unblocked.wait(30)
-        real(rows)
+        real_write(rows)
 
-    monkeypatch.setattr(store, "_write", slowly)
+    monkeypatch.setattr(store, "_write", blocking_write)
     first = store.save([make_record("a")])
     later = [store.save([make_record(name, 2)]) for name in ("b", "c", "b")]
     removal = store.save(removed=["c"])
@@ -182,14 +182,14 @@ async def test_failing_save_does_not_fail_the_rest_of_its_batch(
 ) -> None:
     store = JobStore(tmp_path / "hostd.db")
     await store.open()
-    real = store._write
+    real_write = store._write
 
-    def refuse(rows: Any) -> None:
+    def failing_write(rows: Any) -> None:
         if "bad" in rows.jobs:
             raise sqlite3.DatabaseError("malformed")
-        real(rows)
+        real_write(rows)
 
-    monkeypatch.setattr(store, "_write", refuse)
+    monkeypatch.setattr(store, "_write", failing_write)
     saves = [store.save([make_record(name)]) for name in ("a", "bad", "b")]
     done = await asyncio.gather(*saves, return_exceptions=True)
     assert done[0] is None

@@ -35,22 +35,22 @@ def small_node() -> Iterator[Node]:
         yield running_node
 
 
-def start_python(lab: Node, job_id: str, script: str) -> Job:
-    return lab.start(lab.spec(job_id, "/usr/bin/python3", "-c", script, image="system"))
+def start_python(lab_node: Node, job_id: str, script: str) -> Job:
+    return lab_node.start(lab_node.spec(job_id, "/usr/bin/python3", "-c", script, image="system"))
 
 
-def is_active(lab: Node, job_id: str) -> bool:
-    return lab.job(job_id).status in ("pending", "starting", "running")
+def is_active(lab_node: Node, job_id: str) -> bool:
+    return lab_node.job(job_id).status in ("pending", "starting", "running")
 
 
-def wait_done(lab: Node, job_id: str) -> None:
-    wait_until(f"{job_id} has ended", lambda: not is_active(lab, job_id), 120.0)
-    assert lab.job(job_id).status == "done"
+def wait_done(lab_node: Node, job_id: str) -> None:
+    wait_until(f"{job_id} has ended", lambda: not is_active(lab_node, job_id), 120.0)
+    assert lab_node.job(job_id).status == "done"
 
 
-def raw_output(lab: Node, job_id: str) -> dict[int, bytes]:
+def raw_output(lab_node: Node, job_id: str) -> dict[int, bytes]:
     chunks: dict[int, list[bytes]] = {1: [], 2: []}
-    for fragment in decode(lab.caller().stream(f"/jobs/{job_id}/pieces")):
+    for fragment in decode(lab_node.caller().stream(f"/jobs/{job_id}/pieces")):
         if fragment.kind == OUTPUT and fragment.stream:
             chunks[fragment.stream].append(fragment.data)
     return {stream: b"".join(texts) for stream, texts in chunks.items()}
@@ -71,22 +71,22 @@ for chunk in range({CHUNKS}):
 
 
 def test_killing_hostd_during_heavy_output_loses_and_repeats_no_lines() -> None:
-    with node(2, has_discovery=False) as lab:
-        lab.settings["HOSTD_LOG_SEGMENT_BYTES"] = str(2**30)
-        lab.up()
-        start_python(lab, "numbers", PRINT_NUMBERS)
+    with node(2, has_discovery=False) as lab_node:
+        lab_node.settings["HOSTD_LOG_SEGMENT_BYTES"] = str(2**30)
+        lab_node.up()
+        start_python(lab_node, "numbers", PRINT_NUMBERS)
         kills, delays = 0, random.Random(0)
-        while is_active(lab, "numbers") and kills < 4:
+        while is_active(lab_node, "numbers") and kills < 4:
             time.sleep(delays.uniform(0.0, 0.3))
-            lab.kill_daemon()
+            lab_node.kill_daemon()
             kills += 1
-            lab.up()
-        wait_done(lab, "numbers")
-        output = raw_output(lab, "numbers")
+            lab_node.up()
+        wait_done(lab_node, "numbers")
+        output = raw_output(lab_node, "numbers")
         assert output[1] == b"".join(b"%d\n" % number for number in range(CHUNKS * LINES))
         assert output[2] == b"".join(b"%d\n" % number for number in range(CHUNKS))
         assert kills >= 2
-        lab.down()
+        lab_node.down()
 
 
 def disk_bytes(directory: Path) -> int:

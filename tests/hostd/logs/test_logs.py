@@ -61,7 +61,7 @@ def test_each_line_has_its_stream_time_labels_and_the_position_after_it(logs: Lo
     assert entries[0].labels == {"app": "x"}
 
 
-def test_a_last_line_without_newline_appears_when_the_stream_ends(logs: LogManager) -> None:
+def test_last_line_without_newline_appears_when_the_stream_ends(logs: LogManager) -> None:
     log = logs.open("j")
     log.append(1, b"prompt> ")
     assert texts(logs) == []
@@ -160,7 +160,7 @@ def test_flood_is_reported_once(logs: LogManager) -> None:
     assert len(notices) == 1
 
 
-def test_a_line_across_two_segments_is_whole(logs: LogManager) -> None:
+def test_line_across_two_segments_is_whole(logs: LogManager) -> None:
     log = logs.open("j")
     log.append(1, b"x" * 5000)
     log.append(1, b"y\nnext\n")
@@ -211,8 +211,8 @@ def test_reader_behind_rotation_is_notified_and_pins_no_disk_space(logs: LogMana
     assert [line.text for line in reader.read()] == ["first"]
     for number in range(2000):
         log.append(1, b"line %d\n" % number)
-    held = sum(os.stat(f"/proc/self/fd/{fd}").st_size for fd in open_data_files(logs.directory("j")))
-    assert held <= 2 * 4096 + 4096
+    pinned_bytes = sum(os.stat(f"/proc/self/fd/{fd}").st_size for fd in open_data_files(logs.directory("j")))
+    assert pinned_bytes <= 2 * 4096 + 4096
     entries = list(reader.iterate())
     assert "bytes dropped by rotation" in entries[0].text
     numbers = [int(line.text.split()[1]) for line in entries if line.stream == 1]
@@ -231,7 +231,7 @@ def open_data_files(directory: Path) -> list[str]:
     return fds
 
 
-def test_the_log_of_an_unknown_job_is_empty(logs: LogManager) -> None:
+def test_log_of_an_unknown_job_is_empty(logs: LogManager) -> None:
     assert texts(logs) == []
     assert texts(logs, lines=5) == []
 

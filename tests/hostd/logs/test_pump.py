@@ -121,12 +121,12 @@ async def test_ended_job_is_fully_logged_despite_a_stalled_subscriber(tmp_path: 
 
 async def test_close_leaves_unread_output_in_the_pipe() -> None:
     out_read, out = os.pipe()
-    held = os.dup(out_read)  # as the spawner does
+    spawner_fd = os.dup(out_read)  # as the spawner does
     output = Output(Spawned(1, stdout_fd=out_read), None)
     output.close()
     os.write(out, b"later")
-    assert os.read(held, 10) == b"later"
-    for fd in (out, held):
+    assert os.read(spawner_fd, 10) == b"later"
+    for fd in (out, spawner_fd):
         os.close(fd)
 
 

@@ -97,7 +97,7 @@ def test_pipe_is_drained_on_a_full_disk(tmp_path: Path) -> None:
         log.end()
 
 
-def test_an_idle_log_has_no_files(tmp_path: Path) -> None:
+def test_idle_log_has_no_files(tmp_path: Path) -> None:
     log = JobLog(tmp_path / "j")
     log.end_stream(1)
     log.end()
