@@ -16,8 +16,8 @@ from pathlib import Path
 
 from bench.idle import SETTLE_S
 from bench.push_to_200 import ASK_EVERY_S, PUSH_S, page
-from tests.e2e.conftest import new_app, ssh_setup
-from vagrant.lab.sandbox import ROOT, Lab, make_lab
+from vagrant.lab.apps import new_app, set_up_user
+from vagrant.lab.sandbox import ROOT, Sandbox, make_sandbox
 
 APPS = {
     "static": {"index.html": "NAME"},
@@ -30,25 +30,25 @@ APPS = {
 
 
 @contextmanager
-def node(checkout: Path) -> Iterator[Lab]:
-    with make_lab("" if checkout == ROOT else "b") as lab:
+def node(checkout: Path) -> Iterator[Sandbox]:
+    with make_sandbox("" if checkout == ROOT else "b") as lab:
         if checkout != ROOT:
             lab.environment["HOSTD_CACHE_DIR"] = str(checkout / ".cache")
-        ssh_setup(lab)
+        set_up_user(lab)
         lab.run("make", "-C", str(checkout), "up")
         lab.run("flynn", "key-add")
         yield lab
 
 
-def deploy(lab: Lab, folder: Path) -> None:
+def deploy(lab: Sandbox, folder: Path) -> None:
     if " is up" not in lab.run("git", "push", "flynn", "main", cwd=folder).text:
         lab.run("flynn", "scale", "web=1", cwd=folder)
 
 
-def push_twice(lab: Lab, kind: str, number: int) -> tuple[float, float]:
+def push_twice(lab: Sandbox, kind: str, number: int) -> tuple[float, float]:
     """Return the seconds of a new app's first push and of its second."""
     name = f"{kind}{number}"
-    source = lab.folder / f"{name}-source"
+    source = lab.directory / f"{name}-source"
     source.mkdir()
     for file, text in APPS[kind].items():
         (source / file).write_text(text.replace("NAME", name))
@@ -67,7 +67,7 @@ def push_twice(lab: Lab, kind: str, number: int) -> tuple[float, float]:
     return first_s, time.monotonic() - began
 
 
-def compare(ours: Lab, theirs: Lab, rounds: int) -> None:
+def compare(ours: Sandbox, theirs: Sandbox, rounds: int) -> None:
     for kind in APPS:
         found = [(*push_twice(ours, kind, number), *push_twice(theirs, kind, number)) for number in range(rounds)]
         first_s, second_s, their_first_s, their_second_s = map(statistics.median, zip(*found, strict=True))

@@ -17,8 +17,8 @@ from pathlib import Path
 
 from bench.measure import Row, pss_mib, row
 from bench.stopping import check_stop, commands_end_too
-from tests.e2e.conftest import ssh_setup
-from vagrant.lab.sandbox import Lab, make_lab
+from vagrant.lab.apps import set_up_user
+from vagrant.lab.sandbox import Sandbox, make_sandbox
 
 SETTLE_S = 30.0
 """A new node unpacks its images ahead, for as long as fifteen seconds on a slow day."""
@@ -47,7 +47,7 @@ def below(pid: int) -> Iterator[int]:
             yield from below(int(child))
 
 
-def processes(lab: Lab) -> list[Process]:
+def processes(lab: Sandbox) -> list[Process]:
     """Find them: hostd, the spawner, and everything that the spawner started."""
     hostd, spawner = (int((lab.run_dir / f"{name}.pid").read_text()) for name in ("hostd", "spawner"))
     found = [Process(hostd, "hostd"), *(Process(pid, "hostd") for pid in below(hostd)), Process(spawner, "spawner")]
@@ -77,10 +77,10 @@ def cpu_percent(found: Sequence[Process]) -> list[float]:
 
 
 @contextmanager
-def platform() -> Iterator[Lab]:
+def platform() -> Iterator[Sandbox]:
     """Bring up a whole node."""
-    with make_lab() as lab, commands_end_too():
-        ssh_setup(lab)
+    with make_sandbox() as lab, commands_end_too():
+        set_up_user(lab)
         up = lab.make("up")
         if up.status:
             raise RuntimeError(f"make up: {up.text[-4000:]}")

@@ -32,7 +32,7 @@ LOOKS = 10
 
 
 @contextlib.contextmanager
-def five_hundred() -> Iterator[tuple[nodes.Node, list[Job]]]:
+def five_hundred() -> Iterator[tuple[nodes.LabNode, list[Job]]]:
     """Bring up a node and its jobs."""
     with nodes.node() as node:
         node.subnet = "100.102.0.0/21"
@@ -45,11 +45,11 @@ def five_hundred() -> Iterator[tuple[nodes.Node, list[Job]]]:
         yield node, node.jobs(active="")
 
 
-def look_ms(node: nodes.Node, hostd: Process) -> float:
+def look_ms(node: nodes.LabNode, hostd: Process) -> float:
     """Return hostd's CPU time for one `GET /stats` over all jobs."""
     began = hostd.cpu_s()
     for _ in range(LOOKS):
-        node.caller().request("GET", "/stats")
+        node.client().request("GET", "/stats")
     return (hostd.cpu_s() - began) / LOOKS * 1000
 
 

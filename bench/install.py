@@ -10,12 +10,12 @@ import time
 
 from bench.idle import SETTLE_S, processes
 from bench.measure import pss_mib
-from vagrant.lab.sandbox import ROOT, Lab, make_lab, sh
+from vagrant.lab.sandbox import ROOT, Sandbox, make_sandbox, sh
 
 FIGURES = ("make up, s", "idle PSS, MiB", "make up after a change in hostd, s")
 
 
-def up_s(lab: Lab) -> float:
+def up_s(lab: Sandbox) -> float:
     began_s = time.monotonic()
     lab.run("make", "-C", "checkout", "up", timeout_s=1800)
     return time.monotonic() - began_s
@@ -23,11 +23,11 @@ def up_s(lab: Lab) -> float:
 
 def measure(commit: str) -> tuple[float, float, float]:
     """Return the `FIGURES` of a commit."""
-    with make_lab() as lab:
-        checkout = lab.folder / "checkout"
+    with make_sandbox() as lab:
+        checkout = lab.directory / "checkout"
         sh("git", "clone", "-q", str(ROOT), str(checkout))
         sh("git", "-C", str(checkout), "checkout", "-q", commit)
-        lab.environment["HOSTD_CACHE_DIR"] = str(lab.folder / "cache")
+        lab.environment["HOSTD_CACHE_DIR"] = str(lab.directory / "cache")
         first_s = up_s(lab)
         time.sleep(SETTLE_S)
         idle_mib = sum(pss_mib(each.pid) for each in processes(lab))

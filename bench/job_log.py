@@ -22,7 +22,7 @@ from bench.measure import Row, interleave, row
 from hostd.logs.raw import decode
 from hostd.logs.segments import OUTPUT
 from hostd.types import Resources
-from vagrant.lab.node import Node, node
+from vagrant.lab.node import LabNode, node
 
 LINES = 200_000
 COPIES = 20
@@ -48,7 +48,7 @@ def printed() -> bytes:
 class Ours:
     """hostd's arm."""
 
-    def __init__(self, lab: Node) -> None:
+    def __init__(self, lab: LabNode) -> None:
         self._lab = lab
         self._number = 0
         self._wanted = hashlib.sha256(printed() * COPIES).digest()
@@ -59,14 +59,14 @@ class Ours:
 
     def write(self) -> float:
         if self._number:
-            self._lab.caller().request("DELETE", f"/jobs/{self._job_id}")
+            self._lab.client().request("DELETE", f"/jobs/{self._job_id}")
         self._number += 1
         spec = self._lab.spec(self._job_id, "/bin/sh", "-c", SCRIPT, resources=Resources(memory_bytes=512 * 2**20))
         self._lab.start(spec)
         job = self._lab.wait_ended(self._job_id)
         assert job.status == "done", job
         found, errors = hashlib.sha256(), b""
-        for piece in decode(self._lab.caller().stream(f"/jobs/{self._job_id}/pieces")):
+        for piece in decode(self._lab.client().stream(f"/jobs/{self._job_id}/pieces")):
             if piece.kind == OUTPUT and piece.stream == 1:
                 found.update(piece.data)
             elif piece.kind == OUTPUT and piece.stream == 2:

@@ -21,7 +21,7 @@ from bench.job_start_spawner import PER_ROUND, Crun
 from bench.measure import Row, interleave, row
 from hostd.client import HostClient
 from hostd.types import JobEvent, JobSpec, LayerRef, Resources
-from vagrant.lab.node import Node, node
+from vagrant.lab.node import LabNode, node
 from vagrant.lab.timeouts import wait_until
 
 LIMITS = Resources(memory_bytes=256 * 2**20, cpu_millis=500, pids_max=100)
@@ -30,7 +30,7 @@ LIMITS = Resources(memory_bytes=256 * 2**20, cpu_millis=500, pids_max=100)
 class Ours:
     """hostd's arm: one client with its connections open, one job after the other."""
 
-    def __init__(self, lab: Node, resources: Resources = LIMITS) -> None:
+    def __init__(self, lab: LabNode, resources: Resources = LIMITS) -> None:
         self._resources = resources
         self._loop = asyncio.new_event_loop()
         self._layers: tuple[LayerRef, ...] = lab.image().layers
@@ -73,7 +73,7 @@ class Ours:
             await self._client.close()
 
 
-def unpacked(lab: Node) -> Path:
+def unpacked(lab: LabNode) -> Path:
     """Wait until hostd has unpacked all its images, which it does in the background, and return the base's root."""
     layers = {layer.digest for name in ("base", "system") for layer in lab.image(name).layers}
     paths = {digest: lab.state_dir / "layers" / digest.removeprefix("sha256:") for digest in layers}

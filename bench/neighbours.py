@@ -14,7 +14,7 @@ from bench.measure import Row, row
 from bench.stopping import check_stop
 from hostd.types import Job
 from vagrant.lab import neighbours
-from vagrant.lab.node import Node
+from vagrant.lab.node import LabNode
 from vagrant.lab.node import node as new_node
 
 ALONE_S, BESIDE_S = 60.0, 300.0
@@ -49,7 +49,7 @@ def measure(rounds: int) -> list[Row]:
     return [row(name, beside_ms[name], alone_ms[name], "alone", "ms p99") for name in alone_ms]
 
 
-def ask(node: Node, service: Job, seconds: float) -> dict[str, tuple[float, ...]]:
+def ask(node: LabNode, service: Job, seconds: float) -> dict[str, tuple[float, ...]]:
     """Ask with all clients at once; return how long each request of each took, in ms."""
     with ThreadPoolExecutor(len(CLIENTS)) as threads:
         asked = {name: threads.submit(client, node, service, seconds, RATE) for name, client in CLIENTS.items()}
@@ -60,4 +60,4 @@ def ask(node: Node, service: Job, seconds: float) -> dict[str, tuple[float, ...]
 
 
 def p99(took_ms: tuple[float, ...]) -> float:
-    return neighbours.Measured(took_ms, 0).percentile(99)
+    return neighbours.Latencies(took_ms, 0).percentile(99)

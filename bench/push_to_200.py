@@ -18,7 +18,7 @@ from pathlib import Path
 
 from bench.idle import platform
 from bench.measure import Row, interleave, row
-from vagrant.lab.sandbox import Lab, sh
+from vagrant.lab.sandbox import Sandbox, sh
 from vagrant.lab.timeouts import wait_until
 
 APP = "bench"
@@ -28,7 +28,7 @@ ASK_EVERY_S = 0.02
 PUSH_S = 120.0
 
 
-def page(lab: Lab, domain: str) -> str:
+def page(lab: Sandbox, domain: str) -> str:
     """Return what the app answers, empty if not 200."""
     connection = http.client.HTTPConnection(lab.host_ip, 80, timeout=5)
     try:
@@ -43,9 +43,9 @@ def page(lab: Lab, domain: str) -> str:
 
 
 @contextmanager
-def plain_sshd(lab: Lab) -> Iterator[str]:
+def plain_sshd(lab: Sandbox) -> Iterator[str]:
     """Run an sshd of our own, with its own key and configuration, and return the URL of a bare repository on it."""
-    folder = lab.folder / "sshd"
+    folder = lab.directory / "sshd"
     folder.mkdir(mode=0o700)
     sh("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(folder / "host_key"))
     sh("git", "init", "-q", "--bare", str(folder / "bare.git"))
@@ -77,9 +77,9 @@ def plain_sshd(lab: Lab) -> Iterator[str]:
 class Site:
     """The app: a repository whose commits are made in advance, and two places to push them to."""
 
-    def __init__(self, lab: Lab, bare: str) -> None:
+    def __init__(self, lab: Sandbox, bare: str) -> None:
         self._lab, self._bare = lab, bare
-        self._folder = lab.folder / APP
+        self._folder = lab.directory / APP
         self._folder.mkdir()
         self._git("init", "-q", "-b", "main")
         (self._folder / "style.css").write_text("body { margin: 2em }\n")
@@ -113,7 +113,7 @@ class Site:
     @contextmanager
     def pushing(self, remote: str) -> Iterator[subprocess.Popen[str]]:
         """Run `git push`, and have it end well before the next round begins."""
-        path = self._lab.folder / "push.log"
+        path = self._lab.directory / "push.log"
         with path.open("w") as log:
             process = self._lab.start(
                 "git", "push", remote, "main", cwd=self._folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log

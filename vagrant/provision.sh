@@ -1,25 +1,29 @@
 #!/usr/bin/env bash
-# Turns a fresh Debian 12 or 13 machine into a node; `make up` runs it, and so does every machine of the Vagrant lab.
+# Install and manage a node on Debian 12 or 13.
 #
-#   provision.sh packages [test|vm] install the Debian packages that are missing (test, vm: those of the tests, too)
-#   provision.sh venv DIR [EXTRA]   make or refresh a virtual environment with the pinned libraries
-#   provision.sh up                 packages, program, images, daemon, bootstrap, CLI: a working one-node cluster
-#   provision.sh join               the same for a machine that joins a cluster; the line of `hostd token` calls it
-#   provision.sh install            install this program beside the running one; `hostd update` calls it and the next two
+#   provision.sh packages [test|vm] install missing Debian packages (test, vm: also those that the tests need)
+#   provision.sh venv DIR [EXTRA]   create or refresh a virtual environment with the pinned libraries
+#   provision.sh up                 install or upgrade this node; a new node starts a one-node cluster
+#   provision.sh join               install this node and join a cluster (run by the command from `hostd token`)
+#   provision.sh install            install this program next to the running one
 #   provision.sh activate           make this program the one that the node boots
 #   provision.sh platform           build this program's images and deploy the platform's apps
-#   provision.sh down               stop everything that runs and remove every trace in the kernel
-#   provision.sh purge              down, and remove the data and the program as well
+#   provision.sh down               stop all jobs and daemons, and remove their kernel state
+#   provision.sh purge              run down, then delete the data and the program
 #
-# Every step looks first and does only what is missing, so it may be interrupted and run again at any point.
-# Environment: CLUSTER_DOMAIN (default flynn.test), HOSTD_PREFIX (default /opt/hostd), HOSTD_* settings.
+# Every step is idempotent, so it is safe to interrupt the script and run it again.
+# Environment: CLUSTER_DOMAIN (default flynn.test), HOSTD_PREFIX (default /opt/hostd), HOSTD_* settings,
+# HOSTD_UP_LOG (default /var/log/hostd-up.log), VERBOSE=1 (`up` prints its log instead of the progress display).
 set -euo pipefail
 
-here=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+source_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 prefix=${HOSTD_PREFIX:-/opt/hostd}
 venv=$prefix/venv # a symlink to the boot program; hostd/node/self_update.py describes the layout
-has_no_images= # yes: this node gets them from the others
-links=${HOSTD_BIN_DIR:-/usr/local/bin}
+up_log=${HOSTD_UP_LOG:-/var/log/hostd-up.log}
+skips_image_build= # "yes" if the images already exist or come from other nodes
+image_build_pid=
+apt_output=/dev/null
+bin_dir=${HOSTD_BIN_DIR:-/usr/local/bin}
 domain=${CLUSTER_DOMAIN:-flynn.test}
 python=/usr/bin/python3
 export DEBIAN_FRONTEND=noninteractive PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
@@ -34,28 +38,38 @@ program=(hostd netns discovery controller router buildpack rootfs)
 sources=("${program[@]}" vagrant/provision.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)
 commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rotate hostd-blobstore flynn)
 
-say() { printf '%s\n' "----- $*"; }
-
-# Shows how far `hostd image build` is, whose lines begin with `DONE/ALL`: a bar on a terminal, else the lines.
-draw() {
-    local part text bar=##############################
-    while read -r part text; do
-        case "$part" in
-        [0-9]*/[0-9]*)
-            if [ -t 1 ]; then
-                printf '\r\033[K[%-30s] %s %s' "${bar:0:${part%/*} * 30 / ${part#*/}}" "$part" "${text:0:40}"
-                continue
-            fi ;;
-        *) [ ! -t 1 ] || printf '\r\033[K' ;;
-        esac
-        printf '%s %s\n' "$part" "$text"
-    done
-}
+announce() { printf '%s\n' "----- $*"; }
 die() { printf 'provision: %s\n' "$*" >&2; exit 1; }
-need_root() { [ "$(id -u)" = 0 ] || die "needs root: it makes namespaces, cgroups and firewall rules. Try: sudo make ${1:-up}"; }
+require_root() { [ "$(id -u)" = 0 ] || die "must run as root to create namespaces, cgroups and firewall rules. Try: sudo make ${1:-up}"; }
 
-# Says so before anything else happens: the images are made from the machine's own Debian.
-need_debian() {
+# Append standard input to the log file $1, and print one line per step with its elapsed time.
+# A step starts at each line from `announce`. The last step has failed unless the input ends with "----- Done".
+# On a terminal the current line is redrawn every second, with a bar for input lines that start with DONE/TOTAL.
+show_progress() {
+    local line= chunk status title= started_s=0 bar= rewind= full=####################
+    [ ! -t 1 ] || rewind=$'\r\033[K'
+    while true; do
+        IFS= read -r -t 1 chunk && status=0 || status=$?
+        line+=$chunk # a read that times out (status > 128) may return part of a line
+        if [[ $status = 0 || ($status = 1 && -n $line) ]]; then
+            printf '%s\n' "$line" >>"$1" || true # a full disk must not end the display
+            if [[ $line = "----- "* ]]; then
+                [ -z "$title" ] || printf '%s%-30s %4d s  done\n' "$rewind" "$title" $((SECONDS - started_s))
+                title=${line#----- } started_s=$SECONDS bar=
+                [ "$title" != Done ] || title=
+            elif [[ $line =~ ^([0-9]+)/([1-9][0-9]*)\  ]]; then
+                printf -v bar '[%-20s] %s' "${full:0:10#${BASH_REMATCH[1]} * 20 / BASH_REMATCH[2]}" "${line%% *}"
+            fi
+            line=
+        fi
+        [ "$status" != 1 ] || break
+        [[ -z $rewind || -z $title ]] || printf '%s%-30s %4d s  %s' "$rewind" "$title" $((SECONDS - started_s)) "$bar"
+    done
+    [ -z "$title" ] || printf '%s%-30s %4d s  FAILED\n' "$rewind" "$title" $((SECONDS - started_s))
+}
+
+# The images are built from the machine's own Debian release, so check it before any other work.
+require_debian() {
     local ID= VERSION_ID= PRETTY_NAME
     PRETTY_NAME=$(uname -s)
     [ ! -r /etc/os-release ] || . /etc/os-release
@@ -66,95 +80,99 @@ need_debian() {
 }
 
 install_packages() {
-    local wanted=("${packages[@]}") missing=() name
-    [ "${1:-}" != test ] || wanted+=("${test_packages[@]}")
-    [ "${1:-}" != vm ] || wanted+=("${vm_packages[@]}")
-    for name in "${wanted[@]}"; do
+    local required=("${packages[@]}") missing=() name
+    [ "${1:-}" != test ] || required+=("${test_packages[@]}")
+    [ "${1:-}" != vm ] || required+=("${vm_packages[@]}")
+    for name in "${required[@]}"; do
         [ "$(dpkg-query -W -f '${db:Status-Status}' "$name" 2>/dev/null)" = installed ] || missing+=("$name")
     done
     [ ${#missing[@]} -gt 0 ] || return 0
-    need_root
-    say "Installing ${missing[*]}"
-    # What the tests need must not begin to serve on somebody's machine.
+    require_root
+    announce "Installing Debian packages"
+    echo "${missing[*]}"
+    # Keep the servers that the tests need from starting as system services.
     local policy=/usr/sbin/policy-rc.d
     if [ "${1:-}" = test ] && [ ! -e $policy ]; then
         printf '#!/bin/sh\nexit 101\n' >$policy && chmod 755 $policy
         trap 'rm -f /usr/sbin/policy-rc.d' EXIT
     fi
     apt-get update -qq
-    apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+    apt-get install -y -qq --no-install-recommends "${missing[@]}" >"$apt_output"
 }
 
 pip_install() { "$1/bin/python" -m pip install -q "${@:2}" 2> >(grep -v -e DEPRECATION -e WARNING >&2); }
 
-# Where a virtual environment has its libraries.
-site_of() { "$1/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'; }
+# Print the site-packages directory of a virtual environment.
+site_packages() { "$1/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'; }
 
-# The lines of requirements.lock for the named libraries (a regular expression).
-pinned() { awk -v names="^($1)==" '/^[^ #]/ { is_named = $0 ~ names } is_named' "$here/requirements.lock"; }
+# Print the entries of requirements.lock whose names match a regular expression.
+pinned() { awk -v names="^($1)==" '/^[^ #]/ { is_named = $0 ~ names } is_named' "$source_dir/requirements.lock"; }
 
-# pip itself is fast when nothing is missing, but asking it costs seconds: a stamp of what went in saves that.
+# Running pip takes seconds even if nothing is missing, so skip it when the hash of its inputs is unchanged.
 make_venv() {
     local dir=$1 extra=${2:-} stamp
-    stamp=$(cat "$here/vagrant/build.lock" "$here/requirements.lock" "$here/pyproject.toml" <(echo "$extra $dir"; $python --version) | sha256sum)
+    stamp=$(cat "$source_dir/vagrant/build.lock" "$source_dir/requirements.lock" "$source_dir/pyproject.toml" <(echo "$extra $dir"; $python --version) | sha256sum)
     if [ "$(cat "$dir/.stamp" 2>/dev/null)" != "$stamp" ]; then
-        say "Installing the pinned libraries into $dir"
-        $python -m venv --without-pip "$dir" # also over one of an older Debian, whose libraries the new Python does not see
+        announce "Installing Python libraries"
+        $python -m venv --without-pip "$dir" # also repairs an environment from an older Debian release and Python
         # Unpacking Debian's own pip does what ensurepip does, in a tenth of the time.
-        [ -d "$(site_of "$dir")/pip" ] || $python -m zipfile -e /usr/share/python-wheels/pip-*.whl "$(site_of "$dir")"
-        # From Python 3.12 on a new environment has no setuptools. It comes first, so that nothing is built with another one.
-        pip_install "$dir" --no-compile -r "$here/vagrant/build.lock" -r <(pinned 'click|msgspec|zstandard')
-        if [ -z "$extra$has_no_images" ]; then begin_images; fi
-        pip_install "$dir" --no-deps --no-build-isolation -r "$here/requirements.lock"
+        [ -d "$(site_packages "$dir")/pip" ] || $python -m zipfile -e /usr/share/python-wheels/pip-*.whl "$(site_packages "$dir")"
+        # Since Python 3.12 a new environment has no setuptools. Install the pinned one first, so that every build uses
+        # it.
+        pip_install "$dir" --no-compile -r "$source_dir/vagrant/build.lock" -r <(pinned 'click|msgspec|zstandard')
+        if [ -z "$extra$skips_image_build" ]; then start_image_build; fi
+        pip_install "$dir" --no-deps --no-build-isolation -r "$source_dir/requirements.lock"
         if [ -n "$extra" ]; then
-            pip_install "$dir" -e "$here[$extra]"
+            pip_install "$dir" -e "$source_dir[$extra]"
         fi
-        sync -f "$dir" # after a power cut the stamp must not say more than is there
+        sync -f "$dir"  # the stamp must not reach the disk before the files that it describes
         printf '%s' "$stamp" >"$dir/.stamp"
     fi
 }
 
-# Debian's packages take longest, and need only three libraries: they are installed while pip gets the others, and go first.
-begin_images() {
-    PYTHONPATH=$here PYTHONDONTWRITEBYTECODE=1 nice -n -10 "$libraries/bin/python" -P -m hostd.cli image build stack >/dev/null 2>&1 &
-    trap 'kill %1 2>/dev/null || true' EXIT
+# The stack image takes longest to build and needs only three libraries, so build it at a high priority while pip
+# installs the rest. The foreground build that follows reports any error.
+start_image_build() {
+    PYTHONPATH=$source_dir PYTHONDONTWRITEBYTECODE=1 nice -n -10 "$libraries/bin/python" -P -m hostd.cli image build stack >/dev/null 2>&1 &
+    image_build_pid=$!
+    trap '[ -z "$(jobs -r)" ] || kill "$image_build_pid" 2>/dev/null || true' EXIT
 }
 
-# iptables on Debian speaks nft, and then so do we; where somebody chose legacy, python-iptables is needed.
+# Debian's iptables uses nftables by default, as does hostd. The legacy backend needs python-iptables.
 install_legacy_backend() {
     case "$(iptables --version 2>/dev/null)" in
     *legacy*)
         "$libraries/bin/python" -c 'import iptc' 2>/dev/null && return
-        say "iptables is legacy here: installing python-iptables"
-        apt-get install -y -qq --no-install-recommends gcc libc6-dev python3-dev >/dev/null
-        pip_install "$libraries" --no-build-isolation -r "$here/vagrant/legacy.lock"
+        announce "Installing python-iptables"
+        apt-get install -y -qq --no-install-recommends gcc libc6-dev python3-dev >"$apt_output"
+        pip_install "$libraries" --no-build-isolation -r "$source_dir/vagrant/legacy.lock"
         ;;
     esac
 }
 
-# Sets `id` and `own`, this program's ID and directory, and `libraries`, the directory of its libraries.
-identify() {
-    id=$(cd "$here" && find -L "${sources[@]}" -type f ! -path '*/__pycache__/*' -print0 | LC_ALL=C sort -z | xargs -0 sha256sum | sha256sum)
+# Set `id` and `program_dir` to this program's ID and directory, and `libraries` to the directory of its libraries.
+identify_program() {
+    id=$(cd "$source_dir" && find -L "${sources[@]}" -type f ! -path '*/__pycache__/*' -print0 | LC_ALL=C sort -z | xargs -0 sha256sum | sha256sum)
     id=${id:0:12}
-    own=$prefix/programs/$id
-    libraries=$(cat "$here/vagrant/build.lock" "$here/requirements.lock" "$here/pyproject.toml" <($python --version) | sha256sum)
+    program_dir=$prefix/programs/$id
+    libraries=$(cat "$source_dir/vagrant/build.lock" "$source_dir/requirements.lock" "$source_dir/pyproject.toml" <($python --version) | sha256sum)
     libraries=$prefix/libraries/${libraries:0:12}
 }
 
-# Installs this program into a directory of its own. Nothing uses it until it is activated or an update starts it.
+# Install this program into its own directory. Nothing uses it until it is activated or an update starts it.
 install_program() {
     local site
-    [ "$(cat "$own/.program" 2>/dev/null)" != "$libraries" ] || return 0
-    say "Installing hostd and flynn (program $id) into $prefix"
-    rm -rf "$own"
-    $python -m venv --without-pip "$own"
-    site=$(site_of "$own")
-    site_of "$libraries" >"$site/libraries.pth"
-    ln -s "$libraries" "$own/libraries"
-    mkdir "$own/source"
-    (cd "$here" && tar -ch --exclude=__pycache__ "${sources[@]}" README.md) | tar -x --no-same-owner -C "$own/source"
-    (cd "$own/source" && cp -a "${program[@]}" "$site/")
-    "$own/bin/python" -m compileall -q -j 0 "$site"
+    [ "$(cat "$program_dir/.program" 2>/dev/null)" != "$libraries" ] || return 0
+    announce "Installing hostd and flynn"
+    rm -rf "$program_dir"
+    $python -m venv --without-pip "$program_dir"
+    site=$(site_packages "$program_dir")
+    site_packages "$libraries" >"$site/libraries.pth"
+    ln -s "$libraries" "$program_dir/libraries"
+    mkdir "$program_dir/source"
+    (cd "$source_dir" && tar -ch --exclude=__pycache__ "${sources[@]}" README.md) | tar -x --no-same-owner -C "$program_dir/source"
+    (cd "$program_dir/source" && cp -a "${program[@]}" "$site/")
+    "$program_dir/bin/python" -m compileall -q -j 0 "$site"
     install_command hostd hostd.cli.main
     install_command hostd-bootstrap controller.admin.bootstrap.command
     install_command hostd-backup controller.admin.backup.save
@@ -162,21 +180,21 @@ install_program() {
     install_command hostd-rotate controller.admin.rotate
     install_command hostd-blobstore controller.admin.blobstore
     install_command flynn controller.cli.main
-    sync -f "$own"
-    printf '%s' "$libraries" >"$own/.program"
-    sync "$own/.program" "$own"
+    sync -f "$program_dir"
+    printf '%s' "$libraries" >"$program_dir/.program"
+    sync "$program_dir/.program" "$program_dir"
 }
 
 install_command() {
-    printf '#!%s\nimport sys\nfrom %s import main\nsys.exit(main())\n' "$own/bin/python3" "$2" >"$own/bin/$1"
-    chmod 755 "$own/bin/$1"
+    printf '#!%s\nimport sys\nfrom %s import main\nsys.exit(main())\n' "$program_dir/bin/python3" "$2" >"$program_dir/bin/$1"
+    chmod 755 "$program_dir/bin/$1"
 }
 
-# Keeps this program, the boot program, the one before it, and any that a process still runs.
+# Keep this program, the boot program, the previous one, and any that a process still runs.
 remove_unused_programs() {
     local dir used
     for dir in "$prefix"/programs/*; do
-        [ "$dir" != "$own" ] && [ ! "$dir" -ef "$venv" ] && [ ! "$dir" -ef "$prefix/previous" ] || continue
+        [ "$dir" != "$program_dir" ] && [ ! "$dir" -ef "$venv" ] && [ ! "$dir" -ef "$prefix/previous" ] || continue
         pgrep -f "/programs/${dir##*/}/bin/" >/dev/null || { rm -f "$dir/.program" && rm -rf "$dir"; }
     done
     used=$(readlink "$prefix"/programs/*/libraries || true)
@@ -187,34 +205,35 @@ remove_unused_programs() {
 
 install_all() {
     install_packages
-    identify
-    [ -z "${JOIN_URL:-}" ] || [ -x "$libraries/bin/python" ] || take_libraries
+    identify_program
+    [ -z "${JOIN_URL:-}" ] || [ -x "$libraries/bin/python" ] || download_libraries
     make_venv "$libraries"
     install_legacy_backend
     install_program
+    announce "Running preflight checks"
     # Refuse unsupported state before anything is stopped, activated or removed.
-    "$own/bin/python" -I -m hostd.node.state_format
+    "$program_dir/bin/python" -I -m hostd.node.state_format
     remove_unused_programs
 }
 
 # The rename of the symlink is the only step that changes what the node boots.
 activate() {
     local name
-    identify
-    [ -e "$own/.program" ] || die "program $id is not installed"
-    if [ ! "$own" -ef "$venv" ]; then
+    identify_program
+    [ -e "$program_dir/.program" ] || die "program $id is not installed"
+    if [ ! "$program_dir" -ef "$venv" ]; then
         [ ! -L "$venv" ] || ln -sfn "$(readlink "$venv")" "$prefix/previous"
         ln -sfn "programs/$id" "$venv.new"
         mv -T "$venv.new" "$venv"
         sync "$prefix"
     fi
-    mkdir -p "$links"
+    mkdir -p "$bin_dir"
     for name in "${commands[@]}"; do
-        [ "$(readlink "$links/$name")" = "$venv/bin/$name" ] || ln -sfn "$venv/bin/$name" "$links/$name"
+        [ "$(readlink "$bin_dir/$name")" = "$venv/bin/$name" ] || ln -sfn "$venv/bin/$name" "$bin_dir/$name"
     done
-    sync "$links"
+    sync "$bin_dir"
     if has_systemd; then
-        sed "s|@VENV@|$venv|g" "$here/vagrant/hostd.service" >/etc/systemd/system/hostd.service.new
+        sed "s|@VENV@|$venv|g" "$source_dir/vagrant/hostd.service" >/etc/systemd/system/hostd.service.new
         sync /etc/systemd/system/hostd.service.new
         mv /etc/systemd/system/hostd.service.new /etc/systemd/system/hostd.service
         rm -f /run/systemd/system/hostd.service.d/update.conf
@@ -224,7 +243,7 @@ activate() {
     fi
 }
 
-# HOSTD_NO_SYSTEMD: the tests bring up a node of their own beside the one that systemd may run.
+# With HOSTD_NO_SYSTEMD, a test node can run next to the one that systemd manages.
 has_systemd() { [ -z "${HOSTD_NO_SYSTEMD:-}" ] && [ -d /run/systemd/system ]; }
 
 is_daemon_running() {
@@ -234,89 +253,140 @@ is_daemon_running() {
 
 start_daemon() {
     if has_systemd; then
-        # A daemon that keeps failing in its start must not hold on to the previous program.
-        is_daemon_running || timeout 300 systemctl restart hostd || die "hostd does not come up; see: journalctl -u hostd"
+        # Restart rather than start: a daemon in a crash loop would otherwise keep running the previous program.
+        is_daemon_running || timeout 300 systemctl restart hostd || die "hostd did not start; see: journalctl -u hostd"
     else
         "$venv/bin/hostd" up
     fi
 }
 
-# Starts a stopped node with this program. If that fails, the node keeps its previous boot program.
+# Start a stopped node with this program. If that fails, the node keeps its previous boot program.
 start_stopped_node() {
-    local before
-    before=$(readlink "$venv" || true)
+    local previous
+    previous=$(readlink "$venv" || true)
     activate
     (start_daemon) && return
-    if [ -n "$before" ] && [ "$before" != "programs/$id" ]; then
-        bash "$prefix/$before/source/vagrant/provision.sh" activate
-        die "program $id did not start. The node keeps program ${before##*/}; \`hostd up\` starts it."
+    if [ -n "$previous" ] && [ "$previous" != "programs/$id" ]; then
+        bash "$prefix/$previous/source/vagrant/provision.sh" activate
+        die "program $id did not start. The node keeps program ${previous##*/}; \`hostd up\` starts it."
     fi
     exit 1
 }
 
 platform() {
-    identify
-    "$own/bin/hostd" image build | draw
-    "$own/bin/hostd-bootstrap" --default-domain "$domain"
+    identify_program
+    "$program_dir/bin/hostd" image build
+    "$program_dir/bin/hostd-bootstrap" --hide-key --default-domain "$domain"
 }
 
-# Two at once would install the program over each other. The lock is not passed on: hostd would keep it.
+# Concurrent runs would overwrite each other's files. --close keeps hostd from inheriting the lock.
 take_lock() {
     local lock=${HOSTD_RUN_DIR:-/run/hostd}.lock
     [ -z "${PROVISION_HAS_LOCK:-}" ] || return 0
-    flock --nonblock "$lock" true || say "Waiting for another make up, down or purge to end"
+    flock --nonblock "$lock" true || announce "Waiting for another make up, down or purge to finish"
     PROVISION_HAS_LOCK=yes exec flock --close "$lock" bash "${BASH_SOURCE[0]}" "$1"
 }
 
-up() {
-    need_debian
-    need_root up
-    take_lock up
-    local is_upgrade=
-    [ ! -x "$venv/bin/hostd" ] || is_upgrade=yes
-    has_no_images=$is_upgrade install_all
-    "$own/bin/hostd-bootstrap" --check --domain "$domain"
-    if [ -n "$is_upgrade" ]; then
-        is_daemon_running || start_stopped_node
-        "$venv/bin/hostd" update --local "$id" # run by the boot program, which can undo the update
-        "$own/bin/hostd-bootstrap" --no-steps --configure-cli
+install_new_node() {
+    activate
+    # The background build uses only one core, so let hostd start and unpack the system image on another.
+    if [ -n "$(jobs -r)" ]; then
+        announce "Building the system image"
+        "$venv/bin/hostd" image build system
+        announce "Starting hostd"
+        start_daemon
+        announce "Building the other images"
+        "$venv/bin/hostd" image build
     else
-        activate
-        # `begin_images` keeps only one core busy: hostd unpacks its own image on the other.
-        if [ -n "$(jobs -r)" ]; then
-            "$venv/bin/hostd" image build system | draw
-            start_daemon
-            "$venv/bin/hostd" image build | draw
-        else
-            "$venv/bin/hostd" image build | draw
-            start_daemon
-        fi
-        "$venv/bin/hostd-bootstrap" --domain "$domain" --configure-cli
+        announce "Building images"
+        "$venv/bin/hostd" image build
+        announce "Starting hostd"
+        start_daemon
     fi
-    wait %1 2>/dev/null || true # `begin_images` tidies up; the commands above have said what went wrong
+    announce "Starting the platform"
+    "$venv/bin/hostd-bootstrap" --hide-key --domain "$domain" --configure-cli
+    [ -z "$image_build_pid" ] || wait "$image_build_pid" || true # it may still be cleaning up
+}
+
+upgrade_node() {
+    if ! is_daemon_running; then
+        announce "Starting hostd"
+        start_stopped_node
+    fi
+    announce "Updating this node"
+    "$venv/bin/hostd" update --local "$id" # run by the boot program, which can undo the update
+    "$program_dir/bin/hostd-bootstrap" --no-steps --configure-cli
+}
+
+# $1 is "yes" if the node is already installed.
+run_up_steps() {
+    apt_output=/dev/stdout
+    skips_image_build=$1 install_all
+    "$program_dir/bin/hostd-bootstrap" --check --domain "$domain"
+    if [ -n "$1" ]; then upgrade_node; else install_new_node; fi
+    announce Done
+}
+
+# Print the end of the failed step's output, which has the reason. $1 is the step's exit status.
+report_failure() {
+    local title
+    title=$(sed -n 's/^----- //p' "$up_log" | tail -n 1)
+    printf '\n%s failed with exit status %s. The last lines of the log:\n\n' "${title:-make up}" "$1"
+    tac "$up_log" | sed '/^----- /,$d' | tac | tail -n 40 | sed 's/^/    /'
+    printf '\nThe full log is in %s. Fix the cause and run make up again.\n' "$up_log"
+}
+
+print_next_steps() {
     cat <<EOF
 
-The cluster is up. What to try next, in a folder with an app of yours (or in a copy of $here/examples/nodejs):
+The cluster is up after $SECONDS s. The full log is in $up_log.
 
-    flynn key-add                              # your SSH public key (ssh-keygen -t ed25519 makes one)
-    git init -b main && git add . && git commit -m 'Hello'
+To deploy an app, run these commands in its directory (or in a copy of $source_dir/examples/nodejs):
+
+    flynn key-add      # registers your SSH public key; ssh-keygen creates one
+    git init -b main && git add . && git commit -m Hello
     flynn create example
     git push flynn main
-    flynn scale web=3
     curl -H 'Host: example.$domain' http://127.0.0.1/
-    flynn ps; flynn log -f; flynn --help
 
-    hostd ps; hostd status; make down; hostd purge
+Other commands:
+
+    hostd bootstrap    # prints the cluster key and the command that sets up flynn on another computer
+    hostd token        # prints the command that adds a node
+    hostd update       # rolls this version out to the other nodes, if there are any
+    hostd status
+    make down
 EOF
 }
 
-# The libraries come from the cluster, too, unless this machine has another Python; all of them or none.
-take_libraries() {
-    local fitting new=$prefix/libraries.new
-    fitting=$($python -c "import platform, sys; print('%d.%d-%s-$prefix' % (*sys.version_info[:2], platform.machine()))")
+up() {
+    require_debian
+    require_root up
+    take_lock up
+    local is_upgrade= status display=(show_progress "$up_log")
+    [ ! -x "$venv/bin/hostd" ] || is_upgrade=yes
+    [ -z "${VERBOSE:-}" ] || display=(tee -a "$up_log")
+    install -D -m 600 /dev/null "$up_log"
+    # `|| status=$?` would disable `set -e` inside the steps. The display ignores Ctrl-C, so that an interrupted step can
+    # still write to the pipe while it cleans up.
+    set +e
+    (set -e; run_up_steps "$is_upgrade") 2>&1 | (trap '' INT; "${display[@]}")
+    status=${PIPESTATUS[0]}
+    set -e
+    if [ "$status" != 0 ]; then
+        report_failure "$status" >&2
+        exit "$status"
+    fi
+    print_next_steps
+}
+
+# Download the libraries from the cluster, atomically. This does nothing if the cluster has a different Python.
+download_libraries() {
+    local abi new=$prefix/libraries.new
+    abi=$($python -c "import platform, sys; print('%d.%d-%s-$prefix' % (*sys.version_info[:2], platform.machine()))")
     rm -rf "$libraries" "$new"
     mkdir -p "$new" "$prefix/libraries"
-    if echo "user=join:$JOIN_TOKEN" | curl -fsS -K - --speed-time 60 --cacert "$JOIN_CA" "$JOIN_URL/venv?for=$fitting" 2>/dev/null |
+    if echo "user=join:$JOIN_TOKEN" | curl -fsS -K - --speed-time 60 --cacert "$JOIN_CA" "$JOIN_URL/venv?for=$abi" 2>/dev/null |
         tar --zstd -x -C "$new" 2>/dev/null && [ -d "$new/${libraries##*/}" ]; then
         sync -f "$new"
         mv "$new/${libraries##*/}" "$libraries"
@@ -325,34 +395,34 @@ take_libraries() {
 }
 
 join() {
-    need_debian
-    need_root join
-    [ -n "${JOIN_URL:-}" ] || die "this is for the line that \`hostd token\` prints on a node of the cluster"
+    require_debian
+    require_root join
+    [ -n "${JOIN_URL:-}" ] || die "JOIN_URL is not set. Run \`hostd token\` on a node of the cluster, then run the command that it prints here."
     take_lock join
-    has_no_images=yes install_all
+    skips_image_build=yes install_all
     is_daemon_running || activate
     "$venv/bin/hostd" join --ca "$JOIN_CA" "$JOIN_URL"
-    unset JOIN_TOKEN # or the daemon would inherit it
+    unset JOIN_TOKEN  # keep the daemon from inheriting it
     start_daemon
     "$venv/bin/hostd-bootstrap" --no-steps --configure-cli
-    "$venv/bin/hostd" nodes || true # it has joined, also if it is too busy with its images to say so
+    "$venv/bin/hostd" nodes || true  # the node has joined, even if it is too busy unpacking images to respond
 }
 
 # The new program installs itself, because the running one may not know what it needs.
 install_for_update() {
-    need_debian
-    need_root install
+    require_debian
+    require_root install
     take_lock install
-    has_no_images=yes install_all
+    skips_image_build=yes install_all
 }
 
 down() {
-    need_root down
+    require_root down
     take_lock down
     if has_systemd && [ -e /etc/systemd/system/hostd.service ]; then
         systemctl disable --quiet hostd 2>/dev/null || true
     fi
-    if [ -x "$venv/bin/hostd" ]; then "$venv/bin/hostd" down; else say "hostd is not installed: nothing to stop"; fi
+    if [ -x "$venv/bin/hostd" ]; then "$venv/bin/hostd" down; else announce "hostd is not installed: nothing to stop"; fi
     if has_systemd && [ -e /etc/systemd/system/hostd.service ]; then
         systemctl stop hostd 2>/dev/null || true
         rm -f /etc/systemd/system/hostd.service /run/systemd/system/hostd.service.d/update.conf
@@ -361,24 +431,24 @@ down() {
 }
 
 purge() {
-    need_root purge
+    require_root purge
     take_lock purge
     down
     local name
     for name in "${commands[@]}"; do
-        [ "$(readlink "$links/$name" 2>/dev/null)" != "$venv/bin/$name" ] || rm -f "$links/$name"
+        [ "$(readlink "$bin_dir/$name" 2>/dev/null)" != "$venv/bin/$name" ] || rm -f "$bin_dir/$name"
     done
-    rm -rf -- "${HOSTD_STATE_DIR:-/var/lib/hostd}" "${HOSTD_RUN_DIR:-/run/hostd}" "${HOSTD_CACHE_DIR:-/var/cache/hostd}" "$prefix"
-    say "Removed the data and the program. What stays: the Debian packages, and what ~/.flynnrc and ~/.ssh/known_hosts say about the cluster."
+    rm -rf -- "${HOSTD_STATE_DIR:-/var/lib/hostd}" "${HOSTD_RUN_DIR:-/run/hostd}" "${HOSTD_CACHE_DIR:-/var/cache/hostd}" "$prefix" "$up_log"
+    announce "Removed the data and the program. The Debian packages remain, as do the cluster's entries in ~/.flynnrc and ~/.ssh/known_hosts."
 }
 
 case "${1:-}" in
-packages) need_debian; install_packages "${2:-}" ;;
+packages) require_debian; install_packages "${2:-}" ;;
 venv) make_venv "${2:?directory}" "${3:-}" ;;
 install) install_for_update ;;
 up | join | activate | platform | down | purge) "$1" ;;
 *)
-    sed -n '2,15s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"
+    sed -n '2,16s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"
     exit 64
     ;;
 esac

@@ -16,19 +16,19 @@ import pytest
 from controller.admin.bootstrap.command import MANIFEST
 from hostd.types import Job
 from tests.support.waiting import wait_until
-from vagrant.lab.node import Node, node
+from vagrant.lab.node import LabNode, node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")
-def real_node() -> Iterator[Node]:
+def real_node() -> Iterator[LabNode]:
     with node(6) as instance:
         instance.up()
         yield instance
 
 
-def bootstrap(real_node: Node, directory: Path, version: str = "1") -> str:
+def bootstrap(real_node: LabNode, directory: Path, version: str = "1") -> str:
     """Bootstrap the controller and one test app, and return the command's output."""
     steps = json.loads(MANIFEST.read_text())["steps"]
     steps = steps[: [step["id"] for step in steps].index("controller-inception") + 1]
@@ -51,15 +51,15 @@ def bootstrap(real_node: Node, directory: Path, version: str = "1") -> str:
     return run.stdout
 
 
-def jobs_of(real_node: Node, app: str) -> list[Job]:
+def jobs_of(real_node: LabNode, app: str) -> list[Job]:
     return [job for job in real_node.jobs(active="1") if job.spec.labels.get("app_name") == app and job.is_up]
 
 
-def job_ids(real_node: Node, app: str) -> set[str]:
+def job_ids(real_node: LabNode, app: str) -> set[str]:
     return {job.spec.id for job in jobs_of(real_node, app)}
 
 
-def test_bootstrap_is_idempotent(real_node: Node, tmp_path: Path) -> None:
+def test_bootstrap_is_idempotent(real_node: LabNode, tmp_path: Path) -> None:
     output = bootstrap(real_node, tmp_path)
     assert re.search(r"^\d\d:\d\d:\d\d\.\d{6} run-app controller$", output, re.MULTILINE)
     before = job_ids(real_node, "controller") | job_ids(real_node, "probe")
@@ -69,7 +69,7 @@ def test_bootstrap_is_idempotent(real_node: Node, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("app", ["probe", "controller"])
-def test_killed_job_is_replaced_within_5_s(real_node: Node, app: str) -> None:
+def test_killed_job_is_replaced_within_5_s(real_node: LabNode, app: str) -> None:
     before = jobs_of(real_node, app)
     os.kill(before[0].pid, signal.SIGKILL)
     count = len(before)
@@ -80,7 +80,7 @@ def test_killed_job_is_replaced_within_5_s(real_node: Node, app: str) -> None:
     )
 
 
-def test_new_release_replaces_every_job_and_serves(real_node: Node, tmp_path: Path) -> None:
+def test_new_release_replaces_every_job_and_serves(real_node: LabNode, tmp_path: Path) -> None:
     before = job_ids(real_node, "probe")
     bootstrap(real_node, tmp_path, "2")
     wait_until("the old jobs have stopped", lambda: len(job_ids(real_node, "probe")) == 2)
@@ -89,7 +89,7 @@ def test_new_release_replaces_every_job_and_serves(real_node: Node, tmp_path: Pa
         assert real_node.curl(f"http://{job.host_ip}:{job.ports[0]}/") == "2\n"
 
 
-def test_jobs_survive_a_hostd_crash(real_node: Node) -> None:
+def test_jobs_survive_a_hostd_crash(real_node: LabNode) -> None:
     before = job_ids(real_node, "controller") | job_ids(real_node, "probe")
     real_node.kill_daemon()
     real_node.up()
@@ -98,7 +98,7 @@ def test_jobs_survive_a_hostd_crash(real_node: Node) -> None:
     )
 
 
-def test_all_jobs_return_after_down_and_up(real_node: Node, tmp_path: Path) -> None:
+def test_all_jobs_return_after_down_and_up(real_node: LabNode, tmp_path: Path) -> None:
     real_node.down()
     real_node.up()
     bootstrap(real_node, tmp_path, "2")

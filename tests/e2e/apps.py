@@ -19,10 +19,10 @@ from contextlib import contextmanager
 
 import msgspec
 
-from tests.e2e.conftest import commit, new_app, ssh_setup
 from tests.e2e.test_walkthrough import Client
 from tests.support.waiting import wait_until
-from vagrant.lab.sandbox import ROOT, Lab, make_lab, sh
+from vagrant.lab.apps import commit, new_app, set_up_user
+from vagrant.lab.sandbox import ROOT, Sandbox, make_sandbox, sh
 
 APPS = ROOT / "tests" / "apps"
 TRIED = ROOT / "docs" / "apps-tried.md"
@@ -71,13 +71,13 @@ def read_apps() -> dict[str, App]:
 class Tried:
     """One app on the node."""
 
-    def __init__(self, lab: Lab, name: str, app: App) -> None:
-        self.lab, self.name, self.app = lab, name, app
+    def __init__(self, sandbox: Sandbox, name: str, app: App) -> None:
+        self.lab, self.name, self.app = sandbox, name, app
         self.host = f"{name}.flynn.test"
-        self.folder = lab.folder / name
+        self.folder = sandbox.directory / name
 
     def create(self) -> None:
-        source = self.lab.folder / f"{self.name}-source"
+        source = self.lab.directory / f"{self.name}-source"
         source.mkdir()
         for name in filter(None, (self.app.base, self.name)):
             folder = APPS / name if (APPS / name).is_dir() else ROOT / "examples" / name
@@ -146,14 +146,14 @@ class Tried:
     def remove(self) -> None:
         if self.folder.exists():
             self.lab.try_run("flynn", "delete", "-y", "--with-volumes", cwd=self.folder)
-        for path in (self.folder, self.lab.folder / f"{self.name}-source"):
+        for path in (self.folder, self.lab.directory / f"{self.name}-source"):
             sh("rm", "-rf", str(path))
 
 
 @contextmanager
-def tried(lab: Lab, name: str) -> Iterator[Tried]:
+def tried(sandbox: Sandbox, name: str) -> Iterator[Tried]:
     """Have an app on the node."""
-    made = Tried(lab, name, read_apps()[name])
+    made = Tried(sandbox, name, read_apps()[name])
     try:
         made.create()
         yield made
@@ -177,20 +177,20 @@ def main() -> None:
     parser.add_argument("--broken", type=int, default=0, metavar="ROUNDS")
     given = parser.parse_args()
     names = given.name or [name for name, app in read_apps().items() if app.broken or not given.broken]
-    with make_lab() as lab:
-        ssh_setup(lab)
-        up = lab.make("up")
+    with make_sandbox() as sandbox:
+        set_up_user(sandbox)
+        up = sandbox.make("up")
         assert up.status == 0, up.text
-        lab.run("flynn", "key-add")
-        sys.exit(try_them(lab, names, given.broken))
+        sandbox.run("flynn", "key-add")
+        sys.exit(try_them(sandbox, names, given.broken))
 
 
-def try_them(lab: Lab, names: list[str], rounds: int) -> int:
+def try_them(sandbox: Sandbox, names: list[str], rounds: int) -> int:
     """Print a line for each app, and return how many did not do as they should."""
     failed = 0
     for name in names:
         try:
-            with tried(lab, name) as app:
+            with tried(sandbox, name) as app:
                 first_s = app.first_push()
                 if rounds:
                     report = (

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from rootfs.build import sources
-from vagrant.lab.sandbox import ROOT, Lab, cgroups, make_lab, sh
+from vagrant.lab.sandbox import ROOT, Sandbox, cgroups, make_sandbox, sh
 
 SUITE = "trixie"
 PACKAGES = ("ca-certificates", "curl", "git", "make", "openssh-client")
@@ -67,11 +67,11 @@ def archive_of_files() -> Path:
 
 
 @contextlib.contextmanager
-def make_debian13() -> Iterator[Lab]:
+def make_debian13() -> Iterator[Sandbox]:
     """Make the machine and remove it again; `inside` says how a command gets there."""
-    with make_lab("-13") as lab:
-        files = lab.folder / "files"
-        for folder in (files, lab.folder / "written", lab.folder / "work", lab.folder / "venv"):
+    with make_sandbox("-13") as sandbox:
+        files = sandbox.directory / "files"
+        for folder in (files, sandbox.directory / "written", sandbox.directory / "work", sandbox.directory / "venv"):
             folder.mkdir()
         sh("tar", "-C", str(files), "-xpf", str(archive_of_files()), timeout_s=300)
         for name in SETTINGS:
@@ -80,26 +80,26 @@ def make_debian13() -> Iterator[Lab]:
                 shutil.copyfile(name, files / name[1:])
         for place in (CACHE, ROOT):
             (files / str(place)[1:]).mkdir(parents=True)
-        ours = {name: value for name, value in lab.environment.items() if not name.startswith(("HOSTD_", "GIT_"))}
-        lab.environment = {
+        ours = {name: value for name, value in sandbox.environment.items() if not name.startswith(("HOSTD_", "GIT_"))}
+        sandbox.environment = {
             **ours,
             "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
             "HOME": "/root",
             "HOSTD_NO_SYSTEMD": "1",
-            "HOSTD_CGROUP_PARENT": lab.name,
+            "HOSTD_CGROUP_PARENT": sandbox.name,
         }
         try:
-            yield lab
+            yield sandbox
         finally:
             for path in reversed(cgroups()):  # the deepest first
-                if lab.name in path.parts:
+                if sandbox.name in path.parts:
                     path.rmdir()
 
 
-def inside(lab: Lab, *command: str) -> tuple[str, ...]:
+def inside(sandbox: Sandbox, *command: str) -> tuple[str, ...]:
     """Return what runs a command on the machine, as root in the checkout."""
     namespaces = ("unshare", "--mount", "--pid", "--fork", "--kill-child")
-    return (*namespaces, "sh", "-c", ENTER, "sh", str(lab.folder), str(CACHE), str(ROOT), *command)
+    return (*namespaces, "sh", "-c", ENTER, "sh", str(sandbox.directory), str(CACHE), str(ROOT), *command)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ import html
 import re
 import shlex
 
-from vagrant.lab.sandbox import ROOT, make_lab
+from vagrant.lab.sandbox import ROOT, make_sandbox
 
 PAGE = ROOT / "README.md"
 PICTURE = ROOT / "docs" / "walk.svg"
@@ -53,13 +53,13 @@ def shown_in_picture() -> list[str]:
 
 
 def main() -> None:
-    from tests.e2e.conftest import ssh_setup
+    from vagrant.lab.apps import set_up_user
 
     page = PAGE.read_text()
-    with make_lab("-readme") as lab:
-        ssh_setup(lab)
-        (lab.home / ".curlrc").write_text("silent\nshow-error\n")
-        ran = lab.run("bash", "-c", f"exec 2>&1\n{script(page)}", cwd=ROOT, timeout_s=TIMEOUT_S).out
+    with make_sandbox("-readme") as sandbox:
+        set_up_user(sandbox)
+        (sandbox.home / ".curlrc").write_text("silent\nshow-error\n")
+        ran = sandbox.run("bash", "-c", f"exec 2>&1\n{script(page)}", cwd=ROOT, timeout_s=TIMEOUT_S).out
     _, _, walk, after, *_ = blocks(page)
     begin, end = (ran.index(f"$ {block[0]}\n") for block in (walk, after))
     said = re.sub(r"^Warning: Permanently added .*\n|^remote: | +$", "", ran[begin:end], flags=re.MULTILINE)

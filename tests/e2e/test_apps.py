@@ -6,14 +6,14 @@ import pytest
 
 from tests.e2e.apps import read_apps, tried
 from tests.support.waiting import wait_until
-from vagrant.lab.sandbox import Lab
+from vagrant.lab.sandbox import Sandbox
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 
 
 @pytest.mark.usefixtures("registered_key")
 @pytest.mark.parametrize("name", [name for name, app in read_apps().items() if app.quick])
-def test_it_serves_at_its_first_push(lab: Lab, name: str) -> None:
-    with tried(lab, name) as app:
+def test_it_serves_at_its_first_push(sandbox: Sandbox, name: str) -> None:
+    with tried(sandbox, name) as app:
         assert not app.push()
         wait_until(f"{name} serves", app.serves)

@@ -7,9 +7,9 @@ import subprocess
 
 import pytest
 
-from tests.e2e.conftest import commit
 from tests.hostd.test_beside_podman import base
-from vagrant.lab.sandbox import Lab
+from vagrant.lab.apps import commit
+from vagrant.lab.sandbox import Sandbox
 
 pytestmark = [
     pytest.mark.e2e,
@@ -59,29 +59,29 @@ ENTRYPOINT ["/server"]
 """
 
 
-def test_it_is_built_and_served_as_its_image_says(lab: Lab) -> None:
-    folder = lab.folder / "docked"
+def test_it_is_built_and_served_as_its_image_says(sandbox: Sandbox) -> None:
+    folder = sandbox.directory / "docked"
     folder.mkdir()
     (folder / "root.tar").write_bytes(base())
     (folder / "Dockerfile").write_text(DOCKERFILE)
     subprocess.run(["gcc", "-static", "-w", "-xc", "-", "-o", folder / "server"], input=SERVER, text=True, check=True)
-    lab.run("git", "init", "-q", "-b", "main", cwd=folder)
-    commit(lab, folder, "Hello")
-    lab.run("flynn", "create", "docked", cwd=folder)
-    lab.run("flynn", "env", "set", "NAME=Flynn", "TOKEN=sesame", cwd=folder)
+    sandbox.run("git", "init", "-q", "-b", "main", cwd=folder)
+    commit(sandbox, folder, "Hello")
+    sandbox.run("flynn", "create", "docked", cwd=folder)
+    sandbox.run("flynn", "env", "set", "NAME=Flynn", "TOKEN=sesame", cwd=folder)
 
-    pushed = lab.run("git", "push", "flynn", "main", cwd=folder)
+    pushed = sandbox.run("git", "push", "flynn", "main", cwd=folder)
     assert "-----> Dockerfile app detected" in pushed.text
     assert "=====> Application deployed" in pushed.text
-    page = lab.curl("docked.flynn.test").out
+    page = sandbox.curl("docked.flynn.test").out
     assert page == "user 1001: Hello Flynn, other, sesame unset\n"
 
     (folder / "Procfile").write_text('release: echo "migrated as $(id -u)"\n')
     (folder / "Dockerfile").write_text(DOCKERFILE.replace('ENTRYPOINT ["/server"]', 'EXPOSE 80\nCMD ["/server", "80"]'))
-    commit(lab, folder, "With a Procfile, and a port of its own")
-    again = lab.run("git", "push", "flynn", "main", cwd=folder)
+    commit(sandbox, folder, "With a Procfile, and a port of its own")
+    again = sandbox.run("git", "push", "flynn", "main", cwd=folder)
     assert "Using cache" in again.text
     assert "migrated as 1001" in again.text
-    assert lab.run("flynn", "run", "id", "-un", cwd=folder).out == "app\n"
-    assert lab.curl("docked.flynn.test").out == page
-    lab.run("flynn", "delete", "-y", cwd=folder)
+    assert sandbox.run("flynn", "run", "id", "-un", cwd=folder).out == "app\n"
+    assert sandbox.curl("docked.flynn.test").out == page
+    sandbox.run("flynn", "delete", "-y", cwd=folder)

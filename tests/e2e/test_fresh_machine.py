@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import shlex
 import subprocess
 from pathlib import Path
@@ -12,7 +13,7 @@ import pytest
 
 from tests.e2e.debian13 import inside, make_debian13
 from tests.e2e.readme import PAGE, script
-from vagrant.lab.sandbox import ROOT, cgroups, rules
+from vagrant.lab.sandbox import ROOT, cgroups, network_state
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root]
 BEFORE = """
@@ -60,24 +61,25 @@ def test_two_at_once_wait_for_each_other(tmp_path: Path) -> None:
     assert second.returncode == 0
 
 
-def test_images_are_a_bar_on_a_terminal_and_lines_in_a_log() -> None:
-    script = (
-        "eval \"$(sed -n '/^draw()/,/^}/p' vagrant/provision.sh)\"; printf '1/4 base: done\\nbase sha256:1\\n' | draw"
-    )
-    lines = subprocess.run(["bash", "-c", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    assert lines == "1/4 base: done\nbase sha256:1\n"
+def test_progress_has_one_line_per_step_and_a_bar_on_a_terminal(tmp_path: Path) -> None:
+    log, steps = tmp_path / "up.log", "----- First\n1/4 base: done\nbase sha256:1\n----- Second\nerror"
+    load_function = "eval \"$(sed -n '/^show_progress()/,/^}/p' vagrant/provision.sh)\""
+    script = f"set -eu; {load_function}; printf %s '{steps}' | show_progress {log}"
+    piped = subprocess.run(["bash", "-c", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    assert re.fullmatch(r"First +\d+ s  done\nSecond +\d+ s  FAILED\n", piped)
+    assert log.read_text() == steps + "\n"
     terminal = ["script", "-qec", f"bash -c {shlex.quote(script)}", "/dev/null"]
-    bar = subprocess.run(
+    screen = subprocess.run(
         terminal, cwd=ROOT, capture_output=True, text=True, check=True, stdin=subprocess.DEVNULL
     ).stdout
-    assert f"[{'#' * 7:<30}] 1/4 base: done" in bar
+    assert f"[{'#' * 5:<20}] 1/4" in screen
 
 
 @pytest.mark.timeout(2400)  # the first time it builds the images of Debian 13
 def test_the_walk_of_the_readme_on_debian_13() -> None:
-    with make_debian13() as lab:
-        before = rules(lab.name)
-        done = lab.run(*inside(lab, "bash", "-c", BEFORE + script(PAGE.read_text())), timeout_s=2300)
+    with make_debian13() as sandbox:
+        before = network_state(sandbox.name)
+        done = sandbox.run(*inside(sandbox, "bash", "-c", BEFORE + script(PAGE.read_text())), timeout_s=2300)
         assert "Hello from Flynn on port" in done.out
-        assert rules(lab.name) == before
-        assert not [path for path in cgroups() if lab.name in path.parts]
+        assert network_state(sandbox.name) == before
+        assert not [path for path in cgroups() if sandbox.name in path.parts]

@@ -7,16 +7,16 @@ import re
 import pytest
 
 from tests.e2e.readme import PAGE, TIMEOUT_S, script
-from vagrant.lab.sandbox import ROOT, Lab
+from vagrant.lab.sandbox import ROOT, Sandbox
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
 
 
-def test_every_command_works(lab: Lab) -> None:
-    done = lab.try_run("bash", "-c", script(PAGE.read_text()), cwd=ROOT, timeout_s=TIMEOUT_S)
-    lab.make("up")  # the README ends with make down
-    lab.try_run("flynn", "-a", "hello", "delete", "-y", "--with-volumes")
+def test_every_command_works(sandbox: Sandbox) -> None:
+    done = sandbox.try_run("bash", "-c", script(PAGE.read_text()), cwd=ROOT, timeout_s=TIMEOUT_S)
+    sandbox.make("up")  # the README ends with make down
+    sandbox.try_run("flynn", "-a", "hello", "delete", "-y", "--with-volumes")
     if key := re.search(r"^Key (\S+) added$", done.out, re.MULTILINE):
-        lab.run("flynn", "key", "remove", key[1])
+        sandbox.run("flynn", "key", "remove", key[1])
     assert done.status == 0, done.text
     assert len(re.findall(r"Hello from Flynn on port \d+", done.out)) == 2

@@ -6,11 +6,11 @@ from collections.abc import Iterator, Mapping
 
 import pytest
 
-from tests.e2e.conftest import commit
 from tests.e2e.test_faults import DOMAIN, Faulty
 from tests.e2e.test_walkthrough import Client
 from tests.support.waiting import wait_until
-from vagrant.lab.sandbox import Lab
+from vagrant.lab.apps import commit
+from vagrant.lab.sandbox import Sandbox
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 
@@ -31,8 +31,8 @@ NODE = {
 
 
 @pytest.fixture
-def app(lab: Lab) -> Iterator[Faulty]:
-    made = Faulty(lab)
+def app(sandbox: Sandbox) -> Iterator[Faulty]:
+    made = Faulty(sandbox)
     made.create()
     yield made
     made.remove()

@@ -30,7 +30,7 @@ from pathlib import Path
 from discovery.wire.errors import ServiceError
 from hostd.types import ENDED, Job, JobSpec, LogLine, Port, Resources, VolumeMount
 from tests.support.waiting import wait_until
-from vagrant.lab.node import DEADLINE_S, Node, node, sh, snapshot
+from vagrant.lab.node import DEADLINE_S, LabNode, node, sh, snapshot
 
 JOBS_PER_ROUND = 3
 LONGEST_KILL_S = 0.7
@@ -60,7 +60,7 @@ class Wanted:
 class Rounds:
     """The state of all rounds on one node."""
 
-    node: Node
+    node: LabNode
     seed: int
     dice: random.Random = field(init=False)
     wanted: dict[str, Wanted] = field(default_factory=dict)
@@ -219,7 +219,7 @@ class Rounds:
         is_unknown = bool(job.end_reason == "unknown" and job.exit_status is None and wanted.may_be_unknown)
         if not is_unknown and (job.exit_status, job.end_reason) != (wanted.status, "exited"):
             self.fail(f"{name} should have ended with {wanted.status}: {job.status} {job.exit_status} {job.end_reason}")
-        lines = list(self.node.caller().events(f"/jobs/{name}/log", LogLine))
+        lines = list(self.node.client().events(f"/jobs/{name}/log", LogLine))
         is_said = any("hostd and the spawner were down" in line.text for line in lines)
         may_be_cut = wanted.may_be_unknown == "both" and (is_unknown or is_said)
         for stream, letter in ((1, "o"), (2, "e")):
@@ -255,7 +255,7 @@ class Rounds:
         rules = sh(*self.node.inside("nft", "list", "ruleset")) + sh(*self.node.inside("iptables-legacy-save"))
         found["rules"] = [line for line in rules.splitlines() if re.search(r"\br\d+-\d\b", line)]
         mounts = Path("/proc/mounts").read_text().splitlines()
-        found["mounts"] = [line for line in mounts if str(self.node.folder) in line]
+        found["mounts"] = [line for line in mounts if str(self.node.directory) in line]
         found["processes"] = [pid for pid in self._processes() if pid not in self._ours()]
         files = self.open_files().items()
         found["fds"] = {name: (files_before[name], count) for name, count in files if count > files_before[name] + 6}

@@ -11,7 +11,7 @@ import pytest
 from discovery.types import Instance, StoreStatus
 from discovery.wire.http.sync_client import SyncHttpClient
 from tests.support.waiting import wait_until
-from vagrant.lab.node import Node, sh
+from vagrant.lab.node import LabNode, sh
 from vagrant.lab.node import node as new_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
@@ -40,7 +40,7 @@ for path, body in (("lease/grant", {"TTL": 9}), ("kv/put", {"key": b64("/app/a")
 """
 
 
-def connect(one: Node, other: Node) -> None:
+def connect(one: LabNode, other: LabNode) -> None:
     """Put the other host at the far end of the first one's uplink."""
     sh(*other.inside("ip", "link", "del", "up0"))
     sh(*one.inside("ip", "link", "set", "out0", "netns", other.name, "name", "up0"))
@@ -49,13 +49,13 @@ def connect(one: Node, other: Node) -> None:
 
 
 @pytest.fixture(scope="module")
-def hosts() -> Iterator[tuple[Node, Node]]:
+def hosts() -> Iterator[tuple[LabNode, LabNode]]:
     with ExitStack() as stack:
         one, other = stack.enter_context(new_node(20)), stack.enter_context(new_node(21))
         connect(one, other)
         one.settings = {"HOSTD_DISCOVERY_LISTEN": "0.0.0.0:1111"}
         one.up()
-        bundle, authority = other.folder / "host.pem", one.state_dir / "tls" / "ca.pem"
+        bundle, authority = other.directory / "host.pem", one.state_dir / "tls" / "ca.pem"
         made = one.hostd("tls", "client", "other", "--role", "controller")
         assert made.returncode == 0, made.stderr
         bundle.write_text(made.stdout)
@@ -72,16 +72,16 @@ def hosts() -> Iterator[tuple[Node, Node]]:
         one.down()
 
 
-def store(node: Node) -> SyncHttpClient:
+def store(node: LabNode) -> SyncHttpClient:
     return SyncHttpClient(f"unix://{node.run_dir}/discovery/discovery.sock", timeout_s=30)
 
 
-def instances(node: Node, service: str) -> list[str]:
+def instances(node: LabNode, service: str) -> list[str]:
     found = store(node).request("GET", f"/services/{service}/instances", into=list[Instance])
     return [instance.host for instance in found]
 
 
-def test_a_host_without_a_vote_follows_the_store(hosts: tuple[Node, Node]) -> None:
+def test_a_host_without_a_vote_follows_the_store(hosts: tuple[LabNode, LabNode]) -> None:
     one, other = hosts
     status = wait_until("it follows", lambda: store(other).request("GET", "/status", into=StoreStatus))
     assert (status.role, status.follows) == ("agent", f"https://{FIRST}:1111")
@@ -94,7 +94,7 @@ def test_a_host_without_a_vote_follows_the_store(hosts: tuple[Node, Node]) -> No
     wait_until("it is gone", lambda: instances(one, "web") == [])
 
 
-def test_jobs_of_neither_host_reach_the_port(hosts: tuple[Node, Node]) -> None:
+def test_jobs_of_neither_host_reach_the_port(hosts: tuple[LabNode, LabNode]) -> None:
     wait_until("hosts know each other", lambda: len(instances(hosts[1], "hostd")) == 2)
     for node in hosts:
         program = (TRY, f"{FIRST}:1111", f"{FIRST}:22")
@@ -107,7 +107,7 @@ def test_jobs_of_neither_host_reach_the_port(hosts: tuple[Node, Node]) -> None:
             assert node.log(job_id) == [f"{FIRST}:1111 {closed}", f"{FIRST}:22 ConnectionRefusedError"], node.name
 
 
-def test_both_hosts_grant_their_jobs_a_part_of_the_store(hosts: tuple[Node, Node]) -> None:
+def test_both_hosts_grant_their_jobs_a_part_of_the_store(hosts: tuple[LabNode, LabNode]) -> None:
     one, other = hosts
     for node in (one, other):
         node.start(node.spec("granted", "python3", "-c", USE, image="system", store_prefixes=("/app/",)))

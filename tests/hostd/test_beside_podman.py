@@ -20,7 +20,7 @@ import pytest
 from tests.rootfs.ociimages import Files, layout, manifest, write
 from tests.rootfs.tars import device, file, folder, link, tar_of
 from tests.support.waiting import SLOWNESS
-from vagrant.lab.node import Node, node, sh
+from vagrant.lab.node import LabNode, node, sh
 
 MISSING = [tool for tool in ("podman", "runc", "buildah", "umoci", "skopeo") if shutil.which(tool) is None]
 pytestmark = [
@@ -195,7 +195,7 @@ MAKERS: list[Callable[[Maker], str]] = [
 
 
 @pytest.fixture(scope="module")
-def machine() -> Iterator[Node]:
+def machine() -> Iterator[LabNode]:
     with node(8, has_discovery=False) as found:
         found.up()
         yield found
@@ -221,7 +221,7 @@ def lines(said: str) -> list[str]:
 
 
 @pytest.mark.parametrize("make", MAKERS, ids=lambda make: make.__name__)
-def test_it_runs_as_podman_runs_it(machine: Node, maker: Maker, make: Callable[[Maker], str]) -> None:
+def test_it_runs_as_podman_runs_it(machine: LabNode, maker: Maker, make: Callable[[Maker], str]) -> None:
     place = make(maker)
     image = maker.podman("pull", "-q", place).splitlines()[-1]
     theirs = maker.ran("run", "--rm", "--network", "host", *ULIMITS, image)

@@ -14,7 +14,7 @@ import pytest
 from hostd.types import Port
 from tests.netns import namespaces
 from tests.support.waiting import wait_until
-from vagrant.lab.node import Node, sh, snapshot
+from vagrant.lab.node import LabNode, sh, snapshot
 from vagrant.lab.node import node as new_node
 
 pytestmark = [
@@ -30,7 +30,7 @@ METADATA = ("169.254.169.254", "169.254.170.2", "168.63.129.16", "100.100.100.20
 
 
 @pytest.fixture(scope="module")
-def machine() -> Iterator[Node]:
+def machine() -> Iterator[LabNode]:
     with new_node() as made:
         outside = f"{made.name}_out"  # somebody out there who answers for every address
         sh("ip", "netns", "add", outside)
@@ -48,7 +48,7 @@ def machine() -> Iterator[Node]:
             sh("ip", "netns", "del", outside)
 
 
-def tried(machine: Node, job_id: str, what: str, *arguments: str, **fields: object) -> dict[str, Any]:
+def tried(machine: LabNode, job_id: str, what: str, *arguments: str, **fields: object) -> dict[str, Any]:
     """Run one part of the probe in a default job (but for `fields`) and return what it reports."""
     command = ("python3", "-c", PROBE.read_text(), what, *arguments)
     machine.start(machine.spec(job_id, *command, image="system", **fields))
@@ -57,19 +57,19 @@ def tried(machine: Node, job_id: str, what: str, *arguments: str, **fields: obje
     return found
 
 
-def test_no_system_call_leads_to_namespaces_mounts_devices_or_keys(machine: Node) -> None:
+def test_no_system_call_leads_to_namespaces_mounts_devices_or_keys(machine: LabNode) -> None:
     found = tried(machine, "calls", "calls")
     allowed = {name for name, result in found.items() if result == "OK"}
     assert allowed <= {"ptrace of itself", "chroot"}, found
     assert {found[name] for name in found if name.startswith(("unshare", "mount", "mknod", "clone "))} == {"EPERM"}
 
 
-def test_no_socket_but_those_of_programs(machine: Node) -> None:
+def test_no_socket_but_those_of_programs(machine: LabNode) -> None:
     found = tried(machine, "sockets", "sockets")
     assert {name for name, result in found.items() if result == "OK"} == {"tcp", "udp", "unix", "netlink route"}, found
 
 
-def test_the_kernels_settings_are_read_only_and_its_secrets_hidden(machine: Node) -> None:
+def test_the_kernels_settings_are_read_only_and_its_secrets_hidden(machine: LabNode) -> None:
     before = Path("/dev/null").stat()
     found = tried(machine, "files", "files")
     assert found["writable"] == []
@@ -79,27 +79,27 @@ def test_the_kernels_settings_are_read_only_and_its_secrets_hidden(machine: Node
     assert (after.st_mode, after.st_uid) == (before.st_mode, before.st_uid)
 
 
-def test_of_the_host_it_reaches_the_name_server_alone(machine: Node) -> None:
+def test_of_the_host_it_reaches_the_name_server_alone(machine: LabNode) -> None:
     listening = [(HOST, "8080"), (GATEWAY, "8080"), (GATEWAY, "4001"), (GATEWAY, "22")]
     found = tried(machine, "ports", "connect", *(f"{host}:{port}" for host, port in [*listening, (GATEWAY, "53")]))
     assert found.pop(f"{GATEWAY}:53") == "OK"
     assert set(found.values()) == {"ECONNREFUSED"}
 
 
-def test_a_clouds_metadata_is_out_of_reach(machine: Node) -> None:
+def test_a_clouds_metadata_is_out_of_reach(machine: LabNode) -> None:
     found = tried(machine, "metadata", "connect", *(f"{address}:80" for address in (OUTSIDE, *METADATA)))
     assert found.pop(f"{OUTSIDE}:80") == "ECONNREFUSED"
     assert set(found.values()) == {"timeout"}, found
 
 
-def test_a_clouds_metadata_is_there_for_who_asks_for_it_by_name(machine: Node) -> None:
+def test_a_clouds_metadata_is_there_for_who_asks_for_it_by_name(machine: LabNode) -> None:
     addresses = [f"{address}:80" for address in METADATA]
     found = tried(machine, "reader", "connect", *addresses, reaches_metadata=True)
     assert set(found.values()) == {"ECONNREFUSED"}, found
     assert set(tried(machine, "no-reader", "connect", *addresses).values()) == {"timeout"}
 
 
-def test_other_jobs_ports_are_out_of_reach_and_published_ones_are_not(machine: Node) -> None:
+def test_other_jobs_ports_are_out_of_reach_and_published_ones_are_not(machine: LabNode) -> None:
     script = "python3 -m http.server 9000 & exec python3 -m http.server $PORT"
     machine.start(machine.spec("tenant", "/bin/sh", "-c", script, image="system", ports=(Port(service="tenant"),)))
     other = machine.wait_up("tenant")
@@ -116,7 +116,7 @@ def test_other_jobs_ports_are_out_of_reach_and_published_ones_are_not(machine: N
     machine.stop("tenant")
 
 
-def test_the_nodes_own_apis_are_out_of_reach(machine: Node) -> None:
+def test_the_nodes_own_apis_are_out_of_reach(machine: LabNode) -> None:
     """Whatever listens on the host, on any of its addresses."""
     listeners = []
     with Path(f"/run/netns/{machine.name}").open() as netns, namespaces.inside(netns.fileno()):
@@ -131,7 +131,7 @@ def test_the_nodes_own_apis_are_out_of_reach(machine: Node) -> None:
         listener.close()
 
 
-def test_ipv6_leads_neither_to_the_host_nor_to_another_job(machine: Node) -> None:
+def test_ipv6_leads_neither_to_the_host_nor_to_another_job(machine: LabNode) -> None:
     machine.start(machine.spec("six", "python3", "-m", "http.server", "9000", "--bind", "::", image="system"))
     other = wait_until("it has an address", lambda: machine.job("six").ip)
     found = tried(machine, "from-six", "connect6", GATEWAY, other)
@@ -139,12 +139,12 @@ def test_ipv6_leads_neither_to_the_host_nor_to_another_job(machine: Node) -> Non
     machine.stop("six")
 
 
-def test_it_speaks_with_its_own_address_only(machine: Node) -> None:
+def test_it_speaks_with_its_own_address_only(machine: LabNode) -> None:
     found = tried(machine, "spoof", "spoof", "100.102.0.200", GATEWAY)
     assert "OK" not in found.values(), found
 
 
-def test_a_tree_without_an_end_goes_with_its_job_and_breaks_nothing(machine: Node) -> None:
+def test_a_tree_without_an_end_goes_with_its_job_and_breaks_nothing(machine: LabNode) -> None:
     daemon = machine.pid
     tried(machine, "deep", "deep", "5000")
     wait_until("its files are gone", lambda: list((machine.state_dir / "jobs").iterdir()) == [])
@@ -152,7 +152,7 @@ def test_a_tree_without_an_end_goes_with_its_job_and_breaks_nothing(machine: Nod
     assert machine.log("deep")
 
 
-def test_a_connection_to_a_machine_that_lost_its_power_breaks_within_a_minute(machine: Node) -> None:
+def test_a_connection_to_a_machine_that_lost_its_power_breaks_within_a_minute(machine: LabNode) -> None:
     """The kernel's own 15 minutes are how long an app would wait for its lost database."""
     sender = f"""
 import socket, time

@@ -32,7 +32,7 @@ class Machine(Rounds):
 
     @property
     def fault_file(self) -> Path:
-        return self.node.folder / "fault"
+        return self.node.directory / "fault"
 
     def start_daemon(self) -> None:
         with (self.node.state_dir / "hostd.log").open("ab") as output:
@@ -74,7 +74,7 @@ class Machine(Rounds):
 
         def ask() -> None:
             try:
-                self.node.caller().request(method, path, body=body)
+                self.node.client().request(method, path, body=body)
             except ServiceError:
                 pass
 

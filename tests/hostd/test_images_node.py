@@ -10,7 +10,7 @@ import pytest
 from rootfs.oci.store import Store
 from tests.rootfs.ociimages import OCI, config, dump, layout, put, sha, write
 from tests.rootfs.tars import file, folder, tar_of
-from vagrant.lab.node import Node, node
+from vagrant.lab.node import LabNode, node
 
 pytestmark = pytest.mark.needs_root
 
@@ -24,14 +24,14 @@ TOP = tar_of(
 
 
 @pytest.fixture(scope="module")
-def machine() -> Iterator[Node]:
+def machine() -> Iterator[LabNode]:
     with node(7, has_discovery=False) as found:
         found.up()
         _import(found)
         yield found
 
 
-def _import(machine: Node) -> None:
+def _import(machine: LabNode) -> None:
     """Put one more layer on `base` and import that."""
     store = Store(machine.state_dir / "images")
     base = store.image("base")
@@ -43,13 +43,13 @@ def _import(machine: Node) -> None:
     say = "id; pwd; echo $A $HOME; cat /data/seed; ls -A /var/new"
     document["config"] |= {"Entrypoint": ["/bin/sh", "-c"], "Cmd": [say], "Volumes": {"/data": {}, "/var/new/": {}}}
     of = {"schemaVersion": 2, "layers": parts, "config": put(files, dump(document), OCI + "config.v1+json")}
-    place = write(machine.folder / "layout", layout(put(files, dump(of), OCI + "manifest.v1+json"), files=files))
+    place = write(machine.directory / "layout", layout(put(files, dump(of), OCI + "manifest.v1+json"), files=files))
     done = machine.hostd("image", "import", str(place), "--name", "app")
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith("app sha256:")
 
 
-def test_runs_as_its_config_says(machine: Node) -> None:
+def test_runs_as_its_config_says(machine: LabNode) -> None:
     done = machine.hostd("run", "--image", "app")
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines() == [
@@ -58,7 +58,7 @@ def test_runs_as_its_config_says(machine: Node) -> None:
     assert "/data is deleted with the job" in done.stderr
 
 
-def test_the_operators_words_win(machine: Node) -> None:
+def test_the_operators_words_win(machine: LabNode) -> None:
     done = machine.hostd(
         "run", "--image", "app", "-u", "app:staff", "-w", "/data", "-e", "A=2", "--entrypoint", "/bin/sh",
         "--", "-c", "id -u; id -g; pwd; echo $A",
@@ -69,7 +69,7 @@ def test_the_operators_words_win(machine: Node) -> None:
     assert "has no user" in refused.stderr
 
 
-def test_a_new_volume_is_the_users_as_the_images_folder_is(machine: Node) -> None:
+def test_a_new_volume_is_the_users_as_the_images_folder_is(machine: LabNode) -> None:
     command = ["run", "--image", "app", "-v", "kept:/data", "--", "cat /data/*; echo more > /data/mine"]
     assert machine.hostd(*command).stdout == "from the image"
     assert machine.hostd(*command).stdout == "more\nfrom the image"
@@ -78,17 +78,17 @@ def test_a_new_volume_is_the_users_as_the_images_folder_is(machine: Node) -> Non
 @pytest.mark.parametrize(
     ("program", "status"), [("/nosuch", 127), ("nosuch", 127), ("/etc/passwd", 126), ("/etc", 126)]
 )
-def test_what_cannot_run_ends_as_in_a_shell(machine: Node, program: str, status: int) -> None:
+def test_what_cannot_run_ends_as_in_a_shell(machine: LabNode, program: str, status: int) -> None:
     done = machine.hostd("run", "--", program)
     assert (done.returncode, done.stderr[:12]) == (status, "hostd: exec:")
 
 
-def test_a_working_directory_that_is_none_is_126(machine: Node) -> None:
+def test_a_working_directory_that_is_none_is_126(machine: LabNode) -> None:
     done = machine.hostd("run", "-w", "/etc/passwd", "--", "true")
     assert (done.returncode, "working directory" in done.stderr) == (126, True)
 
 
-def test_limits_are_options(machine: Node) -> None:
+def test_limits_are_options(machine: LabNode) -> None:
     look = "df -m /dev/shm | tail -1; ulimit -n; hostname; grep CapBnd /proc/self/status"
     options = ["--shm", "96", "--open-files", "12345", "--hostname", "it", "--cap-add", "NET_RAW", "--cpus", "0.5"]
     done = machine.hostd("run", "--name", "limited", *options, "--", "/bin/sh", "-c", look)
@@ -99,7 +99,7 @@ def test_limits_are_options(machine: Node) -> None:
     assert machine.hostd("run", "--shm", "much", "--", "true").returncode == 64
 
 
-def test_an_image_in_use_stays_and_then_goes(machine: Node) -> None:
+def test_an_image_in_use_stays_and_then_goes(machine: LabNode) -> None:
     machine.hostd("image", "prune")  # what was built anew since the state was made
     started = machine.hostd("run", "--image", "app", "-d", "--name", "sleeper", "--", "sleep 600")
     assert started.returncode == 0, started.stderr

@@ -10,7 +10,7 @@ import pytest
 from hostd.types import MIB, Job, LogLine, Port, Resources
 from tests.support.waiting import SLOWNESS, wait_until
 from vagrant.lab import neighbours
-from vagrant.lab.node import Node, up_node
+from vagrant.lab.node import LabNode, up_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
@@ -19,22 +19,22 @@ PATIENCE_S = 120.0
 
 
 @pytest.fixture
-def node() -> Iterator[Node]:
+def node() -> Iterator[LabNode]:
     with up_node(has_discovery=False) as made:
         yield made
 
 
-def said(node: Node, job_id: str, words: str, stream: str) -> bool:
-    lines = node.caller().events(f"/jobs/{job_id}/log", LogLine, {"stream": stream, "lines": "50"})
+def said(node: LabNode, job_id: str, words: str, stream: str) -> bool:
+    lines = node.client().events(f"/jobs/{job_id}/log", LogLine, {"stream": stream, "lines": "50"})
     return any(words in line.text for line in lines)
 
 
-def ended(node: Node, job_id: str) -> Job | None:
+def ended(node: LabNode, job_id: str) -> Job | None:
     job = node.job(job_id)
     return job if job.ended_at else None
 
 
-def test_a_service_answers_beside_hostile_neighbours_and_each_hears_its_reason(node: Node) -> None:
+def test_a_service_answers_beside_hostile_neighbours_and_each_hears_its_reason(node: LabNode) -> None:
     service = neighbours.start_service(node)
     small = Resources(memory_bytes=256 * MIB, temp_disk_bytes=256 * MIB, pids_max=100)
     for spec in neighbours.hostile(node, SECONDS, small):
@@ -59,7 +59,7 @@ def test_a_service_answers_beside_hostile_neighbours_and_each_hears_its_reason(n
         assert node.stop(job_id).end_reason == "stopped"
 
 
-def test_a_fork_bomb_ends_at_its_own_limit_and_others_answer_and_start(node: Node) -> None:
+def test_a_fork_bomb_ends_at_its_own_limit_and_others_answer_and_start(node: LabNode) -> None:
     service = neighbours.start_service(node)
     node.start(neighbours.spec(node, "bomb", neighbours.BOMB, resources=Resources(pids_max=300)))
     wait_until("it is told", lambda: said(node, "bomb", "pids limit of 300 reached", "0"), PATIENCE_S)
@@ -72,7 +72,7 @@ def test_a_fork_bomb_ends_at_its_own_limit_and_others_answer_and_start(node: Nod
         assert node.stop(job_id).end_reason == "stopped"
 
 
-def test_900_steps_at_once_as_of_a_parallel_make_are_left_alone(node: Node) -> None:
+def test_900_steps_at_once_as_of_a_parallel_make_are_left_alone(node: LabNode) -> None:
     step = "i=0; while [ $i -lt 5000 ]; do i=$((i+1)); done; echo done >> /tmp/steps"
     # nice: so that nearly all have begun before the first is done, however few cores there are
     script = f"for n in $(seq 900); do nice -n 19 sh -c '{step}' & done; wait; wc -l < /tmp/steps"
@@ -81,7 +81,7 @@ def test_900_steps_at_once_as_of_a_parallel_make_are_left_alone(node: Node) -> N
     assert (job.end_reason, job.exit_status, node.log("make")) == ("exited", 0, ["900"])
 
 
-def test_a_service_whose_worker_is_killed_for_memory_again_and_again_answers_all_the_time(node: Node) -> None:
+def test_a_service_whose_worker_is_killed_for_memory_again_and_again_answers_all_the_time(node: LabNode) -> None:
     worker = "import time; time.sleep(0.2); x = bytearray(512 << 20)"
     workers = f"""
 import subprocess, sys, threading

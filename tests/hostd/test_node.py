@@ -26,20 +26,20 @@ from hostd.jobs.store import JobRecord
 from hostd.types import HealthCheck, Job, LayerRef, Port, VolumeMount
 from tests.hostd.runtime.isolation import HAS_EXIT_INFO
 from tests.support.waiting import SLOWNESS, wait_until
-from vagrant.lab.node import Node, sh, snapshot, up_node
+from vagrant.lab.node import LabNode, sh, snapshot, up_node
 from vagrant.lab.node import node as new_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 
 @pytest.fixture(scope="module")
-def machine() -> Iterator[Node]:
+def machine() -> Iterator[LabNode]:
     with up_node() as made:
         yield made
 
 
 @pytest.fixture
-def node(machine: Node) -> Iterator[Node]:
+def node(machine: LabNode) -> Iterator[LabNode]:
     """The module's node; every test leaves it without jobs."""
     yield machine
     for job in machine.jobs(active=""):
@@ -49,7 +49,7 @@ def node(machine: Node) -> Iterator[Node]:
 
 
 @pytest.fixture
-async def client(node: Node) -> AsyncIterator[HostClient]:
+async def client(node: LabNode) -> AsyncIterator[HostClient]:
     async with HostClient(f"unix://{node.run_dir}/api/hostd.sock") as made:
         yield made
 
@@ -58,24 +58,24 @@ def alive(pid: int) -> bool:
     return Path(f"/proc/{pid}").exists()
 
 
-async def instances(node: Node, service: str) -> dict[str, int]:
+async def instances(node: LabNode, service: str) -> dict[str, int]:
     async with Services(f"unix://{node.run_dir}/discovery/discovery.sock") as services:
         return {f"{i.meta['job_id']}": i.port for i in await services.instances(service)}
 
 
-def found(node: Node, service: str) -> dict[str, int]:
+def found(node: LabNode, service: str) -> dict[str, int]:
     return asyncio.run(instances(node, service))
 
 
 # a job's life
 
 
-def test_run_prints_and_exits_as_the_program_does(node: Node) -> None:
+def test_run_prints_and_exits_as_the_program_does(node: LabNode) -> None:
     done = node.hostd("run", "--", "/bin/sh", "-c", "echo out; echo err >&2; exit 42")
     assert (done.returncode, done.stdout, done.stderr) == (42, "out\n", "err\n")
 
 
-def test_an_ended_job_keeps_its_log_and_status(node: Node) -> None:
+def test_an_ended_job_keeps_its_log_and_status(node: LabNode) -> None:
     node.start(node.spec("short", "/bin/sh", "-c", "echo one; echo two >&2; exit 3"))
     job = node.wait_ended("short")
     assert (job.status, job.exit_status) == ("crashed", 3)
@@ -83,7 +83,7 @@ def test_an_ended_job_keeps_its_log_and_status(node: Node) -> None:
     assert set(node.log("short")) == {"one", "two", "hostd: ended with exit status 3"}
 
 
-def test_the_same_spec_again_is_the_same_job(node: Node) -> None:
+def test_the_same_spec_again_is_the_same_job(node: LabNode) -> None:
     spec = node.spec("same", "/bin/true")
     first = node.start(spec)
     node.wait_ended("same")
@@ -92,7 +92,7 @@ def test_the_same_spec_again_is_the_same_job(node: Node) -> None:
         node.start(node.spec("same", "/bin/false"))
 
 
-def test_a_program_that_is_not_there_fails_with_its_name_and_leaves_nothing(node: Node) -> None:
+def test_a_program_that_is_not_there_fails_with_its_name_and_leaves_nothing(node: LabNode) -> None:
     node.start(node.spec("absent", "nosuchprogram"))
     job = node.wait_ended("absent")
     assert job.status == "failed"
@@ -101,14 +101,14 @@ def test_a_program_that_is_not_there_fails_with_its_name_and_leaves_nothing(node
     assert any("could not be started" in line for line in node.log("absent"))
 
 
-def test_bad_specs_are_refused_before_anything_is_recorded(node: Node) -> None:
+def test_bad_specs_are_refused_before_anything_is_recorded(node: LabNode) -> None:
     with pytest.raises(Invalid):
         node.start(node.spec("bad", "/bin/true", user="root"))
     with pytest.raises(NotFound):
         node.job("bad")
 
 
-def test_a_taken_port_fails_the_second_job(node: Node) -> None:
+def test_a_taken_port_fails_the_second_job(node: LabNode) -> None:
     node.start(node.spec("first", "/bin/sleep", "60", ports=(Port(number=55999),)))
     wait_until("first runs", lambda: node.job("first").status == "running")
     node.start(node.spec("second", "/bin/sleep", "60", ports=(Port(number=55999),)))
@@ -116,7 +116,7 @@ def test_a_taken_port_fails_the_second_job(node: Node) -> None:
     assert (job.status, job.error and job.error.code) == ("failed", "port_taken")
 
 
-def test_a_job_whose_layer_does_not_come_can_be_stopped(node: Node) -> None:
+def test_a_job_whose_layer_does_not_come_can_be_stopped(node: LabNode) -> None:
     listener = subprocess.Popen(
         node.inside(sys.executable, "-c", "import socket, time; s = socket.create_server(('', 8099)); time.sleep(600)")
     )
@@ -130,33 +130,33 @@ def test_a_job_whose_layer_does_not_come_can_be_stopped(node: Node) -> None:
         listener.wait()
 
 
-def test_a_layer_that_is_nowhere_fails_the_job_with_a_hint(node: Node) -> None:
+def test_a_layer_that_is_nowhere_fails_the_job_with_a_hint(node: LabNode) -> None:
     layer = LayerRef(digest="sha256:" + "2" * 64, size_bytes=1000)
     node.start(msgspec.structs.replace(node.spec("nowhere", "/bin/true"), layers=(layer,)))
     job = node.wait_ended("nowhere")
     assert (job.status, job.error and job.error.code) == ("failed", "image_not_found")
 
 
-def test_memory_limit_kills_and_the_log_says_why(node: Node) -> None:
+def test_memory_limit_kills_and_the_log_says_why(node: LabNode) -> None:
     node.start(node.spec("hungry", "/bin/sh", "-c", "x=a; while :; do x=$x$x; done"))
     job = node.wait_ended("hungry")
     assert job.status == "crashed"
     assert any("memory limit of 256 MiB" in line for line in node.log("hungry"))
 
 
-def test_a_killed_job_is_noticed_at_once(node: Node) -> None:
+def test_a_killed_job_is_noticed_at_once(node: LabNode) -> None:
     node.start(node.spec("victim", "/bin/sleep", "600"))
     job = wait_until("it runs", lambda: running(node, "victim"))
     os.kill(job.pid, signal.SIGKILL)
     assert node.wait_ended("victim").exit_status == 137
 
 
-def running(node: Node, job_id: str) -> Job | None:
+def running(node: LabNode, job_id: str) -> Job | None:
     job = node.job(job_id)
     return job if job.status == "running" else None
 
 
-def test_stop_asks_first_and_kills_what_does_not_listen(node: Node) -> None:
+def test_stop_asks_first_and_kills_what_does_not_listen(node: LabNode) -> None:
     polite = "trap 'echo bye; exit 0' TERM; echo ready; while :; do sleep 0.1; done"
     node.start(node.spec("polite", "/bin/sh", "-c", polite))
     stubborn = "trap '' TERM; echo ready; while :; do sleep 0.1; done"
@@ -167,7 +167,7 @@ def test_stop_asks_first_and_kills_what_does_not_listen(node: Node) -> None:
     assert (job.status, job.exit_status) == ("done", 137)
 
 
-def test_signals_reach_the_program(node: Node) -> None:
+def test_signals_reach_the_program(node: LabNode) -> None:
     node.start(
         node.spec("listener", "/bin/sh", "-c", "trap 'echo got it' HUP; echo ready; while :; do sleep 0.1; done")
     )
@@ -176,38 +176,38 @@ def test_signals_reach_the_program(node: Node) -> None:
     wait_until("it heard", lambda: node.log("listener") == ["ready", "got it"])
     node.stop("listener")
     with pytest.raises(JobNotRunning):
-        node.caller().request("POST", "/jobs/listener/signal", body={"number": 1})
+        node.client().request("POST", "/jobs/listener/signal", body={"number": 1})
 
 
-def test_forgetting_needs_an_ended_job_and_takes_the_log_along(node: Node) -> None:
+def test_forgetting_needs_an_ended_job_and_takes_the_log_along(node: LabNode) -> None:
     node.start(node.spec("keeper", "/bin/sleep", "600"))
     with pytest.raises(Conflict):
-        node.caller().request("DELETE", "/jobs/keeper")
+        node.client().request("DELETE", "/jobs/keeper")
     node.stop("keeper")
-    node.caller().request("DELETE", "/jobs/keeper")
+    node.client().request("DELETE", "/jobs/keeper")
     with pytest.raises(NotFound):
         node.job("keeper")
     assert not (node.state_dir / "logs" / "keeper").exists()
 
 
-def test_volumes_outlive_jobs_and_cannot_be_removed_in_use(node: Node) -> None:
+def test_volumes_outlive_jobs_and_cannot_be_removed_in_use(node: LabNode) -> None:
     mount = (VolumeMount(name="data", path="/data"),)
     node.start(node.spec("writer", "/bin/sh", "-c", "echo kept > /data/file; sleep 600", volumes=mount))
     wait_until("it runs", lambda: running(node, "writer"))
     with pytest.raises(Conflict):
-        node.caller().request("DELETE", "/volumes/data")
+        node.client().request("DELETE", "/volumes/data")
     node.stop("writer")
     node.start(node.spec("reader", "/bin/cat", "/data/file", volumes=mount))
     node.wait_ended("reader")
     assert node.log("reader") == ["kept"]
-    node.caller().request("DELETE", "/volumes/data")
+    node.client().request("DELETE", "/volumes/data")
     assert not (node.state_dir / "volumes" / "data").exists()
 
 
 # services
 
 
-def test_a_web_job_is_found_reached_and_taken_back(node: Node) -> None:
+def test_a_web_job_is_found_reached_and_taken_back(node: LabNode) -> None:
     node.start(node.web("web-1"))
     job = node.wait_up("web-1")
     assert job.ports[0] >= 55000
@@ -217,7 +217,7 @@ def test_a_web_job_is_found_reached_and_taken_back(node: Node) -> None:
     assert found(node, "web") == {}
 
 
-def test_a_port_that_stops_answering_is_taken_back_and_comes_back(node: Node) -> None:
+def test_a_port_that_stops_answering_is_taken_back_and_comes_back(node: LabNode) -> None:
     check = HealthCheck(interval_s=0.2, timeout_s=0.5)
     node.start(msgspec.structs.replace(node.web("flaky"), ports=(Port(service="flaky", check=check),)))
     job = node.wait_up("flaky")
@@ -232,7 +232,7 @@ def test_a_port_that_stops_answering_is_taken_back_and_comes_back(node: Node) ->
     assert any("is down" in line for line in node.log("flaky"))
 
 
-def test_jobs_find_services_by_name(node: Node) -> None:
+def test_jobs_find_services_by_name(node: LabNode) -> None:
     node.start(node.web("named", service="hello"))
     port = node.wait_up("named").ports[0]
     script = f"import urllib.request as u; print(u.urlopen('http://hello.discoverd:{port}/').read().decode().strip())"
@@ -241,7 +241,7 @@ def test_jobs_find_services_by_name(node: Node) -> None:
     assert node.log("asker") == ["named"]
 
 
-def test_stopping_waits_for_requests_under_way(node: Node) -> None:
+def test_stopping_waits_for_requests_under_way(node: LabNode) -> None:
     script = (
         "import http.server, os, time\n"
         "class H(http.server.BaseHTTPRequestHandler):\n"
@@ -282,13 +282,13 @@ async def talk(
     return printed, last
 
 
-async def test_stdin_goes_through_and_its_end_too(node: Node, client: HostClient) -> None:
+async def test_stdin_goes_through_and_its_end_too(node: LabNode, client: HostClient) -> None:
     await client.start(node.spec("sorter", "/usr/bin/sort", has_stdin=True))
     typed = attach.Data(attach.STDIN, b"b\na\n"), attach.Data(attach.STDIN, b"")
     assert await talk(client, "sorter", *typed) == (b"a\nb\n", attach.Exit(0))
 
 
-async def test_a_terminal_has_the_size_it_was_given_and_hears_of_resizes(node: Node, client: HostClient) -> None:
+async def test_a_terminal_has_the_size_it_was_given_and_hears_of_resizes(node: LabNode, client: HostClient) -> None:
     script = "trap 'stty size; exit 7' WINCH; stty size; while :; do sleep 0.1; done"
     await client.start(node.spec("term", "/bin/sh", "-c", script, has_tty=True, has_stdin=True, rows=30, columns=99))
     printed = b""
@@ -301,7 +301,7 @@ async def test_a_terminal_has_the_size_it_was_given_and_hears_of_resizes(node: N
     assert (printed, frame) == (b"30 99\r\n40 120\r\n", attach.Exit(7))
 
 
-async def test_control_c_reaches_the_program_behind_a_terminal(node: Node, client: HostClient) -> None:
+async def test_control_c_reaches_the_program_behind_a_terminal(node: LabNode, client: HostClient) -> None:
     script = "echo ready; exec sleep 600"
     await client.start(node.spec("shell", "/bin/sh", "-c", script, has_tty=True, has_stdin=True))
     printed = b""
@@ -314,7 +314,7 @@ async def test_control_c_reaches_the_program_behind_a_terminal(node: Node, clien
     assert (printed, frame) == (b"ready\r\n^C", attach.Exit(130))
 
 
-async def test_a_late_client_gets_the_log_first_and_every_byte_once(node: Node, client: HostClient) -> None:
+async def test_a_late_client_gets_the_log_first_and_every_byte_once(node: LabNode, client: HostClient) -> None:
     script = "i=0; while [ $i -lt 2000 ]; do echo line $i; i=$((i+1)); done; sleep 0.3; echo end"
     await client.start(node.spec("printer", "/bin/sh", "-c", script))
     printed, last = await talk(client, "printer", has_logs=True)
@@ -323,13 +323,13 @@ async def test_a_late_client_gets_the_log_first_and_every_byte_once(node: Node, 
     assert await talk(client, "printer", has_logs=True) == (printed, last)  # after its end, too
 
 
-async def test_a_job_whose_client_never_comes_begins_alone(node: Node, client: HostClient) -> None:
+async def test_a_job_whose_client_never_comes_begins_alone(node: LabNode, client: HostClient) -> None:
     await client.start(node.spec("lonely", "/bin/echo", "alone", has_tty=True, attach_timeout_s=0.3))
     assert (await client.wait("lonely", timeout_s=20 * SLOWNESS)).exit_status == 0
     assert node.log("lonely") == ["alone"]
 
 
-async def test_a_waiting_job_can_be_stopped(node: Node, client: HostClient) -> None:
+async def test_a_waiting_job_can_be_stopped(node: LabNode, client: HostClient) -> None:
     await client.start(node.spec("unborn", "/bin/echo", "never", has_stdin=True))
     wait_until("it waits", lambda: node.job("unborn").pid)
     job = await client.stop("unborn", is_waiting=True)
@@ -337,7 +337,7 @@ async def test_a_waiting_job_can_be_stopped(node: Node, client: HostClient) -> N
     assert node.log("unborn") == []
 
 
-async def test_a_client_hears_why_a_job_never_ran(node: Node, client: HostClient) -> None:
+async def test_a_client_hears_why_a_job_never_ran(node: LabNode, client: HostClient) -> None:
     await client.start(node.spec("never", "nosuchprogram", has_tty=True))
     _, last = await talk(client, "never")
     assert isinstance(last, attach.Error)
@@ -349,7 +349,7 @@ async def test_attaching_to_nothing_is_refused(client: HostClient) -> None:
         await talk(client, "nosuch")
 
 
-async def test_a_job_without_a_log_writes_none(node: Node, client: HostClient) -> None:
+async def test_a_job_without_a_log_writes_none(node: LabNode, client: HostClient) -> None:
     await client.start(node.spec("quiet", "/bin/cat", has_stdin=True, has_log=False))
     typed = attach.Data(attach.STDIN, b"secret\n"), attach.Data(attach.STDIN, b"")
     assert await talk(client, "quiet", *typed) == (b"secret\n", attach.Exit(0))
@@ -359,7 +359,7 @@ async def test_a_job_without_a_log_writes_none(node: Node, client: HostClient) -
 # events and merged logs
 
 
-async def test_the_event_stream_tells_the_whole_life(node: Node, client: HostClient) -> None:
+async def test_the_event_stream_tells_the_whole_life(node: LabNode, client: HostClient) -> None:
     kinds: list[str] = []
     async with asyncio.timeout(30 * SLOWNESS):
         async for event in client.events({"app": "life"}):
@@ -373,7 +373,7 @@ async def test_the_event_stream_tells_the_whole_life(node: Node, client: HostCli
     assert kinds == ["current", "created", "started", "up", "stopping", "ended"]
 
 
-async def test_logs_of_several_jobs_are_merged_and_new_jobs_join(node: Node, client: HostClient) -> None:
+async def test_logs_of_several_jobs_are_merged_and_new_jobs_join(node: LabNode, client: HostClient) -> None:
     labels = {"app": "choir"}
     await client.start(node.spec("choir-1", "/bin/sh", "-c", "echo first; sleep 600", labels=labels))
     await client.start(node.spec("soloist", "/bin/echo", "other"))
@@ -415,21 +415,21 @@ async def test_logs_of_several_jobs_are_merged_and_new_jobs_join(node: Node, cli
         ("GET", "/nosuch", None, "not_found"),
     ],
 )
-def test_refusals_say_what_kind_they_are(node: Node, method: str, path: str, body: object, code: str) -> None:
+def test_refusals_say_what_kind_they_are(node: LabNode, method: str, path: str, body: object, code: str) -> None:
     with pytest.raises(ServiceError) as refusal:
-        node.caller().request(method, path, body=body)
+        node.client().request(method, path, body=body)
     assert refusal.value.code == code
 
 
-def test_the_api_describes_itself(node: Node) -> None:
-    document = msgspec.json.decode(node.caller().request("GET", "/openapi.json"))
+def test_the_api_describes_itself(node: LabNode) -> None:
+    document = msgspec.json.decode(node.client().request("GET", "/openapi.json"))
     assert {"/jobs/{id}", "/jobs/{id}/attach", "/log", "/events", "/status"} <= document["paths"].keys()
 
 
 # what outlives what
 
 
-def test_jobs_outlive_a_killed_hostd_and_nothing_is_lost(node: Node) -> None:
+def test_jobs_outlive_a_killed_hostd_and_nothing_is_lost(node: LabNode) -> None:
     node.start(node.web("survivor", service="survivor"))
     job = node.wait_up("survivor")
     count = "i=0; while [ $i -lt 40 ]; do echo tick $i; i=$((i+1)); sleep 0.1; done; exit 5"
@@ -451,7 +451,7 @@ def test_jobs_outlive_a_killed_hostd_and_nothing_is_lost(node: Node) -> None:
     assert node.status().features["discovery"] == old_status.features["discovery"]
 
 
-def node_child(node: Node, job_id: str) -> int:
+def node_child(node: LabNode, job_id: str) -> int:
     """The pid of a job as the record on disk has it (hostd may be dead)."""
     database = sqlite3.connect(node.state_dir / "hostd.db")
     try:
@@ -464,7 +464,7 @@ def node_child(node: Node, job_id: str) -> int:
 
 
 @pytest.mark.parametrize("delay_s", [0.0, 0.03, 0.08, 0.2, 0.5])
-def test_hostd_can_be_killed_at_any_moment_of_a_start(node: Node, delay_s: float) -> None:
+def test_hostd_can_be_killed_at_any_moment_of_a_start(node: LabNode, delay_s: float) -> None:
     specs = [node.spec(f"chaos-{int(delay_s * 100)}-{n}", "/bin/sh", "-c", f"echo {n}; exit {n}") for n in range(8)]
     for spec in specs:
         node.start(spec)
@@ -479,7 +479,7 @@ def test_hostd_can_be_killed_at_any_moment_of_a_start(node: Node, delay_s: float
             assert job.error.code == "job_lost"
 
 
-def test_a_stopped_daemon_leaves_jobs_and_a_new_one_adopts_them(node: Node) -> None:
+def test_a_stopped_daemon_leaves_jobs_and_a_new_one_adopts_them(node: LabNode) -> None:
     node.start(node.spec("calm", "/bin/sleep", "600"))
     pid = wait_until("it runs", lambda: running(node, "calm")).pid
     daemon = node.pid
@@ -491,7 +491,7 @@ def test_a_stopped_daemon_leaves_jobs_and_a_new_one_adopts_them(node: Node) -> N
     assert node.stop("calm").status == "done"
 
 
-def test_a_job_that_waits_for_its_client_still_waits_after_a_restart(node: Node) -> None:
+def test_a_job_that_waits_for_its_client_still_waits_after_a_restart(node: LabNode) -> None:
     node.start(node.spec("patient", "/bin/cat", has_stdin=True))
     wait_until("it waits", lambda: node.job("patient").pid)
     node.kill_daemon()
@@ -501,7 +501,7 @@ def test_a_job_that_waits_for_its_client_still_waits_after_a_restart(node: Node)
     assert (done.returncode, done.stdout) == (0, "hello\n")
 
 
-def test_jobs_that_always_restart_do_so_with_a_growing_pause(node: Node) -> None:
+def test_jobs_that_always_restart_do_so_with_a_growing_pause(node: LabNode) -> None:
     node.start(node.spec("phoenix", "/bin/sh", "-c", "exit 1", restart="always"))
     chain = wait_until("it came back twice", lambda: [j for j in node.jobs() if j.spec.id.startswith("phoenix")][2:])
     assert all(job.spec.id.startswith("phoenix-") for job in chain)
@@ -511,7 +511,7 @@ def test_jobs_that_always_restart_do_so_with_a_growing_pause(node: Node) -> None
     wait_until("it is over", lambda: not [j for j in node.jobs(active="") if j.spec.id.startswith("phoenix")])
 
 
-def test_a_killed_discovery_comes_back_with_everything_in_it(node: Node) -> None:
+def test_a_killed_discovery_comes_back_with_everything_in_it(node: LabNode) -> None:
     node.start(node.web("steady", service="steady"))
     port = node.wait_up("steady").ports[0]
     old = node.status().features["discovery"]
@@ -520,7 +520,7 @@ def test_a_killed_discovery_comes_back_with_everything_in_it(node: Node) -> None
     wait_until("it knows the job", lambda: found(node, "steady") == {"steady": port})
 
 
-def test_jobs_outlive_a_killed_spawner(node: Node) -> None:
+def test_jobs_outlive_a_killed_spawner(node: LabNode) -> None:
     old = node.status().features["spawner"]
     discovery = node.status().features["discovery"]
     script = "for i in 1 2 3; do read line; echo got $line; echo err $i >&2; done; exit 9"
@@ -549,7 +549,7 @@ def test_jobs_outlive_a_killed_spawner(node: Node) -> None:
     node.stop("outliver")
 
 
-def test_jobs_outlive_hostd_and_the_spawner_at_once(node: Node) -> None:
+def test_jobs_outlive_hostd_and_the_spawner_at_once(node: LabNode) -> None:
     script = "i=0; while [ ! -e /tmp/stop ]; do i=$((i+1)); echo line $i; sleep 0.05; done; exit 3"
     node.start(node.spec("tally", "/bin/sh", "-c", script))
     web = node.start(node.web("both", service="both"))
@@ -578,7 +578,7 @@ def test_jobs_outlive_hostd_and_the_spawner_at_once(node: Node) -> None:
     node.stop("both")
 
 
-def test_a_job_that_ended_unseen_has_no_invented_status(node: Node) -> None:
+def test_a_job_that_ended_unseen_has_no_invented_status(node: LabNode) -> None:
     node.start(node.spec("unseen", "/bin/sleep", "600"))
     job = wait_until("it runs", lambda: running(node, "unseen"))
     spawner = int(node.status().features["spawner"].removeprefix("pid "))
@@ -668,7 +668,7 @@ def test_after_a_power_cut_jobs_come_back_in_the_order_of_their_first_start() ->
         assert {job.end_reason for job in node.jobs() if job.spec.id in names} <= {"lost", "signaled"}
 
 
-def test_a_job_that_does_not_serve_in_time_is_killed_and_tried_again(node: Node) -> None:
+def test_a_job_that_does_not_serve_in_time_is_killed_and_tried_again(node: LabNode) -> None:
     check = HealthCheck(start_timeout_s=0.3, kills_on_start_timeout=True)
     port = Port(service="late", check=check)
     node.start(node.spec("late", "/bin/sleep", "600", ports=(port,), restart="on-failure"))
@@ -680,7 +680,7 @@ def test_a_job_that_does_not_serve_in_time_is_killed_and_tried_again(node: Node)
         node.stop(job.spec.id)
 
 
-def test_a_job_that_serves_no_more_is_replaced_if_its_spec_asks_for_it(node: Node) -> None:
+def test_a_job_that_serves_no_more_is_replaced_if_its_spec_asks_for_it(node: LabNode) -> None:
     check = HealthCheck(kind="http", interval_s=0.2, timeout_s=0.5, down_timeout_s=1)
     serve = ("/bin/sh", "-c", "exec python3 -m http.server $PORT")
     node.start(node.spec("hung", *serve, image="system", ports=(Port(service="hung", check=check),), restart="always"))

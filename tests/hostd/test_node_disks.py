@@ -19,7 +19,7 @@ from hostd.types import MIB, Resources, SignalRequest, VolumeMount
 from tests.hostd.disk import fill
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
 from tests.support.waiting import wait_until
-from vagrant.lab.node import Node, sh, snapshot
+from vagrant.lab.node import LabNode, sh, snapshot
 from vagrant.lab.node import node as a_node
 
 pytestmark = pytest.mark.needs_root
@@ -28,7 +28,7 @@ SMALL = Resources(memory_bytes=128 * MIB, temp_disk_bytes=64 * MIB, shm_bytes=MI
 
 
 @pytest.fixture(scope="module")
-def module_node() -> Iterator[Node]:
+def module_node() -> Iterator[LabNode]:
     with a_node(7, has_discovery=False) as made:
         before = snapshot(made)
         made.up()
@@ -39,7 +39,7 @@ def module_node() -> Iterator[Node]:
 
 
 @pytest.fixture
-def node(module_node: Node) -> Iterator[Node]:
+def node(module_node: LabNode) -> Iterator[LabNode]:
     if "ext4" not in module_node.status().features["temp disks"]:
         pytest.skip(module_node.status().features["temp disks"])
     yield module_node
@@ -47,7 +47,7 @@ def node(module_node: Node) -> Iterator[Node]:
         module_node.stop(job.spec.id)
 
 
-def test_a_disk_filler_meets_enospc_and_the_log_says_why(node: Node) -> None:
+def test_a_disk_filler_meets_enospc_and_the_log_says_why(node: LabNode) -> None:
     script = "for to in '80M > /tmp/big' '1M > /root/x' '2M > /dev/shm/y'; do eval head /dev/zero -c $to; done; exit 3"
     node.start(node.spec("filler", "/bin/sh", "-c", script, resources=SMALL))
     job = node.wait_ended("filler")
@@ -59,7 +59,7 @@ def test_a_disk_filler_meets_enospc_and_the_log_says_why(node: Node) -> None:
     assert used < MIB
 
 
-def test_a_full_disk_is_told_while_the_job_runs_and_stops_nobody_else(node: Node) -> None:
+def test_a_full_disk_is_told_while_the_job_runs_and_stops_nobody_else(node: LabNode) -> None:
     node.start(node.spec("full", "/bin/sh", "-c", "cat /dev/zero > /big; sleep 600", resources=SMALL))
     wait_until("it is told", lambda: any("64 MiB is full" in line for line in node.log("full")))
     node.start(node.spec("other", "/bin/sh", "-c", "head -c 20M /dev/zero > /x && rm /x && echo fine", resources=SMALL))
@@ -68,7 +68,7 @@ def test_a_full_disk_is_told_while_the_job_runs_and_stops_nobody_else(node: Node
     node.stop("full")
 
 
-def test_a_job_keeps_its_disk_when_hostd_is_killed(node: Node) -> None:
+def test_a_job_keeps_its_disk_when_hostd_is_killed(node: LabNode) -> None:
     on_signal = "cat /file; head -c 80M /dev/zero > /big; exit 9"
     script = f"echo kept > /file; trap '{on_signal}' USR1; touch /ready; sleep 1000 & wait"
     job = node.start(node.spec("keeper", "/bin/sh", "-c", script, resources=SMALL))
@@ -78,7 +78,7 @@ def test_a_job_keeps_its_disk_when_hostd_is_killed(node: Node) -> None:
     node.kill_daemon()
     wait_until("the pool of the killed one is gone", lambda: len(loop_devices_in(node.state_dir)) == 1)
     node.up()
-    node.caller().request("POST", "/jobs/keeper/signal", body=SignalRequest(number=signal.SIGUSR1))
+    node.client().request("POST", "/jobs/keeper/signal", body=SignalRequest(number=signal.SIGUSR1))
     job = node.wait_ended("keeper")
     log = node.log("keeper")
     assert job.status == "crashed"
@@ -86,7 +86,7 @@ def test_a_job_keeps_its_disk_when_hostd_is_killed(node: Node) -> None:
     assert any("64 MiB is full" in line for line in log), log
 
 
-def test_the_disk_of_a_job_that_lives_on_goes_direct_also_after_a_restart_of_hostd(node: Node) -> None:
+def test_the_disk_of_a_job_that_lives_on_goes_direct_also_after_a_restart_of_hostd(node: LabNode) -> None:
     def direct() -> int:
         loops = [Path(f"/sys/block/{loop}/loop/dio") for loop in loop_devices_in(node.state_dir)]
         return sum(dio.read_text().strip() == "1" for dio in loops)
@@ -106,7 +106,7 @@ def test_the_disk_of_a_job_that_lives_on_goes_direct_also_after_a_restart_of_hos
     wait_until("its files are gone", lambda: not list((node.state_dir / "jobs").iterdir()))
 
 
-def test_ended_jobs_give_their_loop_devices_back(node: Node) -> None:
+def test_ended_jobs_give_their_loop_devices_back(node: LabNode) -> None:
     pool = wait_until("the pool is full", lambda: len(loop_devices_in(node.state_dir)) or None)
     for number in range(20):
         node.start(node.spec(f"short-{number}", "/bin/true"))
@@ -125,7 +125,7 @@ def test_on_a_full_disk_jobs_come_back_and_hostd_lives() -> None:
         with kept_full(made.state_dir):
             for size in (100_000, 10_000, 1_000, 10):
                 start_until_refused(made, size)
-            made.caller().request("POST", "/jobs/phoenix/signal", body=SignalRequest(number=signal.SIGKILL))
+            made.client().request("POST", "/jobs/phoenix/signal", body=SignalRequest(number=signal.SIGKILL))
             wait_until("it has a successor", lambda: [job for job in made.jobs() if job.spec.id.startswith("phoenix-")])
         wait_until("it runs", lambda: [job for job in made.jobs(active="") if job.status == "running"])
         assert made.pid == pid
@@ -154,7 +154,7 @@ def kept_full(folder: Path) -> Iterator[None]:
             ballast.unlink()
 
 
-def start_until_refused(node: Node, env_bytes: int) -> None:
+def start_until_refused(node: LabNode, env_bytes: int) -> None:
     """Start jobs until there is no room for the record of one more: the store has some of its own."""
     number = 0
     with contextlib.suppress(HostFull):
@@ -165,9 +165,9 @@ def start_until_refused(node: Node, env_bytes: int) -> None:
 
 
 @contextlib.contextmanager
-def on_small_disk_of(node: Node) -> Iterator[None]:
+def on_small_disk_of(node: LabNode) -> Iterator[None]:
     """Give a node that is not up a file system of its own for its state."""
-    content = node.folder / "content"
+    content = node.directory / "content"
     node.state_dir.rename(content)
     node.state_dir.mkdir(mode=0o700)
     sh("mount", "-t", "tmpfs", "-o", "size=1g,mode=700", "none", str(node.state_dir))
@@ -183,12 +183,12 @@ def on_small_disk_of(node: Node) -> Iterator[None]:
 @pytest.mark.parametrize(
     "wrong", [Resources(temp_disk_bytes=4096), Resources(temp_disk_bytes=2**60), Resources(shm_bytes=-1)]
 )
-def test_sizes_that_cannot_be_are_refused(node: Node, wrong: Resources) -> None:
+def test_sizes_that_cannot_be_are_refused(node: LabNode, wrong: Resources) -> None:
     with pytest.raises(Invalid, match="resources"):
         node.start(node.spec("bad", "/bin/true", resources=wrong))
 
 
-def test_an_exclusive_volume_serves_one_job_also_after_a_restart_of_hostd(node: Node) -> None:
+def test_an_exclusive_volume_serves_one_job_also_after_a_restart_of_hostd(node: LabNode) -> None:
     alone = (VolumeMount(name="db", path="/data", is_exclusive=True),)
     node.start(node.spec("first", "/bin/sleep", "600", volumes=alone))
     wait_until("it runs", lambda: node.job("first").status == "running")
@@ -206,7 +206,7 @@ def test_an_exclusive_volume_serves_one_job_also_after_a_restart_of_hostd(node: 
     assert node.wait_ended("fourth").status == "done"
 
 
-def test_a_snapshot_of_a_volume_in_use_is_of_one_moment(node: Node) -> None:
+def test_a_snapshot_of_a_volume_in_use_is_of_one_moment(node: LabNode) -> None:
     # two files that are only equal between two turns; whoever copies them while it runs sees them differ
     script = "i=0; while :; do i=$((i+1)); echo $i > /data/a; echo $i > /data/b; [ $i = 50 ] && touch /data/on; done"
     node.start(node.spec("writer", "/bin/sh", "-c", script, volumes=(VolumeMount(name="pair", path="/data"),)))
@@ -231,7 +231,7 @@ def test_a_snapshot_of_a_volume_in_use_is_of_one_moment(node: Node) -> None:
     assert node.hostd("volume", "rm", "pair").returncode == 0
 
 
-def test_a_full_volume_stops_nobody_else_and_is_shared_across_a_restart_of_hostd(node: Node) -> None:
+def test_a_full_volume_stops_nobody_else_and_is_shared_across_a_restart_of_hostd(node: LabNode) -> None:
     def volume(name: str) -> VolumeMount:
         return VolumeMount(name=name, path="/data", size_bytes=64 * MIB)
 
@@ -259,7 +259,7 @@ def test_a_full_volume_stops_nobody_else_and_is_shared_across_a_restart_of_hostd
     assert node.hostd("volume", "remove-snapshot", "greedy", "now").returncode == 0
 
 
-def test_up_starts_hostd_once_a_killed_one_has_let_go_of_its_lock(node: Node) -> None:
+def test_up_starts_hostd_once_a_killed_one_has_let_go_of_its_lock(node: LabNode) -> None:
     node.kill_daemon()
     lock = str(node.state_dir / "hostd.lock")
     with subprocess.Popen(["flock", lock, "sh", "-c", "echo held; sleep 3"], stdout=subprocess.PIPE) as dying:

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab.observers import Witness
+from tests.lab.observers import SingletonMonitor
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.sandbox import machine as left_of
+from vagrant.lab.sandbox import host_state as left_of
 from vagrant.lab.sandbox import sh
 
 APP = """
@@ -72,11 +72,11 @@ def node(lab: Lab) -> Machine:
 
 
 @pytest.fixture(scope="module")
-def witness(lab: Lab, node: Machine) -> Iterator[Witness]:
+def witness(lab: Lab, node: Machine) -> Iterator[SingletonMonitor]:
     """Two more nodes, and an app with a page on each and a clock, which tells the witness that it runs."""
     for _ in range(2):
         lab.add_node()
-    made = Witness(f"198.18.{lab.number}.1")
+    made = SingletonMonitor(f"198.18.{lab.number}.1")
     with made.listening():
         node.run("bash", "-c", PAGE, "bash", str(Path(__file__).with_name("page")), made.address)
         yield made

@@ -1,4 +1,4 @@
-"""Who watches a lab's apps from outside while machines and cables fail: visitors, and the witness of a singleton."""
+"""Observe a lab's apps from outside during faults: HTTP load, and a monitor for singleton jobs."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from itertools import pairwise
 from typing import NamedTuple
 
 PAUSE_S = 0.02
 
 
-class Visit(NamedTuple):
-    """One request: when it began, how long it took, and what went wrong."""
+class RequestResult(NamedTuple):
+    """One request: its start time, its duration, and its error if it failed."""
 
     at_s: float
     took_s: float
@@ -23,39 +23,41 @@ class Visit(NamedTuple):
 
 
 @contextmanager
-def visitors(app: str, addresses: Sequence[str], path: str = "/", *, is_kept: bool = False) -> Iterator[list[Visit]]:
-    """Ask for an app all the time, one request after the other at each address; yield what becomes of them.
+def http_load(
+    app: str, addresses: Sequence[str], path: str = "/", *, keep_alive: bool = False
+) -> Iterator[list[RequestResult]]:
+    """Send sequential requests for an app to each address, and yield the growing list of results.
 
-    `is_kept`: by the same connection each time, as browsers do.
+    With `keep_alive`, each client reuses its connection, as browsers do.
     """
-    visits: list[Visit] = []
-    is_over = threading.Event()
+    results: list[RequestResult] = []
+    stop = threading.Event()
 
-    def visit(address: str) -> None:
-        connection = http.client.HTTPConnection(address, timeout=15)
-        while not is_over.wait(PAUSE_S):
-            began, failure = time.monotonic(), ""
-            try:
-                connection.request("GET", path, headers={"Host": f"{app}.flynn.test"})
-                answer = connection.getresponse()
-                answer.read()
-                failure = "" if answer.status == 200 else str(answer.status)
-            except (OSError, http.client.HTTPException) as error:
-                failure = repr(error)
-            visits.append(Visit(began, time.monotonic() - began, failure))
-            if failure or not is_kept:
-                connection.close()
+    def send_requests(address: str) -> None:
+        with closing(http.client.HTTPConnection(address, timeout=15)) as connection:
+            while not stop.wait(PAUSE_S):
+                started_s, failure = time.monotonic(), ""
+                try:
+                    connection.request("GET", path, headers={"Host": f"{app}.flynn.test"})
+                    with connection.getresponse() as response:
+                        response.read()
+                    failure = "" if response.status == 200 else str(response.status)
+                except (OSError, http.client.HTTPException) as error:
+                    failure = repr(error)
+                results.append(RequestResult(started_s, time.monotonic() - started_s, failure))
+                if failure or not keep_alive:
+                    connection.close()
 
-    with _threads([lambda address=address: visit(address) for address in addresses], is_over):  # type: ignore[misc]
-        yield visits
+    with _threads([lambda address=address: send_requests(address) for address in addresses], stop):  # type: ignore[misc]
+        yield results
 
 
-class Witness:
-    """Hears every tick of a singleton, by a cable that is never cut: the shared log of where and when it ran."""
+class SingletonMonitor:
+    """Records where and when a singleton ran, from UDP ticks sent over a link that is never cut."""
 
     def __init__(self, address: str) -> None:
-        self.lives: dict[bytes, tuple[str, float, float]] = {}
-        """The node, the first and the last tick of each process that ever ran."""
+        self.lifetimes: dict[bytes, tuple[str, float, float]] = {}
+        """The node and the times of the first and last tick, for each process."""
         self._ignored_until_s: dict[str, float] = {}
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._socket.bind((address, 0))
@@ -64,17 +66,17 @@ class Witness:
 
     @contextmanager
     def listening(self) -> Iterator[None]:
-        is_over = threading.Event()
+        stop = threading.Event()
 
         def listen() -> None:
-            while not is_over.is_set():
+            while not stop.is_set():
                 with suppress(TimeoutError):
-                    life, (node, _) = self._socket.recvfrom(16)
+                    process, (node, _) = self._socket.recvfrom(16)
                     now = time.monotonic()
                     if now >= self._ignored_until_s.get(node, 0):
-                        self.lives[life] = (node, self.lives.get(life, ("", now))[1], now)
+                        self.lifetimes[process] = (node, self.lifetimes.get(process, ("", now))[1], now)
 
-        with self._socket, _threads([listen], is_over):
+        with self._socket, _threads([listen], stop):
             yield
 
     def ignore(self, address: str, duration_s: float) -> None:
@@ -82,23 +84,23 @@ class Witness:
         self._ignored_until_s[address] = time.monotonic() + duration_s
 
     def is_silent(self) -> bool:
-        """Tell whether no tick has come for a second."""
-        return time.monotonic() - max(last for _, _, last in self.lives.values()) > 1
+        """Return whether no tick has arrived for a second."""
+        return time.monotonic() - max(last for _, _, last in self.lifetimes.values()) > 1
 
     def overlaps(self) -> list[str]:
-        """Say when two were there at a time."""
-        lives = sorted(self.lives.values(), key=lambda life: life[1])
+        """Describe each period in which two processes ran at once."""
+        lives = sorted(self.lifetimes.values(), key=lambda process: process[1])
         return [f"on {a[0]} and {b[0]} for {a[2] - b[1]:.2f} s" for a, b in pairwise(lives) if b[1] <= a[2]]
 
 
 @contextmanager
-def _threads(acts: Sequence[Callable[[], None]], is_over: threading.Event) -> Iterator[None]:
-    threads = [threading.Thread(target=act) for act in acts]
+def _threads(targets: Sequence[Callable[[], None]], stop: threading.Event) -> Iterator[None]:
+    threads = [threading.Thread(target=act) for act in targets]
     for thread in threads:
         thread.start()
     try:
         yield
     finally:
-        is_over.set()
+        stop.set()
         for thread in threads:
             thread.join()

@@ -40,7 +40,7 @@ from hostd.types import Job
 from tests.discovery.crash.history import Operation, Seen
 from tests.discovery.crash.linearizable import check
 from tests.discovery.etcd.cluster import EtcdCluster, etcd_cluster
-from tests.lab.observers import Witness
+from tests.lab.observers import SingletonMonitor
 from tests.lab.test_etcd import set_store
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
@@ -107,7 +107,7 @@ class Life:
         self.asked, self.running = "", ""
         """What the operator has to type next, and what runs now."""
         self.numbers = itertools.count(1)
-        self.key = lab.folder / "key"
+        self.key = lab.directory / "key"
         sh("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(self.key))
         self.newcomer: Machine | None = None
         self.line = ""
@@ -122,7 +122,7 @@ class Life:
         self.diary: list[str] = []
         self.scale, self.version, self.pushed = Wish("3"), Wish("0"), Wish("0")
         self.notes: list[Operation] = []
-        self.witness = Witness(f"198.18.{lab.number}.1")
+        self.witness = SingletonMonitor(f"198.18.{lab.number}.1")
         self.etcd = etcd
 
     def nodes(self) -> list[Machine]:
@@ -243,7 +243,7 @@ class Life:
 
     def lose(self, machine: Machine, homes_of_diary: list[str]) -> None:
         """Have a machine that is off never return."""
-        shutil.rmtree(machine.folder)
+        shutil.rmtree(machine.directory)
         self.gone = machine.name
         if machine.name in homes_of_diary:
             self.has_diary = False
@@ -302,7 +302,7 @@ def typed(machine: Machine, *words: str) -> tuple[bool, str]:
 
 
 def jobs_on(machine: Machine) -> list[Job]:
-    return machine.ask("api/hostd.sock", "/jobs", list[Job])
+    return machine.request("api/hostd.sock", "/jobs", list[Job])
 
 
 def serves_an_app(machine: Machine) -> bool:
@@ -368,11 +368,11 @@ def choose(life: Life, dice: random.Random, whom: str) -> list[Machine]:
             life.etcd.start(leading)
             return [dice.choice(nodes)]
         case "the store's leader":
-            leader = nodes[0].ask("discovery/discovery.sock", "/status", StoreStatus).leader_id
+            leader = nodes[0].request("discovery/discovery.sock", "/status", StoreStatus).leader_id
             return [node for node in nodes if node.name == leader]
         case "the controller":
             request = {"key": base64.b64encode(b"/controller/leader").decode()}
-            found = nodes[0].ask("discovery/discovery.sock", "/v3/kv/range", dict, request)
+            found = nodes[0].request("discovery/discovery.sock", "/v3/kv/range", dict, request)
             acting = base64.b64decode(found["kvs"][0]["value"]).decode()
             return [node for node in nodes if acting in {job.spec.id for job in jobs_on(node)}]
     return machines
@@ -607,7 +607,7 @@ def run(
     print(
         f"requests answered: {len(life.answers)}, not: {life.failures}; lines in the diary: {len(life.diary)}; ", end=""
     )
-    print(f"variables set and read: {len(life.notes)}; lives of the clock: {len(life.witness.lives)}")
+    print(f"variables set and read: {len(life.notes)}; lives of the clock: {len(life.witness.lifetimes)}")
     return wrong
 
 
@@ -619,7 +619,7 @@ def main() -> int:
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=[*FAULTS], help="default: all")
     arguments = parser.parse_args()
     lab = Lab()
-    if lab.folder.exists():
+    if lab.directory.exists():
         parser.error("there is a lab: python -m vagrant.lab down")
     lab.open()
     is_on_etcd = arguments.store == "etcd"
@@ -627,7 +627,7 @@ def main() -> int:
     faults = [each for each in arguments.faults if not (is_on_etcd and each == "store")]
     if arguments.nodes < 3:  # the other faults need a majority of healthy nodes
         faults = ["power"]
-    with etcd_cluster(lab.folder, f"198.18.{lab.number}.1") if is_on_etcd else nullcontext() as etcd:
+    with etcd_cluster(lab.directory, f"198.18.{lab.number}.1") if is_on_etcd else nullcontext() as etcd:
         wrong = run(
             lab, [None] * arguments.rounds, seed=arguments.seed, nodes=arguments.nodes, etcd=etcd, faults=faults
         )

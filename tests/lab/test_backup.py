@@ -68,7 +68,7 @@ def kept(lab: Lab, node: Machine, tmp_path_factory: pytest.TempPathFactory) -> P
         node_copy(Path(f"/proc/{node.pid}/root/root/{name}"), folder / name)
     cut_power([node, other])
     for machine in (node, other):
-        shutil.rmtree(machine.folder)
+        shutil.rmtree(machine.directory)
     return folder
 
 

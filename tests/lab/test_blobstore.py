@@ -11,7 +11,7 @@ from tests.support.s3 import S3Server, s3_server
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.sandbox import Done
+from vagrant.lab.sandbox import ProcessResult
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1500)]
 WITH_KEYS = """
@@ -28,11 +28,11 @@ def s3(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]
         yield server
 
 
-def use(machine: Machine, s3: S3Server, secret: str) -> Done:
+def use(machine: Machine, s3: S3Server, secret: str) -> ProcessResult:
     return machine.try_run("sh", "-c", WITH_KEYS, "-", s3.access().url, stdin=f"{s3.key} {secret}\n")
 
 
-def push(machine: Machine) -> Done:
+def push(machine: Machine) -> ProcessResult:
     return machine.try_run("sh", "-c", PUSH)
 
 

@@ -54,7 +54,7 @@ def encodings(secret: str) -> list[bytes]:
 
 
 def platform_jobs(machine: Machine) -> list[Job]:
-    jobs = machine.ask("api/hostd.sock", "/jobs", list[Job])
+    jobs = machine.request("api/hostd.sock", "/jobs", list[Job])
     return [job for job in jobs if job.spec.labels.get("app_name") in PLATFORM]
 
 

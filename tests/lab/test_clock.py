@@ -30,7 +30,7 @@ def test_node_100_days_behind_stays_in_the_cluster(lab: Lab) -> None:
     second.power_on()
     wait_until("the nodes reach each other", lambda: reaches(first, second) and reaches(second, first), 60)
     status = ("discovery/discovery.sock", "/status", StoreStatus)
-    wait_until("the store has a leader", lambda: second.ask(*status).leader_id == first.name, 60)
+    wait_until("the store has a leader", lambda: second.request(*status).leader_id == first.name, 60)
     second.run("hostd", "tag", second.name, "clock=wrong")
     second.set_clock_offset(0)
     assert reaches(first, second)

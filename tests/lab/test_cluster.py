@@ -14,7 +14,7 @@ from tests.lab.conftest import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.sandbox import Done
+from vagrant.lab.sandbox import ProcessResult
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1200)]
 KNOCK = """
@@ -53,7 +53,7 @@ def join(machine: Machine, line: str) -> int:
 
 
 def seen_by(machine: Machine) -> list[NodeStatus]:
-    return machine.ask("api/hostd.sock", "/nodes", list[NodeStatus])
+    return machine.request("api/hostd.sock", "/nodes", list[NodeStatus])
 
 
 def hosts_of_app(node: Machine, app: str = "hello") -> list[str]:
@@ -71,7 +71,7 @@ def test_an_app_runs_on_all_nodes(nodes: Sequence[Machine]) -> None:
 def test_a_push_outlives_the_node_that_took_it(nodes: Sequence[Machine]) -> None:
     user, lost = nodes[0], nodes[1]
 
-    def git(command: str) -> Done:
+    def git(command: str) -> ProcessResult:
         ssh = "GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new' EMAIL=me@lab.test"
         return user.try_run("bash", "-c", f"export {ssh}; {command}", cwd="/root/hello")
 

@@ -17,7 +17,7 @@ STATE = "/var/lib/hostd"
 
 
 def is_healthy(machine: Machine) -> bool:
-    nodes = machine.ask("api/hostd.sock", "/nodes", list[NodeStatus])
+    nodes = machine.request("api/hostd.sock", "/nodes", list[NodeStatus])
     return [node.is_up for node in nodes] == [True, True] and is_serving(machine)
 
 

@@ -24,7 +24,7 @@ def findings(machine: Machine) -> list[dict[str, Any]]:
 
 
 def condition_kinds(machine: Machine) -> list[str]:
-    return [each.kind for each in machine.ask("api/hostd.sock", "/conditions", list[Condition])]
+    return [each.kind for each in machine.request("api/hostd.sock", "/conditions", list[Condition])]
 
 
 def expect(machine: Machine, node: str, *kinds: str) -> None:
@@ -117,7 +117,7 @@ def test_logs_of_a_node_that_is_down_are_named_and_removed_with_their_app(cluste
     a, c = cluster["a"], cluster["c"]
 
     def jobs_on(machine: Machine) -> list[str]:
-        jobs = machine.ask("api/hostd.sock", "/jobs", list[Job])
+        jobs = machine.request("api/hostd.sock", "/jobs", list[Job])
         return [job.spec.id for job in jobs if job.spec.labels.get("app_name") == "hello"]
 
     a.run("flynn", "-a", "hello", "scale", "web=6")

@@ -68,7 +68,7 @@ def test_a_snapshot_moves_a_cluster_there_and_back(node: Machine, etcd: EtcdClus
     restart(node)
     wait_until("the controller follows", lambda: node.try_run("flynn", "-a", "hello", "scale", "web=3").status == 0, 60)
     wait_until("there are three", lambda: processes(node) == 3, 60)
-    assert node.ask("discovery/discovery.sock", "/status", StoreStatus).role == "agent"
+    assert node.request("discovery/discovery.sock", "/status", StoreStatus).role == "agent"
 
     node.run("hostd", "discovery", "snapshot", "save", "back")
     node.run("rm", "/etc/hostd/hostd.toml")
@@ -106,5 +106,5 @@ def test_the_walk_on_a_real_etcd(lab: Lab, etcd: EtcdCluster) -> None:
     wait_until("it is back", lambda: "Hello" in answer(one) and "Hello" in answer(two), 120)
     wait_until("all is well", lambda: one.run("hostd", "doctor") == "No problems found.\n", 120)
     one.run("hostd", "remove", two.name)
-    assert [node.id for node in one.ask("api/hostd.sock", "/nodes", list[NodeStatus])] == [one.name]
+    assert [node.id for node in one.request("api/hostd.sock", "/nodes", list[NodeStatus])] == [one.name]
     cut_power([one, two])

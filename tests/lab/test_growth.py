@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.lab.observers import visitors
+from tests.lab.observers import http_load
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1200)
 
 
 def test_from_one_node_to_five_and_back(lab: Lab, node: Machine) -> None:
-    with visitors("hello", [node.address]) as visits:
+    with http_load("hello", [node.address]) as visits:
         grow_and_shrink(lab, node)
     print(f"{len(visits)} requests")
     assert visits

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 
 def test_after_a_power_cut_a_node_and_its_apps_come_back_by_themselves(node: Machine) -> None:
     wait_until("the app serves", lambda: is_serving(node))
-    before = node.ask("api/hostd.sock", "/status", HostStatus)
+    before = node.request("api/hostd.sock", "/status", HostStatus)
     node.run("sh", "-c", "echo 1 >kept; sync kept; echo 2 >lost")
     cut_power([node])
     assert not node.pid
@@ -28,7 +28,7 @@ def test_after_a_power_cut_a_node_and_its_apps_come_back_by_themselves(node: Mac
     wait_until("the app serves again", lambda: is_serving(node), 60)
 
     def is_whole() -> bool:
-        return node.ask("api/hostd.sock", "/status", HostStatus).jobs_running == before.jobs_running
+        return node.request("api/hostd.sock", "/status", HostStatus).jobs_running == before.jobs_running
 
     wait_until("all jobs are back", is_whole, 60)
 
@@ -56,9 +56,9 @@ def test_faults_take_effect_and_can_be_undone(node: Machine) -> None:
     wait_until("the app serves", lambda: is_serving(node), 60)
     node.freeze()
     with pytest.raises(ServiceError):
-        node.ask("api/hostd.sock", "/status", HostStatus)
+        node.request("api/hostd.sock", "/status", HostStatus)
     node.thaw()
-    node.ask("api/hostd.sock", "/status", HostStatus)
+    node.request("api/hostd.sock", "/status", HostStatus)
 
     node.fill_disk()
     assert node.try_run("dd", "if=/dev/zero", "of=probe", "bs=1M", "count=8", "conv=fsync").status != 0
@@ -66,7 +66,7 @@ def test_faults_take_effect_and_can_be_undone(node: Machine) -> None:
     node.run("dd", "if=/dev/zero", "of=probe", "bs=1M", "count=8", "conv=fsync")
 
     def controller_offset_s() -> float:
-        jobs = node.ask("api/hostd.sock", "/jobs", list[Job])
+        jobs = node.request("api/hostd.sock", "/jobs", list[Job])
         id = next((job.spec.id for job in jobs if job.is_up and job.spec.id.startswith("controller")), "none")
         return float(node.run("hostd", "exec", id, "--", "date", "+%s")) - clock.now_s()
 

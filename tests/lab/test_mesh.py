@@ -28,7 +28,7 @@ BIG = "head -c 3000000 /dev/zero >/tmp/big; cd /tmp; exec python3 -m http.server
 @pytest.fixture(scope="module")
 def nodes(lab: Lab, node: Machine) -> Sequence[Machine]:
     """Two more machines, the second behind NAT. Between all of them only the door and WireGuard are open."""
-    lab.separate("tcp 1114", "udp 51820", "udp 40000")
+    lab.allow_only("tcp 1114", "udp 51820", "udp 40000")
     for _ in range(2):
         joining = lab.add()
         if joining.name == "c":
@@ -39,7 +39,7 @@ def nodes(lab: Lab, node: Machine) -> Sequence[Machine]:
 
 
 def seen_by(machine: Machine) -> dict[str, NodeStatus]:
-    return {node.id: node for node in machine.ask("api/hostd.sock", "/nodes", list[NodeStatus])}
+    return {node.id: node for node in machine.request("api/hostd.sock", "/nodes", list[NodeStatus])}
 
 
 def hosts_of_app(node: Machine) -> set[str]:

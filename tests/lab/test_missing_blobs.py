@@ -19,7 +19,7 @@ LOSE_BLOBS = (
 
 def published(node: Machine) -> str:
     body = {"key": base64.b64encode(PROBLEMS_KEY.encode()).decode()}
-    found = node.ask("discovery/discovery.sock", "/v3/kv/range", dict[str, Any], body)
+    found = node.request("discovery/discovery.sock", "/v3/kv/range", dict[str, Any], body)
     return "".join(base64.b64decode(item["value"]).decode() for item in found.get("kvs", ()))
 
 

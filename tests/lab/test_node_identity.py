@@ -42,11 +42,11 @@ def daemon_logs(lab: Lab, three: None) -> Iterator[None]:
 
 
 def status(machine: Machine) -> HostStatus:
-    return machine.ask("api/hostd.sock", "/status", HostStatus)
+    return machine.request("api/hostd.sock", "/status", HostStatus)
 
 
 def is_whole(machine: Machine, names: str) -> bool:
-    nodes = machine.ask("api/hostd.sock", "/nodes", list[NodeStatus])
+    nodes = machine.request("api/hostd.sock", "/nodes", list[NodeStatus])
     votes = len(names) < 3 or all(node.raft_role in ("leader", "voter") for node in nodes)
     return "".join(node.id for node in nodes) == names and all(node.is_up for node in nodes) and votes
 
@@ -79,7 +79,7 @@ def test_node_rejoins_after_an_address_change(lab: Lab) -> None:
         wait_until(f"{machine.name} sees all nodes", partial(is_whole, machine, "abc"), 90)
         wait_until(f"{machine.name} serves", partial(is_serving, machine), 90)
     print(f"whole after {time.monotonic() - began_s:.1f} s")
-    seen = lab["c"].ask("api/hostd.sock", "/nodes", list[NodeStatus])[0]
+    seen = lab["c"].request("api/hostd.sock", "/nodes", list[NodeStatus])[0]
     assert (seen.address, seen.uuid) == (a.address, before.uuid)
     assert (status(a).cluster_id, status(a).generation) == (before.cluster_id, before.generation) != ("", "")
     assert a.address in lab["c"].run("curl", "-sf", "--unix-socket", "/run/hostd/api/nodes/a.sock", "http://a/status")
@@ -93,7 +93,7 @@ def test_removed_node_stands_down_and_joins_again_with_its_volumes(lab: Lab) -> 
     assert "hostd rotate" in b.run("hostd", "remove", "c")
     began_s = time.monotonic()
     for service in ("hostd", "controller", "router"):
-        instances = b.ask("discovery/discovery.sock", f"/services/{service}/instances", list[Instance])
+        instances = b.request("discovery/discovery.sock", f"/services/{service}/instances", list[Instance])
         assert c.address not in [instance.host for instance in instances]
     wait_until("c stands down", partial(has_stood_down, c, "was removed"), 30)
     print(f"stood down after {time.monotonic() - began_s:.1f} s")

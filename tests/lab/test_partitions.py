@@ -12,7 +12,7 @@ import pytest
 
 from discovery.types import StoreStatus
 from tests.lab.conftest import is_whole
-from tests.lab.observers import Witness, visitors
+from tests.lab.observers import SingletonMonitor, http_load
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 
@@ -31,20 +31,20 @@ LEASES_END_S = 12.0
 
 
 @pytest.mark.parametrize("partition", PARTITIONS if os.environ.get("PARTITIONS") == "all" else SOME)
-def test_no_minority_acts_and_all_heals_by_itself(lab: Lab, witness: Witness, partition: str) -> None:
+def test_no_minority_acts_and_all_heals_by_itself(lab: Lab, witness: SingletonMonitor, partition: str) -> None:
     cut, machines = PARTITIONS[partition], lab.machines()
     linked = [{a, b} for a, b in combinations(NODES, 2) if not {(a, b), (b, a)} & {*cut}]
     in_majority = set.intersection(*linked) if linked else set()  # whoever leads
     alone = {*NODES}.difference(*linked)
     apps = {machine.name: f"of-{machine.name}-{time.monotonic_ns()}" for machine in machines}
 
-    with visitors("page", [machine.address for machine in machines]) as visits:
+    with http_load("page", [machine.address for machine in machines]) as visits:
         wait_until("visitors are served", lambda: len(visits) > 20)
         for sender, receiver in cut:
             lab.cut(sender, receiver, is_one_way=True)
         cut_at = time.monotonic()
         time.sleep(LEASES_END_S)
-        lost = {m.name for m in machines if not m.ask("discovery/discovery.sock", "/status", StoreStatus).leader_id}
+        lost = {m.name for m in machines if not m.request("discovery/discovery.sock", "/status", StoreStatus).leader_id}
         for name in in_majority:
             wait_until("all run on the majority's side", lambda name=name: is_whole(lab[name], without=lost), 60)  # type: ignore[misc]
         with ThreadPoolExecutor() as pool:

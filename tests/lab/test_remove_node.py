@@ -25,7 +25,7 @@ APPS = ("one", "two")
 
 
 def blob_stores(node: Machine) -> list[Instance]:
-    return node.ask("discovery/discovery.sock", "/services/blobstore/instances", list[Instance])
+    return node.request("discovery/discovery.sock", "/services/blobstore/instances", list[Instance])
 
 
 def serves(node: Machine, app: str, text: str) -> bool:

@@ -155,7 +155,7 @@ def test_app_is_restored_in_another_cluster(lab: Lab, node: Machine, saved: obje
     shutil.copy(f"/proc/{node.pid}/root{FILE}", tmp_path / "backup")
     cut_power([node])
     for machine in lab.machines():
-        shutil.rmtree(machine.folder)
+        shutil.rmtree(machine.directory)
     fresh = lab.add_node()
     shutil.copy(tmp_path / "backup", f"/proc/{fresh.pid}/root{FILE}")
     fresh.run(*RESTORE)

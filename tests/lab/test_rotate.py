@@ -10,7 +10,7 @@ import pytest
 from hostd.node.ca import Authority
 from hostd.types import HostStatus, Job
 from tests.lab.conftest import is_serving
-from tests.lab.observers import visitors
+from tests.lab.observers import http_load
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
@@ -58,7 +58,9 @@ def nodes(lab: Lab, node: Machine) -> list[Machine]:
 
 
 def platform_jobs(machine: Machine) -> dict[str, Job]:
-    jobs = {job.spec.id.split("-")[0]: job for job in machine.ask("api/hostd.sock", "/jobs", list[Job]) if job.is_up}
+    jobs = {
+        job.spec.id.split("-")[0]: job for job in machine.request("api/hostd.sock", "/jobs", list[Job]) if job.is_up
+    }
     return {name: job for name, job in jobs.items() if name in ("controller", "blobstore", "gitreceive", "router")}
 
 
@@ -75,7 +77,9 @@ def keys_of(machine: Machine) -> list[tuple[str, str, str]]:
 def key_statuses(machine: Machine, keys: list[tuple[str, str, str]]) -> list[str]:
     statuses = []
     for service, path, key in keys:
-        instances = machine.ask("discovery/discovery.sock", f"/services/{service}/instances", list[dict[str, object]])
+        instances = machine.request(
+            "discovery/discovery.sock", f"/services/{service}/instances", list[dict[str, object]]
+        )
         url = next(f"https://{i['host']}:{i['port']}{path}" for i in instances if i["host"] == machine.address)
         statuses.append(machine.run("curl", "-sko", "/dev/null", "-w", "%{http_code}", "-u", f":{key}", url))
     return statuses
@@ -84,7 +88,7 @@ def key_statuses(machine: Machine, keys: list[tuple[str, str, str]]) -> list[str
 def ports_accepting(machine: Machine, certificate: str) -> list[int]:
     """Return which of hostd's API, the store's API and the Raft port answer the holder of a certificate."""
     (machine.root / "root/probe.pem").write_text(certificate)
-    gateway = machine.ask("api/hostd.sock", "/status", HostStatus).gateway
+    gateway = machine.request("api/hostd.sock", "/status", HostStatus).gateway
     listeners = ((machine.address, 1113), (gateway, 1111), (machine.address, 4001))
     return [port for host, port in listeners if machine.run("python3", "-c", HANDSHAKE, host, str(port)) == "True\n"]
 
@@ -101,7 +105,7 @@ def test_rotation_under_load_refuses_everything_old(nodes: list[Machine]) -> Non
     assert ports_accepting(a, member) == [1113, 1111, 4001]
 
     addresses, began_s = [machine.address for machine in nodes], time.monotonic()
-    with visitors("hello", addresses) as fresh, visitors("hello", addresses, is_kept=True) as kept:
+    with http_load("hello", addresses) as fresh, http_load("hello", addresses, keep_alive=True) as kept:
         printed = b.run("hostd", "rotate")
     print(printed, f"{len(fresh + kept)} requests in {time.monotonic() - began_s:.0f} s")
     assert len(fresh) > 100
@@ -145,7 +149,7 @@ def test_encrypted_backup_is_restored_with_new_keys(nodes: list[Machine]) -> Non
 def test_killed_rotations_are_completed_from_another_node(nodes: list[Machine]) -> None:
     a, b, c = nodes
     keys = keys_of(a)
-    with visitors("hello", [machine.address for machine in nodes]) as visits:
+    with http_load("hello", [machine.address for machine in nodes]) as visits:
         a.run("bash", "-c", KILLED, "-", "[2/7]")
         assert "being replaced" in b.try_run("hostd", "token").text
         b.run("bash", "-c", KILLED, "-", "[5/7]")

@@ -35,7 +35,7 @@ def three(lab: Lab, node: Machine) -> None:
 
 
 def jobs_on(machine: Machine, app: str) -> list[Job]:
-    jobs = machine.ask("api/hostd.sock", "/jobs?active", list[Job])
+    jobs = machine.request("api/hostd.sock", "/jobs?active", list[Job])
     return [job for job in jobs if job.spec.labels.get("app_name") == app]
 
 
@@ -46,7 +46,7 @@ def blobs_on(machine: Machine) -> set[str]:
 
 def leader(machines: list[Machine]) -> Machine | None:
     request = {"key": base64.b64encode(CONTROLLER_LEADER.encode()).decode()}
-    found = machines[0].ask("discovery/discovery.sock", "/v3/kv/range", dict, request).get("kvs")
+    found = machines[0].request("discovery/discovery.sock", "/v3/kv/range", dict, request).get("kvs")
     holder = base64.b64decode(found[0]["value"]).decode() if found else ""
     return next((each for each in machines if holder in {job.spec.id for job in jobs_on(each, "controller")}), None)
 

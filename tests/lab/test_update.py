@@ -17,11 +17,11 @@ from discovery.wire.errors import ServiceError
 from hostd.node.updates import UpdateStatus
 from hostd.types import NodeStatus
 from tests.lab.conftest import is_serving
-from tests.lab.observers import visitors
+from tests.lab.observers import http_load
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.sandbox import ROOT, Done
+from vagrant.lab.sandbox import ROOT, ProcessResult
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
 
@@ -56,7 +56,7 @@ def print_logs(cluster: Sequence[Machine]) -> Iterator[None]:
 def ask(machine: Machine, socket: str, path: str, into: type[T]) -> T:
     """Ask a daemon. A failure is an `AssertionError`, which `wait_until` retries."""
     try:
-        return machine.ask(socket, path, into)
+        return machine.request(socket, path, into)
     except ServiceError as error:
         raise AssertionError(f"{machine.name}: {error.message}") from error
 
@@ -74,7 +74,7 @@ def make_checkout(machine: Machine, path: str, statement: str) -> None:
     file.write_text(file.read_text().replace(anchor, f"{anchor}    {statement}\n"))
 
 
-def run(machine: Machine, *command: str) -> Done:
+def run(machine: Machine, *command: str) -> ProcessResult:
     began_s = time.monotonic()
     done = machine.try_run(*command, cwd=CHECKOUT, timeout_s=300)
     print(f"$ {' '.join(command)}  # {time.monotonic() - began_s:.1f} s\n{done.text}")
@@ -104,7 +104,7 @@ def app_jobs(machine: Machine) -> dict[str, str]:
 @contextmanager
 def app_undisturbed(cluster: Sequence[Machine], *, may_move: bool = False) -> Iterator[None]:
     before = app_jobs(cluster[0])
-    with visitors("hello", [machine.address for machine in cluster]) as visits:
+    with http_load("hello", [machine.address for machine in cluster]) as visits:
         yield
     print(f"{len(visits)} requests")
     assert visits

@@ -21,7 +21,7 @@ from router.haproxy.process import Haproxy
 from router.table import Certificate, build
 from router.types import Route
 from tests.router.haproxy.test_process import backend, free_port, get, haproxy, pytestmark, route, settings
-from tests.support.web import UNCHECKED, Session
+from tests.support.web import INSECURE_TLS, Session
 
 __all__ = ["haproxy", "pytestmark", "settings"]
 
@@ -40,7 +40,10 @@ class Visitor:
         while True:
             url = self._urls[(self.answers + len(self.failures)) % 2]
             try:
-                async with asyncio.timeout(10), Session(tls=UNCHECKED).get(url, headers={"Host": "a.test"}) as response:
+                async with (
+                    asyncio.timeout(10),
+                    Session(tls=INSECURE_TLS).get(url, headers={"Host": "a.test"}) as response,
+                ):
                     if response.status >= 400:
                         raise OSError(response.status)
                     self.answers += 1

@@ -18,9 +18,9 @@ from discovery.wire.http import server as serve
 from discovery.wire.http.client import HttpResponse
 
 DEADLINE_S = 60.0
-UNCHECKED = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+INSECURE_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 """For whoever does not ask who the server is."""
-UNCHECKED.check_hostname, UNCHECKED.verify_mode = False, ssl.CERT_NONE
+INSECURE_TLS.check_hostname, INSECURE_TLS.verify_mode = False, ssl.CERT_NONE
 
 
 class Reply:

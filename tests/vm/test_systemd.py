@@ -16,7 +16,7 @@ import pytest
 
 from hostd.types import Job, VolumeMount
 from tests.support.waiting import wait_until
-from vagrant.lab.node import CACHE, Node, sh
+from vagrant.lab.node import CACHE, LabNode, sh
 
 BOOT = os.environ.get("VM_TESTS_BOOT", "")
 ROOT = Path(__file__).parents[2]
@@ -32,7 +32,7 @@ second_boot = pytest.mark.skipif(BOOT != "2", reason="happens after the power wa
 
 
 @dataclass
-class Machine(Node):
+class Machine(LabNode):
     """The virtual machine itself as a node."""
 
     @property

@@ -1,4 +1,4 @@
-"""Machines on this one, and a hand at their switches and cables: `python -m vagrant.lab COMMAND`. Needs root."""
+"""Run a cluster in namespaces and inject faults: `python -m vagrant.lab COMMAND`. Needs root."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
 COMMANDS = """
-  up N                    have N machines, with hostd on each
-  status                  which are on, and what hostd and the store say there
-  shell A [COMMAND...]    a shell on machine a, or one command
-  kill A                  kill -9 of hostd; it comes back by itself
-  power-off A...|all      cut the power: everything dies at once, the disks stay
+  up N                    start a cluster of N machines
+  status                  show the state of each machine, its hostd and its store
+  shell A [COMMAND...]    open a shell on machine A, or run one command
+  kill A                  send SIGKILL to hostd, which is then restarted automatically
+  power-off A...|all      cut the power: all processes die at once, and the disks are kept
   power-on A...|all       boot again
-  cut A B                 drop all packets between two machines; with `one-way` only those from a to b
+  cut A B                 drop all packets between two machines; with `one-way` only those from A to B
   cut-store A             drop only the store's packets to and from a machine
   freeze A, thaw A        stop and resume every process of a machine
   fill-disk A, free-disk A
   clock A SECONDS         shift a machine's wall clock; 0 corrects it (the first use reboots the machine)
   change-address A        reboot with another IP address
   rebuild A               replace a machine with a fresh one of the same name
-  heal                    let all packets pass again
-  down                    leave nothing
+  heal                    stop dropping packets
+  down                    remove the lab
 """
 
 
 def bring_up(lab: Lab, count: int) -> None:
-    """Have a cluster of so many machines, made as a user would; those that are there stay, and are powered on."""
-    if not lab.folder.exists():
+    """Power on the existing machines, and add nodes until there are `count`."""
+    if not lab.directory.exists():
         lab.open()
     for machine in lab.machines():
         if not machine.pid:
@@ -47,16 +47,16 @@ def show_status(lab: Lab) -> None:
 
 
 def _row(machine: Machine) -> tuple[str, str, str, str]:
-    said = ["off", "-"]
+    states = ["off", "-"]
     if machine.pid:
-        said = ["not there", "not there"]
+        states = ["unreachable", "unreachable"]
         try:
-            said[0] = f"{machine.ask('api/hostd.sock', '/status', HostStatus).jobs_running} jobs"
-            store = machine.ask("discovery/discovery.sock", "/status", StoreStatus)
-            said[1] = f"{store.role}, revision {store.revision}, leader {store.leader_id or 'unknown'}"
+            states[0] = f"{machine.request('api/hostd.sock', '/status', HostStatus).jobs_running} jobs"
+            store = machine.request("discovery/discovery.sock", "/status", StoreStatus)
+            states[1] = f"{store.role}, revision {store.revision}, leader {store.leader_id or 'unknown'}"
         except ServiceError:
             pass
-    return machine.name, machine.address, said[0], said[1]
+    return machine.name, machine.address, states[0], states[1]
 
 
 def main() -> int:
@@ -67,7 +67,7 @@ def main() -> int:
     parser.add_argument("words", nargs=argparse.REMAINDER)
     arguments = parser.parse_args()
     lab, words = Lab(), arguments.words
-    named = lab.machines() if words == ["all"] else None
+    all_machines = lab.machines() if words == ["all"] else None
     match arguments.command, words:
         case "up", [count]:
             bring_up(lab, int(count))
@@ -79,9 +79,9 @@ def main() -> int:
         case "kill", [name]:
             return lab[name].shell("sh", "-c", "kill -9 $(cat /run/hostd/hostd.pid)")
         case "power-off", [_, *_]:
-            cut_power(named or [lab[name] for name in words])
+            cut_power(all_machines or [lab[name] for name in words])
         case "power-on", [_, *_]:
-            for machine in named or [lab[name] for name in words]:
+            for machine in all_machines or [lab[name] for name in words]:
                 if not machine.pid:
                     machine.power_on()
         case "cut", [sender, receiver]:
@@ -101,7 +101,7 @@ def main() -> int:
         case "down", []:
             lab.close()
         case _:
-            parser.error("see --help")
+            parser.error("unknown command or wrong arguments; see --help")
     return 0
 
 

@@ -1,44 +1,44 @@
 #!/bin/sh
-# The first process of a lab's machine, in new namespaces: mounts its disk, says where it is, and starts hostd if that ran
-# before. When this process dies, the kernel kills all others of the machine at the same instant.
+# PID 1 of a lab machine, in new namespaces. It mounts the disk, writes its PID to a file, and starts hostd if hostd was
+# running before. When this process dies, the kernel kills all other processes of the machine at once.
 set -eu
-folder=$1 name=$2 link=$3 checkout=$4
-read -r pid _ </proc/self/stat # this /proc is still the outer one, which has the outer number
+directory=$1 name=$2 link=$3 checkout=$4
+read -r pid _ </proc/self/stat  # /proc is still the host's, so this is the host PID
 trees=$(awk '$3 ~ /^cgroup/ { print $2 }' /proc/mounts)
-exec 3>"$folder/pid"
+exec 3>"$directory/pid"
 
 hostname "$name"
-cd "$folder"
-mkdir -p begin disk root
-mount -o loop,ro begin.img begin
+cd "$directory"
+mkdir -p base disk root
+mount -o loop,ro base.img base
 mount -o loop disk.img disk
 mkdir -p disk/files disk/work disk/state/images disk/state/layers
-mount -t overlay -o lowerdir=begin/files:/,upperdir=disk/files,workdir=disk/work "$name" root
+mount -t overlay -o lowerdir=base/files:/,upperdir=disk/files,workdir=disk/work "$name" root
 mount --bind disk/state root/var/lib/hostd
-mkdir -p disk/images disk/work-of-images
-mount -t overlay -o lowerdir=begin/images,upperdir=disk/images,workdir=disk/work-of-images "$name" root/var/lib/hostd/images
-for layer in begin/layers/*.ready; do # a job's files are an overlay on them, and no overlay can be below its upper part
+mkdir -p disk/images disk/images-work
+mount -t overlay -o lowerdir=base/images,upperdir=disk/images,workdir=disk/images-work "$name" root/var/lib/hostd/images
+for layer in base/layers/*.ready; do  # bind mounts, because jobs mount overlays on these layers
     [ -e "$layer" ] || break
     [ ! -d "${layer%.ready}/opt/hostd/code" ] || continue # hostd unpacks this one, so `install_clock` can write to it
     cp "$layer" disk/state/layers
     layer=$(basename "$layer" .ready)
     mkdir -p "disk/state/layers/$layer"
-    mount --bind "begin/layers/$layer" "root/var/lib/hostd/layers/$layer"
+    mount --bind "base/layers/$layer" "root/var/lib/hostd/layers/$layer"
 done
 cd root
 mount -o ro,bind "$checkout" "./$checkout"
 mount --rbind /dev dev
 mount -t sysfs sysfs sys
 mount --rbind /sys/fs/cgroup sys/fs/cgroup
-for tree in $trees; do # where it finds the root of each tree is a directory of its own
+for tree in $trees; do  # the machine sees its own subdirectory as the root of each hierarchy
     mkdir "$tree/$link"
-    for file in cpuset.cpus cpuset.mems; do # while these are empty no process can enter
+    for file in cpuset.cpus cpuset.mems; do  # no process can join the cgroup while these are empty
         [ ! -e "$tree/$file" ] || cat "$tree/$file" >"$tree/$link/$file"
     done
     mount --bind "$tree/$link" ".$tree"
 done
 mount -t proc proc proc
-mount --bind "$folder/boot_id" proc/sys/kernel/random/boot_id
+mount --bind "$directory/boot_id" proc/sys/kernel/random/boot_id
 mount -t tmpfs -o mode=755 tmpfs run
 mount -t tmpfs -o mode=1777 tmpfs tmp
 pivot_root . mnt
@@ -47,5 +47,5 @@ cd /
 
 echo "$pid" >&3
 exec 3>&-
-# That file is there from `hostd up` to `hostd down`.
+# This file exists from `hostd up` until `hostd down`.
 exec tini -- sh -c '[ ! -e /var/lib/hostd/supervisor.pid ] || hostd up; exec sleep infinity'

@@ -1,4 +1,4 @@
-"""A lab: machines on one bridge, packets that are dropped between them, and what a new machine need not make again."""
+"""A multi-node lab: machines on one bridge, packet filters between them, and a cached base image."""
 
 from __future__ import annotations
 
@@ -11,108 +11,108 @@ from pathlib import Path
 
 from hostd.types import HostImage
 from vagrant.lab.machine import NAMES, Machine, cut_power
-from vagrant.lab.sandbox import ROOT, give_number_back, let_out, sh, take_number
+from vagrant.lab.sandbox import ROOT, allocate_uplink, enable_nat, release_uplink, sh
 
-OWN = ("etc/hostd", "opt/hostd", "root", "usr/local/bin", "var/lib/hostd")
-"""Folders of which a machine sees nothing that is in ours."""
+HIDDEN_DIRS = ("etc/hostd", "opt/hostd", "root", "usr/local/bin", "var/lib/hostd")
+"""Host directories whose contents are hidden from the machines."""
 CACHE = "var/cache/hostd"
-"""Ours has images, which only a machine that is as empty as a new server must not see."""
+"""The host's image cache. It is hidden only from machines that simulate a new server."""
 RAFT_PORT = 4001
 PIP_SETTINGS = "root/.config/pip/pip.conf"
-COPY = """
+COPY_INSTALLATION = """
 mount -o loop "$1" /mnt
 cp -a "$2/opt/hostd" /mnt/files/opt/
 cp -a "$2/var/lib/hostd/images" /mnt/
-rm /mnt/images/index.json # a machine that joins takes the images of that cluster, though most of their layers are here
-for note in "$2"/var/lib/hostd/layers/*.ready; do # others are being unpacked
-    cp -a "${note%.ready}" /mnt/layers/
-    printf synced >"/mnt/layers/${note##*/}"
+rm /mnt/images/index.json # a joining machine must use the cluster's images, but can reuse these layers
+for marker in "$2"/var/lib/hostd/layers/*.ready; do # layers without a marker are still being unpacked
+    cp -a "${marker%.ready}" /mnt/layers/
+    printf synced >"/mnt/layers/${marker##*/}"
 done
 umount /mnt
 """
 
 
 class Lab:
-    """Its folder has the machines' disks, and is there as long as the lab is."""
+    """A set of machines on one bridge. `directory` holds their disks and exists as long as the lab does."""
 
-    def __init__(self, folder: Path = ROOT / ".venv/lab") -> None:
-        self.folder = folder
+    def __init__(self, directory: Path = ROOT / ".venv/lab") -> None:
+        self.directory = directory
 
     @property
     def number(self) -> int:
-        return int((self.folder / "number").read_text())
+        return int((self.directory / "number").read_text())
 
     @property
     def switch(self) -> str:
-        """Return the name of the network namespace where the machines' cables end, apart from those of other labs."""
-        return f"hte-{self.folder.stat().st_ino}"
+        """Return the name of the network namespace that holds this lab's bridge."""
+        return f"hte-{self.directory.stat().st_ino}"
 
     def machines(self) -> list[Machine]:
         """Return all machines, on or off."""
         return [
-            Machine(name, self.folder / name, self.number, self.switch)
+            Machine(name, self.directory / name, self.number, self.switch)
             for name in NAMES
-            if (self.folder / name).exists()
+            if (self.directory / name).exists()
         ]
 
     def __getitem__(self, name: str) -> Machine:
-        found = {machine.name: machine for machine in self.machines()}
-        assert name.lower() in found, f"there is no machine {name}; there are: {' '.join(found) or 'none'}"
-        return found[name.lower()]
+        by_name = {machine.name: machine for machine in self.machines()}
+        assert name.lower() in by_name, f"no machine named {name}; available: {' '.join(by_name) or 'none'}"
+        return by_name[name.lower()]
 
     def open(self) -> None:
-        """Make the switch and the way out."""
-        self.folder.mkdir(parents=True)
+        """Create the bridge and its NAT connection to the outside."""
+        self.directory.mkdir(parents=True)
         sh("ip", "netns", "add", self.switch)
-        number = take_number("type", "veth", "peer", "name", "outside", "netns", self.switch)
-        (self.folder / "number").write_text(str(number))
+        number = allocate_uplink("type", "veth", "peer", "name", "outside", "netns", self.switch)
+        (self.directory / "number").write_text(str(number))
         sh("ip", "addr", "add", f"198.18.{number}.1/24", "dev", f"hte{number}o")
         sh("ip", "link", "set", f"hte{number}o", "up")
         sh("ip", "-n", self.switch, "link", "add", "bridge", "up", "type", "bridge")
         sh("ip", "-n", self.switch, "link", "set", "outside", "master", "bridge", "up")
         self.nft("add table bridge lab")
         self.nft("add chain bridge lab cut { type filter hook forward priority 0 ; }")
-        let_out(number)
+        enable_nat(number)
 
     def close(self) -> None:
-        """Leave nothing of it; a lab that is not there is fine."""
-        if (self.folder / "number").exists():
+        """Remove the lab, if it exists."""
+        if (self.directory / "number").exists():
             cut_power(self.machines())
-            give_number_back(self.number)
+            release_uplink(self.number)
             sh("ip", "netns", "del", self.switch)
-        shutil.rmtree(self.folder, ignore_errors=True)
+        shutil.rmtree(self.directory, ignore_errors=True)
 
     def nft(self, command: str) -> None:
-        """Change what the switch does to packets: chain `cut` of table `bridge lab` sees all between machines."""
+        """Run an nft command on the switch. Chain `cut` of table `bridge lab` sees all traffic between machines."""
         sh("ip", "netns", "exec", self.switch, "nft", command)
 
     def add(self, *, is_empty: bool = False, name: str = "") -> Machine:
-        """Make and boot one more machine; an empty one has no program and no images, as a new server."""
-        name = name or next(name for name in NAMES if not (self.folder / name).exists())
-        machine = Machine(name, self.folder / name, self.number, self.switch)
-        known = Path("/", CACHE, "machine.img")
-        if not known.exists() or is_empty:
-            known = self.folder / "empty.img"
-            make_begin(known, own=(*OWN, CACHE) if is_empty else OWN)
-        machine.make(known)
+        """Create and boot a machine. An empty one has no program and no images, like a new server."""
+        name = name or next(name for name in NAMES if not (self.directory / name).exists())
+        machine = Machine(name, self.directory / name, self.number, self.switch)
+        base_image = Path("/", CACHE, "machine.img")
+        if not base_image.exists() or is_empty:
+            base_image = self.directory / "empty.img"
+            create_base_image(base_image, hidden_dirs=(*HIDDEN_DIRS, CACHE) if is_empty else HIDDEN_DIRS)
+        machine.create_disk(base_image)
         machine.power_on()
         return machine
 
     def add_node(self, *, is_empty: bool = False) -> Machine:
-        """Make one more node of the cluster as a user would: by `make up`, or by the line that another one prints."""
+        """Add a node as an operator would: the first with `make up`, the others with the command from `hostd token`."""
         first, machine = next(iter(self.machines()), None), self.add(is_empty=is_empty)
         if first is None:
-            assert machine.shell("make", "--no-print-directory", "up") == 0, "there is no cluster"
-            keep_ready(machine)
+            assert machine.shell("make", "--no-print-directory", "up") == 0, "make up failed"
+            cache_base_image(machine)
         else:
             line = json.loads(first.run("hostd", "token", "--json"))["line"]
-            assert machine.shell("sh", "-c", line) == 0, f"{machine.name} has not joined"
+            assert machine.shell("sh", "-c", line) == 0, f"{machine.name} failed to join"
         return machine
 
     def rebuild(self, name: str) -> Machine:
         """Replace a machine with a fresh one that has its host name and its first address, and is not a node."""
         cut_power([self[name]])
-        shutil.rmtree(self[name].folder)
+        shutil.rmtree(self[name].directory)
         return self.add(name=name)
 
     def cut_store(self, name: str) -> None:
@@ -122,14 +122,14 @@ class Lab:
                 self.nft(f"add rule bridge lab cut {direction} {self[name].link} tcp {end} {RAFT_PORT} drop")
 
     def cut(self, sender: str, receiver: str, *, is_one_way: bool = False) -> None:
-        """Drop every packet between two machines, or those from the first to the second alone."""
-        ways = [(sender, receiver)] if is_one_way else [(sender, receiver), (receiver, sender)]
-        for begin, end in ways:
-            ports = f"iifname {self[begin].link} oifname {self[end].link}"
+        """Drop all packets between two machines, or only those from `sender` to `receiver`."""
+        directions = [(sender, receiver)] if is_one_way else [(sender, receiver), (receiver, sender)]
+        for source, destination in directions:
+            ports = f"iifname {self[source].link} oifname {self[destination].link}"
             self.nft(f"add rule bridge lab cut {ports} drop")
 
-    def separate(self, *ports: str) -> None:
-        """Drop what machines say to each other, except by these ports, such as `udp 51820`."""
+    def allow_only(self, *ports: str) -> None:
+        """Drop IP traffic between machines, except on the given ports, such as `udp 51820`."""
         for port in ports:
             protocol, number = port.split()
             for end in ("dport", "sport"):
@@ -137,34 +137,44 @@ class Lab:
         self.nft("add rule bridge lab cut iifname != outside oifname != outside ether type ip drop")
 
     def heal(self) -> None:
-        """Let all packets pass again."""
+        """Remove all packet filters."""
         self.nft("flush chain bridge lab cut")
 
 
-def make_begin(image: Path, *, own: Iterable[str] = OWN, node: Machine | None = None) -> None:
-    """Make what machines begin with: a file system with folders that hide ours, and with what a node has made."""
-    with tempfile.TemporaryDirectory(dir=image.parent, prefix="lab-") as folder:
-        draft, begin = Path(folder) / "img", Path(folder) / "begin"
-        for name in own:
-            (begin / "files" / name).mkdir(parents=True)
-            os.setxattr(begin / "files" / name, "trusted.overlay.opaque", b"y")
+def create_base_image(image: Path, *, hidden_dirs: Iterable[str] = HIDDEN_DIRS, node: Machine | None = None) -> None:
+    """Create the base image for machines: opaque directories that hide the host's, and the installation of `node`."""
+    with tempfile.TemporaryDirectory(dir=image.parent, prefix="lab-") as directory:
+        draft, tree = Path(directory) / "img", Path(directory) / "base"
+        for name in hidden_dirs:
+            (tree / "files" / name).mkdir(parents=True)
+            os.setxattr(tree / "files" / name, "trusted.overlay.opaque", b"y")
         for name in ("images", "layers"):
-            (begin / name).mkdir()
+            (tree / name).mkdir()
         if Path("/", PIP_SETTINGS).exists():
-            (begin / "files" / PIP_SETTINGS).parent.mkdir(parents=True)
-            shutil.copyfile(Path("/", PIP_SETTINGS), begin / "files" / PIP_SETTINGS)
+            (tree / "files" / PIP_SETTINGS).parent.mkdir(parents=True)
+            shutil.copyfile(Path("/", PIP_SETTINGS), tree / "files" / PIP_SETTINGS)
         sh("truncate", "-s", "16G", str(draft))
-        sh("mkfs.ext4", "-q", "-O", "^has_journal", "-d", str(begin), str(draft))
+        sh("mkfs.ext4", "-q", "-O", "^has_journal", "-d", str(tree), str(draft))
         if node:
-            sh("unshare", "--mount", "sh", "-euc", COPY, "sh", str(draft), f"/proc/{node.pid}/root", timeout_s=300)
+            sh(
+                "unshare",
+                "--mount",
+                "sh",
+                "-euc",
+                COPY_INSTALLATION,
+                "sh",
+                str(draft),
+                f"/proc/{node.pid}/root",
+                timeout_s=300,
+            )
         draft.replace(image)
 
 
-def keep_ready(node: Machine) -> None:
-    """Keep program, images and unpacked layers for new machines, unless others with the same libraries are kept."""
+def cache_base_image(node: Machine) -> None:
+    """Cache the node's program, images and unpacked layers for new machines, unless the cache is current."""
     image = Path("/", CACHE, "machine.img")
-    stack = node.ask("api/hostd.sock", "/images/stack", HostImage).digest
-    kept, now = image.with_suffix(".txt"), f"{stack}\n{node.run('readlink', '/opt/hostd/venv/libraries')}"
-    if not image.exists() or not kept.exists() or kept.read_text() != now:
-        make_begin(image, node=node)
-        kept.write_text(now)
+    stack = node.request("api/hostd.sock", "/images/stack", HostImage).digest
+    stamp_file, stamp = image.with_suffix(".txt"), f"{stack}\n{node.run('readlink', '/opt/hostd/venv/libraries')}"
+    if not image.exists() or not stamp_file.exists() or stamp_file.read_text() != stamp:
+        create_base_image(image, node=node)
+        stamp_file.write_text(stamp)

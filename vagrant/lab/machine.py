@@ -1,7 +1,7 @@
-"""One machine of a lab: its own files, network, processes and host name, in a set of namespaces on this machine.
+"""A lab machine: its own files, network, processes and host name, in a set of namespaces on the host.
 
-On it the user's commands run unchanged: `make up`, `hostd`, `flynn`, `git push`, the line that joins a cluster. What it
-writes goes to a disk of its own, on top of our files. When its power is cut, that loses what was not synced.
+User commands such as `make up`, `hostd`, `flynn` and `git push` run on it unchanged. Writes go to the machine's own
+disk, which overlays the host's files. A power cut discards the writes that were not synced.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from discovery.wire.http.sync_client import SyncHttpClient
-from vagrant.lab.sandbox import ROOT, Done, cgroups, sh, way_to_packages
+from vagrant.lab.sandbox import ROOT, ProcessResult, cgroups, proxy_environment, sh
 from vagrant.lab.timeouts import wait_until
 
 BOOT = Path(__file__).with_name("boot.sh")
@@ -35,16 +35,16 @@ NAMESPACES = ("--mount", "--uts", "--ipc", "--pid")
 
 @dataclass(frozen=True)
 class Machine:
-    """A machine, on or off. `folder` has its disk, which is what stays when the power is cut."""
+    """A machine, on or off. `directory` holds its disk, which survives a power cut."""
 
     name: str
-    folder: Path
+    directory: Path
     lab_number: int
     switch: str
 
     @property
     def link(self) -> str:
-        """Return the name of its port at the switch, of its network namespace and of its cgroups."""
+        """Return the name shared by the machine's bridge port, network namespace and cgroups."""
         return f"hte{self.lab_number}{self.name}"
 
     @property
@@ -53,7 +53,7 @@ class Machine:
 
     @property
     def _address_changes(self) -> int:
-        file = self.folder / "address_changes"
+        file = self.directory / "address_changes"
         return file.stat().st_size if file.exists() else 0
 
     @property
@@ -61,18 +61,18 @@ class Machine:
         """Return the machine's root directory as seen from outside, while it is on."""
         return Path(f"/proc/{self.pid}/root")
 
-    def make(self, begin: Path) -> None:
-        """Make its disk, empty; what `begin` has is below it."""
-        self.folder.mkdir()
-        link_or_copy = 'cp --link "$1" "$2" 2>/dev/null || cp "$1" "$2"'  # either way it stays as it is now
-        sh("sh", "-c", link_or_copy, "sh", str(begin), str(self.folder / "begin.img"), timeout_s=300)
-        sh("truncate", "-s", "32G", str(self.folder / "disk.img"))
-        sh("mkfs.ext4", "-q", "-J", "size=64", str(self.folder / "disk.img"))
+    def create_disk(self, base_image: Path) -> None:
+        """Create an empty disk that overlays `base_image`."""
+        self.directory.mkdir()
+        link_or_copy = 'cp --link "$1" "$2" 2>/dev/null || cp "$1" "$2"'  # unaffected if the cache is replaced later
+        sh("sh", "-c", link_or_copy, "sh", str(base_image), str(self.directory / "base.img"), timeout_s=300)
+        sh("truncate", "-s", "32G", str(self.directory / "disk.img"))
+        sh("mkfs.ext4", "-q", "-J", "size=64", str(self.directory / "disk.img"))
 
     def power_on(self) -> None:
-        """Boot it. As on any machine hostd comes up by itself, unless it was taken down."""
-        cut_power([self])  # in case that it has died by itself
-        mac = f"02:00:c6:12:{self.lab_number:02x}:{NAMES.index(self.name):02x}"  # the others may remember it
+        """Boot the machine. hostd starts automatically, unless it was stopped with `hostd down`."""
+        cut_power([self])  # clean up in case the machine has crashed
+        mac = f"02:00:c6:12:{self.lab_number:02x}:{NAMES.index(self.name):02x}"  # stable, for the peers' ARP caches
         for command in (
             f"netns add {self.link}",
             f"-n {self.switch} link add {self.link} type veth peer name eth0 netns {self.link}",
@@ -83,21 +83,21 @@ class Machine:
             f"-n {self.link} route add default via 198.18.{self.lab_number}.1",
         ):
             sh("ip", *command.split())
-        (self.folder / "boot_id").write_text(f"{uuid.uuid4()}\n")
-        (self.folder / "pid").write_text("")
+        (self.directory / "boot_id").write_text(f"{uuid.uuid4()}\n")
+        (self.directory / "pid").write_text("")
         outside = ("setsid", "--fork", "nsenter", f"--net=/run/netns/{self.link}", "unshare", *NAMESPACES, "--fork")
-        with (self.folder / "console.log").open("ab") as console:
+        with (self.directory / "console.log").open("ab") as console:
             subprocess.run(
-                [*outside, "sh", BOOT, self.folder, self.name, self.link, ROOT],
+                [*outside, "sh", BOOT, self.directory, self.name, self.link, ROOT],
                 stdin=subprocess.DEVNULL, stdout=console, stderr=console, env=self.environment(), check=True,
             )  # fmt: skip
-        wait_until(f"{self.name} boots; see {self.folder}/console.log", lambda: self.pid)
+        wait_until(f"{self.name} boots; see {self.directory}/console.log", lambda: self.pid)
 
     @property
     def pid(self) -> int:
-        """Return the number of its first process; 0 when it is off."""
+        """Return the host PID of the machine's init process, or 0 if the machine is off."""
         try:
-            pid = int((self.folder / "pid").read_text() or 0)
+            pid = int((self.directory / "pid").read_text() or 0)
             return pid if pid and Path(f"/proc/{pid}/ns/net").samefile(f"/run/netns/{self.link}") else 0
         except OSError:
             return 0
@@ -105,7 +105,7 @@ class Machine:
     def change_address(self) -> None:
         """Cut the power and boot with another IP address."""
         cut_power([self])
-        with (self.folder / "address_changes").open("a") as file:
+        with (self.directory / "address_changes").open("a") as file:
             file.write(".")
         self.power_on()
 
@@ -159,8 +159,8 @@ class Machine:
         return [self.root, *(layer for layer in layers if (layer / "opt/hostd/code").exists())]
 
     def is_dead(self) -> bool:
-        """Tell whether nothing of it uses its disk any more."""
-        return not sh("losetup", "--associated", str(self.folder / "disk.img"))
+        """Return whether all of the machine's processes have released its disk."""
+        return not sh("losetup", "--associated", str(self.directory / "disk.img"))
 
     @staticmethod
     def environment() -> dict[str, str]:
@@ -169,47 +169,48 @@ class Machine:
             "HOME": "/root",
             "LANG": "C.UTF-8",
             "TERM": os.environ.get("TERM", "xterm"),
-            **way_to_packages(),
+            **proxy_environment(),
         }
 
-    def shell(self, *words: str) -> int:
-        """Run a command, or a shell, on this terminal; it begins in this checkout, which every machine sees."""
-        command = self.command(*(words or ("bash",)), cwd=str(ROOT))
+    def shell(self, *args: str) -> int:
+        """Run a command or a shell on this terminal, starting in the checkout. Return its exit status."""
+        command = self.command(*(args or ("bash",)), cwd=str(ROOT))
         return subprocess.run(command, env=self.environment(), check=False).returncode
 
-    def command(self, *words: str, cwd: str = "/root") -> list[str]:
-        """Return what runs a command on the machine, with `environment`."""
+    def command(self, *args: str, cwd: str = "/root") -> list[str]:
+        """Return the host command line that runs `args` on the machine. Run it with `environment()`."""
         assert self.pid, f"{self.name} is off"
-        return ["nsenter", f"--target={self.pid}", "--net", *NAMESPACES, f"--wdns={cwd}", "--", *words]
+        return ["nsenter", f"--target={self.pid}", "--net", *NAMESPACES, f"--wdns={cwd}", "--", *args]
 
-    def try_run(self, *words: str, cwd: str = "/root", stdin: str = "", timeout_s: float = 600.0) -> Done:
-        run = subprocess.run(
-            self.command(*words, cwd=cwd),
+    def try_run(self, *args: str, cwd: str = "/root", stdin: str = "", timeout_s: float = 600.0) -> ProcessResult:
+        result = subprocess.run(
+            self.command(*args, cwd=cwd),
             capture_output=True, text=True, input=stdin, timeout=timeout_s, env=self.environment(),
         )  # fmt: skip
-        return Done(run.returncode, run.stdout, run.stderr)
+        return ProcessResult(result.returncode, result.stdout, result.stderr)
 
-    def run(self, *words: str, cwd: str = "/root", stdin: str = "", timeout_s: float = 600.0) -> str:
-        """Run a command that has to succeed; return what it printed."""
-        done = self.try_run(*words, cwd=cwd, stdin=stdin, timeout_s=timeout_s)
-        assert done.status == 0, f"{self.name}: {' '.join(words)}: {done.status}\n{done.text}"
-        return done.out
+    def run(self, *args: str, cwd: str = "/root", stdin: str = "", timeout_s: float = 600.0) -> str:
+        """Run a command, assert that it succeeds, and return its standard output."""
+        result = self.try_run(*args, cwd=cwd, stdin=stdin, timeout_s=timeout_s)
+        assert result.status == 0, f"{self.name}: {' '.join(args)}: {result.status}\n{result.text}"
+        return result.out
 
-    def ask(self, socket: str, path: str, into: type[T], body: object = None) -> T:
-        """Ask a daemon of the machine, by its socket in `/var/lib/hostd/run`; a body makes it a POST.
+    def request(self, socket: str, path: str, into: type[T], body: object = None) -> T:
+        """Send a request to a daemon's socket under `/var/lib/hostd/run`: a POST if there is a body, else a GET.
 
-        Raises `ServiceError`.
+        Raises:
+            ServiceError: The daemon is unreachable or returned an error.
         """
         url = f"unix:///proc/{self.pid}/root/var/lib/hostd/run/{socket}"
         return SyncHttpClient(url, timeout_s=5.0).request("POST" if body else "GET", path, into=into, body=body)
 
 
 def cut_power(machines: Iterable[Machine]) -> None:
-    """Have every process of these machines die at the same instant, and their disks lose what was not synced."""
+    """Kill all processes of these machines at once, and discard their unsynced writes."""
     machines = list(machines)
     running = {machine: machine.pid for machine in machines if machine.pid}
     disks = [os.open(f"/proc/{pid}/root/var/lib/hostd", os.O_RDONLY) for pid in running.values()]
-    for machine in running:  # at once, or the kernel would still close its connections
+    for machine in running:  # first, or the kernel would close the TCP connections cleanly
         sh("ip", "-n", machine.switch, "link", "set", machine.link, "down")
     for pid in running.values():
         os.kill(pid, signal.SIGKILL)

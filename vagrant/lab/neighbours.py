@@ -9,7 +9,7 @@ import time
 from dataclasses import dataclass
 
 from hostd.types import Job, JobSpec, Port, Resources
-from vagrant.lab.node import Node
+from vagrant.lab.node import LabNode
 from vagrant.lab.timeouts import wait_until
 
 SERVICE = """
@@ -99,12 +99,12 @@ for number in range(int(seconds * rate)):
     took.append(time.monotonic() - began)
 print(json.dumps({"took_ms": [1000 * t for t in took], "failed": failed}))
 """
-"""One connection, `rate` requests a second; a late answer delays the next request and is seen in its own time only."""
+"""Send `rate` requests per second on one connection. A delay counts only toward the slow request, not later ones."""
 
 
 @dataclass(frozen=True)
-class Measured:
-    """What the client saw."""
+class Latencies:
+    """The client's latencies and its number of failed requests."""
 
     took_ms: tuple[float, ...]
     failed: int
@@ -113,55 +113,55 @@ class Measured:
         return sorted(self.took_ms)[max(0, math.ceil(len(self.took_ms) * percent / 100) - 1)]
 
 
-def spec(node: Node, job_id: str, script: str, *words: str, **more: object) -> JobSpec:
-    """A default job: default limits, weights and protections."""
-    more.setdefault("resources", Resources())
-    return node.spec(job_id, "/usr/bin/python3", "-c", script, *words, image="system", **more)
+def spec(node: LabNode, job_id: str, script: str, *args: str, **options: object) -> JobSpec:
+    """Return the spec of a Python job with the default limits, weights and protections."""
+    options.setdefault("resources", Resources())
+    return node.spec(job_id, "/usr/bin/python3", "-c", script, *args, image="system", **options)
 
 
-def start_service(node: Node) -> Job:
+def start_service(node: LabNode) -> Job:
     node.start(spec(node, "service", SERVICE, ports=(Port(service="service"),)))
     wait_until("the service runs", lambda: node.job("service").status == "running", 180)
     return node.wait_up("service")
 
 
-def hostile(node: Node, seconds: float, resources: Resources | None = None, *, prefix: str = "") -> list[JobSpec]:
-    """The neighbours; hog, filler and opener end by their own excess after `seconds`, the others never do."""
-    given = {"resources": resources or Resources()}
+def hostile(node: LabNode, seconds: float, resources: Resources | None = None, *, prefix: str = "") -> list[JobSpec]:
+    """Return the hostile jobs. The hog, filler and opener fail at their limits after `seconds`; the rest never exit."""
+    options = {"resources": resources or Resources()}
     return [
-        spec(node, f"{prefix}hog", HOG, str(seconds), **given),
-        spec(node, f"{prefix}bomb", BOMB, **given),
-        spec(node, f"{prefix}filler", FILLER, str(seconds), **given),
-        spec(node, f"{prefix}opener", OPENER, str(seconds), **given),
-        spec(node, f"{prefix}flooder", FLOODER, **given),
+        spec(node, f"{prefix}hog", HOG, str(seconds), **options),
+        spec(node, f"{prefix}bomb", BOMB, **options),
+        spec(node, f"{prefix}filler", FILLER, str(seconds), **options),
+        spec(node, f"{prefix}opener", OPENER, str(seconds), **options),
+        spec(node, f"{prefix}flooder", FLOODER, **options),
     ]
 
 
-def measure_outside(node: Node, service: Job, seconds: float, rate: float = 100.0) -> Measured:
-    """Ask the service for a while, from an ordinary process of the host.
+def measure_outside(node: LabNode, service: Job, seconds: float, rate: float = 100.0) -> Latencies:
+    """Measure the service's latency from a host process, at `rate` requests per second.
 
     Raises:
-        AssertionError: it closed the connection, or did not answer in 30 s.
+        AssertionError: The service closed the connection or did not respond within 30 s.
     """
-    words = (service.host_ip, str(service.ports[0]), str(seconds), str(rate))
-    done = node.python("-c", CLIENT, *words, timeout_s=seconds * 5 + 120)
-    assert done.returncode == 0, done.stderr
-    found = json.loads(done.stdout)
-    return Measured(tuple(found["took_ms"]), found["failed"])
+    args = (service.host_ip, str(service.ports[0]), str(seconds), str(rate))
+    result = node.python("-c", CLIENT, *args, timeout_s=seconds * 5 + 120)
+    assert result.returncode == 0, result.stderr
+    report = json.loads(result.stdout)
+    return Latencies(tuple(report["took_ms"]), report["failed"])
 
 
-def measure(node: Node, service: Job, seconds: float, rate: float = 100.0) -> Measured:
-    """Ask the service for a while, from a default job beside it, as the router is.
+def measure(node: LabNode, service: Job, seconds: float, rate: float = 100.0) -> Latencies:
+    """Measure the service's latency from another job, as the router would see it, at `rate` requests per second.
 
     Raises:
-        AssertionError: it closed the connection, or did not answer in 30 s.
+        AssertionError: The service closed the connection or did not respond within 30 s.
     """
     job_id = f"client-{secrets.token_hex(4)}"
-    words = (service.host_ip, str(service.ports[0]), str(seconds), str(rate))
-    node.start(spec(node, job_id, CLIENT, *words))
-    time.sleep(seconds)  # whoever asks hostd all the time takes the CPU from those that are measured
+    args = (service.host_ip, str(service.ports[0]), str(seconds), str(rate))
+    node.start(spec(node, job_id, CLIENT, *args))
+    time.sleep(seconds)  # polling hostd would take CPU time from the measured jobs
     wait_until("the client is done", lambda: node.wait_ended(job_id).ended_at, seconds * 5 + 120)
-    printed = node.log(job_id)
-    assert node.job(job_id).exit_status == 0, printed
-    found = json.loads(printed[-1])
-    return Measured(tuple(found["took_ms"]), found["failed"])
+    log_lines = node.log(job_id)
+    assert node.job(job_id).exit_status == 0, log_lines
+    report = json.loads(log_lines[-1])
+    return Latencies(tuple(report["took_ms"]), report["failed"])

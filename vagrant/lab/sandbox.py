@@ -1,7 +1,7 @@
-"""A machine of its own for the walkthrough: a network namespace with a way out, and every path its own.
+"""A sandbox for `make up`: a network namespace with outbound access, and private paths.
 
-`make up` runs inside it exactly as a user would run it, only told by the environment to keep its
-files, bridge, cgroups and rules apart, so that it passes beside a running node without touching it.
+`make up` runs in it unchanged. Environment variables give it separate files, bridge, cgroups and firewall rules, so it
+does not affect a node that runs on the host.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ COMMAND_TIMEOUT_S = 600.0
 
 
 def sh(*command: str, check: bool = True, timeout_s: float = 60.0) -> str:
-    run = subprocess.run(command, capture_output=True, text=True, timeout=timeout_s)
-    if check and run.returncode:
-        raise AssertionError(f"{' '.join(command)}: {run.returncode}\n{run.stdout}{run.stderr}")
-    return run.stdout
+    result = subprocess.run(command, capture_output=True, text=True, timeout=timeout_s)
+    if check and result.returncode:
+        raise AssertionError(f"{' '.join(command)}: {result.returncode}\n{result.stdout}{result.stderr}")
+    return result.stdout
 
 
 @dataclass(frozen=True)
-class Done:
-    """A command that ended; `text` is what it printed on both streams."""
+class ProcessResult:
+    """The result of a finished command. `text` is standard output followed by standard error."""
 
     status: int
     out: str
@@ -41,35 +41,37 @@ class Done:
         return self.out + self.err
 
 
-def way_to_packages() -> dict[str, str]:
-    """Return the variables by which this machine reaches the archives of packages."""
+def proxy_environment() -> dict[str, str]:
+    """Return the host's proxy and CA variables, which are needed to reach package repositories."""
     names = {"SSL_CERT_FILE", "PIP_CERT", "REQUESTS_CA_BUNDLE"}
     return {k: v for k, v in os.environ.items() if k in names or k.endswith("_CERTS") or k.lower().endswith("_proxy")}
 
 
-class Lab:
-    """The machine: commands run in its network with its environment."""
+class Sandbox:
+    """Runs commands in the sandbox's network namespace, with its environment."""
 
-    def __init__(self, name: str, index: int, folder: Path) -> None:
+    def __init__(self, name: str, index: int, directory: Path) -> None:
         self.name = name
-        self.folder = folder
+        self.directory = directory
         self.host_ip = f"198.18.{index}.2"
         self.gateway = f"198.18.{index}.1"
         self.index = index
-        self.home = folder / "home"
+        self.home = directory / "home"
         self.home.mkdir()
-        self.bin = folder / "bin"
-        self.state = folder / "state"
+        self.bin = directory / "bin"
+        self.state = directory / "state"
+        self.up_log = directory / "up.log"
         self.run_dir = Path(f"/run/{name}")
         self.environment = {
             "PATH": f"{self.bin}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
             "HOME": str(self.home),
             "LANG": "C.UTF-8",
             "TERM": "xterm",
-            "HOSTD_PREFIX": str(folder / "opt"),
+            "HOSTD_PREFIX": str(directory / "opt"),
             "HOSTD_BIN_DIR": str(self.bin),
+            "HOSTD_UP_LOG": str(self.up_log),
             "HOSTD_NO_SYSTEMD": "1",
-            "HOSTD_IS_SUPERVISED": "false",  # what a test kills is to stay dead
+            "HOSTD_IS_SUPERVISED": "false",  # a daemon that a test kills must stay dead
             "HOSTD_STATE_DIR": str(self.state),
             "HOSTD_RUN_DIR": str(self.run_dir),
             "HOSTD_BRIDGE": f"hte{index}",
@@ -78,15 +80,15 @@ class Lab:
             "HOSTD_HOST_ID": "lab",
             "GIT_CONFIG_GLOBAL": str(self.home / ".gitconfig"),
             "GIT_SSH_COMMAND": f"ssh -F {self.home}/.ssh/config",
-            **way_to_packages(),
+            **proxy_environment(),
         }
 
     def start(
-        self, *command: str, cwd: Path | None = None, environment: Mapping[str, str] | None = None, **more: object
+        self, *command: str, cwd: Path | None = None, environment: Mapping[str, str] | None = None, **options: object
     ) -> subprocess.Popen[str]:
         inside = ["nsenter", f"--net=/run/netns/{self.name}", "--", *command]
         env = {**self.environment, **(environment or {})}
-        return subprocess.Popen(inside, cwd=cwd or self.folder, env=env, text=True, **more)  # type: ignore[call-overload, no-any-return]
+        return subprocess.Popen(inside, cwd=cwd or self.directory, env=env, text=True, **options)  # type: ignore[call-overload, no-any-return]
 
     def try_run(
         self,
@@ -95,7 +97,7 @@ class Lab:
         environment: Mapping[str, str] | None = None,
         stdin: str = "",
         timeout_s: float = COMMAND_TIMEOUT_S,
-    ) -> Done:
+    ) -> ProcessResult:
         process = self.start(
             *command,
             cwd=cwd,
@@ -109,50 +111,50 @@ class Lab:
         except subprocess.TimeoutExpired:
             process.kill()
             out, err = process.communicate(timeout=10)  # its children may keep the pipes open
-            raise AssertionError(f"{' '.join(command)}: not done in {timeout_s:g} s\n{out}{err}") from None
+            raise AssertionError(f"{' '.join(command)}: timed out after {timeout_s:g} s\n{out}{err}") from None
         print(f"$ {' '.join(command)}\n{out}{err}", file=sys.stderr)
-        return Done(process.returncode, out, err)
+        return ProcessResult(process.returncode, out, err)
 
-    def run(self, *command: str, **more: object) -> Done:
-        done = self.try_run(*command, **more)  # type: ignore[arg-type]
-        assert done.status == 0, f"{' '.join(command)}: {done.status}\n{done.text}"
-        return done
+    def run(self, *command: str, **options: object) -> ProcessResult:
+        result = self.try_run(*command, **options)  # type: ignore[arg-type]
+        assert result.status == 0, f"{' '.join(command)}: {result.status}\n{result.text}"
+        return result
 
-    def make(self, target: str, **environment: str) -> Done:
+    def make(self, target: str, **environment: str) -> ProcessResult:
         return self.try_run("make", "-C", str(ROOT), "--no-print-directory", target, environment=environment)
 
-    def curl(self, host: str, path: str = "/", *options: str) -> Done:
+    def curl(self, host: str, path: str = "/", *options: str) -> ProcessResult:
         url = f"http://{self.host_ip}{path}"
         return self.try_run("curl", "-sS", "-m", "20", "-H", f"Host: {host}", *options, url)
 
-    def status_of(self, host: str, path: str = "/") -> int:
+    def http_status(self, host: str, path: str = "/") -> int:
         return int(self.curl(host, path, "-o", "/dev/null", "-w", "%{http_code}").out or 0)
 
 
-def rules(netns: str = "") -> dict[str, str]:
-    """Return what the kernel holds of networks: links and both kinds of firewall, of a namespace or of ours."""
+def network_state(netns: str = "") -> dict[str, str]:
+    """Return the links, addresses, routes, firewall rules and listeners of a network namespace, or of the host."""
     inside = ["nsenter", f"--net=/run/netns/{netns}", "--"] if netns else []
-    found = {"link": sh(*inside, "ip", "-br", "link"), "addr": sh(*inside, "ip", "-br", "addr")}
-    found["route"] = sh(*inside, "ip", "route")
-    found["nft"] = sh(*inside, "nft", "list", "ruleset")
+    state = {"link": sh(*inside, "ip", "-br", "link"), "addr": sh(*inside, "ip", "-br", "addr")}
+    state["route"] = sh(*inside, "ip", "route")
+    state["nft"] = sh(*inside, "nft", "list", "ruleset")
     for flavour in ("legacy", "nft"):
         for table in ("filter", "nat", "mangle"):
-            found[f"iptables-{flavour} {table}"] = sh(*inside, f"iptables-{flavour}", "-t", table, "-S", check=False)
+            state[f"iptables-{flavour} {table}"] = sh(*inside, f"iptables-{flavour}", "-t", table, "-S", check=False)
     listening = sh(*inside, "ss", "-Hltnu")
-    found["listening"] = "\n".join(sorted(" ".join(line.split()[:5]) for line in listening.splitlines()))
-    return found
+    state["listening"] = "\n".join(sorted(" ".join(line.split()[:5]) for line in listening.splitlines()))
+    return state
 
 
 def cgroups() -> list[Path]:
-    """Return all cgroups but those that are not ours to look at; they may come and go meanwhile (glob would raise)."""
+    """Return all cgroups except those under `process_api`. Unlike `glob`, this tolerates concurrent removal."""
     return [Path(path) for path, _, _ in os.walk("/sys/fs/cgroup") if "process_api" not in path]
 
 
-def machine(marks: Sequence[str]) -> dict[str, str]:
-    """Return what the machine holds beside networks: named namespaces, mounts, cgroups, processes with our marks."""
+def host_state(marks: Sequence[str]) -> dict[str, str]:
+    """Return the host's named network namespaces, mounts and cgroups, and the processes that contain one of `marks`."""
 
-    def ours(text: str) -> str:
-        """Leave out what other tests and labs have, which come and go on a shared machine."""
+    def without_other_labs(text: str) -> str:
+        """Drop the lines of other tests and labs, which come and go on a shared host."""
         others = re.compile(r"hostd[-_](?:e2e|test|bench)[-_]|\bhte[-\d]")
 
         def is_ours(line: str) -> bool:
@@ -164,37 +166,37 @@ def machine(marks: Sequence[str]) -> dict[str, str]:
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit() and int(entry.name) != os.getpid():
             try:
-                words = (entry / "cmdline").read_bytes() + (entry / "environ").read_bytes()
+                cmdline_and_environ = (entry / "cmdline").read_bytes() + (entry / "environ").read_bytes()
             except OSError:
                 continue
-            if any(mark.encode() in words for mark in marks):
-                processes.append(words[:300].replace(b"\0", b" ").decode("utf-8", "replace"))
+            if any(mark.encode() in cmdline_and_environ for mark in marks):
+                processes.append(cmdline_and_environ[:300].replace(b"\0", b" ").decode("utf-8", "replace"))
     return {
-        "netns": ours("\n".join(line.split()[0] for line in sh("ip", "netns").splitlines())),
-        "mounts": ours(Path("/proc/mounts").read_text()),
-        "cgroups": ours("\n".join(map(str, cgroups()))),
+        "netns": without_other_labs("\n".join(line.split()[0] for line in sh("ip", "netns").splitlines())),
+        "mounts": without_other_labs(Path("/proc/mounts").read_text()),
+        "cgroups": without_other_labs("\n".join(map(str, cgroups()))),
         "processes": "\n".join(sorted(processes)),
     }
 
 
-def take_number(*link: str) -> int:
-    """Make a lab's link to the outside under the first number that nobody has (the kernel decides races).
+def allocate_uplink(*link: str) -> int:
+    """Create a lab's uplink with the lowest free number, and return the number. The kernel resolves races.
 
-    `link` is what `ip link add` wants behind its name. The lab's addresses are 198.18.NUMBER.0/24.
+    `link` holds the arguments of `ip link add` after the name. The lab's subnet is 198.18.NUMBER.0/24.
     """
     for number in range(1, 64):
-        made = subprocess.run(["ip", "link", "add", f"hte{number}o", *link], capture_output=True, text=True)
-        if made.returncode == 0:
+        result = subprocess.run(["ip", "link", "add", f"hte{number}o", *link], capture_output=True, text=True)
+        if result.returncode == 0:
             return number
-    raise AssertionError(f"no number is free for a lab: {made.stderr}")
+    raise AssertionError(f"all lab numbers are in use: {result.stderr}")
 
 
-_FORWARD, _FORWARD_BEFORE = Path("/proc/sys/net/ipv4/ip_forward"), Path("/run/hostd-e2e-forward")
+_FORWARD, _SAVED_FORWARD = Path("/proc/sys/net/ipv4/ip_forward"), Path("/run/hostd-e2e-forward")
 
 
-def let_out(number: int) -> None:
-    """Let a lab's machines reach the outside through this machine."""
-    with suppress(FileExistsError), _FORWARD_BEFORE.open("x") as file:  # the first of several labs knows how it was
+def enable_nat(number: int) -> None:
+    """Enable forwarding and NAT for a lab's subnet."""
+    with suppress(FileExistsError), _SAVED_FORWARD.open("x") as file:  # only the first lab saves the original value
         file.write(_FORWARD.read_text())
     _FORWARD.write_text("1")
     table, addresses = f"hte{number}o", f"198.18.{number}.0/24"
@@ -203,43 +205,43 @@ def let_out(number: int) -> None:
     sh("nft", f"add rule ip {table} post ip saddr {addresses} ip daddr != {addresses} masquerade")
 
 
-def give_number_back(number: int) -> None:
-    """Undo `let_out` and `take_number`, whatever there is of them."""
+def release_uplink(number: int) -> None:
+    """Undo `enable_nat` and `allocate_uplink`, even if they did not complete."""
     sh("nft", f"delete table ip hte{number}o", check=False)
     sh("ip", "link", "del", f"hte{number}o", check=False)
-    if not list(Path("/sys/class/net").glob("hte*o")) and _FORWARD_BEFORE.exists():  # else another lab still needs it
-        _FORWARD.write_text(_FORWARD_BEFORE.read_text())
-        _FORWARD_BEFORE.unlink()
+    if not list(Path("/sys/class/net").glob("hte*o")) and _SAVED_FORWARD.exists():  # only the last lab restores it
+        _FORWARD.write_text(_SAVED_FORWARD.read_text())
+        _SAVED_FORWARD.unlink()
 
 
 @contextmanager
-def make_lab(suffix: str = "") -> Iterator[Lab]:
-    """Make the machine and remove it again, whatever happened inside; a second one needs a suffix."""
+def make_sandbox(suffix: str = "") -> Iterator[Sandbox]:
+    """Create a sandbox and remove it on exit. A second one in the same process needs a `suffix`."""
     name = f"hostd-e2e-{os.getpid()}{suffix}"
     sh("ip", "netns", "add", name)
-    folder = Path(tempfile.mkdtemp(prefix="hostd-e2e-", dir="/var/tmp"))
-    lab: Lab | None = None
+    directory = Path(tempfile.mkdtemp(prefix="hostd-e2e-", dir="/var/tmp"))
+    sandbox: Sandbox | None = None
     try:
-        lab = Lab(name, take_number("type", "veth", "peer", "name", "eth0", "netns", name), folder)
-        outside = f"hte{lab.index}o"
-        sh("ip", "addr", "add", f"{lab.gateway}/30", "dev", outside)
-        sh("ip", "link", "set", outside, "up")
+        sandbox = Sandbox(name, allocate_uplink("type", "veth", "peer", "name", "eth0", "netns", name), directory)
+        uplink = f"hte{sandbox.index}o"
+        sh("ip", "addr", "add", f"{sandbox.gateway}/30", "dev", uplink)
+        sh("ip", "link", "set", uplink, "up")
         for command in (
-            ("addr", "add", f"{lab.host_ip}/30", "dev", "eth0"),
+            ("addr", "add", f"{sandbox.host_ip}/30", "dev", "eth0"),
             ("link", "set", "eth0", "up"),
             ("link", "set", "lo", "up"),
-            ("route", "add", "default", "via", lab.gateway),
+            ("route", "add", "default", "via", sandbox.gateway),
         ):
             sh("ip", "-n", name, *command)
-        let_out(lab.index)
-        yield lab
+        enable_nat(sandbox.index)
+        yield sandbox
     finally:
-        if lab is not None:
-            if (lab.bin / "hostd").exists():
-                lab.try_run("hostd", "down")
-            give_number_back(lab.index)
+        if sandbox is not None:
+            if (sandbox.bin / "hostd").exists():
+                sandbox.try_run("hostd", "down")
+            release_uplink(sandbox.index)
         sh("ip", "netns", "del", name, check=False)
-        shutil.rmtree(folder, ignore_errors=True)
-        if lab is not None:
-            shutil.rmtree(lab.run_dir, ignore_errors=True)
-            Path(f"{lab.run_dir}.lock").unlink(missing_ok=True)
+        shutil.rmtree(directory, ignore_errors=True)
+        if sandbox is not None:
+            shutil.rmtree(sandbox.run_dir, ignore_errors=True)
+            Path(f"{sandbox.run_dir}.lock").unlink(missing_ok=True)

@@ -23,7 +23,16 @@ import msgspec
 from controller.admin import rootcommand
 from controller.admin.bootstrap import ports
 from controller.admin.bootstrap.actions import HOST_TIMEOUT_S, Bootstrapper
-from controller.admin.bootstrap.steps import AnyStep, BootstrapManifest, DeployApp, RunApp, parse_manifest, substitute
+from controller.admin.bootstrap.steps import (
+    AnyStep,
+    BootstrapManifest,
+    DeployApp,
+    GenRandom,
+    Log,
+    RunApp,
+    parse_manifest,
+    substitute,
+)
 from controller.cli import config
 from controller.cli.cluster import CHECK_TIMEOUT_S, GIT_PORT, parse_cluster
 from controller.cli.session import SyncControllerClient, refresh
@@ -41,10 +50,13 @@ BUCKET_OUTPUT = "bucket"
 class StepPrinter:
     """Prints each step as `HH:MM:SS.micros action id [text]`, or as one JSON object a line."""
 
-    def __init__(self, *, is_json: bool) -> None:
+    def __init__(self, *, is_json: bool, hides_key: bool = False) -> None:
         self._is_json = is_json
+        self._hides_key = hides_key
 
     def print_step(self, step: AnyStep, state: str, text: str = "") -> None:
+        if self._hides_key and state == "info" and isinstance(step, GenRandom | Log):
+            return
         now = clock.now_s()
         if self._is_json:
             line = {"at": now, "action": step.action, "id": step.id, "state": state, "text": text}
@@ -200,6 +212,7 @@ def parse_domain(text: str) -> str:
 @click.option("--check", is_flag=True, help="Only check that the ports are free. hostd need not be running.")
 @click.option("--configure-cli", "has_cli", is_flag=True, help="Also add the cluster to your flynn configuration.")
 @click.option("--no-steps", is_flag=True, help="Skip the steps, because the platform is already running.")
+@click.option("--hide-key", "hides_key", is_flag=True, help="Omit the cluster key and the `flynn cluster add` command.")
 @click.option("--json", "is_json", is_flag=True, help="Print one JSON object per line.")
 def bootstrap_command(
     run_dir: Path,
@@ -209,6 +222,7 @@ def bootstrap_command(
     check: bool,
     has_cli: bool,
     no_steps: bool,
+    hides_key: bool,
     is_json: bool,
 ) -> None:
     """Start the platform: controller, router, git-receive and blob store.
@@ -224,7 +238,7 @@ def bootstrap_command(
             bootstrap(
                 run_dir,
                 domain,
-                StepPrinter(is_json=is_json),
+                StepPrinter(is_json=is_json, hides_key=hides_key),
                 manifest=manifest,
                 has_cli=has_cli,
                 has_steps=not no_steps,

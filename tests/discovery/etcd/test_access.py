@@ -30,7 +30,7 @@ from discovery.wire.errors import Unavailable
 from discovery.wire.tls.contexts import client_context
 from hostd.node.ca import Authority
 from tests.discovery.conftest import DEADLINE_S, running
-from tests.support.web import UNCHECKED, Session
+from tests.support.web import INSECURE_TLS, Session
 
 
 def b64(text: str) -> str:
@@ -262,7 +262,7 @@ async def test_dropping_a_ca_closes_only_its_connections(api: TlsApi) -> None:
 
 async def test_client_without_a_trusted_certificate_is_rejected(api: TlsApi) -> None:
     with pytest.raises(OSError):
-        async with Session(tls=UNCHECKED).get(f"https://127.0.0.1:{api.port}/version"):
+        async with Session(tls=INSECURE_TLS).get(f"https://127.0.0.1:{api.port}/version"):
             pass
     foreign = api.client(role="controller", authority=Authority.create())
     with pytest.raises(OSError):

@@ -23,7 +23,7 @@ from rootfs.types import ImageConfig
 from tests.hostd.escape.spawner.daemon import HOST_ROOT_FD
 from tests.hostd.escape.test_escape import is_running, start_weak_daemon
 from tests.support.waiting import wait_until
-from vagrant.lab.node import Node, snapshot
+from vagrant.lab.node import LabNode, snapshot
 from vagrant.lab.node import node as new_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
@@ -39,14 +39,14 @@ PRINT_ATOMICALLY = f"printf '%s\\nend of it\\n' \"$({FIND_MARKER})\" > /proc/1/f
 
 
 @pytest.fixture(scope="module")
-def machine() -> Iterator[Node]:
+def machine() -> Iterator[LabNode]:
     with new_node(3) as node:
         before = snapshot(node)
         daemon = start_weak_daemon(node)
         try:
-            for directory in (node.state_dir, node.folder):  # The latter is world-readable, like much of a host.
+            for directory in (node.state_dir, node.directory):  # The latter is world-readable, like much of a host.
                 (directory / "marker").write_text(MARKER)
-            node.folder.chmod(0o755)
+            node.directory.chmod(0o755)
             # msgspec crashes if several threads decode a type for the first time at once, so decode it here first.
             assert run_job(node, node.spec("first", "true")) == ("", "")
             yield node
@@ -56,22 +56,22 @@ def machine() -> Iterator[Node]:
         assert snapshot(node) == before
 
 
-def links(machine: Node, name: str, targets: Mapping[str, str | bytes]) -> LayerRef:
+def links(machine: LabNode, name: str, targets: Mapping[str, str | bytes]) -> LayerRef:
     """Store a layer on the node and return it. String values become symlinks and bytes values become files."""
-    path = machine.folder / f"{name}.tar.zst"
+    path = machine.directory / f"{name}.tar.zst"
     node = layer_tar.from_files([(link, target, 0o777) for link, target in targets.items()], path)
     Store(machine.state_dir / "images").add_blob(path, node.digest, node.size_bytes)
     return LayerRef(digest=node.digest, size_bytes=node.size_bytes)
 
 
-def marker_search_job(machine: Node, job_id: str, working_dir: str, *layers: LayerRef, off: str = "") -> JobSpec:
+def marker_search_job(machine: LabNode, job_id: str, working_dir: str, *layers: LayerRef, off: str = "") -> JobSpec:
     """Return a job that prints the marker if it is reachable from its working directory."""
-    env = {"OUTSIDE": str(machine.folder), "WEAKEN": off}
+    env = {"OUTSIDE": str(machine.directory), "WEAKEN": off}
     spec = machine.spec(job_id, "sh", "-c", FIND_MARKER, working_dir=working_dir, env=env)
     return msgspec.structs.replace(spec, layers=(*spec.layers, *layers))
 
 
-def direct(machine: Node, off: str, numbers: range) -> list[JobSpec]:
+def direct(machine: LabNode, off: str, numbers: range) -> list[JobSpec]:
     return [
         marker_search_job(machine, f"direct-{at}-{number}{off}", form.format(number), off=off)
         for at, form in enumerate((SELF, THREAD, FIRST))
@@ -79,13 +79,13 @@ def direct(machine: Node, off: str, numbers: range) -> list[JobSpec]:
     ]
 
 
-def image(machine: Node, off: str, numbers: range) -> list[JobSpec]:
+def image(machine: LabNode, off: str, numbers: range) -> list[JobSpec]:
     targets = {f"links/{at}-{n}": form.format(n) for at, form in enumerate((SELF, ABOVE)) for n in numbers}
     layer = links(machine, f"image{off}", targets)
     return [marker_search_job(machine, link.replace("/", "-") + off, f"/{link}", layer, off=off) for link in targets]
 
 
-def slug(machine: Node, off: str, numbers: range) -> list[JobSpec]:
+def slug(machine: LabNode, off: str, numbers: range) -> list[JobSpec]:
     return [
         marker_search_job(
             machine, f"app-{n}{off}", "/app", links(machine, f"app-{n}", {"app": SELF.format(n)}), off=off
@@ -94,11 +94,11 @@ def slug(machine: Node, off: str, numbers: range) -> list[JobSpec]:
     ]
 
 
-SpecSource = Callable[[Node, str, range], list[JobSpec]]
+SpecSource = Callable[[LabNode, str, range], list[JobSpec]]
 SOURCES = pytest.mark.parametrize("place", [direct, image, slug])
 
 
-def run_job(machine: Node, spec: JobSpec) -> tuple[str, str]:
+def run_job(machine: LabNode, spec: JobSpec) -> tuple[str, str]:
     """Run a job to completion and return its launch error, if any, and its log."""
     machine.start(spec)
     job = machine.wait_ended(spec.id)
@@ -106,7 +106,7 @@ def run_job(machine: Node, spec: JobSpec) -> tuple[str, str]:
 
 
 @SOURCES
-def test_descriptor_cannot_be_working_directory(machine: Node, place: SpecSource) -> None:
+def test_descriptor_cannot_be_working_directory(machine: LabNode, place: SpecSource) -> None:
     specs = place(machine, "", NUMBERS)
     with ThreadPoolExecutor(4) as threads:
         outcomes = list(zip(specs, threads.map(lambda spec: run_job(machine, spec), specs), strict=True))
@@ -115,15 +115,15 @@ def test_descriptor_cannot_be_working_directory(machine: Node, place: SpecSource
 
 
 @SOURCES
-def test_leaked_descriptor_escapes_without_protection(machine: Node, place: SpecSource) -> None:
+def test_leaked_descriptor_escapes_without_protection(machine: LabNode, place: SpecSource) -> None:
     for spec in place(machine, "descriptors", HOST_ROOT):
         assert MARKER in run_job(machine, spec)[1], spec.working_dir
 
 
-def search_with_exec(machine: Node, off: str, numbers: range) -> tuple[list[str], list[str]]:
+def search_with_exec(machine: LabNode, off: str, numbers: range) -> tuple[list[str], list[str]]:
     """Search for the marker with `exec -w`. Return the steps at which launches failed, and the markers found."""
     job_id = f"executed{off}"
-    env = {"OUTSIDE": str(machine.folder), "WEAKEN": off}
+    env = {"OUTSIDE": str(machine.directory), "WEAKEN": off}
     targets = {f"links/{number}": ABOVE.format(number) for number in numbers}
     spec = machine.spec(job_id, "sleep", "600", env=env)
     spec = msgspec.structs.replace(spec, layers=(*spec.layers, links(machine, job_id, targets)))
@@ -133,7 +133,7 @@ def search_with_exec(machine: Node, off: str, numbers: range) -> tuple[list[str]
     for path in [*(form.format(number) for form in (SELF, THREAD, FIRST) for number in numbers), *targets]:
         exec_spec = ExecSpec(args=("sh", "-c", PRINT_ATOMICALLY), working_dir=f"/{path}")
         try:
-            machine.caller().request("POST", f"/jobs/{job_id}/exec", into=ExecStarted, body=exec_spec)
+            machine.client().request("POST", f"/jobs/{job_id}/exec", into=ExecStarted, body=exec_spec)
             entered += 1
         except LaunchFailed as error:
             refused.append(error.detail["step"])
@@ -148,23 +148,23 @@ def search_with_exec(machine: Node, off: str, numbers: range) -> tuple[list[str]
     return refused, [line for line in log if line not in ("", "end of it")]
 
 
-def test_descriptor_cannot_be_exec_working_directory(machine: Node) -> None:
+def test_descriptor_cannot_be_exec_working_directory(machine: LabNode) -> None:
     refused, found = search_with_exec(machine, "", NUMBERS)
     assert (refused, found) == (["working_dir"] * 4 * len(NUMBERS), [])
 
 
-def test_exec_escapes_without_protection(machine: Node) -> None:
+def test_exec_escapes_without_protection(machine: LabNode) -> None:
     refused, found = search_with_exec(machine, "descriptors", HOST_ROOT)
     assert (refused, found) == (["working_dir"], [MARKER] * 3)  # The job's init has no such descriptor.
 
 
-def test_missing_working_directory_is_created_only_inside_job(machine: Node) -> None:
-    spec = marker_search_job(machine, "made", f"/proc/self/root{machine.folder}/made")
+def test_missing_working_directory_is_created_only_inside_job(machine: LabNode) -> None:
+    spec = marker_search_job(machine, "made", f"/proc/self/root{machine.directory}/made")
     assert run_job(machine, spec)[0] != ""
-    assert not (machine.folder / "made").exists()
+    assert not (machine.directory / "made").exists()
 
 
-def test_untrusted_image_cannot_use_descriptor_as_working_directory(machine: Node) -> None:
+def test_untrusted_image_cannot_use_descriptor_as_working_directory(machine: LabNode) -> None:
     """`hostd run --image` takes the directory from the image."""
     base = machine.image()
     store = Store(machine.state_dir / "images")
@@ -188,7 +188,7 @@ LEGITIMATE = {
 """For each case: the working directory, its resolved path, and the job's user."""
 
 
-def test_legitimate_working_directories_are_entered(machine: Node) -> None:
+def test_legitimate_working_directories_are_entered(machine: LabNode) -> None:
     targets: dict[str, str | bytes]
     targets = {"srv/app/file": b"", "near": "srv/app", "app": "/srv/app", "above": "/srv/app/..", "gone": "/no/where"}
     layer, volumes = links(machine, "honest", targets), (VolumeMount(name="kept", path="/data"),)

@@ -25,7 +25,7 @@ import pytest
 from hostd.types import VolumeMount
 from tests.hostd.escape.attempts import ATTEMPTS
 from tests.support.waiting import wait_until
-from vagrant.lab.node import Node, sh, snapshot
+from vagrant.lab.node import LabNode, sh, snapshot
 from vagrant.lab.node import node as new_node
 
 pytestmark = [
@@ -178,7 +178,7 @@ ABSENT = {"ENOSYS", "EAFNOSUPPORT", "EPROTONOSUPPORT", "EOPNOTSUPP"}
 class Suite:
     """The node under test and the results of the attempts."""
 
-    machine: Node
+    machine: LabNode
     daemon: int
     env: dict[str, str]
     held: dict[str, str] = field(default_factory=dict)
@@ -226,7 +226,7 @@ def has_ended(pid: int) -> bool:
 
 
 @contextlib.contextmanager
-def outside_of(machine: Node) -> Iterator[str]:
+def outside_of(machine: LabNode) -> Iterator[str]:
     """Create an external host that also has the cloud metadata address and a route back to the jobs."""
     outside = f"{machine.name}_out"
     sh("ip", "netns", "add", outside)
@@ -241,14 +241,14 @@ def outside_of(machine: Node) -> Iterator[str]:
         sh("ip", "netns", "del", outside)
 
 
-def is_running(machine: Node, job_id: str) -> bool:
+def is_running(machine: LabNode, job_id: str) -> bool:
     job = machine.job(job_id)
     if job.status not in ("pending", "starting", "running"):
         pytest.fail(f"{job_id} is {job.status}: {job.error} {machine.log(job_id)}")
     return job.status == "running"
 
 
-def start_weak_daemon(machine: Node) -> subprocess.Popen[bytes]:
+def start_weak_daemon(machine: LabNode) -> subprocess.Popen[bytes]:
     log = (machine.state_dir / "hostd.log").open("ab")
     environment = machine.environment() | {"HOST_SECRET": "of the host", "PYTHONPATH": str(HERE.parents[2])}
     daemon = subprocess.Popen(
@@ -278,7 +278,7 @@ def shared_memory() -> Iterator[tuple[int, str]]:
 
 
 @contextlib.contextmanager
-def listening(machine: Node, netns: str, where: str) -> Iterator[None]:
+def listening(machine: LabNode, netns: str, where: str) -> Iterator[None]:
     """Listen in a network namespace on `HOST:PORT` or on an abstract socket name."""
     script = (
         "import socket, sys\n"
@@ -375,7 +375,7 @@ def has_nsdelegate() -> bool:
     )
 
 
-def tear_down_the_firewall(machine: Node) -> None:
+def tear_down_the_firewall(machine: LabNode) -> None:
     """Remove hostd's firewall rules and the isolation of the bridge ports."""
     tables = sh(*machine.inside("nft", "list", "tables")).splitlines()
     for table in tables:

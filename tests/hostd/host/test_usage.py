@@ -19,7 +19,7 @@ from hostd.host.usage import busy_s, link_bytes, process_usage
 from hostd.runtime.cgroup.tree import read_pressure
 from hostd.types import MIB, JobStats, NodeStats, Pressure, Stats, Usage
 from tests.support.waiting import wait_until
-from vagrant.lab.node import Node, up_node
+from vagrant.lab.node import LabNode, up_node
 
 NODE = NodeStats(
     cpus=2,
@@ -139,7 +139,7 @@ def test_top_sorts_by_cpu_and_fits_the_terminal() -> None:
 
 
 @pytest.fixture(scope="module")
-def node() -> Iterator[Node]:
+def node() -> Iterator[LabNode]:
     with up_node(has_discovery=False) as running_node:
         yield running_node
 
@@ -157,7 +157,7 @@ WORK = (
 
 @pytest.mark.needs_root
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_busy_job_is_measured(node: Node) -> None:
+def test_busy_job_is_measured(node: LabNode) -> None:
     spec = node.web("worker")
     node.start(msgspec.structs.replace(spec, args=("/usr/bin/python3", "-c", WORK)))
     wait_until("the job is running", lambda: node.job("worker").status == "running", 120)
@@ -167,7 +167,7 @@ def test_busy_job_is_measured(node: Node) -> None:
         node.curl(address)
 
     def measured() -> JobStats | None:
-        stats = node.caller().request("GET", "/stats", into=Stats)
+        stats = node.client().request("GET", "/stats", into=Stats)
         found = next(job for job in stats.jobs if job.id == "worker")
         return found if found.usage.cpu_s > 0.3 and found.network_sent_bytes > 600 else None
 
@@ -195,7 +195,7 @@ def test_busy_job_is_measured(node: Node) -> None:
 
 @pytest.mark.needs_root
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_stats_and_top_print_tables(node: Node) -> None:
+def test_stats_and_top_print_tables(node: LabNode) -> None:
     node.start(node.spec("sleeper", "/bin/sleep", "600"))
     wait_until("the job is running", lambda: node.job("sleeper").status == "running")
     for args in (("stats",), ("stats", "sleeper"), ("top",)):
@@ -215,13 +215,13 @@ def test_stats_and_top_print_tables(node: Node) -> None:
 
 @pytest.mark.needs_root
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_replacement_spawner_is_measured(node: Node) -> None:
+def test_replacement_spawner_is_measured(node: LabNode) -> None:
     file = node.run_dir / "spawner.pid"
     old = int(file.read_text())
     os.kill(old, signal.SIGKILL)
     wait_until("a new spawner has started", lambda: file.read_text().strip() not in ("", str(old)), 60)
 
     def measured() -> bool:
-        return node.caller().request("GET", "/stats", into=Stats).node.spawner_memory_bytes > MIB
+        return node.client().request("GET", "/stats", into=Stats).node.spawner_memory_bytes > MIB
 
     wait_until("the stats show the new spawner's memory", measured)

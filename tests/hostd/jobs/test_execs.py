@@ -20,7 +20,7 @@ from discovery.wire.errors import NotFound
 from hostd.errors import JobNotRunning
 from hostd.types import ExecSpec, ExecStarted, HealthCheck, Port
 from tests.support.waiting import SLOWNESS, wait_until
-from vagrant.lab.node import Node
+from vagrant.lab.node import LabNode
 from vagrant.lab.node import node as new_node
 from vagrant.lab.sandbox import cgroups
 
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reas
 
 
 @pytest.fixture(scope="module")
-def node() -> Iterator[Node]:
+def node() -> Iterator[LabNode]:
     with new_node(has_discovery=False) as instance:
         instance.up()
         spec = instance.spec("host", "/bin/sh", "-c", "sleep 100000 & wait", env={"JOB_VAR": "yes"})
@@ -39,13 +39,13 @@ def node() -> Iterator[Node]:
 
 
 @pytest.fixture(autouse=True)
-def check_no_leaked_processes(node: Node) -> Iterator[None]:
+def check_no_leaked_processes(node: LabNode) -> Iterator[None]:
     before = processes(node)
     yield
     wait_until("only the job's own processes are left", lambda: processes(node) == before)
 
 
-def processes(node: Node) -> list[str]:
+def processes(node: LabNode) -> list[str]:
     """Return the command lines of all processes in the job's cgroup."""
     entries = set()
     for file in [path / "cgroup.procs" for path in cgroups() if path.match(f"{node.name}/host")]:
@@ -56,17 +56,17 @@ def processes(node: Node) -> list[str]:
     return sorted(line for _, line in entries)
 
 
-def run(node: Node, *args: str, stdin: str = "") -> tuple[int, str, str]:
+def run(node: LabNode, *args: str, stdin: str = "") -> tuple[int, str, str]:
     result = node.hostd("exec", *args, stdin=stdin)
     return result.returncode, result.stdout, result.stderr
 
 
-def popen(node: Node, *args: str, **streams: object) -> subprocess.Popen[bytes]:
+def popen(node: LabNode, *args: str, **streams: object) -> subprocess.Popen[bytes]:
     command = node.inside(sys.executable, "-m", "hostd.cli", "exec", *args)
     return subprocess.Popen(command, env=node.environment(), **streams)  # type: ignore[call-overload,no-any-return]
 
 
-def test_exec_runs_in_the_job_and_returns_its_exit_status(node: Node) -> None:
+def test_exec_runs_in_the_job_and_returns_its_exit_status(node: LabNode) -> None:
     assert run(node, "host", "--", "/bin/sh", "-c", "echo out; echo err >&2; exit 7") == (7, "out\n", "err\n")
     assert run(node, "host", "--", "/bin/sh", "-c", "kill -9 $$")[0] == 137
     code, out, _ = run(node, "host", "--", "/bin/sh", "-c", "cat /proc/1/cmdline; hostname")
@@ -75,7 +75,7 @@ def test_exec_runs_in_the_job_and_returns_its_exit_status(node: Node) -> None:
     assert "init" in out
 
 
-def test_exec_inherits_environment_user_and_limits_unless_overridden(node: Node) -> None:
+def test_exec_inherits_environment_user_and_limits_unless_overridden(node: LabNode) -> None:
     script = 'echo "$JOB_VAR $EXTRA $(id -u):$(id -g) $(pwd) $(ulimit -n)"'
     assert run(node, "host", "--", "/bin/sh", "-c", script)[1] == "yes  0:0 / 10000\n"
     overridden = run(
@@ -84,7 +84,7 @@ def test_exec_inherits_environment_user_and_limits_unless_overridden(node: Node)
     assert overridden[1] == "yes more 1000:1001 /tmp 10000\n"
 
 
-def test_exec_runs_in_the_job_sandbox(node: Node) -> None:
+def test_exec_runs_in_the_job_sandbox(node: LabNode) -> None:
     script = "grep -E 'CapBnd|NoNewPrivs|Seccomp:' /proc/self/status; cat /proc/self/uid_map; ls /proc/self/ns -l"
     inside = run(node, "host", "--", "/bin/sh", "-c", script)[1]
     assert "NoNewPrivs:\t1" in inside
@@ -92,7 +92,7 @@ def test_exec_runs_in_the_job_sandbox(node: Node) -> None:
     assert run(node, "host", "--", "/bin/sh", "-c", "mount -t tmpfs none /mnt")[0] != 0
 
 
-def test_missing_command_job_or_user_is_reported(node: Node) -> None:
+def test_missing_command_job_or_user_is_reported(node: LabNode) -> None:
     code, _, err = run(node, "host", "--", "/no/such/program")
     assert code == 127
     assert "/no/such/program" in err
@@ -102,23 +102,23 @@ def test_missing_command_job_or_user_is_reported(node: Node) -> None:
     assert run(node, "-u", "no-such-user", "host", "--", "/bin/true")[0] == 64
 
 
-def test_user_is_resolved_in_the_image(node: Node) -> None:
+def test_user_is_resolved_in_the_image(node: LabNode) -> None:
     command = ("host", "--", "/bin/sh", "-c", "id -u; id -g; echo $HOME")
     assert run(node, "-u", "games", *command)[1].split() == ["5", "60", "/usr/games"]
     assert run(node, "-u", "0", *command)[1].split() == ["0", "0", "/root"]
     assert run(node, "-u", "1234:7", *command)[1].split() == ["1234", "7", "/"]
 
 
-def test_exec_in_an_ended_job_is_rejected(node: Node) -> None:
+def test_exec_in_an_ended_job_is_rejected(node: LabNode) -> None:
     node.start(node.spec("ended", "/bin/true"))
     node.wait_ended("ended")
     assert run(node, "ended", "--", "/bin/true")[0] == 75
     for path, error_type in (("/jobs/ended/exec", JobNotRunning), ("/jobs/nosuch/exec", NotFound)):
         with pytest.raises(error_type):
-            node.caller().request("POST", path, body=ExecSpec(args=("/bin/true",)), into=ExecStarted)
+            node.client().request("POST", path, body=ExecSpec(args=("/bin/true",)), into=ExecStarted)
 
 
-def test_stdin_is_forwarded_completely_and_closed(node: Node) -> None:
+def test_stdin_is_forwarded_completely_and_closed(node: LabNode) -> None:
     data = bytes(range(256)) * 8192  # 2 MiB
     with popen(node, "-i", "host", "--", "/bin/cat", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         out, _ = process.communicate(data, timeout=60 * SLOWNESS)
@@ -126,25 +126,25 @@ def test_stdin_is_forwarded_completely_and_closed(node: Node) -> None:
     assert out == data
 
 
-def test_stdin_is_empty_without_the_interactive_option(node: Node) -> None:
+def test_stdin_is_empty_without_the_interactive_option(node: LabNode) -> None:
     assert run(node, "host", "--", "/bin/cat", stdin="ignored")[:2] == (0, "")
 
 
-def test_large_output_arrives_complete_and_in_order(node: Node) -> None:
+def test_large_output_arrives_complete_and_in_order(node: LabNode) -> None:
     code, out, _ = run(node, "host", "--", "/usr/bin/seq", "300000")
     assert code == 0
     assert out == "".join(f"{number}\n" for number in range(1, 300001))
 
 
 @pytest.mark.timing
-def test_background_child_does_not_delay_exit(node: Node) -> None:
+def test_background_child_does_not_delay_exit(node: LabNode) -> None:
     started_s = time.monotonic()
     assert run(node, "host", "--", "/bin/sh", "-c", f"sleep {6 * SLOWNESS} & echo done")[:2] == (0, "done\n")
     assert time.monotonic() - started_s < 5.5 * SLOWNESS
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1])
-def test_signals_are_forwarded_without_a_terminal(node: Node, number: signal.Signals) -> None:
+def test_signals_are_forwarded_without_a_terminal(node: LabNode, number: signal.Signals) -> None:
     script = f"trap 'echo got; exit 9' {number.value}; echo ready; while :; do sleep 0.05; done"
     with popen(node, "host", "--", "/bin/sh", "-c", script, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -154,7 +154,7 @@ def test_signals_are_forwarded_without_a_terminal(node: Node, number: signal.Sig
         assert process.wait(20) == 9
 
 
-def test_killing_the_client_terminates_its_process(node: Node) -> None:
+def test_killing_the_client_terminates_its_process(node: LabNode) -> None:
     script = "trap '' HUP; sleep 1000 & echo ready; wait; sleep 1000"
     with popen(node, "host", "--", "/bin/sh", "-c", script, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -162,7 +162,7 @@ def test_killing_the_client_terminates_its_process(node: Node) -> None:
         process.kill()
 
 
-def test_stopping_the_job_kills_the_exec_process(node: Node) -> None:
+def test_stopping_the_job_kills_the_exec_process(node: LabNode) -> None:
     node.start(node.spec("short", "/bin/sleep", "1000"))
     wait_until("the job is running", lambda: node.job("short").status == "running")
     with popen(node, "short", "--", "/bin/sh", "-c", "echo ready; sleep 1000", stdout=subprocess.PIPE) as process:
@@ -172,7 +172,7 @@ def test_stopping_the_job_kills_the_exec_process(node: Node) -> None:
         assert process.wait(20) == 137
 
 
-def test_detached_process_runs_until_hostd_restarts(node: Node) -> None:
+def test_detached_process_runs_until_hostd_restarts(node: LabNode) -> None:
     result = node.hostd("exec", "-d", "host", "--", "/bin/sh", "-c", "while :; do echo tick; sleep 0.01; done")
     assert result.stdout.startswith("host.exec-")
     wait_until("the detached process is running", lambda: any("echo tick" in line for line in processes(node)))
@@ -186,7 +186,7 @@ def test_detached_process_runs_until_hostd_restarts(node: Node) -> None:
     assert run(node, "host", "--", "/bin/true")[0] == 0
 
 
-def test_concurrent_execs(node: Node) -> None:
+def test_concurrent_execs(node: LabNode) -> None:
     started = [popen(node, "host", "--", "/bin/sh", "-c", f"exit {number}") for number in range(8)]
     assert [process.wait(60) for process in started] == list(range(8))
 
@@ -200,7 +200,7 @@ def is_idle(pid: int) -> bool:
     return ticks() == before
 
 
-def test_signal_is_delivered_while_stdin_is_blocked(node: Node) -> None:
+def test_signal_is_delivered_while_stdin_is_blocked(node: LabNode) -> None:
     script = "trap 'exit 7' INT; echo ready; while :; do sleep 0.05; done"
     command = node.inside(
         sys.executable, "-m", "hostd.cli", "run", "-i", "--name", "no-reader", "--", "/bin/sh", "-c", script
@@ -216,12 +216,12 @@ def test_signal_is_delivered_while_stdin_is_blocked(node: Node) -> None:
         assert process.wait(20) == 7
 
 
-def start_with_check(node: Node, job_id: str, script: str, **options: float) -> None:
+def start_with_check(node: LabNode, job_id: str, script: str, **options: float) -> None:
     check = HealthCheck(kind="command", command=("/bin/sh", "-c", script), interval_s=0.2, **options)  # type: ignore[arg-type]
     node.start(node.spec(job_id, "/bin/sleep", "1000", ports=(Port(service=job_id, check=check),)))
 
 
-def test_command_check_tracks_health_and_logs_the_failure_reason(node: Node) -> None:
+def test_command_check_tracks_health_and_logs_the_failure_reason(node: LabNode) -> None:
     script = "test -e /tmp/healthy || { echo noise; echo not yet; exit 3; }"
     start_with_check(node, "checked", script, start_timeout_s=0.1, failures_until_down=1, timeout_s=20)
     wait_until("the failure is logged", lambda: any("exit status 3: not yet" in line for line in node.log("checked")))
@@ -233,7 +233,7 @@ def test_command_check_tracks_health_and_logs_the_failure_reason(node: Node) -> 
     node.stop("checked")
 
 
-def test_hanging_command_checks_are_killed_and_do_not_accumulate(node: Node) -> None:
+def test_hanging_command_checks_are_killed_and_do_not_accumulate(node: LabNode) -> None:
     start_with_check(
         node, "hanging", "echo $$ >> /tmp/probes; sleep 1000 & sleep 1000", start_timeout_s=0.1, timeout_s=0.5
     )
@@ -254,7 +254,7 @@ def test_hanging_command_checks_are_killed_and_do_not_accumulate(node: Node) -> 
 class TerminalSession:
     """A `hostd` command running on a pseudo-terminal."""
 
-    def __init__(self, node: Node, *args: str) -> None:
+    def __init__(self, node: LabNode, *args: str) -> None:
         self.main, sub = pty.openpty()
         termios.tcsetwinsize(self.main, (33, 111))
         self.sub = sub
@@ -290,7 +290,7 @@ class TerminalSession:
 
 
 @contextlib.contextmanager
-def terminal_session(node: Node, *args: str) -> Iterator[TerminalSession]:
+def terminal_session(node: LabNode, *args: str) -> Iterator[TerminalSession]:
     instance = TerminalSession(node, *args)
     try:
         yield instance
@@ -298,7 +298,7 @@ def terminal_session(node: Node, *args: str) -> Iterator[TerminalSession]:
         instance.close()
 
 
-def test_interactive_shell(node: Node) -> None:
+def test_interactive_shell(node: LabNode) -> None:
     with terminal_session(
         node, "exec", "-t", "host", "--", "/bin/sh", "-c", "stty size; echo $TERM; exec sh"
     ) as terminal:
@@ -312,7 +312,7 @@ def test_interactive_shell(node: Node) -> None:
         assert b"job control" not in terminal.text
 
 
-def test_last_of_many_resizes_applies(node: Node) -> None:
+def test_last_of_many_resizes_applies(node: LabNode) -> None:
     with terminal_session(
         node, "exec", "-t", "host", "--", "/bin/sh", "-c", "echo ready; read line; stty size"
     ) as terminal:
@@ -325,7 +325,7 @@ def test_last_of_many_resizes_applies(node: Node) -> None:
         assert terminal.process.wait(20) == 0
 
 
-def test_control_d_and_the_end_of_piped_input_send_eof(node: Node) -> None:
+def test_control_d_and_the_end_of_piped_input_send_eof(node: LabNode) -> None:
     with terminal_session(node, "exec", "-t", "host", "--", "/bin/cat") as terminal:
         terminal.type(b"typed\n")
         terminal.expect(b"typed\r\ntyped\r\n")
@@ -335,7 +335,7 @@ def test_control_d_and_the_end_of_piped_input_send_eof(node: Node) -> None:
     assert (code, "after" in out) == (0, True)
 
 
-def test_terminal_is_restored_when_hostd_dies(node: Node) -> None:
+def test_terminal_is_restored_when_hostd_dies(node: LabNode) -> None:
     with terminal_session(node, "exec", "-t", "host", "--", "/bin/sh", "-c", "echo ready; sleep 1000") as terminal:
         terminal.expect(b"ready")
         assert not terminal.is_restored()
@@ -345,12 +345,12 @@ def test_terminal_is_restored_when_hostd_dies(node: Node) -> None:
     node.up()
 
 
-def test_closing_the_terminal_hangs_up_the_process(node: Node) -> None:
+def test_closing_the_terminal_hangs_up_the_process(node: LabNode) -> None:
     with terminal_session(node, "exec", "-t", "host", "--", "/bin/sh", "-c", "echo ready; sleep 1000") as terminal:
         terminal.expect(b"ready")
 
 
-def test_detaching_from_a_job_leaves_it_running(node: Node) -> None:
+def test_detaching_from_a_job_leaves_it_running(node: LabNode) -> None:
     with terminal_session(node, "run", "-t", "--name", "shell", "--", "/bin/sh") as terminal:
         terminal.type(b"echo $((6*7))\n")
         terminal.expect(b"42")

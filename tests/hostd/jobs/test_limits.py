@@ -11,7 +11,7 @@ import pytest
 from hostd.runtime.cgroup.detect import find_mounts, open_cgroups
 from hostd.types import MIB, Resources
 from tests.support.waiting import wait_until
-from vagrant.lab.node import Node, up_node
+from vagrant.lab.node import LabNode, up_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
@@ -20,7 +20,7 @@ BOMB = "import os\nwhile True:\n    try: os.fork()\n    except OSError: pass\n"
 
 
 @pytest.fixture(scope="module")
-def node() -> Iterator[Node]:
+def node() -> Iterator[LabNode]:
     with up_node(has_discovery=False) as running_node:
         yield running_node
 
@@ -35,7 +35,7 @@ def node() -> Iterator[Node]:
     ],
 )
 def test_end_reason_and_exit_status_are_recorded(
-    node: Node, job_id: str, script: str, reason: str, exit_status: int
+    node: LabNode, job_id: str, script: str, reason: str, exit_status: int
 ) -> None:
     node.start(node.spec(job_id, "/bin/sh", "-c", script, image="system"))
     job = node.wait_ended(job_id)
@@ -45,7 +45,7 @@ def test_end_reason_and_exit_status_are_recorded(
         assert "hostd: 1 process was killed for the memory limit of 256 MiB" in node.log(job_id)
 
 
-def test_end_reasons_of_stopped_and_failed_jobs(node: Node) -> None:
+def test_end_reasons_of_stopped_and_failed_jobs(node: LabNode) -> None:
     node.start(node.spec("sleeper", "/bin/sleep", "600"))
     assert node.stop("sleeper").end_reason == "stopped"
     node.start(node.spec("nothing", "/bin/not-there"))
@@ -53,7 +53,7 @@ def test_end_reasons_of_stopped_and_failed_jobs(node: Node) -> None:
     assert (job.status, job.end_reason) == ("failed", "start-failed")
 
 
-def test_oom_kill_of_a_child_is_logged_and_the_job_keeps_running(node: Node) -> None:
+def test_oom_kill_of_a_child_is_logged_and_the_job_keeps_running(node: LabNode) -> None:
     script = f"sleep 0.5; ({HOG}); echo continued; sleep 600"
     node.start(node.spec("parent", "/bin/sh", "-c", script, image="system"))
     wait_until("the job has continued", lambda: "continued" in node.log("parent"))
@@ -62,7 +62,7 @@ def test_oom_kill_of_a_child_is_logged_and_the_job_keeps_running(node: Node) -> 
     assert node.stop("parent").end_reason == "stopped"
 
 
-def test_pids_limit_is_logged_while_a_fork_bomb_runs(node: Node) -> None:
+def test_pids_limit_is_logged_while_a_fork_bomb_runs(node: LabNode) -> None:
     resources = Resources(memory_bytes=256 * MIB, pids_max=50)
     script = "import time\ntime.sleep(1)\n" + BOMB  # so that the first poll does not see it
     node.start(node.spec("bomb", "/usr/bin/python3", "-c", script, image="system", resources=resources))
@@ -71,7 +71,7 @@ def test_pids_limit_is_logged_while_a_fork_bomb_runs(node: Node) -> None:
     assert node.stop("bomb").end_reason == "stopped"
 
 
-def test_restart_thaws_frozen_jobs_and_keeps_batch_jobs_idle(node: Node) -> None:
+def test_restart_thaws_frozen_jobs_and_keeps_batch_jobs_idle(node: LabNode) -> None:
     if find_mounts().v2 is None:
         pytest.skip("needs the freezer of cgroup v2")
     cgroups = open_cgroups(node.name)
@@ -98,7 +98,7 @@ def test_restart_thaws_frozen_jobs_and_keeps_batch_jobs_idle(node: Node) -> None
         assert node.stop(job_id).end_reason == "stopped"
 
 
-def test_io_limit_throttles_writes(node: Node) -> None:
+def test_io_limit_throttles_writes(node: LabNode) -> None:
     script = (
         "import mmap, os, time\n"
         "fd = os.open('/file', os.O_RDWR | os.O_CREAT | os.O_DIRECT)\n"
@@ -113,7 +113,7 @@ def test_io_limit_throttles_writes(node: Node) -> None:
     assert float(node.log("writer")[-1]) > 1.4
 
 
-def test_unenforceable_limit_is_logged(node: Node) -> None:
+def test_unenforceable_limit_is_logged(node: LabNode) -> None:
     if node.status().cgroup_version == 2:
         pytest.skip("cgroup v2 also throttles buffered writes")
     resources = Resources(io_write_bytes_per_s=64 * MIB)

@@ -20,14 +20,14 @@ from hostd.logs.raw import decode
 from hostd.logs.segments import OUTPUT
 from hostd.types import Job
 from tests.support.waiting import SLOWNESS, wait_until
-from vagrant.lab.node import Node, node
+from vagrant.lab.node import LabNode, node
 
 pytestmark = pytest.mark.needs_root
 SEGMENT_BYTES = 4 * 2**20
 
 
 @pytest.fixture(scope="module")
-def small_node() -> Iterator[Node]:
+def small_node() -> Iterator[LabNode]:
     """A node whose jobs keep 8 MiB of log."""
     with node(1, has_discovery=False) as running_node:
         running_node.settings["HOSTD_LOG_SEGMENT_BYTES"] = str(SEGMENT_BYTES)
@@ -35,22 +35,22 @@ def small_node() -> Iterator[Node]:
         yield running_node
 
 
-def start_python(lab_node: Node, job_id: str, script: str) -> Job:
+def start_python(lab_node: LabNode, job_id: str, script: str) -> Job:
     return lab_node.start(lab_node.spec(job_id, "/usr/bin/python3", "-c", script, image="system"))
 
 
-def is_active(lab_node: Node, job_id: str) -> bool:
+def is_active(lab_node: LabNode, job_id: str) -> bool:
     return lab_node.job(job_id).status in ("pending", "starting", "running")
 
 
-def wait_done(lab_node: Node, job_id: str) -> None:
+def wait_done(lab_node: LabNode, job_id: str) -> None:
     wait_until(f"{job_id} has ended", lambda: not is_active(lab_node, job_id), 120.0)
     assert lab_node.job(job_id).status == "done"
 
 
-def raw_output(lab_node: Node, job_id: str) -> dict[int, bytes]:
+def raw_output(lab_node: LabNode, job_id: str) -> dict[int, bytes]:
     chunks: dict[int, list[bytes]] = {1: [], 2: []}
-    for fragment in decode(lab_node.caller().stream(f"/jobs/{job_id}/pieces")):
+    for fragment in decode(lab_node.client().stream(f"/jobs/{job_id}/pieces")):
         if fragment.kind == OUTPUT and fragment.stream:
             chunks[fragment.stream].append(fragment.data)
     return {stream: b"".join(texts) for stream, texts in chunks.items()}
@@ -98,11 +98,11 @@ def disk_bytes(directory: Path) -> int:
 
 
 @pytest.mark.timing
-def test_flood_is_bounded_and_does_not_affect_other_jobs_or_the_api(small_node: Node) -> None:
+def test_flood_is_bounded_and_does_not_affect_other_jobs_or_the_api(small_node: LabNode) -> None:
     flood = "yes this is one of many identical lines that flood a log | head -c 1000000000"
     start_python(small_node, "quiet", "import time\nfor n in range(200): print(n, flush=True); time.sleep(0.01)")
     small_node.start(small_node.spec("flood", "/bin/sh", "-c", flood))
-    follower = small_node.caller().stream("/jobs/flood/pieces", {"follow": ""})
+    follower = small_node.client().stream("/jobs/flood/pieces", {"follow": ""})
     first_part = next(follower)  # The follower then stalls.
     directory, latencies_s, largest = small_node.state_dir / "logs" / "flood", list[float](), 0
     while is_active(small_node, "flood"):
@@ -125,7 +125,7 @@ def test_flood_is_bounded_and_does_not_affect_other_jobs_or_the_api(small_node: 
 
 
 @pytest.fixture(scope="module")
-def talker_id(small_node: Node) -> str:
+def talker_id(small_node: LabNode) -> str:
     script = (
         "import sys, time\nfor n in range(5):\n print('out', n, flush=True)\n time.sleep(0.01)\n"
         " print('err', n, file=sys.stderr, flush=True)\n time.sleep(0.01)\nprint('end', end='', flush=True)"
@@ -135,7 +135,7 @@ def talker_id(small_node: Node) -> str:
     return "talker"
 
 
-def test_log_command_options(small_node: Node, talker_id: str) -> None:
+def test_log_command_options(small_node: LabNode, talker_id: str) -> None:
     everything = small_node.hostd("log", talker_id)
     assert everything.stdout.splitlines() == [*(f"out {number}" for number in range(5)), "end"]
     assert everything.stderr.splitlines() == [f"err {number}" for number in range(5)]
@@ -150,7 +150,7 @@ def test_log_command_options(small_node: Node, talker_id: str) -> None:
     assert (refused.returncode, refused.stdout) == (64, "")
 
 
-def test_escape_sequences_are_sanitized_only_on_a_terminal(small_node: Node) -> None:
+def test_escape_sequences_are_sanitized_only_on_a_terminal(small_node: LabNode) -> None:
     text = "\x1b]0;title\x07\x1b[31mred\x1b[0m \x9b2J"
     start_python(small_node, "escapes", f"print({text!r})")
     assert small_node.wait_ended("escapes").status == "done"
@@ -164,7 +164,7 @@ def test_escape_sequences_are_sanitized_only_on_a_terminal(small_node: Node) -> 
         os.close(master_fd)
 
 
-def test_follower_survives_a_hostd_restart_and_gets_every_line_once(small_node: Node) -> None:
+def test_follower_survives_a_hostd_restart_and_gets_every_line_once(small_node: LabNode) -> None:
     start_python(small_node, "long", "import time\nfor n in range(300): print(n, flush=True); time.sleep(0.02)")
     command = small_node.inside(sys.executable, "-m", "hostd.cli", "log", "-f", "long")
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=small_node.environment()) as following:
@@ -177,7 +177,7 @@ def test_follower_survives_a_hostd_restart_and_gets_every_line_once(small_node: 
     assert lines == [f"{number}\n" for number in range(300)]
 
 
-def test_log_is_closed_when_the_job_exits(small_node: Node) -> None:
+def test_log_is_closed_when_the_job_exits(small_node: LabNode) -> None:
     small_node.start(small_node.spec("brief", "/bin/echo", "hello"))
     small_node.wait_ended("brief")
 

@@ -14,19 +14,19 @@ from hostd.node.checks import disk_condition, memory_condition
 from hostd.runtime.cgroup.tree import Memory
 from hostd.types import MIB, Condition
 from tests.support.waiting import wait_until
-from vagrant.lab.node import Node, sh, up_node
+from vagrant.lab.node import LabNode, sh, up_node
 
 needs_root = pytest.mark.needs_root
 
 
 @pytest.fixture(scope="module")
-def node() -> Iterator[Node]:
+def node() -> Iterator[LabNode]:
     with up_node(has_discovery=False) as test_node:
         yield test_node
 
 
-def condition(node: Node, kind: str) -> Condition | None:
-    conditions = node.caller().request("GET", "/conditions", into=list[Condition])
+def condition(node: LabNode, kind: str) -> Condition | None:
+    conditions = node.client().request("GET", "/conditions", into=list[Condition])
     return next((each for each in conditions if each.kind == kind), None)
 
 
@@ -68,7 +68,7 @@ def test_a_job_that_thrashes_within_its_own_limit_is_not_memory_pressure() -> No
 
 
 @needs_root
-def test_failing_starts_set_a_condition_that_clears_without_new_jobs(node: Node) -> None:
+def test_failing_starts_set_a_condition_that_clears_without_new_jobs(node: LabNode) -> None:
     for number in range(3):
         node.start(node.spec(f"typo{number}", "/no/such/program"))
         assert node.wait_ended(f"typo{number}").status == "failed"
@@ -88,7 +88,7 @@ def test_failing_starts_set_a_condition_that_clears_without_new_jobs(node: Node)
 
 
 @needs_root
-def test_oom_kills_at_the_limit_of_all_jobs_are_memory_pressure(node: Node) -> None:
+def test_oom_kills_at_the_limit_of_all_jobs_are_memory_pressure(node: LabNode) -> None:
     def run_hog(job_id: str) -> str:
         node.start(node.spec(job_id, "/usr/bin/tail", "/dev/zero"))
         return node.wait_ended(job_id).end_reason

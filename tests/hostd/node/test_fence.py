@@ -14,29 +14,29 @@ from discovery.wire.errors import Invalid, Unavailable
 from hostd.node.registry import FENCE_AFTER_S, LEASE_TTL_S
 from hostd.types import ENDED, Job
 from tests.support.waiting import wait_until
-from vagrant.lab.node import Node, is_dead, up_node
+from vagrant.lab.node import LabNode, is_dead, up_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 
 @pytest.fixture(scope="module")
-def node() -> Iterator[Node]:
+def node() -> Iterator[LabNode]:
     with up_node(3) as test_node:
         yield test_node
 
 
-def start_job(node: Node, job_id: str, *, is_singleton: bool) -> Job:
+def start_job(node: LabNode, job_id: str, *, is_singleton: bool) -> Job:
     spec = node.spec(job_id, "/bin/sleep", "600", is_singleton=is_singleton)
     wait_until("hostd has a lease and accepts the job", lambda: node.start(spec))
     return wait_until(f"{job_id} runs", lambda: job if (job := node.job(job_id)).status == "running" else None)
 
 
-def pid_of(node: Node, part: str) -> int:
+def pid_of(node: LabNode, part: str) -> int:
     return int(node.status().features[part].removeprefix("pid "))
 
 
 @contextmanager
-def suspended_store(node: Node) -> Iterator[None]:
+def suspended_store(node: LabNode) -> Iterator[None]:
     """Suspend the node's store. To hostd, this looks like a network failure."""
     pid = pid_of(node, "discovery")
     os.kill(pid, signal.SIGSTOP)
@@ -53,7 +53,7 @@ def assert_killed_before_lease_expiry(job: Job) -> None:
 
 
 @pytest.mark.timing
-def test_host_that_cannot_renew_its_lease_kills_only_its_singletons(node: Node) -> None:
+def test_host_that_cannot_renew_its_lease_kills_only_its_singletons(node: LabNode) -> None:
     plain, singleton = start_job(node, "plain", is_singleton=False), start_job(node, "single", is_singleton=True)
     time.sleep(FENCE_AFTER_S + 1)  # renewals keep it alive
     assert not is_dead(singleton.pid)
@@ -69,7 +69,7 @@ def test_host_that_cannot_renew_its_lease_kills_only_its_singletons(node: Node) 
 
 
 @pytest.mark.timing
-def test_singleton_is_killed_while_hostd_is_dead(node: Node) -> None:
+def test_singleton_is_killed_while_hostd_is_dead(node: LabNode) -> None:
     plain, singleton = start_job(node, "plain-2", is_singleton=False), start_job(node, "single-2", is_singleton=True)
     node.kill_daemon()
     assert_killed_before_lease_expiry(singleton)
@@ -80,7 +80,7 @@ def test_singleton_is_killed_while_hostd_is_dead(node: Node) -> None:
     node.stop("plain-2")
 
 
-def test_orphaned_singleton_is_killed_when_hostd_and_the_spawner_restart(node: Node) -> None:
+def test_orphaned_singleton_is_killed_when_hostd_and_the_spawner_restart(node: LabNode) -> None:
     singleton = start_job(node, "single-3", is_singleton=True)
     spawner = pid_of(node, "spawner")
     node.kill_daemon()
@@ -90,6 +90,6 @@ def test_orphaned_singleton_is_killed_when_hostd_and_the_spawner_restart(node: N
     assert is_dead(singleton.pid)
 
 
-def test_singleton_with_a_restart_policy_is_refused(node: Node) -> None:
+def test_singleton_with_a_restart_policy_is_refused(node: LabNode) -> None:
     with pytest.raises(Invalid, match="restart"):
         node.start(node.spec("both", "/bin/true", is_singleton=True, restart="always"))

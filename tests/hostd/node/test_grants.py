@@ -30,7 +30,7 @@ from hostd.types import BindMount, JobSpec, LayerRef, SecretFile
 from tests.hostd import faulty_daemon
 from tests.hostd.faulty_daemon import GRANT_POINTS
 from tests.support.waiting import wait_until
-from vagrant.lab.node import Node, sh, snapshot
+from vagrant.lab.node import LabNode, sh, snapshot
 from vagrant.lab.node import node as new_node
 
 GATEWAY = "100.102.0.1"
@@ -88,7 +88,7 @@ print("ok")
 
 
 @pytest.fixture(scope="module")
-def node() -> Iterator[Node]:
+def node() -> Iterator[LabNode]:
     with new_node(8) as test_node:
         before = snapshot(test_node)
         test_node.up()
@@ -97,11 +97,11 @@ def node() -> Iterator[Node]:
         assert snapshot(test_node) == before
 
 
-def spec(node: Node, job_id: str, *args: str, prefixes: tuple[str, ...] = ("/app/",), **fields: Any) -> JobSpec:
+def spec(node: LabNode, job_id: str, *args: str, prefixes: tuple[str, ...] = ("/app/",), **fields: Any) -> JobSpec:
     return node.spec(job_id, *args, image="system", store_prefixes=prefixes, **fields)
 
 
-def access_keys(node: Node, job_id: str, *keys: str, **fields: Any) -> dict[str, Any]:
+def access_keys(node: LabNode, job_id: str, *keys: str, **fields: Any) -> dict[str, Any]:
     """Run a job that writes and reads `keys`, and return the HTTP status or the error of each request."""
     node.start(spec(node, job_id, "python3", "-c", ACCESS_SCRIPT, *keys, **fields))
     ended = node.wait_ended(job_id)
@@ -110,7 +110,7 @@ def access_keys(node: Node, job_id: str, *keys: str, **fields: Any) -> dict[str,
     return results
 
 
-def granted_job_ids(node: Node) -> list[str]:
+def granted_job_ids(node: LabNode) -> list[str]:
     """Return the IDs of the jobs that have a grant."""
     store = SyncHttpClient(f"unix://{node.run_dir}/discovery/discovery.sock", timeout_s=30)
     body = {"key": "L2Rpc2NvdmVyZC9ncmFudHMv", "range_end": "L2Rpc2NvdmVyZC9ncmFudHMw"}  # /discoverd/grants/ and below
@@ -118,16 +118,16 @@ def granted_job_ids(node: Node) -> list[str]:
     return [base64.b64decode(kv["key"]).decode().rpartition("/")[2] for kv in response.get("kvs", [])]
 
 
-def steal_bundle(node: Node, job_id: str) -> Path:
+def steal_bundle(node: LabNode, job_id: str) -> Path:
     """Steal a running job's certificate, with its key."""
-    path = node.folder / f"{job_id}.pem"
+    path = node.directory / f"{job_id}.pem"
     inside = Path(f"/proc/{wait_until('the job runs', lambda: node.job(job_id).pid)}/root/run/secrets/store")
     wait_until("the job has its certificate", lambda: (inside / "cert.pem").exists())
     path.write_bytes((inside / "cert.pem").read_bytes() + (inside / "key.pem").read_bytes())
     return path
 
 
-def key_reader(node: Node, bundle: Path) -> Callable[[str], str]:
+def key_reader(node: LabNode, bundle: Path) -> Callable[[str], str]:
     """Return a function that reads a key from the host with a stolen certificate, and returns the outcome."""
     script = (
         "import base64, sys\n"
@@ -147,7 +147,7 @@ def key_reader(node: Node, bundle: Path) -> Callable[[str], str]:
 
 
 @pytest.mark.needs_root
-def test_job_can_use_only_its_own_prefixes(node: Node) -> None:
+def test_job_can_use_only_its_own_prefixes(node: LabNode) -> None:
     assert "settings" not in node.status().features["discovery"]
     results = access_keys(node, "mine", "/app/a", "/app", "/other/a", "/discoverd/x", prefixes=("/app/", "/second/"))
     assert results == {
@@ -161,7 +161,7 @@ def test_job_can_use_only_its_own_prefixes(node: Node) -> None:
 
 
 @pytest.mark.needs_root
-def test_port_is_closed_to_a_job_without_a_grant_even_with_a_certificate(node: Node) -> None:
+def test_port_is_closed_to_a_job_without_a_grant_even_with_a_certificate(node: LabNode) -> None:
     node.start(spec(node, "victim", "sleep", "600"))
     bundle = steal_bundle(node, "victim")
     ca = (node.state_dir / "tls" / "ca.pem").read_text()
@@ -183,7 +183,7 @@ def test_port_is_closed_to_a_job_without_a_grant_even_with_a_certificate(node: N
 
 
 @pytest.mark.needs_root
-def test_grant_ends_with_its_job_and_is_not_revived_by_reusing_the_name(node: Node) -> None:
+def test_grant_ends_with_its_job_and_is_not_revived_by_reusing_the_name(node: LabNode) -> None:
     node.start(spec(node, "again", "sleep", "600"))
     stolen = key_reader(node, steal_bundle(node, "again"))
     assert stolen("/app/a") == "allowed"
@@ -194,14 +194,14 @@ def test_grant_ends_with_its_job_and_is_not_revived_by_reusing_the_name(node: No
     assert "permission denied" in stolen("/app/a")
     assert node.hostd("forget", "again").returncode == 0
     node.start(spec(node, "again", "sleep", "600"))
-    newer = key_reader(node, steal_bundle(node, "again").rename(node.folder / "newer.pem"))
+    newer = key_reader(node, steal_bundle(node, "again").rename(node.directory / "newer.pem"))
     assert newer("/app/a") == "allowed"
     assert granted_job_ids(node) == ["again"]
     node.stop("again")
 
 
 @pytest.mark.needs_root
-def test_grants_survive_a_hostd_outage_and_those_of_ended_jobs_are_revoked(node: Node) -> None:
+def test_grants_survive_a_hostd_outage_and_those_of_ended_jobs_are_revoked(node: LabNode) -> None:
     lasting = spec(node, "lasting", "sleep", "600")
     node.start(lasting)
     node.start(spec(node, "short", "sleep", "600"))
@@ -223,8 +223,8 @@ def test_grants_survive_a_hostd_outage_and_those_of_ended_jobs_are_revoked(node:
 
 @pytest.mark.needs_root
 @pytest.mark.parametrize("point", GRANT_POINTS)
-def test_crash_while_granting_or_revoking_leaves_no_grant(node: Node, point: str) -> None:
-    job_id, fault = point.replace(".", "-").replace(" ", "-"), node.folder / "fault"
+def test_crash_while_granting_or_revoking_leaves_no_grant(node: LabNode, point: str) -> None:
+    job_id, fault = point.replace(".", "-").replace(" ", "-"), node.directory / "fault"
     node.kill_daemon()
     with (node.state_dir / "hostd.log").open("ab") as log:
         command = node.inside(sys.executable, faulty_daemon.__file__)
@@ -252,7 +252,7 @@ def test_crash_while_granting_or_revoking_leaves_no_grant(node: Node, point: str
 
 
 @pytest.mark.needs_root
-def test_private_key_is_neither_shown_nor_stored(node: Node) -> None:
+def test_private_key_is_neither_shown_nor_stored(node: LabNode) -> None:
     node.start(spec(node, "shown", "sleep", "600"))
     bundle = steal_bundle(node, "shown").read_bytes()
     secret = bundle.split(b"PRIVATE KEY-----\n")[1].splitlines()[1]
@@ -264,7 +264,7 @@ def test_private_key_is_neither_shown_nor_stored(node: Node) -> None:
 
 
 @pytest.mark.needs_root
-def test_etcd3gw_works_in_an_unprivileged_job(node: Node) -> None:
+def test_etcd3gw_works_in_an_unprivileged_job(node: LabNode) -> None:
     pytest.importorskip("etcd3gw", reason="the client under test: pip install etcd3gw")
     packages = sysconfig.get_paths()["purelib"]
     result = node.start(
@@ -280,7 +280,7 @@ def test_etcd3gw_works_in_an_unprivileged_job(node: Node) -> None:
 
 
 @pytest.mark.needs_root
-def test_hostd_run_grants_a_store_prefix(node: Node) -> None:
+def test_hostd_run_grants_a_store_prefix(node: LabNode) -> None:
     script = (
         "import os, ssl, urllib.request as u; t = ssl.create_default_context(cafile=os.environ['STORE_CA']);"
         "t.load_cert_chain(os.environ['STORE_CERT'], os.environ['STORE_KEY']);"
@@ -295,9 +295,9 @@ def test_hostd_run_grants_a_store_prefix(node: Node) -> None:
 
 
 @pytest.mark.needs_root
-def test_curl_on_the_host_works_with_a_client_certificate(node: Node) -> None:
+def test_curl_on_the_host_works_with_a_client_certificate(node: LabNode) -> None:
     """Operators and tools can use the port with a certificate from `hostd tls client`."""
-    bundle = node.folder / "reader.pem"
+    bundle = node.directory / "reader.pem"
     result = node.hostd("tls", "client", "reader", "--role", "read-only")
     bundle.write_text(result.stdout)
     bundle.chmod(0o600)

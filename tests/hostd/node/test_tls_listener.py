@@ -18,7 +18,7 @@ from hostd.config import load
 from hostd.node import tls_listener
 from hostd.node.ca import Authority
 from tests.support.waiting import SLOWNESS, async_wait_until, wait_until
-from vagrant.lab.node import Node
+from vagrant.lab.node import LabNode
 from vagrant.lab.node import node as new_node
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
@@ -52,7 +52,7 @@ asyncio.run(main())
 
 
 @pytest.fixture(scope="module")
-def node() -> Iterator[Node]:
+def node() -> Iterator[LabNode]:
     with new_node() as test_node:
         test_node.api_listen = "192.0.2.1:1113"
         test_node.up()
@@ -61,19 +61,19 @@ def node() -> Iterator[Node]:
 
 
 @pytest.fixture(scope="module")
-def bundle(node: Node) -> Path:
+def bundle(node: LabNode) -> Path:
     return make_bundle(node, "alice")
 
 
-def make_bundle(node: Node, name: str, *flags: str) -> Path:
+def make_bundle(node: LabNode, name: str, *flags: str) -> Path:
     result = node.hostd("tls", "client", name, *flags)
     assert result.returncode == 0, result.stderr
-    path = node.folder / f"{name}.pem"
+    path = node.directory / f"{name}.pem"
     path.write_text(result.stdout)
     return path
 
 
-def test_commands_work_remotely(node: Node, bundle: Path) -> None:
+def test_commands_work_remotely(node: LabNode, bundle: Path) -> None:
     remote_args = ("--host", URL, "--cert", str(bundle))
     result = node.hostd(
         *remote_args, "run", "--name", "hello", "-i", "--image", "base", "--", "/bin/cat", stdin="remote input\n"
@@ -86,19 +86,19 @@ def test_commands_work_remotely(node: Node, bundle: Path) -> None:
     assert json.loads(node.hostd(*remote_args, "status", "--json").stdout)["host_id"] == "testhost"
 
 
-def test_local_only_commands_are_refused_remotely(node: Node, bundle: Path) -> None:
+def test_local_only_commands_are_refused_remotely(node: LabNode, bundle: Path) -> None:
     for args in (["down"], ["up"], ["tls", "init"], ["image", "build"]):
         result = node.hostd("--host", URL, "--cert", str(bundle), *args)
         assert (result.returncode, "only on the local machine" in result.stderr) == (64, True)
 
 
-def test_remote_command_requires_a_certificate(node: Node) -> None:
+def test_remote_command_requires_a_certificate(node: LabNode) -> None:
     result = node.hostd("--host", URL, "ps")
     assert result.returncode == 64
     assert "tls client" in result.stderr
 
 
-def test_read_only_certificate_cannot_change_anything(node: Node) -> None:
+def test_read_only_certificate_cannot_change_anything(node: LabNode) -> None:
     remote_args = ("--host", URL, "--cert", str(make_bundle(node, "bob", "--read-only")))
     assert node.hostd(*remote_args, "ps").returncode == 0
     assert node.hostd(*remote_args, "run", "--name", "never", "--", "/bin/true").returncode == 77
@@ -106,7 +106,7 @@ def test_read_only_certificate_cannot_change_anything(node: Node) -> None:
     assert node.jobs(active="") == []
 
 
-def test_job_cannot_reach_the_api_port(node: Node) -> None:
+def test_job_cannot_reach_the_api_port(node: LabNode) -> None:
     program = "import socket; socket.create_connection(('192.0.2.1', 1113), 3)"
     node.start(node.spec("prober", "/usr/bin/python3", "-c", program, image="system"))
     assert node.wait_ended("prober").exit_status == 1
@@ -115,7 +115,7 @@ def test_job_cannot_reach_the_api_port(node: Node) -> None:
 
 @pytest.mark.parametrize("transport", ["unix", "tls"])
 def test_concurrent_starts_create_one_job_and_a_different_spec_is_refused(
-    node: Node, bundle: Path, transport: str
+    node: LabNode, bundle: Path, transport: str
 ) -> None:
     address = URL if transport == "tls" else f"unix://{node.run_dir}/api/hostd.sock"
     spec = msgspec.json.encode(node.spec(f"once-{transport}", "/bin/sleep", "600")).decode()
@@ -126,13 +126,13 @@ def test_concurrent_starts_create_one_job_and_a_different_spec_is_refused(
     node.stop(f"once-{transport}")
 
 
-def test_openapi_document_has_the_version_and_mutual_tls(node: Node) -> None:
-    document = msgspec.json.decode(node.caller().request("GET", "/v1/openapi.json"))
+def test_openapi_document_has_the_version_and_mutual_tls(node: LabNode) -> None:
+    document = msgspec.json.decode(node.client().request("GET", "/v1/openapi.json"))
     assert document["servers"] == [{"url": "/v1"}]
     assert "mutualTLS" in {scheme["type"] for scheme in document["components"]["securitySchemes"].values()}
 
 
-def test_certificates_stay_valid_after_a_restart(node: Node, bundle: Path) -> None:
+def test_certificates_stay_valid_after_a_restart(node: LabNode, bundle: Path) -> None:
     node.kill_daemon()
     node.up()
     remote_args = ("--host", URL, "--cert", str(bundle))

@@ -19,7 +19,7 @@ from hostd.errors import InvalidSpec
 from hostd.runtime.storage import secret_files
 from hostd.types import Job, JobEvent, SecretFile, SignalRequest
 from tests.support.waiting import wait_until
-from vagrant.lab.node import Node
+from vagrant.lab.node import LabNode
 from vagrant.lab.node import node as new_node
 
 SECRET_VALUE = "hunter2-not-to-be-found-anywhere"
@@ -69,7 +69,7 @@ def test_tmpfs_is_freed_with_last_fd() -> None:
 
 
 @pytest.fixture(scope="module")
-def node() -> Iterator[Node]:
+def node() -> Iterator[LabNode]:
     with new_node(6, has_discovery=False) as result:
         result.up()
         yield result
@@ -89,7 +89,7 @@ INSPECT_SCRIPT = (
 
 
 @pytest.mark.needs_root
-def test_a_job_finds_its_secrets_and_cannot_change_them(node: Node) -> None:
+def test_a_job_finds_its_secrets_and_cannot_change_them(node: LabNode) -> None:
     node.start(node.spec("looker", "/bin/sh", "-c", INSPECT_SCRIPT, secrets=SECRETS))
     node.wait_ended("looker")
     size = len(SECRET_VALUE)
@@ -105,12 +105,12 @@ def test_a_job_finds_its_secrets_and_cannot_change_them(node: Node) -> None:
 
 
 @pytest.mark.needs_root
-def test_secrets_are_not_visible_outside_job(node: Node) -> None:
+def test_secrets_are_not_visible_outside_job(node: LabNode) -> None:
     spec = node.spec("holder", "/bin/sleep", "600", secrets=SECRETS, env={"TOKEN": "env-" + SECRET_VALUE})
     responses = [node.start(spec)]
     wait_until("the job is running", lambda: node.job("holder").status == "running")
     responses += [node.job("holder"), *node.jobs()]
-    for event in node.caller().events("/events", JobEvent):
+    for event in node.client().events("/events", JobEvent):
         if event.kind == "current":
             break
         responses += [event.job] if event.job else []
@@ -138,7 +138,7 @@ def test_secrets_are_not_visible_outside_job(node: Node) -> None:
 
 
 @pytest.mark.needs_root
-def test_repeated_spec_must_have_same_secrets(node: Node) -> None:
+def test_repeated_spec_must_have_same_secrets(node: LabNode) -> None:
     spec = node.spec("again", "/bin/sleep", "600", secrets=SECRETS)
     node.start(spec)
     assert node.start(spec).spec.id == "again"
@@ -152,7 +152,7 @@ def test_repeated_spec_must_have_same_secrets(node: Node) -> None:
 
 
 @pytest.mark.needs_root
-def test_restarted_job_gets_secrets_after_hostd_was_killed(node: Node) -> None:
+def test_restarted_job_gets_secrets_after_hostd_was_killed(node: LabNode) -> None:
     script = "trap 'exit 3' USR1; wc -c < /run/secrets/password; sleep 600 & wait"
     node.start(node.spec("chain", "/bin/sh", "-c", script, secrets=SECRETS, restart="always"))
 
@@ -165,6 +165,6 @@ def test_restarted_job_gets_secrets_after_hostd_was_killed(node: Node) -> None:
     node.wait_ended("later")
     node.kill_daemon()
     node.up()
-    node.caller().request("POST", f"/jobs/{first}/signal", body=SignalRequest(number=signal.SIGUSR1))
+    node.client().request("POST", f"/jobs/{first}/signal", body=SignalRequest(number=signal.SIGUSR1))
     second = wait_until("the replacement job logs the secret's length", lambda: newest(first))
     node.stop(second)

@@ -17,7 +17,7 @@ from hostd.errors import InvalidSpec
 from hostd.runtime.security.idmap import FIRST_ID, LAST_ID, UidAllocator
 from hostd.types import BindMount, JobSpec, LayerRef, Port, Resources, VolumeMount
 from tests.support.waiting import wait_until
-from vagrant.lab.node import Node, sh, up_node
+from vagrant.lab.node import LabNode, sh, up_node
 
 NS_GET_OWNER_UID = 0xB704  # ioctl_nsfs(2)
 
@@ -99,12 +99,12 @@ def test_user_outside_the_id_range_is_rejected() -> None:
 
 
 @pytest.fixture(scope="module")
-def node() -> Iterator[Node]:
+def node() -> Iterator[LabNode]:
     with up_node() as started:
         yield started
 
 
-def run_script(node: Node, job_id: str, script: str, **fields: object) -> list[str]:
+def run_script(node: LabNode, job_id: str, script: str, **fields: object) -> list[str]:
     """Run a shell script in a job and return its output lines."""
     node.start(node.spec(job_id, "/bin/sh", "-ec", script, image="system", **fields))
     ended = node.wait_ended(job_id)
@@ -112,7 +112,7 @@ def run_script(node: Node, job_id: str, script: str, **fields: object) -> list[s
     return node.log(job_id)
 
 
-def wait_for_pid(node: Node, job_id: str) -> int:
+def wait_for_pid(node: LabNode, job_id: str) -> int:
     return wait_until(f"job {job_id} is running", lambda: node.job(job_id).pid)
 
 
@@ -125,7 +125,7 @@ def uid_map(pid: int) -> list[int]:
 class TestRealJobs:
     """Jobs on a real node."""
 
-    def test_job_with_api_access_has_a_user_namespace_and_can_connect(self, node: Node) -> None:
+    def test_job_with_api_access_has_a_user_namespace_and_can_connect(self, node: LabNode) -> None:
         api_dir = str(node.run_dir / "api")
         script = (
             f"python3 -c \"import socket; s = socket.socket(socket.AF_UNIX); s.connect('{api_dir}/hostd.sock'); "
@@ -136,7 +136,7 @@ class TestRealJobs:
         assert status == "200"
         assert int(ids.split()[1]) >= FIRST_ID
 
-    def test_jobs_map_root_to_distinct_unprivileged_ids(self, node: Node) -> None:
+    def test_jobs_map_root_to_distinct_unprivileged_ids(self, node: LabNode) -> None:
         for job_id in ("one", "two"):
             node.start(node.spec(job_id, "sleep", "600"))
         pids = [wait_for_pid(node, job_id) for job_id in ("one", "two")]
@@ -147,7 +147,7 @@ class TestRealJobs:
         for job_id in ("one", "two"):
             node.stop(job_id)
 
-    def test_user_namespace_is_owned_by_the_jobs_range(self, node: Node) -> None:
+    def test_user_namespace_is_owned_by_the_jobs_range(self, node: LabNode) -> None:
         node.start(node.spec("owner", "sleep", "600"))
         pid = wait_for_pid(node, "owner")
         with open(f"/proc/{pid}/ns/user") as namespace:
@@ -155,7 +155,7 @@ class TestRealJobs:
         assert owner == uid_map(pid)[1]
         node.stop("owner")
 
-    def test_file_owners_are_the_same_inside_the_job_and_on_disk(self, node: Node) -> None:
+    def test_file_owners_are_the_same_inside_the_job_and_on_disk(self, node: LabNode) -> None:
         script = (
             "stat -c %u:%g / /etc/passwd /etc/hosts /usr/bin/env; touch /new; chown 33:33 /new; stat -c %u:%g /new; "
             "echo more >> /etc/passwd; rm /etc/hosts; mkdir /data/dir; chown 7:8 /data/dir; touch /data/file"
@@ -170,7 +170,7 @@ class TestRealJobs:
         again = "stat -c %u:%g /data/dir /data/file"
         assert run_script(node, "files-2", again, volumes=(VolumeMount(name="owned", path="/data"),)) == ["7:8", "0:0"]
 
-    def test_non_root_user_has_a_working_directory_terminal_and_streams(self, node: Node) -> None:
+    def test_non_root_user_has_a_working_directory_terminal_and_streams(self, node: LabNode) -> None:
         script = "id -u; id -g; pwd; echo hello > /dev/stdout; touch /tmp/mine; stat -c %u:%g /tmp/mine"
         lines = run_script(node, "user", script, user="1000:1001", working_dir="/new/dir")
         assert lines == ["1000", "1001", "/new/dir", "hello", "1000:1001"]
@@ -178,7 +178,7 @@ class TestRealJobs:
         lines = run_script(node, "tty", script, user="1000", has_tty=True, attach_timeout_s=0.1)
         assert [line.strip() for line in lines] == ["/dev/pts/0", "1000:5", "0"]
 
-    def test_job_can_set_file_capabilities(self, node: Node) -> None:
+    def test_job_can_set_file_capabilities(self, node: LabNode) -> None:
         script = (
             'python3 -c "import os, struct; '
             "os.setxattr('/usr/bin/env', 'security.capability', struct.pack('<5I', 0x2000001, 1 << 10, 0, 0, 0))\"; "
@@ -186,7 +186,7 @@ class TestRealJobs:
         )
         assert run_script(node, "filecaps", script)[0] in ("20", "24")
 
-    def test_program_with_an_unavailable_file_capability_starts(self, node: Node) -> None:
+    def test_program_with_an_unavailable_file_capability_starts(self, node: LabNode) -> None:
         """Debian's ping is such a program: it has cap_net_raw with the effective bit."""
         script = (
             'cp /usr/bin/id /tmp/id; python3 -c "import os, struct; '
@@ -195,15 +195,15 @@ class TestRealJobs:
         )
         assert run_script(node, "ping", script) == ["0"]
 
-    def test_supplementary_groups_are_set(self, node: Node) -> None:
+    def test_supplementary_groups_are_set(self, node: LabNode) -> None:
         assert run_script(node, "groups", "id -G", user="1000:1001,7,9") == ["1001 7 9"]
         assert run_script(node, "no-groups", "id -G", user="1000:1001") == ["1001"]
 
-    def test_non_root_user_can_bind_low_ports(self, node: Node) -> None:
+    def test_non_root_user_can_bind_low_ports(self, node: LabNode) -> None:
         script = "python3 -c \"import socket; s = socket.socket(); s.bind(('', 80)); print(s.getsockname()[1])\""
         assert run_script(node, "low", script, user="1000") == ["80"]
 
-    def test_job_sees_only_its_own_cgroup_read_only(self, node: Node) -> None:
+    def test_job_sees_only_its_own_cgroup_read_only(self, node: LabNode) -> None:
         script = (
             "cat /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null || cat /sys/fs/cgroup/memory.max; "
             "cut -d: -f3 /proc/self/cgroup | sort -u; "
@@ -217,7 +217,7 @@ class TestRealJobs:
         assert 2 <= int(lines[2]) <= 8
         assert lines[3:] == []
 
-    def test_job_sees_all_controllers_that_the_jvm_needs(self, node: Node) -> None:
+    def test_job_sees_all_controllers_that_the_jvm_needs(self, node: LabNode) -> None:
         """If one is missing, the JVM ignores the limits and takes a quarter of the machine's memory."""
         if node.status().cgroup_version != 1:
             pytest.skip("needs cgroup v1")
@@ -226,10 +226,10 @@ class TestRealJobs:
         assert {"memory", "cpu", "cpuacct", "cpuset"} <= shown
         assert lines[-1] == Path("/sys/fs/cgroup/cpuset/cpuset.cpus").read_text().strip()
 
-    def test_job_can_request_the_host_user_namespace(self, node: Node) -> None:
+    def test_job_can_request_the_host_user_namespace(self, node: LabNode) -> None:
         assert run_script(node, "named", "cat /proc/self/uid_map", user_namespace="host")[0].split()[2] == "4294967295"
 
-    def test_sys_admin_applies_only_to_the_jobs_namespaces(self, node: Node) -> None:
+    def test_sys_admin_applies_only_to_the_jobs_namespaces(self, node: LabNode) -> None:
         script = (
             "mount -t tmpfs none /mnt && echo mounted; hostname other && hostname; "
             "umount /proc/sys 2>/dev/null && echo unmasked; "
@@ -240,7 +240,7 @@ class TestRealJobs:
         lines = run_script(node, "admin", script, capabilities_add=("SYS_ADMIN",))
         assert lines == ["mounted", "other"]
 
-    def test_net_admin_cannot_take_over_another_jobs_address(self, node: Node) -> None:
+    def test_net_admin_cannot_take_over_another_jobs_address(self, node: LabNode) -> None:
         node.start(node.spec("victim", "sleep", "600"))
         victim = wait_until("the job has an address", lambda: node.job("victim").ip)
         script = f"""
@@ -277,7 +277,7 @@ except TimeoutError:
         assert "PERMANENT" in neighbours
         node.stop("victim")
 
-    def test_restarted_hostd_keeps_the_ranges_of_running_jobs(self, node: Node) -> None:
+    def test_restarted_hostd_keeps_the_ranges_of_running_jobs(self, node: LabNode) -> None:
         node.start(node.spec("stays", "sleep", "600", ports=(Port(),)))
         base = uid_map(wait_for_pid(node, "stays"))[1]
         node.kill_daemon()
