@@ -18,7 +18,7 @@ from discovery.wire.http import server as serve
 
 async def run(folder: Path, port: int, name: str, members: str) -> None:
     """Run until killed."""
-    daemon = Daemon.make(folder / "state", name, cluster(folder, name, members))
+    daemon = Daemon.create(folder / "state", name, cluster(folder, name, members))
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(daemon.member.run())
         tasks.create_task(daemon.leases.run())

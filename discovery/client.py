@@ -1,10 +1,10 @@
-"""The front door of discovery: the store, the services, and name lookup, for every other room.
+"""Clients for the key-value store, the service registry and DNS service lookup.
 
-`Store` speaks etcd v3's JSON gateway, so it works against a real etcd as well; `Services` speaks
-our own endpoints on the same socket; `resolve` needs nothing but the job's `/etc/resolv.conf`.
-Reads and lease renewals are tried again while the member restarts, writes never (a lost answer may
-hide a done write).
-Watches never end by themselves: they reconnect, and bring the consumer up to date without gaps.
+`Store` uses the etcd v3 JSON gateway protocol, so it also works against etcd. `Services` uses the registry endpoints on
+the same socket. `resolve` needs only the job's `/etc/resolv.conf`.
+
+Reads and lease renewals are retried while the member restarts. Writes are never retried, because a write whose response
+was lost may have been applied. Watches reconnect automatically and bring the consumer up to date.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from discovery.errors import Compacted, LeaseNotFound, TransactionFailed
 from discovery.etcd import replies
 from discovery.etcd.replies import KeepAliveReply, Kv, Reply, WatchReply
 from discovery.types import (
-    COMPARED,
+    COMPARE_FIELDS,
     Compare,
     Delete,
     Instance,
@@ -43,46 +43,47 @@ log = logging.getLogger(__name__)
 VALUE_BYTES_MAX = 1024 * 1024
 RETRY_FIRST_S = 0.05
 RETRY_MAX_S = 2.0
+_NEW_LEASE_HINT = "create a new lease and write its keys again"
 
 T = TypeVar("T")
 
 
 def compare_missing(key: str) -> Compare:
-    """Hold when the key does not exist."""
+    """Return a condition that holds if the key does not exist."""
     return Compare(key, "CREATE", "EQUAL", 0)
 
 
 def compare_exists(key: str) -> Compare:
-    """Hold when the key exists."""
+    """Return a condition that holds if the key exists."""
     return Compare(key, "CREATE", "GREATER", 0)
 
 
 def compare_revision(key: str, mod_revision: int) -> Compare:
-    """Hold when the key was last changed at exactly this revision (0: does not exist)."""
+    """Return a condition that holds if the key was last modified at `mod_revision` (0: the key does not exist)."""
     return Compare(key, "MOD", "EQUAL", mod_revision)
 
 
 def compare_value(key: str, value: bytes) -> Compare:
-    """Hold when the key has exactly this value."""
+    """Return a condition that holds if the key has this value."""
     return Compare(key, "VALUE", "EQUAL", value)
 
 
 def compare_lease(key: str, lease: int) -> Compare:
-    """Hold when the key is bound to this lease."""
+    """Return a condition that holds if the key is attached to this lease."""
     return Compare(key, "LEASE", "EQUAL", lease)
 
 
-class _Asker:
-    """What both front doors are: a caller with an address, to be closed."""
+class _BaseClient:
+    """Base class that owns the HTTP connections to a discovery daemon."""
 
     def __init__(self, address: str, *, timeout_s: float = 10.0, tls: ssl.SSLContext | None = None) -> None:
         self.address = address
         self._timeout_s = timeout_s
-        self._caller = HttpClient(address, timeout_s=timeout_s, tls=tls)
+        self._http = HttpClient(address, timeout_s=timeout_s, tls=tls)
 
     async def close(self) -> None:
         """Close all connections."""
-        await self._caller.close()
+        await self._http.close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -91,149 +92,156 @@ class _Asker:
         await self.close()
 
 
-class Store(_Asker):
-    """The key-value store at `address`; safe for many tasks.
+class Store(_BaseClient):
+    """Client for the key-value store. It can be shared between tasks.
 
-    That is `unix:///run/…/discovery.sock`, or a job's `STORE_URL` with `tls`.
+    `address` is either `unix:///run/…/discovery.sock`, or a job's `STORE_URL` together with `tls`.
 
-    All methods raise `Unavailable` when the store cannot be reached or has no leader, and
-    `DeadlineExceeded` (a kind of it) when no answer came: a write may then be done.
+    All methods raise `Unavailable` if the store is unreachable or has no leader. They raise its subclass
+    `DeadlineExceeded` if no response arrived, in which case a write may have been applied.
     """
 
     async def get(self, key: str) -> KeyValue | None:
-        """Read one key."""
-        answer = await self._read("/v3/kv/range", {"key": key.encode()}, Reply)
-        return _key_value(answer.kvs[0]) if answer.kvs else None
+        """Return a key, or `None` if it does not exist."""
+        reply = await self._read("/v3/kv/range", {"key": key.encode()}, Reply)
+        return _key_value(reply.kvs[0]) if reply.kvs else None
 
     async def range(self, prefix: str) -> Range:
-        """Read everything under a prefix, in key order, as of one revision."""
-        answer = await self._read("/v3/kv/range", _span(prefix), Reply)
-        return Range(items=[_key_value(kv) for kv in answer.kvs], revision=answer.header.revision)
+        """Return all keys under a prefix, in key order, as of a single revision."""
+        reply = await self._read("/v3/kv/range", _prefix_range(prefix), Reply)
+        return Range(items=[_key_value(kv) for kv in reply.kvs], revision=reply.header.revision)
 
     async def put(self, key: str, value: bytes, *, lease: int = 0) -> int:
-        """Write a key, bound to a lease unless that is 0; return the store's new revision.
+        """Write a key and return the store's new revision. The key is attached to `lease` unless that is 0.
 
         Raises:
-            LeaseNotFound: there is no such lease.
-            Invalid: the value is above `VALUE_BYTES_MAX`.
+            LeaseNotFound: The lease does not exist.
+            Invalid: The value is larger than `VALUE_BYTES_MAX`.
         """
-        return (await self._write("/v3/kv/put", _put(Put(key, value, lease)))).header.revision
+        return (await self._write("/v3/kv/put", _encode_put(Put(key, value, lease)))).header.revision
 
     async def delete(self, key: str) -> bool:
-        """Remove a key; tell whether it existed."""
+        """Delete a key and return whether it existed."""
         return (await self._write("/v3/kv/deleterange", {"key": key.encode()})).deleted > 0
 
     async def txn(self, compares: Sequence[Compare], then: Sequence[Operation]) -> TransactionResult:
-        """Carry out `then`, all at once, if all `compares` hold; a failed compare is no error here."""
-        body = {"compare": [_compare(compare) for compare in compares], "success": [_step(step) for step in then]}
-        answer = await self._write("/v3/kv/txn", body)
-        return TransactionResult(succeeded=answer.succeeded, revision=answer.header.revision)
+        """Apply `then` atomically if all `compares` hold. A failed comparison is reported in the result."""
+        body = {
+            "compare": [_encode_compare(compare) for compare in compares],
+            "success": [_encode_operation(operation) for operation in then],
+        }
+        reply = await self._write("/v3/kv/txn", body)
+        return TransactionResult(succeeded=reply.succeeded, revision=reply.header.revision)
 
     async def create(self, key: str, value: bytes, *, lease: int = 0) -> int:
-        """Write a key that must not exist; return the revision.
+        """Create a key and return its revision.
 
         Raises:
-            TransactionFailed: it exists.
+            TransactionFailed: The key already exists.
         """
-        return await self._must([compare_missing(key)], Put(key, value, lease), f"{key} exists")
+        return await self._apply_if([compare_missing(key)], Put(key, value, lease), f"{key} exists")
 
     async def replace(self, key: str, value: bytes, *, mod_revision: int, lease: int = 0) -> int:
-        """Write a key that must still be at `mod_revision`; return the new one.
+        """Write a key if it is still at `mod_revision`, and return its new revision.
 
         Raises:
-            TransactionFailed: it has changed, or is gone.
+            TransactionFailed: The key was modified or deleted.
         """
         compare = compare_revision(key, mod_revision)
-        return await self._must([compare], Put(key, value, lease), f"{key} is not at revision {mod_revision}")
+        return await self._apply_if([compare], Put(key, value, lease), f"{key} is not at revision {mod_revision}")
 
     async def remove(self, key: str, *, mod_revision: int) -> int:
-        """Remove a key that must still be at `mod_revision`; return the store's new revision.
+        """Delete a key if it is still at `mod_revision`, and return the store's new revision.
 
         Raises:
-            TransactionFailed: it has changed, or is gone.
+            TransactionFailed: The key was modified or deleted.
         """
         compare = compare_revision(key, mod_revision)
-        return await self._must([compare], Delete(key), f"{key} is not at revision {mod_revision}")
+        return await self._apply_if([compare], Delete(key), f"{key} is not at revision {mod_revision}")
 
     async def watch(self, prefix: str, *, from_revision: int = 0) -> AsyncGenerator[WatchEvent, None]:
-        """Yield the snapshot, one event with `is_current`, then every change; reconnects and resynchronises.
+        """Yield a snapshot of the prefix, one event with `is_current`, and then every change.
 
-        Never ends and does not raise while the store is away. After a break it goes on from the next
-        revision; if that is compacted by then, the difference to the present is made into changes.
-        With `from_revision` there is no snapshot: `is_current` first, then every change from that
-        revision (then, and only then, `Compacted` is raised if it is gone).
+        The generator never ends and does not raise while the store is unavailable. After reconnecting, it resumes at
+        the next revision. If that revision was compacted, it yields the difference from the current state as changes.
+
+        With `from_revision` there is no snapshot: the `is_current` event comes first, followed by every change from
+        that revision on.
+
+        Raises:
+            Compacted: `from_revision` was given and a revision that has not been yielded yet was compacted.
         """
         if from_revision:
             yield WatchEvent(is_current=True, revision=from_revision - 1)
             async for event in self._changes(prefix, from_revision):
                 yield event
             return
-        seen: dict[str, int] = {}
+        revisions: dict[str, int] = {}
         is_current = False
         while True:
-            snapshot = await _until_done(lambda: self.range(prefix), f"watch of {prefix}")
-            for event in _difference(seen, snapshot):
+            snapshot = await _retry(lambda: self.range(prefix), f"watch of {prefix}")
+            for event in _diff_snapshot(revisions, snapshot):
                 yield event
             if not is_current:
                 is_current = True
                 yield WatchEvent(is_current=True, revision=snapshot.revision)
             with contextlib.suppress(Compacted):
                 async for event in self._changes(prefix, snapshot.revision + 1):
-                    _note(seen, event)
+                    _track_revision(revisions, event)
                     yield event
 
     async def lease_grant(self, ttl_s: int) -> int:
-        """Make a lease that ends `ttl_s` after its last renewal; return its id."""
+        """Create a lease that expires `ttl_s` after its last renewal, and return its ID."""
         return (await self._write("/v3/lease/grant", {"TTL": ttl_s})).ID
 
     async def lease_keep_alive(self, lease: int) -> int:
-        """Renew a lease; return its time to live in seconds. Tried again like a read.
+        """Renew a lease and return its TTL in seconds. The request is retried like a read.
 
         Raises:
-            LeaseNotFound: it is gone.
+            LeaseNotFound: The lease has expired or was revoked.
         """
         ttl_s = (await self._read("/v3/lease/keepalive", {"ID": lease}, KeepAliveReply)).result.TTL
         if ttl_s <= 0:
-            raise LeaseNotFound(f"lease {lease} is gone", hint="get a new one and write its keys again")
+            raise LeaseNotFound(f"lease {lease} has expired or was revoked", hint=_NEW_LEASE_HINT)
         return ttl_s
 
     async def lease_revoke(self, lease: int) -> None:
-        """End a lease and remove the keys bound to it.
+        """Revoke a lease and delete the keys attached to it.
 
         Raises:
-            LeaseNotFound: it is gone already.
+            LeaseNotFound: The lease has already expired or was revoked.
         """
         await self._write("/v3/lease/revoke", {"ID": lease})
 
     async def _read(self, path: str, body: dict[str, Any], into: type[T]) -> T:
-        """Ask, and ask again for as long as the deadline allows while the store is away."""
-        raw = await _until_done(lambda: self._caller.request("POST", path, body=body), "", self._timeout_s)
+        """Send an idempotent request, retrying until the timeout while the store is unavailable."""
+        raw = await _retry(lambda: self._http.request("POST", path, body=body), "", self._timeout_s)
         return replies.decode(raw, into)
 
     async def _write(self, path: str, body: dict[str, Any]) -> Reply:
         try:
-            return replies.decode(await self._caller.request("POST", path, body=body), Reply)
+            return replies.decode(await self._http.request("POST", path, body=body), Reply)
         except NotFound as error:
-            # the one thing that a write can fail to find
-            raise LeaseNotFound("the lease is gone", hint="get a new one and write its keys again") from error
+            # A lease is the only thing that a write can fail to find.
+            raise LeaseNotFound("the lease has expired or was revoked", hint=_NEW_LEASE_HINT) from error
 
-    async def _must(self, compares: Sequence[Compare], then: Operation, otherwise: str) -> int:
+    async def _apply_if(self, compares: Sequence[Compare], then: Operation, conflict_message: str) -> int:
         result = await self.txn(compares, [then])
         if not result.succeeded:
-            raise TransactionFailed(otherwise, hint="read it again, then decide")
+            raise TransactionFailed(conflict_message, hint="read the key again before retrying")
         return result.revision
 
     async def _changes(self, prefix: str, revision: int) -> AsyncGenerator[WatchEvent, None]:
-        """Yield every change from a revision on, over as many connections as it takes.
+        """Yield every change from `revision` on, reconnecting as needed.
 
         Raises:
-            Compacted: a revision that is still to be seen is gone.
+            Compacted: A revision that has not been yielded yet was compacted.
         """
-        pause_s = RETRY_FIRST_S
+        delay_s = RETRY_FIRST_S
         while True:
             try:
                 async for result in self._watch_once(prefix, revision):
-                    pause_s = RETRY_FIRST_S
+                    delay_s = RETRY_FIRST_S
                     for event in result.events:
                         yield _watch_event(event)
                     if result.events:
@@ -241,86 +249,89 @@ class Store(_Asker):
             except Compacted:
                 raise
             except ServiceError as error:
-                log.debug("watch of %s from revision %d broke: %s", prefix, revision, error)
-            pause_s = await _pause(pause_s)
+                log.debug("watch of %s from revision %d failed: %s", prefix, revision, error)
+            delay_s = await _back_off(delay_s)
 
     async def _watch_once(self, prefix: str, revision: int) -> AsyncGenerator[WatchReply, None]:
-        body = {"create_request": _span(prefix) | {"start_revision": revision, "progress_notify": True}}
-        async with self._caller.stream("POST", "/v3/watch", body=body) as parts:
-            async for answer in replies.iter_watch_replies(parts):
-                if answer.created and answer.header.revision + 1 < revision:
-                    raise Compacted(f"the store is not yet at revision {revision}: it is another one")
-                if answer.canceled:
-                    raise Compacted(f"revision {revision} is compacted", compact_revision=answer.compact_revision)
-                yield answer
+        body = {"create_request": _prefix_range(prefix) | {"start_revision": revision, "progress_notify": True}}
+        async with self._http.stream("POST", "/v3/watch", body=body) as chunks:
+            async for reply in replies.iter_watch_replies(chunks):
+                if reply.created and reply.header.revision + 1 < revision:
+                    raise Compacted(f"the store has not reached revision {revision}, so it must have been replaced")
+                if reply.canceled:
+                    raise Compacted(f"revision {revision} is compacted", compact_revision=reply.compact_revision)
+                yield reply
 
 
-class Services(_Asker):
-    """The services at the same address; methods raise `Unavailable` as `Store` does."""
+class Services(_BaseClient):
+    """Client for the service registry, which shares the store's address. It raises `Unavailable` like `Store`."""
 
     async def register(self, instance: Instance, *, lease: int = 0) -> Instance:
-        """Make or update an instance, bound to a lease; return it as stored. Saying the same twice costs nothing.
+        """Create or update an instance and return it as stored. An identical registration causes no write.
+
+        The instance is attached to `lease` unless that is 0.
 
         Raises:
-            LeaseNotFound: there is no such lease.
-            Invalid: a name, the address or the port is not fit.
+            LeaseNotFound: The lease does not exist.
+            Invalid: A name, the address or the port is invalid.
         """
         path = _path(instance.service, "instances", instance.id)
         query = {"lease": str(lease)} if lease else None
-        return await self._caller.request("PUT", path, into=Instance, body=instance, query=query)
+        return await self._http.request("PUT", path, into=Instance, body=instance, query=query)
 
     async def deregister(self, service: str, id: str) -> None:
-        """Remove an instance; nothing happens if there is none."""
-        await self._caller.request("DELETE", _path(service, "instances", id))
+        """Remove an instance if it exists."""
+        await self._http.request("DELETE", _path(service, "instances", id))
 
     async def instances(self, service: str) -> list[Instance]:
-        """List the instances, oldest first; an unknown service has none."""
+        """List the instances of a service, oldest first. The list is empty for an unknown service."""
         path = _path(service, "instances")
-        return await _until_done(lambda: self._caller.request("GET", path, into=list[Instance]), "", self._timeout_s)
+        return await _retry(lambda: self._http.request("GET", path, into=list[Instance]), "", self._timeout_s)
 
     async def watch(self, service: str = "") -> AsyncGenerator[InstanceEvent, None]:
-        """Yield instances of one service, or of all: snapshot (`up`), `current` once, then changes; never ends.
+        """Yield an `up` event for each instance, one `current` event, and then every change.
 
-        Does not raise while the store is away; after a break what has changed meanwhile comes as changes.
+        An empty `service` selects all services. The generator never ends and does not raise while the store is
+        unavailable. After reconnecting, it yields the difference from the current state as changes.
         """
         path = _path(service, "instances") if service else "/instances"
-        seen: dict[tuple[str, str], Instance] = {}
+        known: dict[tuple[str, str], Instance] = {}
         is_current = False
-        pause_s = RETRY_FIRST_S
+        delay_s = RETRY_FIRST_S
         while True:
-            fresh: dict[tuple[str, str], Instance] | None = {}
+            snapshot: dict[tuple[str, str], Instance] | None = {}
             try:
-                async for event in self._caller.events(path, InstanceEvent, {"follow": "true"}):
-                    pause_s = RETRY_FIRST_S
-                    if event.kind == "current" and fresh is not None:
-                        for change in _instance_difference(seen, fresh):
+                async for event in self._http.events(path, InstanceEvent, {"follow": "true"}):
+                    delay_s = RETRY_FIRST_S
+                    if event.kind == "current" and snapshot is not None:
+                        for change in _diff_instances(known, snapshot):
                             yield change
-                        seen, fresh = fresh, None
+                        known, snapshot = snapshot, None
                         if not is_current:
                             is_current = True
                             yield event
                     elif event.instance is not None:
-                        _follow(seen if fresh is None else fresh, event)
-                        if fresh is None:
+                        _apply_instance_event(known if snapshot is None else snapshot, event)
+                        if snapshot is None:
                             yield event
             except Invalid:
-                raise  # no such name can ever exist: waiting will not help
+                raise  # The name is invalid, so retrying cannot help.
             except ServiceError as error:
-                log.debug("watch of %s broke: %s", service or "all services", error)
-            pause_s = await _pause(pause_s)
+                log.debug("watch of %s failed: %s", service or "all services", error)
+            delay_s = await _back_off(delay_s)
 
 
 async def resolve(
     service: str, *, timeout_s: float = 5.0, nameserver: str = "", port: int = 53
 ) -> list[tuple[str, int]]:
-    """Ask DNS where a service answers, as (host, port) in random order; empty when it has no instance.
+    """Return the (host, port) pairs of a service's instances from DNS, in random order.
 
-    `nameserver` stands in for those of `/etc/resolv.conf`.
+    The list is empty if the service has no instances. `nameserver` overrides the servers in `/etc/resolv.conf`.
 
     Raises:
-        Unavailable: no name server answered in time.
+        Unavailable: No name server responded in time.
     """
-    import dns.asyncresolver  # 60 ms that only a caller of this pays
+    import dns.asyncresolver  # Imported lazily because it takes 60 ms.
     import dns.exception
     import dns.resolver
 
@@ -328,48 +339,46 @@ async def resolve(
     if nameserver:
         resolver.nameservers, resolver.port = [nameserver], port
     hosts: dict[Any, str] = {}
-    answer: Any = ()
-    for is_tcp in (False, True):  # by UDP there may be room for the names and not for all of their addresses
+    reply: Any = ()
+    for is_tcp in (False, True):  # A UDP response may fit all names but not all of their addresses.
         try:
-            answer = await resolver.resolve(
-                f"{service}.discoverd.", "SRV", lifetime=timeout_s, search=False, tcp=is_tcp
-            )
+            reply = await resolver.resolve(f"{service}.discoverd.", "SRV", lifetime=timeout_s, search=False, tcp=is_tcp)
         except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
             return []
         except dns.exception.DNSException as error:
             raise Unavailable(f"{service}.discoverd could not be resolved: {error}") from error
         hosts = {
             rrset.name: rdata.address
-            for rrset in answer.response.additional
+            for rrset in reply.response.additional
             for rdata in rrset
             if hasattr(rdata, "address")
         }
-        if all(srv.target in hosts for srv in answer):
+        if all(srv.target in hosts for srv in reply):
             break
-    found = [(hosts[srv.target], srv.port) for srv in answer if srv.target in hosts]
-    random.shuffle(found)
-    return found
+    endpoints = [(hosts[srv.target], srv.port) for srv in reply if srv.target in hosts]
+    random.shuffle(endpoints)
+    return endpoints
 
 
-async def _until_done(ask: Callable[[], Awaitable[T]], what: str, limit_s: float = 0.0) -> T:
-    """Call until it works; only `Unavailable` is worth another try, and only within `limit_s` (0: for ever)."""
-    deadline_s = clock.monotonic_s() + limit_s
-    pause_s = RETRY_FIRST_S
+async def _retry(attempt: Callable[[], Awaitable[T]], description: str, timeout_s: float = 0.0) -> T:
+    """Retry `attempt` while it raises `Unavailable`, for up to `timeout_s` (0: indefinitely)."""
+    deadline_s = clock.monotonic_s() + timeout_s
+    delay_s = RETRY_FIRST_S
     while True:
         try:
-            return await ask()
+            return await attempt()
         except Unavailable as error:
-            if limit_s and clock.monotonic_s() + pause_s >= deadline_s:
+            if timeout_s and clock.monotonic_s() + delay_s >= deadline_s:
                 raise
-            if what:
-                log.debug("%s waits: %s", what, error)
-        pause_s = await _pause(pause_s)
+            if description:
+                log.debug("retrying %s: %s", description, error)
+        delay_s = await _back_off(delay_s)
 
 
-async def _pause(pause_s: float) -> float:
-    """Sleep up to so long, which spreads the return of many clients after a restart; return the next pause."""
-    await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 — no secret
-    return min(pause_s * 2, RETRY_MAX_S)
+async def _back_off(delay_s: float) -> float:
+    """Sleep for up to `delay_s` and return the next delay. Jitter spreads out reconnections after a restart."""
+    await asyncio.sleep(delay_s * random.uniform(0.5, 1.0))  # noqa: S311  # not used for security
+    return min(delay_s * 2, RETRY_MAX_S)
 
 
 def _key_value(kv: Kv) -> KeyValue:
@@ -383,86 +392,92 @@ def _key_value(kv: Kv) -> KeyValue:
     )
 
 
-def _span(prefix: str) -> dict[str, Any]:
-    """Return the range of everything under a prefix; an empty prefix means all keys."""
+def _prefix_range(prefix: str) -> dict[str, Any]:
+    """Return the key range that covers a prefix. An empty prefix covers all keys."""
     start = prefix.encode()
     if not start:
         return {"key": b"\x00", "range_end": b"\x00"}
-    # UTF-8 never ends in 0xff, so raising the last byte is all that it takes
+    # UTF-8 never contains 0xff, so incrementing the last byte cannot overflow.
     return {"key": start, "range_end": start[:-1] + bytes((start[-1] + 1,))}
 
 
-def _put(put: Put) -> dict[str, Any]:
+def _encode_put(put: Put) -> dict[str, Any]:
     if len(put.value) > VALUE_BYTES_MAX:
-        raise Invalid(f"the value of {put.key} has {len(put.value)} bytes", hint=f"at most {VALUE_BYTES_MAX}")
+        raise Invalid(
+            f"the value of {put.key} has {len(put.value)} bytes", hint=f"the limit is {VALUE_BYTES_MAX} bytes"
+        )
     return {"key": put.key.encode(), "value": put.value} | ({"lease": str(put.lease)} if put.lease else {})
 
 
-def _step(step: Operation) -> dict[str, Any]:
-    match step:
+def _encode_operation(operation: Operation) -> dict[str, Any]:
+    match operation:
         case Put():
-            return {"request_put": _put(step)}
+            return {"request_put": _encode_put(operation)}
         case Delete():
-            return {"request_delete_range": _span(step.key) if step.is_prefix else {"key": step.key.encode()}}
+            return {
+                "request_delete_range": _prefix_range(operation.key)
+                if operation.is_prefix
+                else {"key": operation.key.encode()}
+            }
 
 
-def _compare(compare: Compare) -> dict[str, Any]:
+def _encode_compare(compare: Compare) -> dict[str, Any]:
     return {
         "key": compare.key.encode(),
         "target": compare.target,
         "result": compare.result,
-        COMPARED[compare.target]: compare.value,
+        COMPARE_FIELDS[compare.target]: compare.value,
     }
 
 
 def _watch_event(event: replies.WatchReplyEvent) -> WatchEvent:
-    is_gone = event.type == "DELETE"
+    is_deleted = event.type == "DELETE"
     return WatchEvent(
-        key=event.kv.key.decode(), value=None if is_gone else event.kv.value, revision=event.kv.mod_revision
+        key=event.kv.key.decode(), value=None if is_deleted else event.kv.value, revision=event.kv.mod_revision
     )
 
 
-def _note(seen: dict[str, int], event: WatchEvent) -> None:
+def _track_revision(revisions: dict[str, int], event: WatchEvent) -> None:
     if event.value is None:
-        seen.pop(event.key, None)
+        revisions.pop(event.key, None)
     else:
-        seen[event.key] = event.revision
+        revisions[event.key] = event.revision
 
 
-def _difference(seen: dict[str, int], snapshot: Range) -> list[WatchEvent]:
-    """Say as changes what a snapshot has that was not seen, and bring `seen` up to it."""
+def _diff_snapshot(revisions: dict[str, int], snapshot: Range) -> list[WatchEvent]:
+    """Return the events that lead from `revisions` to the snapshot, and update `revisions` in place."""
     present = {item.key: item for item in snapshot.items}
-    gone = [WatchEvent(key=key, value=None, revision=snapshot.revision) for key in seen if key not in present]
+    deleted = [WatchEvent(key=key, value=None, revision=snapshot.revision) for key in revisions if key not in present]
     changed = [
         WatchEvent(key=item.key, value=item.value, revision=item.mod_revision)
         for item in snapshot.items
-        if seen.get(item.key) != item.mod_revision
+        if revisions.get(item.key) != item.mod_revision
     ]
-    seen.clear()
-    seen.update({key: item.mod_revision for key, item in present.items()})
-    return gone + changed
+    revisions.clear()
+    revisions.update({key: item.mod_revision for key, item in present.items()})
+    return deleted + changed
 
 
 def _path(*parts: str) -> str:
     return "/services/" + "/".join(quote(part, safe="") for part in parts)
 
 
-def _follow(instances: dict[tuple[str, str], Instance], event: InstanceEvent) -> None:
+def _apply_instance_event(instances: dict[tuple[str, str], Instance], event: InstanceEvent) -> None:
     assert event.instance is not None
-    place = (event.instance.service, event.instance.id)
+    key = (event.instance.service, event.instance.id)
     if event.kind == "down":
-        instances.pop(place, None)
+        instances.pop(key, None)
     else:
-        instances[place] = event.instance
+        instances[key] = event.instance
 
 
-def _instance_difference(
-    seen: dict[tuple[str, str], Instance], fresh: dict[tuple[str, str], Instance]
+def _diff_instances(
+    known: dict[tuple[str, str], Instance], snapshot: dict[tuple[str, str], Instance]
 ) -> list[InstanceEvent]:
-    gone = [InstanceEvent(kind="down", instance=old) for place, old in seen.items() if place not in fresh]
-    new = [
-        InstanceEvent(kind="update" if place in seen else "up", instance=instance)
-        for place, instance in fresh.items()
-        if seen.get(place) != instance
+    removed = [InstanceEvent(kind="down", instance=old) for key, old in known.items() if key not in snapshot]
+    changed = [
+        InstanceEvent(kind="update" if key in known else "up", instance=instance)
+        for key, instance in snapshot.items()
+        if known.get(key) != instance
     ]
-    return gone + new
+    return removed + changed

@@ -1,4 +1,4 @@
-"""What discovery can refuse."""
+"""Errors raised by the store and the service registry."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ class LeaseNotFound(NotFound):
 
 
 class Compacted(Invalid):
-    """The revision asked for is older than what the store keeps; `detail["compact_revision"]` is the oldest."""
+    """The requested revision was compacted. `detail["compact_revision"]` is the oldest available revision."""
 
     code = "compacted"
 
 
 class TransactionFailed(Conflict):
-    """A compare of the transaction did not hold: somebody was first."""
+    """A comparison in the transaction failed, usually because of a concurrent write."""
 
     code = "transaction_failed"

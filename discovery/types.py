@@ -1,4 +1,4 @@
-"""The nouns of discovery: keys with revisions, watch events, services and their instances."""
+"""Public types of the store and the service registry."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import msgspec
 
 
 class KeyValue(msgspec.Struct, frozen=True, kw_only=True):
-    """One key of the store; revisions are the store's global counter."""
+    """A key and its value. Revisions come from the store's global counter."""
 
     key: str
     value: bytes
@@ -17,7 +17,7 @@ class KeyValue(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WatchEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """A change of one key; `value` is `None` for a deletion. `is_current` marks the end of the snapshot."""
+    """A change to one key. `value` is `None` for a deletion. `is_current` marks the end of the snapshot."""
 
     key: str = ""
     value: bytes | None = None
@@ -26,7 +26,7 @@ class WatchEvent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Instance(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One place where a service answers: `host:port`, true from everywhere in the cluster."""
+    """An endpoint of a service. `host:port` must be reachable from every node in the cluster."""
 
     id: str
     service: str
@@ -38,9 +38,10 @@ class Instance(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class InstanceEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """`kind` is `up`, `update`, `down`, or `current` once the snapshot is complete (then `instance` is `None`).
+    """A change to the instances of a service.
 
-    Who follows a leader gets `leader` instead of the first three; `None` is nobody.
+    `kind` is `up`, `update` or `down`. It is `current`, with no instance, once the snapshot is complete. A leader watch
+    yields `leader` instead of the first three, with no instance if the service has no leader.
     """
 
     kind: str
@@ -48,34 +49,34 @@ class InstanceEvent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ServiceMeta(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What users keep beside a service; `index` is 0 to create it, else the index that must still hold."""
+    """User-defined metadata of a service. To write it, `index` must be the current index, or 0 to create it."""
 
     data: dict[str, str] = {}
     index: int = 0
 
 
 class Service(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A name under which instances answer; `leader_type` is `oldest` (by creation) or `manual`."""
+    """A named set of instances. `leader_type` is `oldest` (by creation) or `manual`."""
 
     name: str = ""
     leader_type: str = "oldest"
 
 
 class LeaderChoice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The instance that shall lead a service whose leader is set by hand."""
+    """The instance to make leader of a service whose leader type is `manual`."""
 
     id: str
 
 
 class Range(msgspec.Struct, frozen=True, kw_only=True):
-    """What a prefix held at `revision`, in key order."""
+    """The keys under a prefix as of `revision`, in key order."""
 
     items: list[KeyValue]
     revision: int
 
 
 class Put(msgspec.Struct, frozen=True):
-    """A write inside a transaction; bound to `lease` unless that is 0."""
+    """A write in a transaction. The key is attached to `lease` unless that is 0."""
 
     key: str
     value: bytes
@@ -83,7 +84,7 @@ class Put(msgspec.Struct, frozen=True):
 
 
 class Delete(msgspec.Struct, frozen=True):
-    """A removal inside a transaction: of one key, or of everything under a prefix."""
+    """A deletion in a transaction, of one key or of all keys under a prefix."""
 
     key: str
     is_prefix: bool = False
@@ -93,7 +94,7 @@ Operation = Put | Delete
 
 
 class Compare(msgspec.Struct, frozen=True):
-    """A condition of a transaction; make one with the `compare_*` functions of `discovery.client`."""
+    """A condition of a transaction. Create one with the `compare_*` functions in `discovery.client`."""
 
     key: str
     target: str
@@ -101,25 +102,25 @@ class Compare(msgspec.Struct, frozen=True):
     value: int | bytes
 
 
-COMPARED = {
+COMPARE_FIELDS = {
     "VERSION": "version",
     "CREATE": "create_revision",
     "MOD": "mod_revision",
     "VALUE": "value",
     "LEASE": "lease",
 }
-"""The field of a key that each target of a comparison looks at; etcd's requests have it under the same name."""
+"""The key field that each comparison target tests. etcd requests use the same field names."""
 
 
 class TransactionResult(msgspec.Struct, frozen=True, kw_only=True):
-    """`succeeded` tells whether all comparisons held, so that the operations were carried out."""
+    """The result of a transaction. `succeeded` is true if all comparisons held and the operations were applied."""
 
     succeeded: bool
     revision: int
 
 
 class StoreMember(msgspec.Struct, frozen=True, kw_only=True):
-    """A member of the store, as another one sees it; a learner follows without a vote."""
+    """A store member as reported by another member. A learner replicates the log but does not vote."""
 
     id: str
     address: str = ""
@@ -128,9 +129,9 @@ class StoreMember(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StoreStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """How a discovery daemon is. `role` is `leader`, `follower`, `learner` or `agent`.
+    """The status of a discovery daemon. `role` is `leader`, `follower`, `learner` or `agent`.
 
-    An agent has no log; `follows` is the member that its copy comes from, and `is_connected` whether it does now.
+    An agent has no log. `follows` is the member that it mirrors, and `is_connected` is whether its watch is open.
 
     `store_id` is the random ID of the Raft cluster. Forcing or restoring the store changes it. An agent has none.
     """

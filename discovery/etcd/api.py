@@ -19,8 +19,7 @@ from discovery.etcd.jsonstream import JsonSplitter
 from discovery.etcd.maintenance import MaintenanceApi
 from discovery.etcd.watchstream import EventLineCache, WatchStream
 from discovery.raft.replica import Replica
-from discovery.registry.services import Directory as ServiceDirectory
-from discovery.registry.services import Services, check_label
+from discovery.registry.services import Catalog, ServiceRegistry, check_label
 from discovery.store.operations import INVALID_ARGUMENT, RequestRefused
 from discovery.store.watches import WatchRegistry
 from discovery.types import Instance, LeaderChoice, Service, ServiceMeta
@@ -119,9 +118,9 @@ class EtcdApi:
 class ServicesApi:
     """The HTTP endpoints of the service registry."""
 
-    def __init__(self, services: Services, directory: ServiceDirectory) -> None:
+    def __init__(self, services: ServiceRegistry, catalog: Catalog) -> None:
         self._services = services
-        self._directory = directory
+        self._catalog = catalog
 
     def endpoints(self) -> list[Endpoint]:
         """Return the endpoint table."""
@@ -150,7 +149,7 @@ class ServicesApi:
         ]
 
     async def list(self, _: RequestContext) -> list[Service]:
-        return self._directory.services()
+        return self._catalog.services()
 
     async def create(self, ctx: RequestContext) -> Service:
         name = ctx.path["service"]
@@ -170,8 +169,8 @@ class ServicesApi:
             check_label(service, "service")
         if _is_follow(ctx):
             return await send_events(ctx, self._services.follow(service))
-        names = [service] if service else [service_record.name for service_record in self._directory.services()]
-        return [instance for name in names for instance in self._directory.instances(name)]
+        names = [service] if service else [service_record.name for service_record in self._catalog.services()]
+        return [instance for name in names for instance in self._catalog.instances(name)]
 
     async def register(self, ctx: RequestContext) -> Instance:
         instance: Instance = ctx.body
@@ -186,7 +185,7 @@ class ServicesApi:
         if _is_follow(ctx):
             check_label(ctx.path["service"], "service")
             return await send_events(ctx, self._services.follow_leader(ctx.path["service"]))
-        leader = self._directory.leader(self._services.get(ctx.path["service"]).name)
+        leader = self._catalog.leader(self._services.get(ctx.path["service"]).name)
         if leader is None:
             raise NotFound(f"service {ctx.path['service']} has no leader", hint="register an instance or set a leader")
         return leader

@@ -32,7 +32,7 @@ from discovery.store.operations import (
     TxnRequest,
     TxnResult,
 )
-from discovery.types import COMPARED
+from discovery.types import COMPARE_FIELDS
 
 T = TypeVar("T", bound=msgspec.Struct)
 Json = dict[str, Any]
@@ -121,7 +121,7 @@ class CompareJson(msgspec.Struct, forbid_unknown_fields=True):
         """Convert the comparison to a store clause."""
         target: CompareTarget = _enum_name(self.target, get_args(CompareTarget), "target")
         result: CompareResult = _enum_name(self.result, get_args(CompareResult), "result")
-        value: int | bytes = getattr(self, COMPARED[target])
+        value: int | bytes = getattr(self, COMPARE_FIELDS[target])
         return CompareClause(key=self.key, range_end=self.range_end, target=target, result=result, value=value)
 
 

@@ -1,6 +1,7 @@
-"""Operations on keys as requests to etcd's JSON gateway, and its answers as results: the reverse of `etcd.shapes`.
+"""Encode key operations as etcd JSON gateway requests, and decode the replies into results.
 
-Called by `mirror`, which asks members. Deletions always ask for the deleted keys, so that a `DeleteResult` is complete.
+This is the inverse of `discovery.etcd.requests`. Deletions always request the previous values, so that a `DeleteResult`
+is complete.
 """
 
 from __future__ import annotations
@@ -23,47 +24,47 @@ from discovery.store.operations import (
     TxnRequest,
     TxnResult,
 )
-from discovery.types import COMPARED
+from discovery.types import COMPARE_FIELDS
 from discovery.wire.errors import Internal
 
 Json = dict[str, Any]
 
 
-def request(step: TxnOp) -> tuple[str, Json]:
-    """Return the path and the JSON body of an operation."""
-    verb, body = _written(step)
+def request(operation: TxnOp) -> tuple[str, Json]:
+    """Return the URL path and JSON body for an operation."""
+    verb, body = _encode_operation(operation)
     return "/v3/kv/" + verb.replace("_", ""), body
 
 
-def result(step: TxnOp, answer: Reply) -> RangeResult | PutResult | DeleteResult | TxnResult:
-    """Return the result of an operation."""
-    match step:
+def result(operation: TxnOp, reply: Reply) -> RangeResult | PutResult | DeleteResult | TxnResult:
+    """Convert the reply to an operation into its result."""
+    match operation:
         case RangeRequest():
-            return range_result(answer)
+            return range_result(reply)
         case PutRequest():
-            return PutResult(None if answer.prev_kv is None else record_of(answer.prev_kv))
+            return PutResult(None if reply.prev_kv is None else key_version(reply.prev_kv))
         case DeleteRequest():
-            return DeleteResult([record_of(kv) for kv in answer.prev_kvs], step.prev_kv)
+            return DeleteResult([key_version(kv) for kv in reply.prev_kvs], operation.prev_kv)
         case TxnRequest():
-            steps = step.success if answer.succeeded else step.failure
-            if len(steps) != len(answer.responses):
-                raise Internal("a member answered a different transaction")
-            pairs = zip(steps, answer.responses, strict=True)
-            return TxnResult(answer.succeeded, [result(one, response.inner()) for one, response in pairs])
+            operations = operation.success if reply.succeeded else operation.failure
+            if len(operations) != len(reply.responses):
+                raise Internal("the member's reply does not match the transaction")
+            pairs = zip(operations, reply.responses, strict=True)
+            return TxnResult(reply.succeeded, [result(nested, response.inner()) for nested, response in pairs])
 
 
-def range_result(answer: Reply) -> RangeResult:
-    """Return the result of a read."""
-    return RangeResult([record_of(kv) for kv in answer.kvs], answer.count, answer.more)
+def range_result(reply: Reply) -> RangeResult:
+    """Convert the reply to a range request into its result."""
+    return RangeResult([key_version(kv) for kv in reply.kvs], reply.count, reply.more)
 
 
-def record_of(kv: Kv) -> KeyVersion:
-    """Return a key's record."""
+def key_version(kv: Kv) -> KeyVersion:
+    """Convert a key from a reply into the store's representation."""
     return KeyVersion(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
 
 def _fields(body: msgspec.Struct) -> Json:
-    """Return the fields that differ from their defaults; they have etcd's names already."""
+    """Return the fields that differ from their defaults. They already have etcd's names."""
     return {
         field.name: getattr(body, field.name)
         for field in msgspec.structs.fields(body)
@@ -71,26 +72,30 @@ def _fields(body: msgspec.Struct) -> Json:
     }
 
 
-def _written(step: TxnOp) -> tuple[str, Json]:
-    """Return etcd's name of an operation, and its JSON."""
-    match step:
+def _encode_operation(operation: TxnOp) -> tuple[str, Json]:
+    """Return etcd's name for an operation, and its JSON body."""
+    match operation:
         case RangeRequest():
-            return "range", _fields(step)
+            return "range", _fields(operation)
         case PutRequest():
-            return "put", _fields(step)
+            return "put", _fields(operation)
         case DeleteRequest():
-            return "delete_range", _fields(step) | {"prev_kv": True}
+            return "delete_range", _fields(operation) | {"prev_kv": True}
         case TxnRequest():
-            compare = [_compare(clause) for clause in step.compare]
-            return "txn", {"compare": compare, "success": _branch(step.success), "failure": _branch(step.failure)}
+            compare = [_compare(clause) for clause in operation.compare]
+            return "txn", {
+                "compare": compare,
+                "success": _branch(operation.success),
+                "failure": _branch(operation.failure),
+            }
 
 
-def _branch(steps: tuple[TxnOp, ...]) -> list[Json]:
-    return [{"request_" + verb: body} for verb, body in map(_written, steps)]
+def _branch(operations: tuple[TxnOp, ...]) -> list[Json]:
+    return [{"request_" + verb: body} for verb, body in map(_encode_operation, operations)]
 
 
 def _compare(clause: CompareClause) -> Json:
-    shown: Json = {"key": clause.key, "target": clause.target, "result": clause.result}
+    encoded: Json = {"key": clause.key, "target": clause.target, "result": clause.result}
     if clause.range_end:
-        shown["range_end"] = clause.range_end
-    return shown | {COMPARED[clause.target]: clause.value}
+        encoded["range_end"] = clause.range_end
+    return encoded | {COMPARE_FIELDS[clause.target]: clause.value}

@@ -1,7 +1,6 @@
-"""Writes what a snapshot holds into an empty etcd, which the nodes are to follow from then on.
+"""Import a store snapshot into an empty etcd cluster: `python -m discovery.proxy.migrate FILE URLS CA CERT`.
 
-Keys that belong to a lease are left out: they say what lives now, and whoever holds such a lease writes them again.
-`hostd discovery snapshot restore` is the caller: `python -m discovery.proxy.migrate FILE URLS CA CERT`.
+Leased keys are skipped. They describe live state, and the lease holders write them again.
 """
 
 from __future__ import annotations
@@ -21,25 +20,25 @@ from discovery.wire.errors import Conflict, Invalid, ServiceError
 from discovery.wire.tls.contexts import client_context
 
 _KEYS_MAX, _BYTES_MAX = 100, 1024 * 1024
-"""How much goes into a transaction: etcd takes 128 keys and 1.5 MiB if it is not told otherwise."""
+"""Limits for one transaction. By default, etcd accepts 128 operations and 1.5 MiB."""
 
 
-async def move(file: Path, upstream: Upstream) -> dict[str, int]:
-    """Write the keys of a snapshot file; return their number.
+async def import_snapshot(file: Path, upstream: Upstream) -> dict[str, int]:
+    """Write the keys of a snapshot file to etcd, and return the snapshot's `revision` and the number of `keys`.
 
     Raises:
-        Conflict: etcd has keys already.
-        ServiceError: the file cannot be read, or etcd fails; some keys may be there then.
+        Conflict: etcd is not empty.
+        ServiceError: The file cannot be read, or etcd failed. Some keys may already have been written.
     """
     state = offline.read_snapshot(file).state
     path, body = encode.request(RangeRequest(key=b"\0", range_end=b"\0", limit=1))
-    if replies.decode(await upstream.ask(path, body, is_change=False), replies.Reply).kvs:
-        raise Conflict("the etcd in the settings has keys already", hint="`etcdctl del --prefix ''` empties it")
-    lasting = [one for one in state.read(RangeRequest(key=b"\0", range_end=b"\0")).records if not one.lease]
-    for records in _batches(lasting):
+    if replies.decode(await upstream.request(path, body, is_write=False), replies.Reply).kvs:
+        raise Conflict("the configured etcd cluster is not empty", hint="empty it with `etcdctl del --prefix ''`")
+    unleased = [record for record in state.read(RangeRequest(key=b"\0", range_end=b"\0")).records if not record.lease]
+    for records in _batches(unleased):
         puts = tuple(PutRequest(key=record.key, value=record.value) for record in records)
-        await upstream.ask(*encode.request(TxnRequest(success=puts)), is_change=True)
-    return {"revision": state.revision, "keys": len(lasting)}
+        await upstream.request(*encode.request(TxnRequest(success=puts)), is_write=True)
+    return {"revision": state.revision, "keys": len(unleased)}
 
 
 def _batches(records: list[KeyVersion]) -> Iterator[list[KeyVersion]]:
@@ -59,14 +58,14 @@ async def _run(file: str, urls: str, ca: str, certificate: str) -> int:
     try:
         upstream = Upstream(urls.split(","), client_context(certificate, certificate, Path(ca).read_text()))
         try:
-            print(json.dumps(await move(Path(file), upstream)))
+            print(json.dumps(await import_snapshot(Path(file), upstream)))
         finally:
             await upstream.close()
         return 0
     except RequestRefused as refused:
         return offline.fail(Invalid(refused.message))
     except OSError as error:
-        return offline.fail(Invalid(f"store_ca, store_cert: {error}"))
+        return offline.fail(Invalid(f"cannot load store_ca or store_cert: {error}"))
     except ServiceError as error:
         return offline.fail(error)
 

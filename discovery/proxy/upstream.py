@@ -1,8 +1,8 @@
-"""The members that an agent asks, ours or those of an etcd: one after the other, and never a change twice.
+"""Send requests to store or etcd members with failover, without ever applying a write twice.
 
-A member that cannot be reached, or says that it cannot serve, has done nothing: the next one is asked. If the
-connection breaks after the request was sent, or etcd gives up waiting, the outcome is unknown: a read is repeated, a
-change is reported as unknown. Used by `mirror` and `agent`.
+If a member is unreachable or reports that it is unavailable, it has applied nothing, so the next member is tried. If
+the connection breaks after the request was sent, or etcd times out, the outcome is unknown. A read is then retried, and
+a write raises `DeadlineExceeded`.
 
 Source: etcd 3.4 and 3.5, `api/v3rpc/rpctypes/error.go`.
 """
@@ -24,12 +24,12 @@ from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, Internal, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient
 
-ASK_S = 2.0
-"""How long one member may take to connect, or to answer a read, before the next is asked."""
-PAUSE_S = 0.1
-_IN_DOUBT = re.compile("timed out|leader changed|server stopped|transport|connection")
-"""In what etcd says with the code of what was not done, though the change may be: it has no other sign."""
-_A_READ = msgspec.json.encode({"key": b"\0"})
+ATTEMPT_TIMEOUT_S = 2.0
+"""How long one member may take to connect or to serve a read before the next is tried."""
+RETRY_DELAY_S = 0.1
+_UNKNOWN_OUTCOME = re.compile("timed out|leader changed|server stopped|transport|connection")
+"""Matches etcd errors after which a write may have been applied. Only the text distinguishes them, not the code."""
+_PROBE_BODY = msgspec.json.encode({"key": b"\0"})
 
 
 class _Error(msgspec.Struct):
@@ -38,95 +38,101 @@ class _Error(msgspec.Struct):
 
 
 class Upstream:
-    """The members at these addresses, in `HttpClient`'s form."""
+    """A failover client for a list of members. Addresses use the format of `HttpClient`."""
 
     def __init__(self, addresses: Sequence[str], tls: ssl.SSLContext | None = None) -> None:
-        self._callers = [HttpClient(address, tls=tls, timeout_s=ASK_S) for address in addresses]
-        self._is_guarded = tls is not None
-        self._at = random.SystemRandom().randrange(len(addresses))
+        self._clients = [HttpClient(address, tls=tls, timeout_s=ATTEMPT_TIMEOUT_S) for address in addresses]
+        self._uses_tls = tls is not None
+        self._current = random.SystemRandom().randrange(len(addresses))
 
     @property
     def address(self) -> str:
-        """Return the member that is asked first."""
-        return self._callers[self._at].address
+        """Return the address of the current member, which is tried first."""
+        return self._clients[self._current].address
 
-    def leave(self, address: str) -> None:
-        """Ask the member after this one first, unless another request has left it already."""
+    def fail_over(self, address: str) -> None:
+        """Switch from the member at `address` to the next one, unless another request already did."""
         if address == self.address:
-            self._at = (self._at + 1) % len(self._callers)
+            self._current = (self._current + 1) % len(self._clients)
 
     async def close(self) -> None:
         """Close all connections."""
-        for caller in self._callers:
-            await caller.close()
+        for client in self._clients:
+            await client.close()
 
-    async def ask(self, path: str, body: Any, *, is_change: bool, timeout_s: float = 10.0) -> bytes:
-        """Return the first answer.
+    async def request(self, path: str, body: Any, *, is_write: bool, timeout_s: float = 10.0) -> bytes:
+        """Try the members in turn and return the body of the first successful response.
 
         Raises:
-            Refused: the store refuses it.
-            Unavailable: no member could do it, and none did.
-            DeadlineExceeded: a change may or may not be done.
+            RequestRefused: The store rejected the request.
+            Unavailable: No member could serve the request, and nothing was applied.
+            DeadlineExceeded: A write may or may not have been applied.
         """
         payload = body if isinstance(body, bytes) else msgspec.json.encode(body)
         deadline_s = clock.monotonic_s() + timeout_s
-        if is_change:  # a read waits for a new leader; a change that etcd sends to a dead one is in doubt after 7 s
-            await self.ask("/v3/kv/range", _A_READ, is_change=False, timeout_s=timeout_s)
+        # Read first, because a read waits for a new leader. If etcd forwards a write to a dead leader, it times out
+        # after 7 s with an unknown outcome.
+        if is_write:
+            await self.request("/v3/kv/range", _PROBE_BODY, is_write=False, timeout_s=timeout_s)
         while True:
-            for _ in self._callers:
-                asked, left_s = self.address, deadline_s - clock.monotonic_s()
+            for _ in self._clients:
+                address, remaining_s = self.address, deadline_s - clock.monotonic_s()
                 try:
-                    return await self._ask_one(path, payload, min(left_s, timeout_s if is_change else ASK_S))
+                    return await self._send(
+                        path, payload, min(remaining_s, timeout_s if is_write else ATTEMPT_TIMEOUT_S)
+                    )
                 except DeadlineExceeded as error:
-                    if is_change or clock.monotonic_s() >= deadline_s:
+                    if is_write or clock.monotonic_s() >= deadline_s:
                         raise
-                    last: ServiceError = error
+                    last_error: ServiceError = error
                 except Unavailable as error:
-                    last = error
-                self.leave(asked)
+                    last_error = error
+                self.fail_over(address)
                 if clock.monotonic_s() >= deadline_s:
-                    raise last
-            await asyncio.sleep(min(PAUSE_S, max(0.0, deadline_s - clock.monotonic_s())))
+                    raise last_error
+            await asyncio.sleep(min(RETRY_DELAY_S, max(0.0, deadline_s - clock.monotonic_s())))
 
-    async def check_guarded(self) -> None:
-        """Check that the member that is asked first lets nobody in without a certificate: jobs can reach it, too.
+    async def check_client_auth(self) -> None:
+        """Verify that the current member requires client certificates, because jobs can reach it too.
 
         Raises:
-            Unavailable: it does.
+            Unavailable: The member served a request without a certificate.
         """
-        if not self._is_guarded:
+        if not self._uses_tls:
             return
-        nobody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        nobody.check_hostname, nobody.verify_mode = False, ssl.CERT_NONE  # it learns nothing from us
-        async with HttpClient(self.address, tls=nobody, timeout_s=ASK_S) as stranger:
+        anonymous_tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        anonymous_tls.check_hostname, anonymous_tls.verify_mode = False, ssl.CERT_NONE  # No secrets are sent.
+        async with HttpClient(self.address, tls=anonymous_tls, timeout_s=ATTEMPT_TIMEOUT_S) as client:
             try:
-                status, _ = await stranger.exchange("POST", "/v3/kv/range", data=_A_READ, timeout_s=ASK_S)
+                status, _ = await client.exchange("POST", "/v3/kv/range", data=_PROBE_BODY, timeout_s=ATTEMPT_TIMEOUT_S)
             except ServiceError:
                 return
         if status < 400:
-            raise Unavailable("it answers whoever has no certificate, jobs too: start it with --client-cert-auth")
+            raise Unavailable(
+                "the member accepts clients without a certificate, including jobs; start it with --client-cert-auth"
+            )
 
-    async def ask_here(self, path: str, body: Any, timeout_s: float = ASK_S) -> bytes:
-        """Ask the member that is asked first, and only that; raises as `ask` does."""
-        return await self._ask_one(path, msgspec.json.encode(body), timeout_s)
+    async def request_current(self, path: str, body: Any, timeout_s: float = ATTEMPT_TIMEOUT_S) -> bytes:
+        """Send a request to the current member only. Errors are the same as for `request`."""
+        return await self._send(path, msgspec.json.encode(body), timeout_s)
 
     @asynccontextmanager
     async def stream(self, path: str, body: Any) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Open a stream at the member that is asked first; raises `ServiceError`."""
-        async with self._callers[self._at].stream("POST", path, body=body) as parts:
-            yield parts
+        """Open a streaming request to the current member. Raise `ServiceError` on failure."""
+        async with self._clients[self._current].stream("POST", path, body=body) as chunks:
+            yield chunks
 
-    async def _ask_one(self, path: str, payload: bytes, timeout_s: float) -> bytes:
-        caller = self._callers[self._at]
-        status, raw = await caller.exchange("POST", path, data=payload, timeout_s=max(timeout_s, 0.001))
+    async def _send(self, path: str, payload: bytes, timeout_s: float) -> bytes:
+        client = self._clients[self._current]
+        status, raw = await client.exchange("POST", path, data=payload, timeout_s=max(timeout_s, 0.001))
         if status < 400:
             return raw
         try:
             error = msgspec.json.decode(raw, type=_Error)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            raise Internal(f"{caller.address}{path} answered {status}: {raw[:200]!r}") from None
-        if error.code == DEADLINE_EXCEEDED or (status >= 500 and _IN_DOUBT.search(error.message)):
-            raise DeadlineExceeded(error.message, hint="the change may be done: read, then decide")
+            raise Internal(f"{client.address}{path} returned {status}: {raw[:200]!r}") from None
+        if error.code == DEADLINE_EXCEEDED or (status >= 500 and _UNKNOWN_OUTCOME.search(error.message)):
+            raise DeadlineExceeded(error.message, hint="the write may have been applied; read the key before retrying")
         if error.code == UNAVAILABLE:
-            raise Unavailable(f"{caller.address}: {error.message}")
+            raise Unavailable(f"{client.address}: {error.message}")
         raise RequestRefused(error.code, error.message.removeprefix("etcdserver: "))

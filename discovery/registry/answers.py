@@ -1,20 +1,20 @@
-"""Makes the answers to questions about our zone, and keeps their bytes for the next one who asks the same.
+"""Build and cache DNS responses for the `discoverd` zone.
 
     SERVICE.discoverd              A, AAAA, SRV        every instance, shuffled
     leader.SERVICE.discoverd       A, AAAA, SRV        the leader
     _SERVICE._tcp.discoverd        SRV (A, AAAA)       RFC 2782
     INSTANCE.SERVICE._i.discoverd  A, AAAA, SRV        one instance
 
-Case does not matter and comes back as it was asked, time to live 0 (instances move), ANY gives all
-there is. A name that does not exist is NXDOMAIN, one without the type asked for (or with nothing but
-names below it) an empty answer, both with the SOA. What does not fit is cut to whole records with the
-TC flag; addresses that an SRV answer has no room for are left out without (RFC 2181, 9).
+Names are case-insensitive, and the response preserves the case of the query. The TTL is 0 because instances move. ANY
+returns all record types. An unknown name gets NXDOMAIN, and a name without records of the requested type gets an empty
+answer. Both include the SOA. An oversized response is truncated to whole records and has the TC flag. Additional
+addresses that do not fit into an SRV response are omitted without that flag (RFC 2181, section 9).
 
-All messages are written by dnspython, which takes a third of a millisecond. So `Answers.quick` keeps
-what it wrote, by question and options; a change of a service drops what was written of it. Only the
-id and the case of the question differ from one asker to the next, and which record comes first: other
-names in the answer are pointers into the question, or behind the answers, or names of ours written in
-full. Of an answer that was cut, other records are shown after a while. `dns` is the caller.
+dnspython takes about 0.3 ms to encode a response, so encoded responses are cached by question and options. A change to
+a service invalidates its entries. Only the ID, the case of the question and the order of the answer records differ
+between clients. Reordering is safe because each other name in the response is a compression pointer into the question,
+a pointer past the answer section, or written in full. A truncated response is rebuilt from time to time, so that every
+instance receives traffic.
 """
 
 from __future__ import annotations
@@ -41,89 +41,91 @@ from dns.rdtypes.IN.A import A
 from dns.rdtypes.IN.AAAA import AAAA
 from dns.rdtypes.IN.SRV import SRV
 
-from discovery.registry.services import Directory
+from discovery.registry.services import Catalog
 from discovery.types import Instance
 
 ZONE = dns.name.from_text("discoverd.")
 UDP_BYTES = 512
 UDP_BYTES_MAX = 1232
-"""The largest UDP answer that is sure to pass unfragmented (DNS flag day 2020)."""
+"""The largest UDP response that avoids fragmentation (DNS Flag Day 2020)."""
 TCP_BYTES_MAX = 65535
-CUT_USES = 32
-"""About so often a cut answer is used, before others of the service have their turn."""
-KEPT_MAX = 4096
+TRUNCATED_REUSES = 32
+"""Average number of times a truncated response is reused before it is rebuilt with other instances."""
+CACHE_ENTRIES_MAX = 4096
 _TAIL_BYTES_MAX = 64
 
 _SOA = dns.rrset.from_text(ZONE, 0, "IN", "SOA", "ns.discoverd. hostmaster.discoverd. 1 3600 600 86400 0")
 _ZONE_WIRE = ZONE.to_wire() or b""
-_KINDS = (RdataType.A, RdataType.AAAA, RdataType.SRV)
+_RECORD_TYPES = (RdataType.A, RdataType.AAAA, RdataType.SRV)
 _RECORD_BYTES = 12
-"""Of each record beside its data: a pointer to the name, type, class, time to live, length."""
+"""Size of a record without its data: name pointer, type, class, TTL and length."""
 _TRANSFERS = (RdataType.AXFR, RdataType.IXFR)
 
 
 @dataclass(slots=True)
-class _Kept:
-    """An answer's bytes: head and question, the records that may come in any order, and the rest."""
+class _CacheEntry:
+    """An encoded response, split so that its answer records can be rotated."""
 
-    head: bytes
+    header: bytes
     records: list[bytes]
     tail: bytes
-    is_cut: bool
+    is_truncated: bool
 
 
-Key = tuple[bytes, bytes, bytes, bool]
-"""The name in lower case; the head but for the id; type, class and options; whether it came by UDP."""
+CacheKey = tuple[bytes, bytes, bytes, bool]
+"""The lowercase name, the header without the ID, the bytes after the name, and whether the query came over UDP."""
 K = TypeVar("K")
 T = TypeVar("T")
 
 
-class Answers:
-    """Answers from a directory; the only chance in it is the order of the records."""
+class ZoneResponder:
+    """Answers queries from the catalog. Only the order of the records is random."""
 
-    def __init__(self, directory: Directory) -> None:
-        self._directory = directory
-        self._dice = random.Random()  # noqa: S311 — spreads load, guards nothing
-        self._kept: dict[Key, _Kept] = {}
-        self._keys_of: dict[str, set[Key]] = {}
-        self._absent: dict[tuple[int, bytes, bytes, bool], bytes] = {}  # all names of one length that do not exist
-        directory.on_changed(self._forget)
+    def __init__(self, catalog: Catalog) -> None:
+        self._catalog = catalog
+        self._random = random.Random()  # noqa: S311  # used for load balancing, not security
+        self._cache: dict[CacheKey, _CacheEntry] = {}
+        self._keys_by_service: dict[str, set[CacheKey]] = {}
+        self._negative_cache: dict[tuple[int, bytes, bytes, bool], bytes] = {}  # NXDOMAIN responses, by name length
+        catalog.on_changed(self._invalidate)
 
-    def quick(self, raw: bytes, *, is_udp: bool) -> bytes | None:
-        """Return the answer to a query if its like was answered before, else `None`."""
-        name_end = _glance(raw)
+    def cached_answer(self, raw: bytes, *, is_udp: bool) -> bytes | None:
+        """Return the response to a query from the cache, or `None` on a miss."""
+        name_end = _question_name_end(raw)
         if not name_end:
             return None
         name = raw[12:name_end].lower()
         options = (raw[2:12], raw[name_end:], is_udp)
-        if kept := self._kept.get((name, *options)):
-            if kept.is_cut and self._dice.random() < 1 / CUT_USES:
+        if entry := self._cache.get((name, *options)):
+            if entry.is_truncated and self._random.random() < 1 / TRUNCATED_REUSES:
                 return None
-            records = kept.records
+            records = entry.records
             if len(records) > 1:
-                at = int(self._dice.random() * len(records))
-                records = records[at:] + records[:at]
-            return b"".join((raw[:2], kept.head, raw[12:name_end], raw[name_end : name_end + 4], *records, kept.tail))
-        if (len(name), *options) in self._absent and self._find(_labels(name))[1] is None:
-            written = self._absent[len(name), *options]
-            return raw[:2] + written[2:12] + raw[12:name_end] + written[name_end:]
+                offset = int(self._random.random() * len(records))
+                records = records[offset:] + records[:offset]
+            return b"".join(
+                (raw[:2], entry.header, raw[12:name_end], raw[name_end : name_end + 4], *records, entry.tail)
+            )
+        if (len(name), *options) in self._negative_cache and self._find(_labels(name))[1] is None:
+            wire = self._negative_cache[len(name), *options]
+            return raw[:2] + wire[2:12] + raw[12:name_end] + wire[name_end:]
         return None
 
     def answer(self, raw: bytes, query: dns.message.Message, *, is_udp: bool) -> bytes:
-        """Answer a query whose one question is about our zone, and keep the answer."""
+        """Build and cache the response to a query that has one question in the zone."""
         response, service = self._respond(query, is_udp=is_udp)
-        written = _fit(response, _limit(query, is_udp=is_udp))
-        name_end = _glance(raw)
-        if name_end and written[12:name_end] == raw[12:name_end]:
+        wire = _encode_truncated(response, _size_limit(query, is_udp=is_udp))
+        name_end = _question_name_end(raw)
+        if name_end and wire[12:name_end] == raw[12:name_end]:
             name, options = raw[12:name_end].lower(), (raw[2:12], raw[name_end:], is_udp)
             if response.rcode() == dns.rcode.NXDOMAIN:
-                _bound(self._absent)[len(name), *options] = written
+                _clear_if_full(self._negative_cache)[len(name), *options] = wire
             else:
-                self._keep((name, *options), written, name_end + 4, service)
-        return written
+                self._store((name, *options), wire, name_end + 4, service)
+        return wire
 
     def _respond(self, query: dns.message.Message, *, is_udp: bool) -> tuple[dns.message.Message, str]:
-        """Return the answer and the service that it depends on."""
+        """Return the response and the name of the service that it depends on."""
         question = query.question[0]
         response = dns.message.make_response(query, recursion_available=True, our_payload=UDP_BYTES_MAX)
         response.flags |= dns.flags.AA
@@ -142,145 +144,147 @@ class Answers:
         if instances is None:
             response.set_rcode(dns.rcode.NXDOMAIN)
         elif instances:
-            room = _limit(query, is_udp=is_udp) - len(question.name.to_wire() or b"") - 12 - 4 - 11
-            self._add_instances(response, question.rdtype, instances, room)
+            free_bytes = _size_limit(query, is_udp=is_udp) - len(question.name.to_wire() or b"") - 12 - 4 - 11
+            self._add_instances(response, question.rdtype, instances, free_bytes)
         if not response.answer:
             response.authority.append(_SOA)
         return response, service
 
     def _find(self, labels: list[str]) -> tuple[str, Sequence[Instance] | None]:
-        """Return the service of a name and the instances that it stands for; `None` if there is no such name."""
+        """Return the service and the instances that a name refers to. The instances are `None` for NXDOMAIN."""
         match labels:
             case ["_tcp" | "_udp" | "_i"]:
-                return "", ()  # there are names below, so these exist (RFC 8020)
+                return "", ()  # Empty non-terminals exist (RFC 8020).
             case [service]:
-                # A service may have this name; if none has, there still are names below it.
-                found = self._of_service(service)
-                return service, () if found is None and service == "leader" else found
+                # "leader" may be a service. If it is not, it is still an empty non-terminal.
+                instances = self._service_instances(service)
+                return service, () if instances is None and service == "leader" else instances
             case [service, "_i"]:
-                return service, None if self._of_service(service) is None else ()
+                return service, None if self._service_instances(service) is None else ()
             case ["leader", service]:
-                if self._directory.service(service) is None:
+                if self._catalog.service(service) is None:
                     return service, None
-                leader = self._directory.leader(service)
+                leader = self._catalog.leader(service)
                 return service, (leader,) if leader is not None else ()
             case [service, "_tcp" | "_udp" as protocol] if service.startswith("_"):
-                found = self._of_service(service[1:])
-                if found is None:
+                instances = self._service_instances(service[1:])
+                if instances is None:
                     return service[1:], None
-                return service[1:], [instance for instance in found if instance.protocol == protocol[1:]]
+                return service[1:], [instance for instance in instances if instance.protocol == protocol[1:]]
             case [id, service, "_i"]:
-                instance = self._directory.instance(service, id)
+                instance = self._catalog.instance(service, id)
                 return service, (instance,) if instance is not None else None
         return "", None
 
-    def _of_service(self, service: str) -> Sequence[Instance] | None:
-        instances = self._directory.instances(service)
-        if not instances and self._directory.service(service) is None:
+    def _service_instances(self, service: str) -> Sequence[Instance] | None:
+        instances = self._catalog.instances(service)
+        if not instances and self._catalog.service(service) is None:
             return None
         return instances
 
     def _add_instances(
-        self, response: dns.message.Message, wanted: RdataType, instances: Sequence[Instance], room: int
+        self, response: dns.message.Message, query_type: RdataType, instances: Sequence[Instance], free_bytes: int
     ) -> None:
         name = response.question[0].name
-        chosen = self._dice.sample(instances, len(instances))
-        for kind in _KINDS if wanted == RdataType.ANY else (wanted,):
-            if kind not in _KINDS:
+        shuffled = self._random.sample(instances, len(instances))
+        for rdtype in _RECORD_TYPES if query_type == RdataType.ANY else (query_type,):
+            if rdtype not in _RECORD_TYPES:
                 continue
-            if kind == RdataType.SRV:
-                records: list[dns.rdata.Rdata] = [_srv(instance) for instance in _within_srv(chosen, room)]
-                is_cut = len(records) < len(chosen)
+            if rdtype == RdataType.SRV:
+                records: list[dns.rdata.Rdata] = [
+                    _srv(instance) for instance in _fitting_instances(shuffled, free_bytes)
+                ]
+                is_truncated = len(records) < len(shuffled)
             else:
-                records, is_cut = _addresses(chosen, kind, room)
-            if is_cut:
+                records, is_truncated = _addresses(shuffled, rdtype, free_bytes)
+            if is_truncated:
                 response.flags |= dns.flags.TC
             if records:
                 response.answer.append(dns.rrset.from_rdata_list(name, 0, records))
-        if wanted == RdataType.SRV and not response.flags & dns.flags.TC:
-            self._add_addresses(response, chosen, room)
+        if query_type == RdataType.SRV and not response.flags & dns.flags.TC:
+            self._add_addresses(response, shuffled, free_bytes)
 
-    def _add_addresses(self, response: dns.message.Message, instances: Sequence[Instance], room: int) -> None:
-        """Say where the instances of an SRV answer are, as far as there may be room for it."""
-        room -= sum(_RECORD_BYTES + 6 + _name_bytes(instance) for instance in instances)
+    def _add_addresses(self, response: dns.message.Message, instances: Sequence[Instance], free_bytes: int) -> None:
+        """Add the addresses of the SRV targets to the additional section, as far as they fit."""
+        free_bytes -= sum(_RECORD_BYTES + 6 + _name_bytes(instance) for instance in instances)
         for instance in instances:
-            room -= _RECORD_BYTES + 4
-            if room < 0:
+            free_bytes -= _RECORD_BYTES + 4
+            if free_bytes < 0:
                 return
             rrset = dns.rrset.from_rdata_list(
                 _instance_name(instance.id, instance.service), 0, [_address(instance.host)]
             )
             response.additional.append(rrset)
 
-    def _keep(self, key: Key, written: bytes, question_end: int, service: str) -> None:
-        if len(self._kept) >= KEPT_MAX:
-            self._keys_of.clear()
-        records, end = _records(written, question_end)
-        _bound(self._kept)[key] = _Kept(written[2:12], records, written[end:], bool(written[2] & 0x02))
-        self._keys_of.setdefault(service, set()).add(key)
+    def _store(self, key: CacheKey, wire: bytes, question_end: int, service: str) -> None:
+        if len(self._cache) >= CACHE_ENTRIES_MAX:
+            self._keys_by_service.clear()
+        records, end = _split_records(wire, question_end)
+        _clear_if_full(self._cache)[key] = _CacheEntry(wire[2:12], records, wire[end:], bool(wire[2] & 0x02))
+        self._keys_by_service.setdefault(service, set()).add(key)
 
-    def _forget(self, service: str) -> None:
-        for key in self._keys_of.pop(service, ()):
-            self._kept.pop(key, None)
+    def _invalidate(self, service: str) -> None:
+        for key in self._keys_by_service.pop(service, ()):
+            self._cache.pop(key, None)
 
 
-def is_ours(query: dns.message.Message) -> bool:
-    """Tell whether the one question of a query is about our zone."""
+def is_in_zone(query: dns.message.Message) -> bool:
+    """Return whether the query's question is in the `discoverd` zone."""
     return query.question[0].name.is_subdomain(ZONE)
 
 
-def _glance(raw: bytes) -> int:
-    """Return the end of the name in a query with one plain question about our zone, without parsing the rest.
+def _question_name_end(raw: bytes) -> int:
+    """Return the offset of the end of the question name, without parsing the rest of the query.
 
-    0 for everything else, which is then parsed properly.
+    Return 0 unless this is a standard query with one uncompressed question in the zone. Such a query is not cached.
     """
     if raw[2] & 0xF8 or raw[4:10] != b"\0\1\0\0\0\0":
         return 0
-    at = last = 12
+    offset = last = 12
     try:
-        while length := raw[at]:
+        while length := raw[offset]:
             if length > 63:
                 return 0
-            last, at = at, at + length + 1
+            last, offset = offset, offset + length + 1
     except IndexError:
         return 0
-    end = at + 1
+    end = offset + 1
     if raw[last:end].lower() != _ZONE_WIRE or end - 12 > 255 or not 4 <= len(raw) - end <= _TAIL_BYTES_MAX:
         return 0
     return end
 
 
-def _records(written: bytes, at: int) -> tuple[list[bytes], int]:
-    """Cut the answer section of a message of ours, which begins at `at`, into its records; return where it ends."""
-    found = []
-    for _ in range(int.from_bytes(written[6:8])):
-        end = at
-        while 0 < written[end] < 0xC0:
-            end += written[end] + 1
-        end += 2 if written[end] else 1
-        end += 10 + int.from_bytes(written[end + 8 : end + 10])
-        found.append(written[at:end])
-        at = end
-    return found, at
+def _split_records(wire: bytes, offset: int) -> tuple[list[bytes], int]:
+    """Split the answer section that starts at `offset` into records. Also return the offset of its end."""
+    records = []
+    for _ in range(int.from_bytes(wire[6:8])):
+        end = offset
+        while 0 < wire[end] < 0xC0:
+            end += wire[end] + 1
+        end += 2 if wire[end] else 1
+        end += 10 + int.from_bytes(wire[end + 8 : end + 10])
+        records.append(wire[offset:end])
+        offset = end
+    return records, offset
 
 
 def _labels(name: bytes) -> list[str]:
-    """Return the labels of a name on the wire, without those of the zone."""
-    found, at = [], 0
-    while at < len(name) - len(_ZONE_WIRE):
-        found.append(name[at + 1 : at + 1 + name[at]].decode("ascii", "replace"))
-        at += name[at] + 1
-    return found
+    """Return the labels of a wire-format name, without those of the zone."""
+    labels, offset = [], 0
+    while offset < len(name) - len(_ZONE_WIRE):
+        labels.append(name[offset + 1 : offset + 1 + name[offset]].decode("ascii", "replace"))
+        offset += name[offset] + 1
+    return labels
 
 
-def _bound(kept: dict[K, T]) -> dict[K, T]:
-    """Empty what is full: whoever asks for thousands of names pays for it with time, not we with memory."""
-    if len(kept) >= KEPT_MAX:
-        kept.clear()
-    return kept
+def _clear_if_full(cache: dict[K, T]) -> dict[K, T]:
+    """Clear the cache if it is full, so that queries for many different names cannot exhaust memory."""
+    if len(cache) >= CACHE_ENTRIES_MAX:
+        cache.clear()
+    return cache
 
 
-def _limit(query: dns.message.Message, *, is_udp: bool) -> int:
+def _size_limit(query: dns.message.Message, *, is_udp: bool) -> int:
     if not is_udp:
         return TCP_BYTES_MAX
     return min(max(query.payload, UDP_BYTES), UDP_BYTES_MAX) if query.edns >= 0 else UDP_BYTES
@@ -307,25 +311,25 @@ def _srv(instance: Instance) -> SRV:
     return SRV(RdataClass.IN, RdataType.SRV, 1, 1, instance.port, target)  # type: ignore[no-untyped-call]
 
 
-def _within_srv(instances: Iterable[Instance], room: int) -> Iterable[Instance]:
-    """Yield as many instances as there is room for; each takes a name of its own."""
+def _fitting_instances(instances: Iterable[Instance], free_bytes: int) -> Iterable[Instance]:
+    """Yield the instances whose SRV records fit. Each record contains the full target name."""
     for instance in instances:
-        room -= _RECORD_BYTES + 6 + _name_bytes(instance)
-        if room < 0:
+        free_bytes -= _RECORD_BYTES + 6 + _name_bytes(instance)
+        if free_bytes < 0:
             return
         yield instance
 
 
-def _addresses(instances: Iterable[Instance], kind: RdataType, room: int) -> tuple[list[dns.rdata.Rdata], bool]:
-    """Return the addresses of a family, each once since instances share hosts, and whether some had no room."""
-    is_v6 = kind == RdataType.AAAA
+def _addresses(instances: Iterable[Instance], rdtype: RdataType, free_bytes: int) -> tuple[list[dns.rdata.Rdata], bool]:
+    """Return the distinct addresses of one family that fit, and whether any were left out."""
+    is_v6 = rdtype == RdataType.AAAA
     hosts = list(dict.fromkeys(instance.host for instance in instances if (":" in instance.host) == is_v6))
-    count_max = max(1, room // (_RECORD_BYTES + (16 if is_v6 else 4)))
+    count_max = max(1, free_bytes // (_RECORD_BYTES + (16 if is_v6 else 4)))
     return [_address(host) for host in hosts[:count_max]], len(hosts) > count_max
 
 
-def _fit(response: dns.message.Message, limit: int) -> bytes:
-    """Write an answer of at most `limit` bytes: extras go first, then records from the end, with TC set."""
+def _encode_truncated(response: dns.message.Message, limit: int) -> bytes:
+    """Encode a response in at most `limit` bytes. Drop additional records first, then answers (setting TC)."""
     while True:
         try:
             return response.to_wire(max_size=limit)
@@ -335,5 +339,5 @@ def _fit(response: dns.message.Message, limit: int) -> bytes:
                 continue
             response.flags |= dns.flags.TC
             last = response.answer[-1]
-            keep = list(last)[: len(last) // 2]
-            response.answer[-1:] = [dns.rrset.from_rdata_list(last.name, 0, keep)] if keep else []
+            remaining = list(last)[: len(last) // 2]
+            response.answer[-1:] = [dns.rrset.from_rdata_list(last.name, 0, remaining)] if remaining else []

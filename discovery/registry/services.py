@@ -1,13 +1,12 @@
-"""Services and their instances, kept as keys of the store, and a local directory of them.
+"""The service registry, stored as keys in the store, and an in-memory catalog of it.
 
     /discoverd/services/SERVICE         a `Service`
-    /discoverd/instances/SERVICE/ID     an `Instance`, bound to the lease of whoever vouches for it
-    /discoverd/meta/SERVICE             metadata of the users
-    /discoverd/leaders/SERVICE          the id of the leader, where that is set by hand
+    /discoverd/instances/SERVICE/ID     an `Instance`, attached to the lease of the process that registered it
+    /discoverd/meta/SERVICE             user-defined metadata
+    /discoverd/leaders/SERVICE          the leader's instance ID, if the leader type is `manual`
 
-`Directory` follows the store and answers from memory, also when nothing can be written: DNS and
-the lists read it. `Services` writes; registering what is registered already writes nothing. Names
-are checked here: they are path segments and DNS labels.
+`Catalog` tracks the store and serves reads from memory, even without a quorum. `ServiceRegistry` performs writes. Names
+are validated here because they are used as path segments and DNS labels.
 """
 
 from __future__ import annotations
@@ -48,35 +47,43 @@ INSTANCES = b"/discoverd/instances/"
 META = b"/discoverd/meta/"
 LEADERS = b"/discoverd/leaders/"
 
-_OURS = b"/discoverd/"
+_PREFIX = b"/discoverd/"
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _PROTOCOLS = ("tcp", "udp")
 
 
 def check_label(text: str, noun: str) -> str:
-    """Return a name that is fit for a path and for DNS. Raises `Invalid`."""
+    """Return `text` if it is a valid path segment and DNS label. Otherwise raise `Invalid`."""
     if not _LABEL.fullmatch(text):
-        raise Invalid(f"{noun} name {text[:80]!r}", hint="1 to 63 of a-z, 0-9 and dashes, with no dash at either end")
+        raise Invalid(
+            f"invalid {noun} name {text[:80]!r}",
+            hint="use 1 to 63 lowercase letters, digits and dashes, with no dash at either end",
+        )
     return text
 
 
 def check_instance(instance: Instance) -> Instance:
-    """Return an instance that others can reach. Raises `Invalid`."""
+    """Return the instance if its names, address and port are valid. Otherwise raise `Invalid`."""
     check_label(instance.service, "service")
     check_label(instance.id, "instance")
     try:
-        is_plain = not getattr(ipaddress.ip_address(instance.host), "scope_id", None)
+        is_unscoped_ip = not getattr(ipaddress.ip_address(instance.host), "scope_id", None)
     except ValueError:
-        is_plain = False
-    if not is_plain:
-        raise Invalid(f"instance host {instance.host[:80]!r}", hint="an IP address, true from everywhere")
+        is_unscoped_ip = False
+    if not is_unscoped_ip:
+        raise Invalid(
+            f"invalid instance host {instance.host[:80]!r}", hint="use an IP address that every node can reach"
+        )
     if not 0 < instance.port < 65536 or instance.protocol not in _PROTOCOLS:
-        raise Invalid(f"instance port {instance.port}/{instance.protocol}", hint="1 to 65535, tcp or udp")
+        raise Invalid(
+            f"invalid instance port {instance.port}/{instance.protocol}",
+            hint="use a port from 1 to 65535, and tcp or udp",
+        )
     return instance
 
 
 def decode_instance(record: KeyVersion) -> Instance | None:
-    """Read an instance from its key, whose age it has; `None` for nonsense that somebody put there by hand."""
+    """Decode an instance and set `created_index` from its key. Return `None` if the key holds invalid data."""
     try:
         instance = check_instance(msgspec.json.decode(record.value, type=Instance))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, Invalid):
@@ -87,9 +94,9 @@ def decode_instance(record: KeyVersion) -> Instance | None:
 
 
 def to_service_error(refused: RequestRefused) -> ServiceError:
-    """Say what the store refused as an error of ours."""
+    """Convert a store refusal into the corresponding `ServiceError`."""
     if refused.code == NOT_FOUND:
-        return LeaseNotFound("there is no such lease", hint="it has expired: get a new one and register again")
+        return LeaseNotFound("the lease has expired or was revoked", hint="create a new lease and register again")
     if refused.code == OUT_OF_RANGE:
         return Unavailable("the watch fell too far behind", hint="connect again")
     if refused.code == UNAVAILABLE:
@@ -97,47 +104,48 @@ def to_service_error(refused: RequestRefused) -> ServiceError:
     return Invalid(refused.message)
 
 
-class Directory:
-    """What is registered, as of the last applied command."""
+class Catalog:
+    """An in-memory index of services and instances, as of the last applied command."""
 
     def __init__(self, state: State) -> None:
         self._services: dict[str, Service] = {}
         self._instances: dict[str, dict[str, Instance]] = {}
-        self._chosen: dict[str, str] = {}
+        self._manual_leaders: dict[str, str] = {}
         self._ordered: dict[str, tuple[Instance, ...]] = {}
         self.on_changed = Listeners[str]()
-        """Notified with the name of every service of which something changes."""
+        """Notified with the name of each service that changes."""
         self._state = state
         self.on_reset(0)
 
     def on_reset(self, _: int) -> None:
-        """Begin anew with what the store has."""
-        known = {*self._services, *self._instances, *self._chosen}
-        for table in (self._services, self._instances, self._chosen, self._ordered):
+        """Rebuild the index from the store."""
+        previous_names = {*self._services, *self._instances, *self._manual_leaders}
+        for table in (self._services, self._instances, self._manual_leaders, self._ordered):
             table.clear()
-        everything = self._state.read(RangeRequest(key=_OURS, range_end=prefix_end(_OURS)))
+        everything = self._state.read(RangeRequest(key=_PREFIX, range_end=prefix_end(_PREFIX)))
         self.on_applied([KeyEvent(record, None) for record in everything.records])
-        for service in known:
+        for service in previous_names:
             self.on_changed.notify(service)
 
     def on_applied(self, events: list[KeyEvent]) -> None:
-        """Follow the store."""
+        """Update the index from store events."""
         for event in events:
             key = event.record.key
-            if not key.startswith(_OURS):
+            if not key.startswith(_PREFIX):
                 continue
             if key.startswith(INSTANCES):
-                self._follow_instance(event.record)
+                self._apply_instance(event.record)
             elif key.startswith(SERVICES):
-                self._follow_service(event.record)
+                self._apply_service(event.record)
             elif key.startswith(LEADERS):
-                self._follow_leader(event.record)
+                self._apply_leader(event.record)
 
     def counts(self) -> tuple[int, int]:
-        """Return how many services and instances there are."""
+        """Return the number of services and the number of instances."""
         return len(self._services), sum(map(len, self._instances.values()))
 
     def services(self) -> list[Service]:
+        """Return all services, sorted by name."""
         return [self._services[name] for name in sorted(self._services)]
 
     def service(self, name: str) -> Service | None:
@@ -146,26 +154,26 @@ class Directory:
 
     def instances(self, service: str) -> tuple[Instance, ...]:
         """Return the instances of a service, oldest first."""
-        known = self._ordered.get(service)
-        if known is None and service in self._instances:
-            found = self._instances[service].values()
-            known = tuple(sorted(found, key=lambda instance: (instance.created_index, instance.id)))
-            self._ordered[service] = known
-        return known or ()
+        ordered = self._ordered.get(service)
+        if ordered is None and service in self._instances:
+            unordered = self._instances[service].values()
+            ordered = tuple(sorted(unordered, key=lambda instance: (instance.created_index, instance.id)))
+            self._ordered[service] = ordered
+        return ordered or ()
 
     def instance(self, service: str, id: str) -> Instance | None:
-        """Return one instance, if it is there."""
+        """Return an instance, if it exists."""
         return self._instances.get(service, {}).get(id)
 
     def leader(self, service: str) -> Instance | None:
-        """Return who leads: the oldest, or the one set by hand if it is there."""
-        known = self._services.get(service)
-        if known is not None and known.leader_type == "manual":
-            return self.instance(service, self._chosen.get(service, ""))
+        """Return the leader: the oldest instance, or the manually chosen one if it is registered."""
+        definition = self._services.get(service)
+        if definition is not None and definition.leader_type == "manual":
+            return self.instance(service, self._manual_leaders.get(service, ""))
         instances = self.instances(service)
         return instances[0] if instances else None
 
-    def _follow_instance(self, record: KeyVersion) -> None:
+    def _apply_instance(self, record: KeyVersion) -> None:
         service, _, id = record.key.removeprefix(INSTANCES).decode("utf-8", "replace").partition("/")
         self._ordered.pop(service, None)
         instance = decode_instance(record) if record.version else None
@@ -178,7 +186,7 @@ class Directory:
                 self._instances.pop(service, None)
         self.on_changed.notify(service)
 
-    def _follow_service(self, record: KeyVersion) -> None:
+    def _apply_service(self, record: KeyVersion) -> None:
         name = record.key.removeprefix(SERVICES).decode("utf-8", "replace")
         self._services.pop(name, None)
         if record.version:
@@ -189,34 +197,34 @@ class Directory:
             self._services[name] = Service(name=name, leader_type=stored.leader_type)
         self.on_changed.notify(name)
 
-    def _follow_leader(self, record: KeyVersion) -> None:
+    def _apply_leader(self, record: KeyVersion) -> None:
         name = record.key.removeprefix(LEADERS).decode("utf-8", "replace")
-        self._chosen.pop(name, None)
+        self._manual_leaders.pop(name, None)
         if record.version:
-            self._chosen[name] = record.value.decode("utf-8", "replace")
+            self._manual_leaders[name] = record.value.decode("utf-8", "replace")
         self.on_changed.notify(name)
 
 
-class Services:
-    """Writes services and instances, and follows them."""
+class ServiceRegistry:
+    """Writes and watches services and instances."""
 
-    def __init__(self, member: Replica, directory: Directory, watches: WatchRegistry) -> None:
+    def __init__(self, member: Replica, catalog: Catalog, watches: WatchRegistry) -> None:
         self._member = member
-        self._directory = directory
+        self._catalog = catalog
         self._watches = watches
 
     def get(self, name: str) -> Service:
         """Return a service. Raises `ServiceNotFound`."""
-        service = self._directory.service(name)
+        service = self._catalog.service(name)
         if service is None:
-            raise ServiceNotFound(f"there is no service {name[:80]}")
+            raise ServiceNotFound(f"service {name[:80]} does not exist")
         return service
 
     async def create(self, service: Service) -> Service:
-        """Make a service, or find it as it was asked for. Raises `Invalid` or `Conflict`."""
+        """Create a service, or return an identical existing one. Raises `Invalid` or `Conflict`."""
         check_label(service.name, "service")
         if service.leader_type not in ("oldest", "manual"):
-            raise Invalid(f"leader type {service.leader_type[:80]!r}", hint="oldest or manual")
+            raise Invalid(f"invalid leader type {service.leader_type[:80]!r}", hint="use oldest or manual")
         key = SERVICES + service.name.encode()
         put = PutRequest(key=key, value=msgspec.json.encode(service))
         await self._propose(TxnRequest(compare=(_is_missing(key),), success=(put,)))
@@ -226,53 +234,53 @@ class Services:
         return stored
 
     async def remove(self, name: str) -> None:
-        """Remove a service and all that belongs to it. Raises `ServiceNotFound`."""
+        """Remove a service with its instances, metadata and leader. Raises `ServiceNotFound`."""
         key, prefix = SERVICES + name.encode(), INSTANCES + name.encode() + b"/"
-        gone = (
+        deletions = (
             DeleteRequest(key=key),
             DeleteRequest(key=prefix, range_end=prefix_end(prefix)),
             DeleteRequest(key=META + name.encode()),
             DeleteRequest(key=LEADERS + name.encode()),
         )
-        if _succeeded(await self._propose(TxnRequest(compare=(_is_missing(key),), failure=gone))):
-            raise ServiceNotFound(f"there is no service {name}")
+        if _succeeded(await self._propose(TxnRequest(compare=(_is_missing(key),), failure=deletions))):
+            raise ServiceNotFound(f"service {name} does not exist")
 
     async def register(self, instance: Instance, lease: int) -> Instance:
-        """Make or update an instance and, where needed, its service. Raises `Invalid` or `LeaseNotFound`."""
+        """Create or update an instance, creating its service if needed. Raises `Invalid` or `LeaseNotFound`."""
         check_instance(instance)
         key = INSTANCES + f"{instance.service}/{instance.id}".encode()
         value = msgspec.json.encode(msgspec.structs.replace(instance, created_index=0))
-        if not self._holds(key, value, lease):
+        if not self._is_stored(key, value, lease):
             service_key = SERVICES + instance.service.encode()
-            make = PutRequest(key=service_key, value=msgspec.json.encode(Service(name=instance.service)))
+            create = PutRequest(key=service_key, value=msgspec.json.encode(Service(name=instance.service)))
             put = PutRequest(key=key, value=value, lease=lease)
-            await self._propose(TxnRequest(compare=(_is_missing(service_key),), success=(make, put), failure=(put,)))
-        return self._directory.instance(instance.service, instance.id) or instance  # it may be gone again already
+            await self._propose(TxnRequest(compare=(_is_missing(service_key),), success=(create, put), failure=(put,)))
+        return self._catalog.instance(instance.service, instance.id) or instance  # It may already be deleted.
 
     async def deregister(self, service: str, id: str) -> None:
-        """Remove an instance, if it is there."""
-        if self._directory.instance(service, id) is not None:
+        """Remove an instance, if it exists."""
+        if self._catalog.instance(service, id) is not None:
             await self._propose(TxnRequest(success=(DeleteRequest(key=INSTANCES + f"{service}/{id}".encode()),)))
 
     async def set_leader(self, service: str, id: str) -> None:
-        """Say who leads a service whose leader is set by hand. Raises `ServiceNotFound`, `NotFound` or `Conflict`."""
+        """Set the leader of a `manual` service. Raises `ServiceNotFound`, `NotFound` or `Conflict`."""
         if self.get(service).leader_type != "manual":
             raise Conflict(f"the leader of {service} is its oldest instance", hint="create it with leader type manual")
-        if self._directory.instance(service, id) is None:
+        if self._catalog.instance(service, id) is None:
             raise NotFound(f"service {service} has no instance {id}")
         await self._propose(TxnRequest(success=(PutRequest(key=LEADERS + service.encode(), value=id.encode()),)))
 
     async def meta(self, service: str) -> ServiceMeta:
-        """Return the metadata; empty with index 0 where there is none. Raises `ServiceNotFound`."""
+        """Return the metadata, or empty metadata with index 0 if none is set. Raises `ServiceNotFound`."""
         self.get(service)
-        found = await self._member.read(RangeRequest(key=META + service.encode()))
-        if not found.records:
+        result = await self._member.read(RangeRequest(key=META + service.encode()))
+        if not result.records:
             return ServiceMeta()
-        data = msgspec.json.decode(found.records[0].value, type=dict[str, str])
-        return ServiceMeta(data=data, index=found.records[0].mod_revision)
+        data = msgspec.json.decode(result.records[0].value, type=dict[str, str])
+        return ServiceMeta(data=data, index=result.records[0].mod_revision)
 
     async def set_meta(self, service: str, meta: ServiceMeta) -> ServiceMeta:
-        """Write the metadata if its index is still the given one. Raises `ServiceNotFound` or `Conflict`."""
+        """Write the metadata if it is still at `meta.index`. Raises `ServiceNotFound` or `Conflict`."""
         self.get(service)
         key = META + service.encode()
         compare = CompareClause(key=key, target="MOD", result="EQUAL", value=meta.index)
@@ -283,7 +291,7 @@ class Services:
         return ServiceMeta(data=meta.data, index=outcome.revision)
 
     async def follow(self, service: str) -> AsyncIterator[InstanceEvent]:
-        """Yield the instances of one service (empty: of all), `current`, then the changes. Raises `Unavailable`."""
+        """Yield the instances of a service (all services if empty), `current`, then changes. Raises `Unavailable`."""
         self._member.check_ready()
         prefix = INSTANCES + (service.encode() + b"/" if service else b"")
         state = self._member.state
@@ -302,9 +310,10 @@ class Services:
                 raise to_service_error(refused) from refused
 
     async def follow_leader(self, service: str) -> AsyncIterator[InstanceEvent]:
-        """Yield who leads a service, `current`, then everybody who does after that; `None` is nobody.
+        """Yield the leader of a service, `current`, then each new leader (`None` if there is none).
 
-        Raises `Unavailable`: the daemon is stopping.
+        Raises:
+            Unavailable: The daemon is not ready, or is stopping.
         """
         self._member.check_ready()
         woken, start = asyncio.Event(), self._member.state.revision + 1
@@ -312,7 +321,7 @@ class Services:
         watches = [self._watches.add(key, b"", start, woken) for key in (SERVICES + name, LEADERS + name)]
         watches.append(self._watches.add(prefix, prefix_end(prefix), start, woken))
         try:
-            leader = self._directory.leader(service)
+            leader = self._catalog.leader(service)
             if leader is not None:
                 yield InstanceEvent(kind="leader", instance=leader)
             yield InstanceEvent(kind="current")
@@ -322,20 +331,19 @@ class Services:
                 if any(watch.is_closed for watch in watches):
                     raise Unavailable("server stopped", hint="connect again")
                 for watch in watches:
-                    with contextlib.suppress(
-                        RequestRefused
-                    ):  # compacted changes do not matter: the directory knows the end
+                    # Compacted changes do not matter, because the catalog has the latest state.
+                    with contextlib.suppress(RequestRefused):
                         watch.next_batch()
-                if (now := self._directory.leader(service)) != leader:
-                    leader = now
+                if (current := self._catalog.leader(service)) != leader:
+                    leader = current
                     yield InstanceEvent(kind="leader", instance=leader)
         finally:
             for watch in watches:
                 self._watches.remove(watch)
 
-    def _holds(self, key: bytes, value: bytes, lease: int) -> bool:
-        found = self._member.state.read(RangeRequest(key=key)).records
-        return bool(found) and found[0].value == value and found[0].lease == lease
+    def _is_stored(self, key: bytes, value: bytes, lease: int) -> bool:
+        records = self._member.state.read(RangeRequest(key=key)).records
+        return bool(records) and records[0].value == value and records[0].lease == lease
 
     async def _propose(self, txn: TxnRequest) -> Outcome:
         try:
@@ -350,13 +358,13 @@ def _is_missing(key: bytes) -> CompareClause:
 
 def _succeeded(outcome: Outcome) -> bool:
     if not isinstance(outcome.result, TxnResult):
-        raise Internal("a transaction was answered with something else")
+        raise Internal("the store returned an unexpected result type for a transaction")
     return outcome.result.succeeded
 
 
 def _instance_event(event: KeyEvent) -> InstanceEvent:
     if event.record.version == 0:
-        assert event.previous is not None, "a deletion has something before it"
+        assert event.previous is not None, "a deletion always has a previous version"
         return InstanceEvent(kind="down", instance=decode_instance(event.previous))
     kind = "up" if event.previous is None else "update"
     return InstanceEvent(kind=kind, instance=decode_instance(event.record))

@@ -46,7 +46,7 @@ from discovery.store.operations import (
     TxnResult,
     in_range,
 )
-from discovery.types import COMPARED
+from discovery.types import COMPARE_FIELDS
 
 VALUE_BYTES_MAX = 1024 * 1024
 KEY_BYTES_MAX = 64 * 1024
@@ -461,7 +461,7 @@ def _select(records: list[KeyVersion], request: RangeRequest) -> RangeResult:
     if _has_bounds(request):
         records = [record for record in records if _is_within(record, request)]
     if request.sort_target != "KEY":
-        records.sort(key=attrgetter(COMPARED[request.sort_target]))
+        records.sort(key=attrgetter(COMPARE_FIELDS[request.sort_target]))
     if request.sort_order == "DESCEND":
         records.reverse()
     limited = records[: request.limit] if request.limit > 0 else records
@@ -469,7 +469,7 @@ def _select(records: list[KeyVersion], request: RangeRequest) -> RangeResult:
 
 
 def _compares(record: KeyVersion, clause: CompareClause) -> bool:
-    actual = getattr(record, COMPARED[clause.target])
+    actual = getattr(record, COMPARE_FIELDS[clause.target])
     expected = clause.value if isinstance(clause.value, type(actual)) else type(actual)()
     order: int = (actual > expected) - (actual < expected)
     return {"EQUAL": order == 0, "NOT_EQUAL": order != 0, "GREATER": order > 0, "LESS": order < 0}[clause.result]

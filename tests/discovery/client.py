@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from discovery import client
-from discovery.client import _compare, _key_value, _path, _span, compare_revision
+from discovery.client import _encode_compare, _key_value, _path, _prefix_range, compare_revision
 from discovery.types import (
     Compare,
     Delete,
@@ -41,8 +41,8 @@ class Done:
 
 def _step(step: Operation | Get) -> dict[str, Any]:
     if isinstance(step, Get):
-        return {"request_range": _span(step.key) if step.is_prefix else {"key": step.key.encode()}}
-    shown = client._step(step)
+        return {"request_range": _prefix_range(step.key) if step.is_prefix else {"key": step.key.encode()}}
+    shown = client._encode_operation(step)
     if isinstance(step, Delete):
         shown["request_delete_range"]["prev_kv"] = True
     return shown
@@ -54,7 +54,7 @@ class Store(client.Store):
     ) -> Done:
         """Run `then` if all `compares` hold, else `otherwise`; return what they read."""
         body = {
-            "compare": [_compare(compare) for compare in compares],
+            "compare": [_encode_compare(compare) for compare in compares],
             "success": [_step(step) for step in then],
             "failure": [_step(step) for step in otherwise],
         }
@@ -64,7 +64,7 @@ class Store(client.Store):
 
     async def delete_prefix(self, prefix: str) -> int:
         """Remove everything under a prefix; tell how many keys."""
-        return (await self._write("/v3/kv/deleterange", _span(prefix))).deleted
+        return (await self._write("/v3/kv/deleterange", _prefix_range(prefix))).deleted
 
     async def replace(self, key: str, value: bytes, *, mod_revision: int, lease: int = 0) -> int:
         """Write a key that must still be at `mod_revision`; return the new one.
@@ -73,13 +73,13 @@ class Store(client.Store):
             TransactionFailed: it has changed, or is gone.
         """
         compare = compare_revision(key, mod_revision)
-        return await self._must([compare], Put(key, value, lease), f"{key} is not at revision {mod_revision}")
+        return await self._apply_if([compare], Put(key, value, lease), f"{key} is not at revision {mod_revision}")
 
 
 class Services(client.Services):
     async def all(self) -> list[Service]:
         """List the services by name."""
-        return await self._caller.request("GET", "/services", into=list[Service])
+        return await self._http.request("GET", "/services", into=list[Service])
 
     async def create(self, service: str, *, leader_type: str = "oldest") -> None:
         """Make a service; nothing happens if it exists so already (`register` also makes one).
@@ -88,7 +88,7 @@ class Services(client.Services):
             Conflict: it exists with another leader type.
         """
         body = Service(name=service, leader_type=leader_type)
-        await self._caller.request("PUT", _path(service), body=body)
+        await self._http.request("PUT", _path(service), body=body)
 
     async def remove(self, service: str) -> None:
         """Remove a service with its instances and metadata.
@@ -96,13 +96,13 @@ class Services(client.Services):
         Raises:
             ServiceNotFound: there is none.
         """
-        await self._caller.request("DELETE", _path(service))
+        await self._http.request("DELETE", _path(service))
 
     async def watch_leader(self, service: str) -> AsyncGenerator[Instance | None, None]:
         """Yield who leads a service, `None` for nobody, at once and whenever it is another."""
         leader: Instance | None = None
         is_current = False
-        async for event in self._caller.events(_path(service, "leader"), InstanceEvent, {"follow": "true"}):
+        async for event in self._http.events(_path(service, "leader"), InstanceEvent, {"follow": "true"}):
             is_current = is_current or event.kind == "current"
             leader = event.instance if event.kind == "leader" else leader
             if is_current:
@@ -111,7 +111,7 @@ class Services(client.Services):
     async def leader(self, service: str) -> Instance | None:
         """Return the instance that leads a service, if there is one."""
         try:
-            return await self._caller.request("GET", _path(service, "leader"), into=Instance)
+            return await self._http.request("GET", _path(service, "leader"), into=Instance)
         except NotFound:
             return None
 
@@ -122,7 +122,7 @@ class Services(client.Services):
             NotFound: no such service or instance.
             Conflict: its leader is the oldest.
         """
-        await self._caller.request("PUT", _path(service, "leader"), body=LeaderChoice(id=id))
+        await self._http.request("PUT", _path(service, "leader"), body=LeaderChoice(id=id))
 
     async def meta(self, service: str) -> ServiceMeta:
         """Return the metadata; empty at index 0 where none was set.
@@ -130,7 +130,7 @@ class Services(client.Services):
         Raises:
             ServiceNotFound: there is no such service.
         """
-        return await self._caller.request("GET", _path(service, "meta"), into=ServiceMeta)
+        return await self._http.request("GET", _path(service, "meta"), into=ServiceMeta)
 
     async def set_meta(self, service: str, meta: ServiceMeta) -> ServiceMeta:
         """Write metadata by compare-and-swap on its index; return it with the new index.
@@ -139,4 +139,4 @@ class Services(client.Services):
             Conflict: somebody else was first.
             ServiceNotFound: there is no such service.
         """
-        return await self._caller.request("PUT", _path(service, "meta"), into=ServiceMeta, body=meta)
+        return await self._http.request("PUT", _path(service, "meta"), into=ServiceMeta, body=meta)

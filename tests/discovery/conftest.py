@@ -17,7 +17,7 @@ import pytest
 
 from discovery.daemon import Daemon
 from discovery.wire.errors import ServiceError
-from discovery.wire.http import server as serve
+from discovery.wire.http import server
 from discovery.wire.http.sync_client import SyncHttpClient
 
 DEADLINE_S = 20.0
@@ -26,7 +26,7 @@ DEADLINE_S = 20.0
 @asynccontextmanager
 async def running(directory: Path, socket: Path | None = None) -> AsyncIterator[Daemon]:
     """Run the daemon's parts in this loop, with its API on a unix socket if one is given."""
-    daemon = Daemon.make(directory, "test")
+    daemon = Daemon.create(directory, "test")
     try:
         async with asyncio.TaskGroup() as tasks:
             running = [tasks.create_task(daemon.member.run()), tasks.create_task(daemon.leases.run())]
@@ -36,7 +36,7 @@ async def running(directory: Path, socket: Path | None = None) -> AsyncIterator[
                 if socket is None:
                     yield daemon
                 else:
-                    async with serve.listen_unix(daemon.application(), socket):
+                    async with server.listen_unix(daemon.application(), socket):
                         yield daemon
             finally:
                 for task in running:

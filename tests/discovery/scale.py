@@ -154,7 +154,7 @@ async def rest(process: Process, leases: list[int], seconds: float) -> tuple[flo
 async def copy(process: Process) -> tuple[float, float]:
     """Return how long an agent takes to have everything, and then a change to reach it (median of 20)."""
     begin = time.monotonic()
-    agent = Agent.make([process.address], "agent")
+    agent = Agent.create([process.address], "agent")
     async with asyncio.TaskGroup() as tasks:
         task = tasks.create_task(agent.run())
         while not agent.mirror.is_connected:

@@ -14,7 +14,7 @@ from discovery.raft.storage import frames
 from discovery.raft.storage.frames import CorruptFile
 from discovery.registry import answers, resolvers
 from discovery.registry import dns as our_dns
-from discovery.registry.services import INSTANCES, LEADERS, SERVICES, Directory, check_instance, check_label
+from discovery.registry.services import INSTANCES, LEADERS, SERVICES, Catalog, check_instance, check_label
 from discovery.store import codec
 from discovery.store.codec import CodecError
 from discovery.store.operations import (
@@ -53,8 +53,8 @@ class DnsQueries:
     """Answer a datagram: a kept answer says what a fresh one does, none is longer than asked for, nothing else raises."""
 
     def open(self) -> None:
-        directory = Directory(filled())
-        self._kept, self._fresh = answers.Answers(directory), answers.Answers(directory)
+        directory = Catalog(filled())
+        self._kept, self._fresh = answers.ZoneResponder(directory), answers.ZoneResponder(directory)
 
     def close(self) -> None: ...
 
@@ -77,21 +77,21 @@ class DnsQueries:
         if len(data) < 12 or data[2] & 0x80:
             return "ignored"
         for is_udp in (True, False):
-            quick = self._kept.quick(data, is_udp=is_udp)
+            quick = self._kept.cached_answer(data, is_udp=is_udp)
             query = our_dns._parse(data)
             if isinstance(query, bytes):
                 if quick is not None:
                     raise Violation("an answer to what is no query")
                 dns.message.from_wire(query, ignore_trailing=True)
                 return f"refused {dns.rcode.Rcode(query[3] & 15).name}"
-            if not answers.is_ours(query):
+            if not answers.is_in_zone(query):
                 if quick is not None:
                     raise Violation("an answer about other names")
                 return "forwarded"
             fresh = self._fresh.answer(data, query, is_udp=is_udp)
             self._kept.answer(data, query, is_udp=is_udp)
-            outcome = self._check(data, fresh, answers._limit(query, is_udp=is_udp))
-            if quick is not None and self._check(data, quick, answers._limit(query, is_udp=is_udp)) != outcome:
+            outcome = self._check(data, fresh, answers._size_limit(query, is_udp=is_udp))
+            if quick is not None and self._check(data, quick, answers._size_limit(query, is_udp=is_udp)) != outcome:
                 raise Violation("a kept answer is not what a fresh one is")
         return outcome
 
@@ -237,8 +237,8 @@ class ServiceDocuments:
             INSTANCES + b"odd/",
         ):
             state.apply(PutRequest(key=key, value=data[: 1 << 20]))
-        directory = Directory(state)
-        made = answers.Answers(directory)
+        directory = Catalog(state)
+        made = answers.ZoneResponder(directory)
         for name in ("web", "leader.db", "odd"):
             query = dns.message.make_query(f"{name}.discoverd", "SRV" if name == "web" else "ANY")
             dns.message.from_wire(made.answer(query.to_wire(), query, is_udp=False))

@@ -21,7 +21,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from discovery.wire.http import server as serve
+from discovery.wire.http import server
 
 CERTAINLY_NOT = (FAIL_REASON.QUEUE_FULL, FAIL_REASON.MISSING_LEADER, FAIL_REASON.REQUEST_DENIED)
 Found = tuple[str, int] | None
@@ -122,7 +122,7 @@ class Gateway:
     def __init__(self, member: Member) -> None:
         self._member = member
 
-    def application(self) -> serve.Application:
+    def application(self) -> server.Application:
         found = {
             "kv/range": self.range,
             "kv/put": self.put,
@@ -131,7 +131,7 @@ class Gateway:
             "maintenance/status": self.status,
         }
         routes = [Route(f"/v3/{path}", self._answering(each), methods=["POST"]) for path, each in found.items()]
-        return serve.Application(routes)
+        return server.Application(routes)
 
     def _answering(self, handler: Callable[[Any], Any]) -> Callable[[Request], Any]:
         async def answer(request: Request) -> Response:
@@ -189,7 +189,7 @@ async def run(arguments: argparse.Namespace) -> None:
     arguments.directory.mkdir(parents=True, exist_ok=True)
     peers = [peer for peer in arguments.peers.split(",") if peer]
     member = Member(arguments.address, peers, arguments.directory, arguments.compact_entries, arguments.reads)
-    async with serve.listen_unix(Gateway(member).application(), arguments.socket):
+    async with server.listen_unix(Gateway(member).application(), arguments.socket):
         await asyncio.Event().wait()
 
 

@@ -69,7 +69,7 @@ async def members(tmp_path: Path) -> AsyncIterator[list[MemberClient]]:
         for name in NAMES:
             ca, bundle = certify(authority, tmp_path / "tls", name)
             cluster = RaftConfig(addresses[name], addresses, ca, bundle, bundle)
-            daemon = Daemon.make(tmp_path / name, name, cluster)
+            daemon = Daemon.create(tmp_path / name, name, cluster)
             clients.append(await stack.enter_async_context(running_member(daemon, session, tasks)))
         async with asyncio.timeout(DEADLINE_S):
             for member in clients:

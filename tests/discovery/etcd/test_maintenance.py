@@ -38,7 +38,7 @@ class DaemonCluster(Members):
         return f"unix://{self.folder / id}.sock"
 
     def start(self, id: str, *, disk: DiskIO = DISK) -> Member:
-        daemon = self.daemons[id] = Daemon.make(self.folder / id, id, self.cluster(id), TIMING)
+        daemon = self.daemons[id] = Daemon.create(self.folder / id, id, self.cluster(id), TIMING)
         self.live[id] = daemon.member
         self.running[id] = self.tasks.create_task(self._serve(id, daemon))
         return daemon.member
@@ -155,7 +155,7 @@ async def test_requested_force_is_applied_at_the_next_start(tmp_path: Path) -> N
 
 
 async def test_agent_follows_the_store_across_leader_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mirror, "PROBE_S", 0.2)
+    monkeypatch.setattr(mirror, "PROBE_INTERVAL_S", 0.2)
     async with (
         daemon_cluster(tmp_path) as cluster,
         following(tmp_path / "agent.sock", *map(cluster.address, cluster.live)) as agent,
@@ -176,7 +176,7 @@ async def test_agent_follows_the_store_across_leader_changes(tmp_path: Path, mon
                             break
                         except ServiceError:
                             await asyncio.sleep(0.1)
-                assert len(agent.directory.instances("web")) == round + 1
+                assert len(agent.catalog.instances("web")) == round + 1
                 cluster.start(leader)
                 await cluster.all_voting()
             state = (await cluster.leader()).state
@@ -186,4 +186,4 @@ async def test_agent_follows_the_store_across_leader_changes(tmp_path: Path, mon
             assert agent.mirror.resyncs == 1
             assert await store.lease_keep_alive(lease) == 60
             await store.lease_revoke(lease)
-            await until(lambda: not agent.directory.instances("web"))
+            await until(lambda: not agent.catalog.instances("web"))

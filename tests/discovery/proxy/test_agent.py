@@ -41,7 +41,7 @@ EVERYTHING = RangeRequest(key=b"\0", range_end=b"\0")
 
 @pytest.fixture(autouse=True)
 def _hasty(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mirror, "PROBE_S", 0.1)
+    monkeypatch.setattr(mirror, "PROBE_INTERVAL_S", 0.1)
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -52,7 +52,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 @asynccontextmanager
 async def following(socket: Path, *addresses: str) -> AsyncIterator[Agent]:
-    agent = Agent.make(addresses, "agent-1")
+    agent = Agent.create(addresses, "agent-1")
     async with asyncio.TaskGroup() as tasks:
         task = tasks.create_task(agent.run())
         async with serve.listen_unix(agent.application(), socket):
@@ -96,7 +96,7 @@ async def test_what_is_asked_of_an_agent_is_as_if_asked_of_a_member(
         assert await store.lease_keep_alive(lease) == 30
         one = await services.register(Instance(id="i", service="web", host="10.0.0.1", port=1), lease=lease)
         assert one.created_index > 0
-        assert await services.instances("web") == [one] == list(agent.directory.instances("web"))
+        assert await services.instances("web") == [one] == list(agent.catalog.instances("web"))
         meta = await services.set_meta("web", ServiceMeta(data={"a": "1"}))
         assert await services.meta("web") == meta
         await services.create("db", leader_type="manual")
@@ -141,7 +141,7 @@ async def test_without_members_it_reads_and_says_what_it_cannot(process: Process
         async with Store(here, timeout_s=1.0) as store, Services(here, timeout_s=1.0) as services:
             assert [one.host for one in await services.instances("web")] == ["10.0.0.1"]
             assert (await ask(port, "web.discoverd")).answer[0][0].to_text() == "10.0.0.1"
-            local = await store._caller.request("POST", "/v3/kv/range", body={"key": "YQ==", "serializable": True})
+            local = await store._http.request("POST", "/v3/kv/range", body={"key": "YQ==", "serializable": True})
             assert b'"MQ=="' in local
             with pytest.raises(Unavailable):
                 await store.get("a")
@@ -156,10 +156,10 @@ async def test_without_members_it_reads_and_says_what_it_cannot(process: Process
 
 
 async def serve_dns(agent: Agent, port: int) -> None:
-    from discovery.registry.dns import Server
+    from discovery.registry.dns import DnsServer
     from discovery.registry.resolvers import Resolvers
 
-    await Server(agent.directory, Resolvers(Path("/nonexistent"), ""), agent.mirror.is_ready).run("127.0.0.1", port)
+    await DnsServer(agent.catalog, Resolvers(Path("/nonexistent"), ""), agent.mirror.is_ready).run("127.0.0.1", port)
 
 
 async def ask(port: int, name: str) -> dns.message.Message:
@@ -180,7 +180,7 @@ async def test_before_it_knows_anything_it_says_so(tmp_path: Path) -> None:
             with pytest.raises(Unavailable):
                 await store.get("a")
             with pytest.raises(Unavailable):
-                await store._caller.request("POST", "/v3/kv/range", body={"key": "YQ==", "serializable": True})
+                await store._http.request("POST", "/v3/kv/range", body={"key": "YQ==", "serializable": True})
         task.cancel()
 
 
@@ -249,12 +249,12 @@ async def test_what_was_compacted_while_it_was_away_comes_as_the_difference(proc
             await services.register(Instance(id="changes", service="web", host="10.0.0.1", port=2))
             await services.register(Instance(id="comes", service="web", host="10.0.0.1", port=1))
             revision = await store.put("x", b"1")
-            await store._caller.request("POST", "/v3/kv/compaction", body={"revision": revision})
+            await store._http.request("POST", "/v3/kv/compaction", body={"revision": revision})
         (tmp_path / "link").symlink_to(tmp_path / "d.sock")
         await until(lambda: len(heard) >= 3)
         assert sorted(heard) == [("down", "goes"), ("up", "comes"), ("update", "changes")]
         assert agent.mirror.resyncs == 2
-        assert [one.id for one in agent.directory.instances("web")] == ["stays", "changes", "comes"]
+        assert [one.id for one in agent.catalog.instances("web")] == ["stays", "changes", "comes"]
         task.cancel()
 
 
@@ -289,7 +289,7 @@ async def test_it_turns_to_a_member_that_answers(daemon: Daemon, address: str, t
 async def test_a_member_whose_watch_is_behind_its_reads_is_left(
     agent: Agent, daemon: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mirror, "LAG_S", 0.2)
+    monkeypatch.setattr(mirror, "LAG_MAX_S", 0.2)
     failures = agent.mirror.failures
     monkeypatch.setattr(agent.watches, "on_applied", lambda _: None)
     monkeypatch.setattr(daemon.watches, "on_applied", lambda _: None)
@@ -367,7 +367,7 @@ async def test_a_change_that_may_be_done_is_never_made_again(tmp_path: Path) -> 
     second = await asyncio.start_unix_server(says, tmp_path / "second")
     upstream = Upstream([f"unix://{tmp_path / name}" for name in ("nobody", "first", "second")])
     while not upstream.address.endswith("nobody"):
-        upstream.leave(upstream.address)
+        upstream.fail_over(upstream.address)
     copy = mirror.Mirror(upstream, "agent")
     with pytest.raises(DeadlineExceeded):
         await copy.propose(PutRequest(key=b"a"))
@@ -383,7 +383,7 @@ async def test_a_probe_that_is_overtaken_by_the_watch_loses_nothing(
     agent: Agent, daemon: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An answer may be older than what the watch has told meanwhile."""
-    real = agent.upstream.ask_here
+    real = agent.upstream.request_current
 
     async def late(path: str, body: Any) -> bytes:
         raw = await real(path, body)
@@ -393,9 +393,9 @@ async def test_a_probe_that_is_overtaken_by_the_watch_loses_nothing(
         return raw
 
     before = agent.mirror.state.revision
-    monkeypatch.setattr(agent.upstream, "ask_here", late)
+    monkeypatch.setattr(agent.upstream, "request_current", late)
     assert await agent.mirror._probe() >= before
-    monkeypatch.setattr(agent.upstream, "ask_here", real)
+    monkeypatch.setattr(agent.upstream, "request_current", real)
     await same(agent, daemon.member.state)
     assert (agent.mirror.resyncs, agent.mirror.failures) == (1, 0)
 
@@ -411,7 +411,7 @@ async def test_over_tls_it_shows_its_certificate_and_may_what_a_host_may(tmp_pat
         tls_listener.listen(where, daemon.application) as port,
     ):
         tls = client_context(str(host), str(host), ca.read_text())
-        agent = Agent.make([f"https://127.0.0.1:{port}"], "host-9", tls)
+        agent = Agent.create([f"https://127.0.0.1:{port}"], "host-9", tls)
         async with asyncio.TaskGroup() as tasks:
             task = tasks.create_task(agent.run())
             async with serve.listen_unix(agent.application(), tmp_path / "a.sock"):
@@ -432,5 +432,5 @@ def test_many_who_find_one_member_dead_skip_no_other() -> None:
     upstream = Upstream(["unix:///one", "unix:///other"])
     dead = upstream.address
     for _ in range(2):
-        upstream.leave(dead)
+        upstream.fail_over(dead)
         assert upstream.address != dead

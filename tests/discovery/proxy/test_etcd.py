@@ -13,7 +13,7 @@ import pytest
 from discovery.daemon import Daemon
 from discovery.errors import LeaseNotFound, TransactionFailed
 from discovery.proxy.agent import Agent
-from discovery.proxy.migrate import move
+from discovery.proxy.migrate import import_snapshot
 from discovery.proxy.upstream import Upstream
 from discovery.raft import offline
 from discovery.store.operations import RangeRequest
@@ -40,7 +40,7 @@ def tls_of(etcd: EtcdCluster) -> ssl.SSLContext:
 
 
 async def test_each_change_is_made_once_while_the_leader_dies(etcd: EtcdCluster, tmp_path: Path) -> None:
-    agent = Agent.make(etcd.urls, "one", tls_of(etcd))
+    agent = Agent.create(etcd.urls, "one", tls_of(etcd))
     here, seen = f"unix://{tmp_path / 'a.sock'}", []
     async with asyncio.TaskGroup() as tasks, serve.listen_unix(agent.application(), tmp_path / "a.sock"):
         following = tasks.create_task(agent.run())
@@ -85,17 +85,17 @@ async def test_a_snapshot_takes_the_store_there_and_back(
     etcd: EtcdCluster, daemon: Daemon, address: str, tmp_path: Path
 ) -> None:
     upstream = Upstream(etcd.urls, tls_of(etcd))
-    await upstream.ask("/v3/kv/deleterange", {"key": b"\0", "range_end": b"\0"}, is_change=True)
+    await upstream.request("/v3/kv/deleterange", {"key": b"\0", "range_end": b"\0"}, is_write=True)
     wanted = {f"k/{number}": b"v" * number * 2000 for number in range(250)}
     async with Store(address) as store:
         for key, value in wanted.items():
             await store.put(key, value)
         await store.put("living", b"", lease=await store.lease_grant(30))
     await save(address, there := tmp_path / "there")
-    assert (await move(there, upstream))["keys"] == len(wanted)
+    assert (await import_snapshot(there, upstream))["keys"] == len(wanted)
     with pytest.raises(Conflict):
-        await move(there, upstream)
-    agent = Agent.make(etcd.urls, "one", tls_of(etcd))
+        await import_snapshot(there, upstream)
+    agent = Agent.create(etcd.urls, "one", tls_of(etcd))
     async with asyncio.TaskGroup() as tasks, serve.listen_unix(agent.application(), tmp_path / "a.sock"):
         following = tasks.create_task(agent.run())
         await agent.mirror.wait_ready()
@@ -130,9 +130,9 @@ async def test_one_that_lets_in_everybody_is_not_followed(etcd: EtcdCluster) -> 
     etcd.kill(0)
     etcd.start(0, requires_client_cert=False)
     open_one, guarded = (Upstream([url], tls_of(etcd)) for url in etcd.urls[:2])
-    await open_one.ask("/v3/kv/range", b'{"key":"AA=="}', is_change=False, timeout_s=20)
+    await open_one.request("/v3/kv/range", b'{"key":"AA=="}', is_write=False, timeout_s=20)
     with pytest.raises(Unavailable, match="client-cert-auth"):
-        await open_one.check_guarded()
-    await guarded.check_guarded()
+        await open_one.check_client_auth()
+    await guarded.check_client_auth()
     for one in (open_one, guarded):
         await one.close()

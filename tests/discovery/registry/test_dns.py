@@ -22,9 +22,9 @@ from discovery import client
 from discovery.daemon import Daemon
 from discovery.registry import answers, resolvers
 from discovery.registry import dns as our_dns
-from discovery.registry.dns import Server
+from discovery.registry.dns import DnsServer
 from discovery.registry.resolvers import Resolvers
-from discovery.registry.services import Directory
+from discovery.registry.services import Catalog
 from discovery.store.state import State
 from discovery.types import Instance, Service
 from discovery.wire.errors import Unavailable
@@ -49,9 +49,9 @@ def free_port() -> int:
 
 
 @asynccontextmanager
-async def serving(directory: Directory, resolv_conf: Path, forward_port: int = 53) -> AsyncIterator[int]:
+async def serving(directory: Catalog, resolv_conf: Path, forward_port: int = 53) -> AsyncIterator[int]:
     port, ready = free_port(), asyncio.Event()
-    server = Server(directory, Resolvers(resolv_conf, HOST, port=forward_port))
+    server = DnsServer(directory, Resolvers(resolv_conf, HOST, port=forward_port))
     async with asyncio.TaskGroup() as tasks:
         running = tasks.create_task(server.run(HOST, port, ready))
         async with asyncio.timeout(DEADLINE_S):
@@ -68,7 +68,7 @@ async def port(daemon: Daemon, tmp_path: Path) -> AsyncIterator[int]:
         await services.register(Instance(id=id, service="web", host=host, port=number), 0)
     await services.register(Instance(id="six", service="v6", host="fd00::1", port=6), 0)
     await services.create(Service(name="empty"))
-    async with serving(daemon.directory, tmp_path / "resolv.conf") as port:
+    async with serving(daemon.catalog, tmp_path / "resolv.conf") as port:
         yield port
 
 
@@ -147,7 +147,7 @@ async def test_clients_that_stay_connected_do_not_keep_it_from_ending(
 ) -> None:
     monkeypatch.setattr(our_dns, "TCP_IDLE_S", 10 * DEADLINE_S)
     async with asyncio.timeout(DEADLINE_S):
-        async with serving(daemon.directory, tmp_path / "resolv.conf") as port:
+        async with serving(daemon.catalog, tmp_path / "resolv.conf") as port:
             reader, writer = await asyncio.open_connection(HOST, port)
             query = dns.message.make_query("web.discoverd", "A").to_wire()
             writer.write(len(query).to_bytes(2) + query)
@@ -195,8 +195,8 @@ def by_kind(message: dns.message.Message) -> list[dns.rrset.RRset]:
 async def test_kept_answers_are_those_that_would_be_written(daemon: Daemon, port: int) -> None:
     """Whatever is asked the second time is as the first time but for the order, the id and the case."""
     names = "web v6 empty nosuch other leader.web _web._tcp h1-1.web._i x.web._i _i a.b.c".split()
-    fresh = answers.Answers(daemon.directory)
-    kept = answers.Answers(daemon.directory)
+    fresh = answers.ZoneResponder(daemon.catalog)
+    kept = answers.ZoneResponder(daemon.catalog)
     for name in names:
         for kind in ("A", "AAAA", "SRV", "ANY", "TXT", "SOA", "HTTPS"):
             for options in ({}, {"use_edns": 0, "payload": 1400}, {"use_edns": 0, "want_dnssec": True}):
@@ -204,7 +204,9 @@ async def test_kept_answers_are_those_that_would_be_written(daemon: Daemon, port
                     query = dns.message.make_query(f"{shown}.Discoverd", kind, **options)  # type: ignore[arg-type]
                     raw = query.to_wire()
                     wanted = dns.message.from_wire(fresh.answer(raw, query, is_udp=True))
-                    got = dns.message.from_wire(kept.quick(raw, is_udp=True) or kept.answer(raw, query, is_udp=True))
+                    got = dns.message.from_wire(
+                        kept.cached_answer(raw, is_udp=True) or kept.answer(raw, query, is_udp=True)
+                    )
                     assert query.is_response(got)
                     assert (got.rcode(), got.flags, got.edns) == (wanted.rcode(), wanted.flags, wanted.edns)
                     assert got.question[0].name.labels == query.question[0].name.labels
@@ -239,14 +241,14 @@ async def test_everybody_of_a_cut_answer_gets_its_turn(daemon: Daemon, port: int
 
 
 async def test_what_is_kept_is_bounded(port: int, daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(answers, "KEPT_MAX", 10)
-    kept = answers.Answers(daemon.directory)
+    monkeypatch.setattr(answers, "CACHE_ENTRIES_MAX", 10)
+    kept = answers.ZoneResponder(daemon.catalog)
     for number in range(100):
         query = dns.message.make_query("web.discoverd", dns.rdatatype.RdataType(number + 1), use_edns=0)
         kept.answer(query.to_wire(), query, is_udp=True)
         query = dns.message.make_query("x" * (number % 60 + 1) + ".y.discoverd", "A", use_edns=0, payload=600 + number)
         kept.answer(query.to_wire(), query, is_udp=True)
-    assert max(len(kept._kept), len(kept._absent), sum(map(len, kept._keys_of.values()))) <= 10
+    assert max(len(kept._cache), len(kept._negative_cache), sum(map(len, kept._keys_by_service.values()))) <= 10
 
 
 async def test_garbage_never_stops_the_server(port: int) -> None:
@@ -303,7 +305,7 @@ async def test_other_names_go_to_the_machines_resolvers_in_order(tmp_path: Path)
     conf = tmp_path / "resolv.conf"
     # ourselves (would loop), one where nobody listens, the one that answers
     conf.write_text(f"nameserver {HOST}\nnameserver 127.0.0.2\nnameserver nonsense\nnameserver 127.0.0.3\n")
-    async with serving(Directory(State()), conf, forward_port) as port:
+    async with serving(Catalog(State()), conf, forward_port) as port:
         for is_tcp in (False, True):
             assert texts(await ask(port, "example.test", is_tcp=is_tcp)) == ["192.0.2.7"]
         assert (await ask(port, "nosuch.discoverd")).rcode() == dns.rcode.NXDOMAIN
@@ -330,7 +332,7 @@ async def test_a_resolver_that_fails_or_is_silent_is_not_waited_for_again(
         second, _ = await loop.create_datagram_endpoint(lambda: good, local_addr=("127.0.0.4", forward_port))
         conf = tmp_path / "resolv.conf"
         conf.write_text("".join(f"nameserver 127.0.0.{n}\n" for n in (2, 3, 4)))
-        async with serving(Directory(State()), conf, forward_port) as port:
+        async with serving(Catalog(State()), conf, forward_port) as port:
             assert texts(await ask(port, "example.test")) == ["192.0.2.7"]
             silent.setblocking(False)
             assert silent.recv(600)

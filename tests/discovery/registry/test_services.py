@@ -9,7 +9,7 @@ import pytest
 
 from discovery.daemon import Daemon
 from discovery.errors import LeaseNotFound, ServiceNotFound
-from discovery.registry.services import Directory
+from discovery.registry.services import Catalog
 from discovery.types import Instance, Service, ServiceMeta
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from tests.discovery.client import Services, Store
@@ -134,7 +134,7 @@ async def test_removing_a_service_removes_what_belongs_to_it_and_no_more(address
         with pytest.raises(ServiceNotFound):
             await services.remove("web")
         await services.deregister("web", "a")
-    assert len(daemon.directory.instances("web")) == 0
+    assert len(daemon.catalog.instances("web")) == 0
 
 
 async def test_followers_hear_snapshot_current_and_changes(address: str) -> None:
@@ -181,7 +181,7 @@ async def test_nonsense_under_our_prefix_harms_nobody(address: str, daemon: Daem
         async for event in services.watch("web"):
             if event.kind == "current":
                 break
-    assert len(Directory(daemon.member.state).instances("web")) == 1
+    assert len(Catalog(daemon.member.state).instances("web")) == 1
 
 
 async def test_who_follows_the_leader_hears_of_every_other_one(address: str, daemon: Daemon) -> None:
