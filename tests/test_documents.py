@@ -20,7 +20,7 @@ def text_of(name: str) -> str:
     return (ROOT / name).read_text()
 
 
-@pytest.mark.parametrize("page", ["docs/images.md", "docs/heroku.md"])
+@pytest.mark.parametrize("page", ["docs/reference/images.md", "docs/reference/heroku.md"])
 def test_the_tables_of_contracts_name_tests_that_exist(page: str) -> None:
     rows = [line.split(" | ") for line in text_of(page).splitlines() if re.match(r"\| (?!---)", line)]
     assert not [row for row in rows if len(row) != 3 or not row[2].strip("| ")], "each line has its test or a reason"
@@ -74,7 +74,9 @@ def test_a_wrong_command_of_the_readme_is_found() -> None:
 
 def test_every_setting_is_on_its_page() -> None:
     rows = [f"| `{each.name}` | {each.default or '-'} | {each.help} |" for each in SETTINGS]
-    assert "\n".join(rows) in text_of("docs/settings.md"), "\n".join(["docs/settings.md has to say:", *rows])
+    assert "\n".join(rows) in text_of("docs/reference/settings.md"), "\n".join(
+        ["docs/reference/settings.md has to say:", *rows]
+    )
 
 
 def test_every_function_that_the_architecture_names_exists() -> None:

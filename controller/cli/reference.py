@@ -1,4 +1,4 @@
-"""Generate the command reference: `python -m controller.cli.reference > docs/cli.md`."""
+"""Generate the command reference: `python -m controller.cli.reference > docs/reference/flynn.md`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from discovery.wire.cli import markdown_reference
 INTRODUCTION = """\
 # The `flynn` command
 
-<!-- Generated: python -m controller.cli.reference > docs/cli.md -->
+<!-- Generated: python -m controller.cli.reference > docs/reference/flynn.md -->
 
 `flynn` sends requests to a cluster's controller. Commands that list or show something accept `--json`. Errors are
 printed to stderr as `flynn: MESSAGE`, usually followed by a hint. A group that has a `list` command runs it by

@@ -25,7 +25,7 @@ from vagrant.lab.apps import commit, new_app, set_up_user
 from vagrant.lab.sandbox import ROOT, Sandbox, make_sandbox, sh
 
 APPS = ROOT / "tests" / "apps"
-TRIED = ROOT / "docs" / "apps-tried.md"
+TRIED = ROOT / "docs/reference/tested-apps.md"
 _HEAD = """\
 # Apps that were tried
 

@@ -9,5 +9,5 @@ def test_reference_page_is_up_to_date() -> None:
     result = subprocess.run(
         [sys.executable, "-m", "controller.cli.reference"], capture_output=True, text=True, check=True, timeout=30
     )
-    page = Path(__file__).parents[3] / "docs" / "cli.md"
-    assert page.read_text() == result.stdout, "python -m controller.cli.reference > docs/cli.md"
+    page = Path(__file__).parents[3] / "docs/reference/flynn.md"
+    assert page.read_text() == result.stdout, "python -m controller.cli.reference > docs/reference/flynn.md"
