@@ -1,9 +1,8 @@
-"""Fetches a blob by URL into the store, checking size and digest while it streams.
+"""Download a blob into the image store, verifying its size and digest as it streams.
 
-`http[s]://SERVICE.discoverd/PATH` is resolved by an injected function, since this floor knows no discovery. With
-`https` the server's certificate must name that service. Refuses
-other schemes, redirects, answers that are longer than promised or that stall. A failed fetch leaves nothing.
-Called by `hostd.runtime.storage.manager`.
+`http[s]://SERVICE.discoverd/PATH` is resolved by an injected function, because rootfs must not import discovery.
+With `https`, the server's certificate must name that service. Other schemes, redirects, oversized responses and
+stalled responses are rejected. A failed download leaves no file behind.
 """
 
 from __future__ import annotations
@@ -32,9 +31,10 @@ _PAUSE_S = 0.5
 
 
 class Artifacts:
-    """Fetches into one store. `resolve` takes a service's name and returns addresses, best first.
+    """Downloads blobs into one image store.
 
-    `service_tls` returns the client context for the cluster's services.
+    `resolve` maps a service name to its addresses, best first. `service_tls` returns the TLS client context for the
+    cluster's services.
     """
 
     def __init__(self, store: Store, *, resolve: Resolve | None = None, service_tls: ServiceTls | None = None) -> None:
@@ -43,16 +43,16 @@ class Artifacts:
         self._resolve = resolve
 
     async def fetch(self, url: str, digest: str, size_bytes: int | None = None) -> Path:
-        """Return the blob's path in the store, fetched first if it is not there.
+        """Return the blob's path in the store, downloading the blob if it is missing.
 
-        Tries each address, and all of them up to three times if the network failed on the way to one.
+        Tries each address in turn. After a network failure, the whole list is tried again, up to three times in total.
 
         Raises:
-            NameInvalid: the URL or the digest cannot be meant.
-            BlobMissing: every server says that it has no such thing.
-            BlobMismatch: the bytes are not the ones promised, and no other address has them.
-            FetchFailed: nobody could be reached, or the answer broke off or stalled.
-            DiskFull: no room.
+            NameInvalid: The URL or the digest is malformed.
+            BlobMissing: No server has the blob.
+            BlobMismatch: The content has the wrong size or digest, and no other server has the blob.
+            FetchFailed: No server was reachable, or the response was interrupted or stalled.
+            DiskFull: There is no space for the blob.
         """
         if self._store.has_blob(digest):
             return self._store.blob(digest)
@@ -73,20 +73,20 @@ class Artifacts:
                     failure = error
             if refusals and len(refusals) == len(places):
                 raise refusals[-1]
-        raise FetchFailed(f"{url} cannot be fetched: {failure or 'no address'}") from failure
+        raise FetchFailed(f"failed to fetch {url}: {failure or 'no address'}") from failure
 
     async def _places(self, url: SplitResult) -> list[tuple[str, int | None]]:
         host = url.hostname or ""
         if not host.endswith(_SERVICE_SUFFIX):
             return [(host, url.port)]
         if self._resolve is None:
-            raise FetchFailed(f"nothing here resolves {host}")
+            raise FetchFailed(f"cannot resolve {host}: no service resolver is configured")
         return list(await self._resolve(host.removesuffix(_SERVICE_SUFFIX)))
 
     async def _fetch_from(
         self, url: SplitResult, host: str, port: int | None, digest: str, size_bytes: int | None
     ) -> None:
-        """Fetch in a thread: the loop has jobs to look after. If we are cancelled, that ends at once."""
+        """Download in a thread, so that the event loop is not blocked. Cancellation aborts the download immediately."""
         download = _Download(self._connection(url, host, port), url)
         try:
             await asyncio.to_thread(download.take, self._store, digest, size_bytes)
@@ -105,7 +105,7 @@ class Artifacts:
 
 
 class _ServiceConnection(HTTPConnection):
-    """HTTPS to an address whose certificate must have the service's name."""
+    """An HTTPS connection to an address whose certificate must name the service."""
 
     def __init__(self, host: str, port: int | None, name: str, context: ssl.SSLContext) -> None:
         super().__init__(host, port, timeout=_CONNECT_S)
@@ -118,7 +118,7 @@ class _ServiceConnection(HTTPConnection):
 
 
 class _Download:
-    """One blob from one server. Where it breaks off it is resumed, as long as each try brings more (RFC 9110, 14)."""
+    """A download from one server, resumed with range requests while each attempt makes progress (RFC 9110, §14)."""
 
     def __init__(self, connection: HTTPConnection, url: SplitResult) -> None:
         self._connection = connection
@@ -127,11 +127,11 @@ class _Download:
         self._is_cancelled = False
 
     def cancel(self) -> None:
-        """End `take`, from another thread."""
+        """Abort `run` from another thread."""
         self._is_cancelled = True
         if self._link is not None:
             with suppress(OSError):
-                # not `SSLSocket.shutdown`, which drops the TLS state that the other thread is reading with
+                # `SSLSocket.shutdown` would discard the TLS state that the other thread is still using.
                 socket.socket.shutdown(self._link, socket.SHUT_RDWR)
 
     def take(self, store: Store, digest: str, size_bytes: int | None) -> None:
@@ -144,14 +144,14 @@ class _Download:
                 if not problem:
                     return
                 if writer.size_bytes == offset_bytes or response.getheader("Accept-Ranges") != "bytes":
-                    raise FetchFailed(f"{self._url.geturl()} {problem}")
+                    raise FetchFailed(f"{self._url.geturl()}: {problem}")
 
     def _ask(self, offset_bytes: int) -> HTTPResponse:
         connection, url = self._connection, self._url
         connection.connect()
         self._link = connection.sock
         if self._is_cancelled:
-            raise FetchFailed(f"{url.geturl()} is no longer wanted")
+            raise FetchFailed(f"the download of {url.geturl()} was cancelled")
         connection.sock.settimeout(_STALL_S)
         headers = {"Range": f"bytes={offset_bytes}-"} if offset_bytes else {}
         connection.request("GET", (url.path or "/") + ("?" + url.query if url.query else ""), headers=headers)
@@ -160,29 +160,30 @@ class _Download:
     def _check(self, response: HTTPResponse, offset_bytes: int, size_bytes: int | None) -> None:
         url = self._url.geturl()
         if response.status >= 500 or (offset_bytes and response.status != 206):
-            raise FetchFailed(f"{url} answers {response.status}")
+            raise FetchFailed(f"{url} returned HTTP {response.status}")
         if response.status not in (200, 206):
-            raise BlobMissing(f"{url} answers {response.status}, not the blob")
+            raise BlobMissing(f"{url} returned HTTP {response.status}")
         if size_bytes is not None and response.length not in (None, size_bytes - offset_bytes):
-            raise BlobMismatch(f"{url} has {response.length} bytes, not {size_bytes - offset_bytes}")
+            raise BlobMismatch(f"{url} has {response.length} bytes, expected {size_bytes - offset_bytes}")
 
 
 def _copy(response: HTTPResponse, writer: BlobWriter) -> str:
-    """Write an answer's body; return why it is not whole, nothing if it is."""
+    """Copy the response body to `writer`. Return why the body is incomplete, or "" if it is complete."""
     try:
         while part := response.read1(_BATCH_BYTES):
             writer.write(part)
     except (ConnectionError, TimeoutError, ssl.SSLError) as error:
-        return f"broke off: {error}"
-    return "broke off" if response.length else ""
+        return f"download interrupted: {error}"
+    return "download interrupted" if response.length else ""
 
 
 def _parse(url: str) -> SplitResult:
     try:
         parsed = urlsplit(url)
-        _ = parsed.port  # it is looked at only when somebody asks
+        _ = parsed.port  # The port is only validated on access.
     except ValueError as error:
-        raise NameInvalid(f"URL {url[:200]!r}: {error}") from error
+        raise NameInvalid(f"invalid URL {url[:200]!r}: {error}") from error
     if parsed.scheme not in ("http", "https") or not parsed.hostname:
-        raise NameInvalid(f"URL {url[:200]!r}", hint="http://HOST:PORT/PATH or http://SERVICE.discoverd/PATH")
+        hint = "use http://HOST:PORT/PATH or http://SERVICE.discoverd/PATH"
+        raise NameInvalid(f"invalid URL {url[:200]!r}", hint=hint)
     return parsed

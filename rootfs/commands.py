@@ -1,4 +1,4 @@
-"""Runs the small programs of every Debian, such as rm and cp, for what they do better than we would. Blocking."""
+"""Run standard system utilities such as rm and cp."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from pathlib import Path
 
 
 def run(*command: str | Path) -> subprocess.CompletedProcess[str]:
-    """Run one to its end and return what it said, in English.
+    """Run a command to completion in the C locale and capture its output. Blocks.
 
-    It dies with the thread that waits for it, so that none works on files behind the next daemon's back.
+    The command is killed when the calling thread exits, so it cannot keep changing files after the daemon restarts.
     """
     return subprocess.run(
         ["setpriv", "--pdeathsig", "KILL", *command],

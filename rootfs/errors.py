@@ -1,10 +1,10 @@
-"""What rootfs can refuse; hostd turns these into errors of its API."""
+"""Errors raised by rootfs."""
 
 from __future__ import annotations
 
 
 class RootfsError(Exception):
-    """Base of all refusals of this room; `hint` says what the operator can do."""
+    """Base class of all rootfs errors. `hint` suggests a next step to the operator."""
 
     def __init__(self, message: str, *, hint: str = "") -> None:
         super().__init__(message)
@@ -12,48 +12,48 @@ class RootfsError(Exception):
 
 
 class NameInvalid(RootfsError):
-    """A digest, path or name that cannot be one of ours; nothing was touched."""
+    """A digest, path or name is malformed or not allowed. Nothing was changed."""
 
 
 class ImageMissing(RootfsError):
-    """The store has no image of that name."""
+    """No image has this name."""
 
 
 class BlobMissing(RootfsError):
-    """The store has no blob of that digest and nobody said where to get it."""
+    """The blob is not in the store or at its source."""
 
 
 class BlobMismatch(RootfsError):
-    """Bytes that are not what their digest or size promised; they were thrown away."""
+    """The content does not match the expected digest or size, and was discarded."""
 
 
 class LayerInvalid(RootfsError):
-    """A layer with a path outside of its tree, a device or the like, or one that is too large."""
+    """A layer is unreadable, unsafe to unpack or too large."""
 
 
 class ImageInvalid(RootfsError):
-    """An archive, manifest or config that is not what its format says, or that this host cannot run."""
+    """An archive, manifest or config is malformed, or this host cannot run the image."""
 
 
 class ImageExists(RootfsError):
-    """The name is taken by an image from elsewhere."""
+    """The name already refers to a different image."""
 
 
 class StoreBusy(RootfsError):
-    """An image is being stored; its parts cannot be told from unneeded ones yet."""
+    """Garbage collection cannot run while an image is being stored, because its blobs are still unreferenced."""
 
 
 class FetchFailed(RootfsError):
-    """An artifact could not be fetched now; trying again may help."""
+    """A download failed. Retrying may help."""
 
 
 class BuildFailed(RootfsError):
-    """An image could not be built; the cache holds no half result."""
+    """An image could not be built. The cache holds no partial result."""
 
 
 class AccessDenied(RootfsError):
-    """The registry wants other credentials, or none would be enough."""
+    """Registry credentials are missing, unusable or rejected."""
 
 
 class DiskFull(RootfsError):
-    """The disk has no room for it; what was begun was removed."""
+    """There is not enough disk space."""

@@ -1,33 +1,39 @@
-"""Lists the mounts that make a job's root, as plain data; pure.
+"""Plan the mounts of a job's root file system, as plain data.
 
-hostd sends the steps to the spawner, whose child carries them out in the job's own mount namespace (made private first)
-before `pivot_root`; nothing is ever mounted in the machine's namespace. Called by `hostd.runtime.storage.manager`.
+The spawner's child runs the steps in the job's private mount namespace, before `pivot_root`. Nothing is mounted in
+the host's namespace.
 
-A step is a JSON array. Every target is an absolute path inside the new root, to be resolved with
-`openat2(RESOLVE_IN_ROOT)`, so that a symlink in an image cannot lead a mount out of it:
+A step is a JSON array. Every target is an absolute path in the new root. It must be resolved with
+`openat2(RESOLVE_IN_ROOT)`, so that a symlink in an image cannot redirect a mount out of the root.
 
-    ["idmap", path]                                  `path` of the HOST, and the mounts below it, once more on the
-                                                     same path, the former with its owners shifted into the job's
-                                                     user namespace; only before the first "mount"
-    ["open", path, fd]                               a directory of the HOST as that descriptor, for options that would
-                                                     be too long with its path; only before the first "mount"
-    ["attach", source, place, is_mapped]                        a mount that hostd holds and that hangs nowhere, such as
-                                                     "/proc/4711/fd/9", on a path of the HOST, with `is_mapped`
-                                                     its owners shifted as well; only before the first "mount"
-    ["mount", source, target, fstype, flags, data]   mount(2); source is a path of the HOST, or a name
-                                                     such as "proc"; with MS_BIND and source null the
-                                                     target is bound onto itself; with MS_REMOUNT null
-    ["mkdir", target, mode]                          with missing parents (0755); fine if it exists
-    ["file", target]                                 an empty file (0644) to bind on, with missing parents;
-                                                     fine if it exists
-    ["mask", target]                                 the job's own /dev/null on it: root inside could change
-                                                     owner and mode of one that is the host's
-    ["cover", target]                                an empty directory that cannot be written to on it: the same one
-                                                     on all that the job has of them, for each file system costs
-    ["symlink", to, target]    ["mknod", target, mode, major, minor]    ["umount", target]
+These steps take host paths, and must come before the first "mount":
 
-The first "mount" step mounts the overlay on "/", which is `FilesState.root` on the host until the pivot. The child
-runs with umask 0, so that modes mean what they say; what it makes belongs to root of the job.
+    ["idmap", path]
+        Mount `path` and its submounts on `path` again. The top mount is ID-mapped to the job's user namespace.
+    ["open", path, fd]
+        Open a directory as descriptor `fd`, for mount options that would be too long with its path.
+    ["attach", source, path, is_mapped]
+        Attach a detached mount that hostd holds, such as "/proc/4711/fd/9". ID-map it if `is_mapped`.
+
+These steps build the root:
+
+    ["mount", source, target, fstype, flags, data]
+        Call mount(2). `source` is a host path or a name such as "proc". It is null for MS_REMOUNT, and for an
+        MS_BIND of the target onto itself.
+    ["mkdir", target, mode]
+        Create a directory and its parents (0755) if they are missing.
+    ["file", target]
+        Create an empty file (0644) and its parents if they are missing, as the target of a bind mount.
+    ["mask", target]
+        Bind the job's own /dev/null over a file. Root in the job could change the owner and mode of the host's.
+    ["cover", target]
+        Mount an empty read-only directory over a directory. One is shared, since each file system has a cost.
+    ["symlink", to, target]
+    ["mknod", target, mode, major, minor]
+    ["umount", target]
+
+The first "mount" step mounts the overlay on "/", which is the job's root directory on the host until the pivot. The
+child runs with umask 0, so modes apply exactly. The files that it creates belong to the job's root user.
 
 Source: OCI runtime-spec `config-linux.md` (default devices and file systems), containers-common's defaults
 for masked and read-only paths, mount(2), Documentation/filesystems/overlayfs.rst.
@@ -52,7 +58,7 @@ _REMOUNT_READ_ONLY = MS_REMOUNT | MS_BIND | MS_RDONLY
 
 INIT_PATH = "/dev/.hostd-init"
 _HOST_LAYER_INIT = "/.hostd/init"
-_OPTIONS_BYTES_MAX = 4095  # the kernel takes one page of mount data, with its zero byte
+_OPTIONS_BYTES_MAX = 4095  # The kernel accepts one page of mount data, including the terminating NUL.
 _FIRST_FD = 256
 
 _DEVICES = (("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0))
@@ -88,7 +94,7 @@ _TTY_GID = 5
 
 @dataclass(frozen=True, kw_only=True)
 class KernelPaths:
-    """Which of the masked and read-only paths this kernel has, and whether it knows `mqueue`."""
+    """The masked and read-only paths that exist on this kernel, and whether it supports `mqueue`."""
 
     masked_files: tuple[str, ...]
     masked_dirs: tuple[str, ...]
@@ -98,7 +104,7 @@ class KernelPaths:
 
 @dataclass(frozen=True, kw_only=True)
 class Bind:
-    """A path of the host at `target` inside; a directory or, with `is_file`, a file. `flags` are added."""
+    """A bind mount of a host directory (or a file, with `is_file`) at `target`. `flags` are extra mount flags."""
 
     source: str
     target: str
@@ -108,7 +114,7 @@ class Bind:
 
 
 def probe() -> KernelPaths:
-    """Look which of the paths exist: `/proc` and `/sys` of a job show the same kernel as the host's."""
+    """Detect which paths exist. A job's `/proc` and `/sys` come from the same kernel as the host's."""
     masked = [Path(path) for path in MASKED]
     return KernelPaths(
         masked_files=tuple(str(path) for path in masked if path.exists() and not path.is_dir()),
@@ -131,13 +137,18 @@ def plan(
     idmaps: Sequence[str] = (),
     attached: Sequence[tuple[str, str, bool]] = (),
 ) -> list[Step]:
-    """Return the steps for one job. `lower` is bottom first; its last one is the host layer.
+    """Return the mount steps for one job.
 
-    `cgroups` are the job's own, read-only below /sys/fs/cgroup: directories of the host by controller, or the one of
-    cgroup v2 by "". With a `uid_base` (what the host calls uid 0 of the job) `idmaps` are the host's paths
-    that have to be mapped; all of layers, `upper`, `work` and binds should be below one of them.
-    `attached` are the arguments of "attach": the file system that `upper` and `work` lie on comes first.
-    Raises `NameInvalid` for a bind's target, or for more layers than fit into one mount call.
+    Args:
+        lower: The layers, bottom first. The last one is the host layer.
+        cgroups: The job's cgroup directories on the host, by controller ("" for cgroup v2). They are mounted
+            read-only under /sys/fs/cgroup.
+        uid_base: The host uid of the job's root user, or 0 without a user namespace.
+        idmaps: Host paths to ID-map if `uid_base` is set. They should contain the layers, `upper`, `work` and binds.
+        attached: Arguments of the "attach" steps. The file system of `upper` and `work` comes first.
+
+    Raises:
+        NameInvalid: A bind target is invalid, or the layers do not fit into one mount call.
     """
     steps: list[Step] = [("idmap", path) for path in idmaps] if uid_base else []
     steps.extend(("attach", *each) for each in attached)
@@ -147,16 +158,16 @@ def plan(
     steps.append(("mount", "sysfs", "/sys", "sysfs", _SAFE | MS_RDONLY, None))
     steps.extend(_hidden(kernel))
     steps.extend(_cgroup_view(cgroups or {}))
-    # Parents before children, so that one bind may lie inside another.
+    # Mount parents before children, so that binds can be nested.
     for bind in sorted(binds, key=lambda each: (each.target.count("/"), each.target)):
         steps.extend(_bind(bind))
     return steps
 
 
 def read_only(paths: Iterable[str]) -> list[Step]:
-    """Return the steps that make directories of the image read-only; they must be the last steps of a plan.
+    """Return steps that make directories of the image read-only. They must come last in a plan.
 
-    With `/`, `/tmp` and the existing mounts stay writable. Raises `NameInvalid`.
+    If `/` is among them, `/tmp` and the existing mounts stay writable. Raises `NameInvalid`.
     """
     steps: list[Step] = []
     for path in sorted(set(paths), reverse=True):  # children first, while their parents are still writable
@@ -168,17 +179,18 @@ def read_only(paths: Iterable[str]) -> list[Step]:
 
 
 def check_target(path: str) -> str:
-    """Return where a bind or volume may go: absolute, in normal form, none of the plan's own. Raises `NameInvalid`."""
+    """Validate a bind or volume target: absolute, normalized and not reserved. Raises `NameInvalid`."""
     is_plain = path.startswith("/") and not path.startswith("//") and posixpath.normpath(path) == path
     if not is_plain or path == "/" or "\0" in path or len(path) > 1024:
-        raise NameInvalid(f"mount path {path[:100]!r}", hint="an absolute path without `..`, such as /data")
+        hint = "use an absolute path without `..`, such as /data"
+        raise NameInvalid(f"invalid mount path {path[:100]!r}", hint=hint)
     if any(path == ours or path.startswith(ours + "/") for ours in _OURS):
-        raise NameInvalid(f"mount path {path!r} is inside a system directory", hint="not under /proc /sys /dev")
+        raise NameInvalid(f"mount path {path!r} is inside a system directory", hint="use a path outside /proc, /sys and /dev")
     return path
 
 
 def _overlay(lower: Sequence[Path], upper: Path, work: Path) -> list[Step]:
-    # volatile: the upper directory dies with the job, so its fsyncs and its unmount need not wait for the disk.
+    # volatile: the upper directory is discarded with the job, so fsync and unmount need not wait for the disk.
     rest = f",upperdir={_escape(upper)},workdir={_escape(work)},volatile"
     steps: list[Step] = []
     options = "lowerdir=" + ":".join(_escape(path) for path in reversed(lower)) + rest
@@ -187,9 +199,9 @@ def _overlay(lower: Sequence[Path], upper: Path, work: Path) -> list[Step]:
         steps = [("open", str(path), fd) for fd, path in numbered]
         options = "lowerdir=" + ":".join(f"/proc/self/fd/{fd}" for fd, _ in numbered) + rest
     if len(options.encode()) > _OPTIONS_BYTES_MAX:
-        raise NameInvalid(f"{len(lower)} layers do not fit into one mount", hint="fewer layers, or a shorter state_dir")
-    # nosuid: no_new_privs takes all effect from setuid and file capabilities anyway, but a program whose capability the
-    # job cannot have would not even start.
+        raise NameInvalid(f"{len(lower)} layers do not fit into one mount", hint="use fewer layers or a shorter state_dir")
+    # nosuid: no_new_privs already disables setuid bits and file capabilities. But without nosuid, a program with a file
+    # capability that the job may not have would fail to start.
     return [*steps, ("mount", "overlay", "/", "overlay", MS_NODEV | MS_NOSUID, options)]
 
 
@@ -198,10 +210,10 @@ def _escape(path: Path) -> str:
 
 
 def _cgroup_view(cgroups: Mapping[str, str]) -> list[Step]:
-    """Let programs find their limits where they look for them."""
+    """Expose the job's cgroups at the standard path, where programs look up their limits."""
     read_only = MS_BIND | MS_RDONLY | _SAFE
     if not cgroups:
-        return []  # sysfs of its own has an empty directory there
+        return []  # The job's sysfs has an empty directory there.
     if "" in cgroups:
         return [("mount", cgroups[""], _CGROUPS, None, read_only, None)]
     steps: list[Step] = [("mount", "tmpfs", _CGROUPS, "tmpfs", _SAFE, "mode=755,size=16k")]
@@ -243,7 +255,7 @@ def _hidden(kernel: KernelPaths) -> tuple[Step, ...]:
 
 
 def _bind(bind: Bind) -> list[Step]:
-    # Not recursive: what is mounted below the source on the host stays there, and could not be made read-only.
+    # Not recursive: the source's submounts must not appear in the job, where they could not be made read-only.
     target = check_target(bind.target)
     flags = MS_REMOUNT | MS_BIND | MS_NOSUID | MS_NODEV | (MS_RDONLY if bind.is_read_only else 0) | bind.flags
     return [

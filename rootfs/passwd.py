@@ -1,6 +1,4 @@
-"""Finds an image's `User` in the image's own /etc/passwd and /etc/group.
-
-Blocking; called by `hostd.runtime.storage.manager`.
+"""Resolve an image's `User` with the image's own /etc/passwd and /etc/group.
 
 Source: passwd(5), group(5); OCI image-spec `config.md`, `User`.
 """
@@ -22,7 +20,7 @@ _NAME = re.compile(r"[^\s:/\x00]{1,256}")
 
 @dataclass(frozen=True, kw_only=True)
 class User:
-    """Whom a program runs as. `home` is empty when the image does not know; `groups` are those beside the first."""
+    """The identity of a process. `home` is empty if unknown. `groups` are the supplementary groups."""
 
     uid: int
     gid: int
@@ -31,25 +29,28 @@ class User:
 
 
 def find_user(layers: Sequence[Path], text: str) -> User:
-    """Return the user that `USER[:GROUP]` means in an image of these layers, bottom first. Raises `NameInvalid`.
+    """Resolve `USER[:GROUP]` in the image that consists of `layers`, bottom first. Blocks.
 
-    Names and numbers may be mixed. A number that the image does not know is itself, with group 0 unless one is named.
-    Without a group, the user is in all that /etc/group says.
+    Names and numeric IDs may be mixed. An unknown numeric user is used as is, with group 0 by default. Without
+    `GROUP`, the user gets the supplementary groups from /etc/group.
+
+    Raises:
+        NameInvalid: The text is malformed, or names a user or group that the image does not have.
     """
     user, _, group = text.partition(":")
     user = user or "0"
     if not _NAME.fullmatch(user) or (group and not _NAME.fullmatch(group)):
-        raise NameInvalid(f"user {text[:80]!r}", hint="USER or USER:GROUP, names or numbers")
+        raise NameInvalid(f"invalid user {text[:80]!r}", hint="use USER or USER:GROUP, as names or numeric IDs")
     name, found = _user(read(layers, "etc/passwd"), user)
     if found is None and not _NUMBER.fullmatch(user):
-        raise NameInvalid(f"the image has no user {user[:80]!r}", hint="a number is always possible")
+        raise NameInvalid(f"the image has no user {user[:80]!r}", hint="use a numeric user ID instead")
     found = found or User(uid=int(user), gid=0)
     if _NUMBER.fullmatch(group):
         return replace(found, gid=int(group))
     groups = _groups(read(layers, "etc/group"))
     if group:
         if group not in groups:
-            raise NameInvalid(f"the image has no group {group[:80]!r}", hint="a number is always possible")
+            raise NameInvalid(f"the image has no group {group[:80]!r}", hint="use a numeric group ID instead")
         return replace(found, gid=groups[group][0])
     own = {gid for gid, members in groups.values() if name in members}
     return replace(found, groups=tuple(sorted(own - {found.gid}))[:_GROUPS_MAX])
@@ -67,7 +68,7 @@ def _user(content: bytes, wanted: str) -> tuple[str, User | None]:
 
 
 def _groups(content: bytes) -> dict[str, tuple[int, list[str]]]:
-    """Return gid and members of each group; of two entries of one name the first counts."""
+    """Return each group's gid and members. If a name appears twice, the first entry wins."""
     found: dict[str, tuple[int, list[str]]] = {}
     for line in content.decode("utf-8", "replace").split("\n"):
         parts = line.strip().split(":")

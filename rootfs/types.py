@@ -1,6 +1,7 @@
-"""The nouns of rootfs: what an image is made of.
+"""Types that describe a stored image.
 
-Digests are always `sha256:` and 64 hex digits; `hex_of` is the only way from text to a path part.
+A digest is always `sha256:` followed by 64 hex digits. Use `digest_hex` to turn one into a path component, because
+it validates the digest.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _IMAGE_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
 
 
 class Layer(msgspec.Struct, frozen=True, kw_only=True):
-    """One layer blob. `diff_id` is the digest of the tar inside, `""` when nobody computed it."""
+    """A layer blob. `diff_id` is the digest of the uncompressed tar, or "" if it is unknown."""
 
     digest: str
     size_bytes: int
@@ -32,7 +33,7 @@ class Layer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ImageConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """What an image asks of whoever runs it."""
+    """An image's defaults for running a process."""
 
     entrypoint: tuple[str, ...] = ()
     cmd: tuple[str, ...] = ()
@@ -46,7 +47,10 @@ class ImageConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Image(msgspec.Struct, frozen=True, kw_only=True):
-    """An image of the store, bottom layer first. `digest` is its manifest's, `reference` where it was pulled from."""
+    """An image in the store.
+
+    `layers` is ordered bottom first. `digest` is the manifest's digest. `reference` is where the image was pulled from.
+    """
 
     name: str
     digest: str
@@ -59,18 +63,19 @@ def hex_of(digest: str) -> str:
     """Return the 64 hex digits of a digest. Raises `NameInvalid`."""
     match = _DIGEST.fullmatch(digest)
     if match is None:
-        raise NameInvalid(f"digest {digest[:100]!r}", hint="sha256: and 64 lowercase hex digits")
+        raise NameInvalid(f"invalid digest {digest[:100]!r}", hint="use sha256: followed by 64 lowercase hex digits")
     return match[1]
 
 
 DEBIAN_SUITE = "trixie"
-"""The release of Debian that the platform's images stand on, whatever the host runs."""
+"""The Debian release that the platform's images are based on, regardless of the host's release."""
 PLATFORM_IMAGES = frozenset({"base", "system", "stack", "build"})
-"""What `rootfs.build.images` builds: the platform's own jobs run in them, some with the host's rights."""
+"""Reserved image names. The platform's own jobs run in these images, some with host privileges."""
 
 
 def parse_image_name(text: str) -> str:
-    """Return an image's name: 1 to 63 of `a-z 0-9 . _ -`, a letter or digit first. Raises `NameInvalid`."""
+    """Validate an image name: 1 to 63 of `a-z 0-9 . _ -`, starting with a letter or digit. Raises `NameInvalid`."""
     if not _IMAGE_NAME.fullmatch(text):
-        raise NameInvalid(f"image name {text[:80]!r}", hint="lowercase letters, digits, dots, dashes, underscores")
+        hint = "use lowercase letters, digits, dots, dashes and underscores"
+        raise NameInvalid(f"invalid image name {text[:80]!r}", hint=hint)
     return text

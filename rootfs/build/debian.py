@@ -1,8 +1,7 @@
-"""Makes trees of Debian files: a first one with mmdebstrap, others on top of it with its own apt.
+"""Install Debian packages into directory trees: the bottom tree with mmdebstrap, later trees with its apt.
 
-A tree on top holds only what its packages add or change, because it is written through an overlay of those below.
-Nothing is synced to the disk on the way: a tree that a power cut may have torn is never used again. Called by
-`rootfs.build.images`.
+A later tree is written through an overlay of the trees below it, so it holds only what its packages add or change.
+Nothing is synced to disk, so a tree must not be reused after a power failure.
 
 Source: mmdebstrap(1); the kernel's `filesystems/overlayfs.rst` (volatile mount).
 """
@@ -18,7 +17,7 @@ from pathlib import Path
 
 from rootfs.errors import BuildFailed, DiskFull
 
-# A builder that is killed takes all that runs under it along: the end of its pid namespace. Mounts go with theirs.
+# Run in new PID and mount namespaces, so that killing the build also removes its processes and mounts.
 _DIE_TOGETHER = ("setpriv", "--pdeathsig", "KILL", "unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
 _APT_OPTIONS = ('Acquire::Languages "none"', 'APT::Install-Recommends "false"')
 _BOOTSTRAP = (
@@ -26,8 +25,8 @@ _BOOTSTRAP = (
     "--variant=minbase",
     "--mode=root",
     "--format=directory",
-    "--skip=cleanup/apt/lists",  # the trees above need them in a moment
-    # Its own `--dpkgopt` has a slow filter before every package; what comes through here is left out of the layer.
+    "--skip=cleanup/apt/lists",  # The next trees need the package lists.
+    # `--dpkgopt` would run a slow filter before every package. Files that slip through are excluded from the layer.
     """--setup-hook=mkdir -p "$1/etc/dpkg/dpkg.cfg.d"; printf %s "$DPKG_SETTINGS" >"$1/etc/dpkg/dpkg.cfg.d/hostd" """,
 )
 _DPKG_SETTINGS = """\
@@ -37,7 +36,7 @@ path-exclude=/usr/share/info/*
 path-exclude=/usr/share/doc/*
 path-include=/usr/share/doc/*/copyright
 """
-# $1 where to mount, $2 the trees below, $3 the new one, $4 for overlayfs itself; then a command.
+# Arguments: mount point, lower directories, upper directory, work directory, then the command's own arguments.
 _OVERLAY = """
 set -eu
 root=$1
@@ -50,7 +49,7 @@ mount --rbind /dev "$root/dev"
 rm -f "$root/etc/resolv.conf"
 cat /etc/resolv.conf >"$root/etc/resolv.conf"
 printf %s "$APT_SETTINGS" >"$root/etc/apt/apt.conf.d/99mmdebstrap"
-printf '#!/bin/sh\\nexit 101\\n' >"$root/usr/sbin/policy-rc.d" # no service begins to serve here
+printf '#!/bin/sh\\nexit 101\\n' >"$root/usr/sbin/policy-rc.d" # do not start services
 chmod 755 "$root/usr/sbin/policy-rc.d"
 echo "I: running apt-get update..."
 chroot "$root" apt-get update -qq
@@ -63,7 +62,7 @@ Progress = Callable[[str], None]
 
 
 class Debian:
-    """One release of Debian, and the archives that it comes from."""
+    """Installs packages of one Debian release from the given sources.list lines."""
 
     def __init__(self, suite: str, archive: Iterable[str], apt_options: Iterable[str]) -> None:
         self.suite = suite
@@ -71,23 +70,23 @@ class Debian:
         self._apt_options = (*_APT_OPTIONS, *apt_options)
 
     def make_tree(self, packages: Sequence[str], below: Sequence[Path], scratch: Path, progress: Progress) -> Path:
-        """Return a new tree inside `scratch` with the packages, on the trees `below` (lowest first), if any.
+        """Install `packages` on top of the trees `below` (bottom first) and return the new tree, inside `scratch`.
 
         Raises:
-            BuildFailed: with the last words of what failed.
-            DiskFull: the disk ran full meanwhile.
+            ImageBuildFailed: The installation failed. The message ends with its last lines of output.
+            DiskFull: The disk filled up.
         """
-        places = {name: scratch / name for name in ("root", "tree", "work", "nothing")}
-        for place in places.values():
-            place.mkdir()
-        lower = ":".join(map(str, reversed(below))) or str(places["nothing"])
-        overlay = [str(places["root"]), lower, str(places["tree"]), str(places["work"])]
+        root, tree, work, empty = (scratch / name for name in ("root", "tree", "work", "empty"))
+        for directory in (root, tree, work, empty):
+            directory.mkdir()
+        lower = ":".join(map(str, reversed(below))) or str(empty)
+        overlay = [str(root), lower, str(tree), str(work)]
         settings = "".join(f"{line};\n" for line in self._apt_options)
         if below:
             script, arguments = _OVERLAY + _INSTALL, list(packages)
         else:
             if shutil.which("mmdebstrap") is None:
-                raise BuildFailed("mmdebstrap is not installed", hint="apt-get install mmdebstrap")
+                raise BuildFailed("mmdebstrap is not installed", hint="run `apt-get install mmdebstrap`")
             script, arguments = _OVERLAY + 'exec "$@"', [*_BOOTSTRAP, f"--include={','.join(packages)}"]
             arguments += [*(f"--aptopt={line}" for line in self._apt_options), self.suite, overlay[0], *self._archive]
         environment = {name: value for name, value in os.environ.items() if name != "TMPDIR"}
@@ -95,15 +94,15 @@ class Debian:
         environment |= {"APT_SETTINGS": settings, "DPKG_SETTINGS": _DPKG_SETTINGS}
         last = _follow([*_DIE_TOGETHER, "sh", "-c", script, "sh", *overlay, *arguments], environment, progress)
         if last:
-            text = "\n  ".join(["Debian's packages cannot be installed:", *last])
+            text = "\n  ".join(["failed to install Debian packages:", *last])
             if any("No space left" in line for line in last):
                 raise DiskFull(text, hint="free some disk space, then try again")
-            raise BuildFailed(text, hint="can this machine `apt-get update`?")
-        return places["tree"]
+            raise BuildFailed(text, hint="check that `apt-get update` works on this machine")
+        return tree
 
 
 def _follow(command: list[str], environment: dict[str, str], progress: Progress) -> list[str]:
-    """Run a command, pass its steps on as progress, and return its last lines if it failed."""
+    """Run a command and report its steps as progress. Return its last lines of output if it failed, else []."""
     last: collections.deque[str] = collections.deque(["(no output)"], maxlen=15)
     with subprocess.Popen(
         command,

@@ -1,9 +1,8 @@
-"""Builds the images that this host starts jobs from, with mmdebstrap and this machine's own Debian sources.
+"""Build the platform's images with mmdebstrap and this machine's Debian sources. Requires root on Debian.
 
-Every layer is cached by what it is made from, in a folder that nodes and tests share, so only the first build
-takes minutes; the same sources give the same digest. A layer enters the cache whole or not at all. Builds may run side
-by side: a layer that one of them makes is waited for by the others. Refuses to run on anything but Debian, and as
-anybody but root. Called by `hostd image build`.
+Each layer is cached by its inputs in a directory that nodes and tests share, so only the first build takes minutes.
+The same inputs give the same digest. A layer enters the cache atomically. Builds may run concurrently: when two need
+the same layer, one builds it and the other waits.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ _FREE_BYTES_MIN = 4 * 1024**3
 _KEPT_OF_A_KIND = 8
 _APPS_IMAGE = "stack"
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-_AT_A_TIME = 3  # Debian's packages, our own, and downloads
+_AT_A_TIME = 3  # Debian packages, Python code and downloads
 Progress = Callable[[str], None]
 
 
@@ -50,17 +49,17 @@ def build_images(
 ) -> tuple[Image, ...]:
     """Build the named images (all if `None`) into the store at `store_dir` and return them.
 
-    `repo_or_site_packages` is where our packages lie, by default those that are running. `suite` is the release of
-    Debian that they stand on, whatever this machine runs. `is_fresh` builds the Debian and tool layers anew, with the
-    archive's newest packages.
+    `repo_or_site_packages` is the directory that holds the platform's Python packages, by default the running ones.
+    `suite` is the Debian release to build on, which may differ from this machine's. `is_fresh` rebuilds cached layers
+    to pick up the newest Debian packages.
 
     Raises:
-        ImageMissing: a name without a recipe.
-        BuildFailed: says which image and why, with the last words of what failed.
-        DiskFull: less than 4 GiB are free for a build, or it ran full.
+        ImageMissing: A name has no recipe.
+        ImageBuildFailed: A build step failed. The message includes its last lines of output.
+        DiskFull: Less than 4 GiB is free, or the disk filled up.
     """
     if os.geteuid() != 0:
-        raise BuildFailed("images are built as root", hint="sudo")
+        raise BuildFailed("building images requires root", hint="run the command with sudo")
     code_root = repo_or_site_packages or Path(__file__).resolve().parents[2]
     store = Store(store_dir)
     with _Cache.opened(cache_dir, progress) as cache, store.busy():
@@ -68,22 +67,23 @@ def build_images(
 
 
 class _Cache:
-    """Finished layers by key: `<key>.tar.zst` and `<key>.json`, the second written last."""
+    """Built layers by cache key: `<key>.tar.zst` and its metadata `<key>.json`, which is written last."""
 
     def __init__(self, path: Path, scratch: Path, progress: Progress) -> None:
         self.path = path
         self.scratch = scratch
         self.used: set[str] = set()
         self._progress = progress
-        self._trees = path / "trees" / _BOOT_ID.read_text().strip()  # they are not synced to the disk
+        # Trees are not synced to disk, so they are valid for one boot only.
+        self._trees = path / "trees" / _BOOT_ID.read_text().strip()
 
     @classmethod
     @contextmanager
     def opened(cls, path: Path, progress: Progress) -> Iterator[_Cache]:
         path.mkdir(parents=True, exist_ok=True)
         with (path / ".lock").open("w") as lock:
-            if try_lock(lock):  # nobody else builds here
-                shutil.rmtree(path / "tmp", ignore_errors=True)  # what an interrupted build left
+            if try_lock(lock):  # No other build is running.
+                shutil.rmtree(path / "tmp", ignore_errors=True)  # Left by an interrupted build.
             fcntl.flock(lock, fcntl.LOCK_SH)
             (path / "tmp").mkdir(exist_ok=True)
             scratch = Path(tempfile.mkdtemp(prefix=f"{os.getpid()}-", dir=path / "tmp"))
@@ -98,10 +98,10 @@ class _Cache:
 
     @contextmanager
     def held(self, key: str) -> Iterator[None]:
-        """Let nobody else make what has this key, in this process or another; first wait for whoever does."""
+        """Lock a cache key against other threads and processes, waiting for the current holder."""
         with (self.path / "tmp" / f"{key}.lock").open("w") as lock:
             if not try_lock(lock):
-                self._progress(f"{key.partition('-')[0]}: waiting for another build that makes it")
+                self._progress(f"{key.partition('-')[0]}: waiting for another build of this layer")
                 fcntl.flock(lock, fcntl.LOCK_EX)
             yield
 
@@ -109,7 +109,7 @@ class _Cache:
         return self.path / f"{key}.tar.zst"
 
     def get(self, key: str) -> Layer | None:
-        """Return a finished layer; one whose file is not as long as it should be counts as none."""
+        """Return a cached layer, or `None` if it is missing or its file has the wrong size."""
         try:
             layer = msgspec.json.decode((self.path / f"{key}.json").read_bytes(), type=Layer)
             is_whole = self.file(key).stat().st_size == layer.size_bytes
@@ -121,7 +121,7 @@ class _Cache:
         (self.path / f"{key}.json").unlink(missing_ok=True)
 
     def tree(self, key: str, layer: Layer) -> Path:
-        """Return a layer's files, unpacked if need be."""
+        """Return the directory with a layer's files, unpacking the layer if necessary."""
         with self.held(f"tree-{key}"):
             tree = self._trees / hex_of(layer.digest)
             if not tree.exists():
@@ -131,13 +131,13 @@ class _Cache:
             return tree
 
     def keep_tree(self, layer: Layer, tree: Path) -> None:
-        """Keep a layer's files for the layers on top of it."""
+        """Move a layer's tree into the cache, so that other layers can be built on it."""
         tree.chmod(0o755)
         self._trees.mkdir(parents=True, exist_ok=True)
         tree.rename(self._trees / hex_of(layer.digest))
 
     def prune(self) -> None:
-        """Remove trees that were not used, and the oldest layers of each kind beyond a few: edits leave one each."""
+        """Remove unused trees and all but the newest layers of each kind. Every code change adds a layer."""
         layers = [self.get(key) for key in self.used]
         kept = {self._trees / hex_of(layer.digest) for layer in layers if layer}
         for tree in self.path.glob("trees/*/*"):
@@ -152,7 +152,7 @@ class _Cache:
                 self.file(note.stem).unlink(missing_ok=True)
 
     def put(self, key: str, make: Callable[[Path], Layer]) -> Layer:
-        """Let `make` write a layer's file and keep it."""
+        """Call `build` to write a layer file, and add that file to the cache."""
         temporary = self.scratch / f"{key}.tar.zst"
         layer = make(temporary)
         with temporary.open("rb") as file:
@@ -166,9 +166,9 @@ class _Cache:
 
 
 def _keep_old(store: Store, layers: list[Layer]) -> None:
-    """Give the image that apps were built on another name before a new one takes its own.
+    """Keep the current stack image under another name before it is replaced.
 
-    Their releases name its layers, and without an image that does so, too, these would be removed one day.
+    Existing releases refer to its layers. Without an image that refers to them, they would be garbage collected.
     """
     for old in store.images():
         if old.name == _APPS_IMAGE and old.layers != tuple(layers):
@@ -191,7 +191,7 @@ class _Build:
         wanted = recipes.chosen(self._recipes, names)
         layers: dict[tuple[str, str], Future[Layer]] = {}
         self._count = sum(len(recipe.layers) + bool(recipe.packages) for recipe in wanted)
-        # Lower recipes come first in the list and in the queue, so whoever waits for one finds it running.
+        # Parents are submitted first, so a task only ever waits for tasks that have already started.
         with ThreadPoolExecutor(_AT_A_TIME, thread_name_prefix="image") as threads:
             for recipe in wanted:
                 names_below = [each.name for each in recipes.lineage(self._recipes, recipe.name)[:-1]]
@@ -203,7 +203,7 @@ class _Build:
             return tuple(self._store(store, recipe.name, layers) for recipe in wanted)
 
     def _say(self, text: str) -> None:
-        """Pass on what happens, behind how many of the layers are done."""
+        """Report progress, prefixed with the number of finished layers."""
         self._progress(f"{len(self._finished)}/{self._count} {text}")
 
     def _store(self, store: Store, name: str, made: dict[tuple[str, str], Future[Layer]]) -> Image:
@@ -215,7 +215,7 @@ class _Build:
             if not store.has_blob(layer.digest):
                 if digest_of(source) != layer.digest:
                     self._cache.forget(key)
-                    raise BuildFailed(f"{source} has rotted; it is forgotten", hint="build again")
+                    raise BuildFailed(f"cached layer {source} is corrupt and was evicted", hint="build again")
                 store.add_blob(source, layer.digest, layer.size_bytes)
         if name == _APPS_IMAGE:
             _keep_old(store, layers)
@@ -225,7 +225,7 @@ class _Build:
         return image
 
     def _layer(self, what: str, key: str, make: Callable[[Path], Layer], *, can_age: bool = True) -> Layer:
-        """Take a layer from the cache or make it, and say how long that took."""
+        """Return a layer from the cache or build it, and report its size and build time."""
         with self._cache.held(key):
             found = None if self._is_fresh and can_age else self._cache.get(key)
             began = monotonic()
@@ -242,17 +242,17 @@ class _Build:
     def _package_layer(self, recipe: Recipe, below: list[Future[Layer]]) -> Layer:
         layers = [each.result() for each in below]
         packages = recipes.packages_key(self._recipes, recipe.name, self._debian.suite, os.uname().machine)
-        # What is on top of a layer fits exactly that one, so it is part of the key.
+        # A layer is only valid on the exact layer that it was built on, so that digest is part of the key.
         key = "-".join([recipe.name, packages, *(hex_of(layer.digest)[:12] for layer in layers[-1:])])
 
         def make(target: Path) -> Layer:
             free_bytes = shutil.disk_usage(self._cache.scratch).free
             if free_bytes < _FREE_BYTES_MIN:
                 free = f"{self._cache.path} has {free_bytes / 2**30:.1f} GiB free"
-                raise DiskFull(free, hint="building needs about 4 GiB")
+                raise DiskFull(free, hint="building needs about 4 GiB; free some disk space")
             scratch = Path(tempfile.mkdtemp(dir=self._cache.scratch, prefix=f"{recipe.name}-"))
             trees = [self._cache.tree(self._keys[layer.digest], layer) for layer in layers]
-            self._say(f"{recipe.name}: Debian {self._debian.suite}, {len(recipe.packages)} packages named")
+            self._say(f"{recipe.name}: Debian {self._debian.suite}, {len(recipe.packages)} packages requested")
             tree = self._debian.make_tree(
                 recipe.packages, trees, scratch, lambda text: self._say(f"{recipe.name}: {text}")
             )
@@ -268,7 +268,7 @@ class _Build:
     def _extra_layer(self, recipe: Recipe, kind: recipes.ExtraLayer, below: list[Future[Layer]]) -> Layer:
         if kind == "tools":
             return self._tools(recipe)
-        lowest = below[0].result()  # the one that has Python
+        lowest = below[0].result()  # The bottom layer contains Python.
         return self._deps(lowest) if kind == "deps" else self._code(lowest)
 
     def _tools(self, recipe: Recipe) -> Layer:

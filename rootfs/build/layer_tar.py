@@ -1,7 +1,7 @@
-"""Writes layer tars: a Debian tree or plain files, always zstd-compressed.
+"""Write zstd-compressed layer tars from a directory tree or a list of files.
 
-The same input gives the same bytes: owners are numbers, times whole seconds, none in `from_files`. `_LEFT_OUT` names
-what stays out: devices, logs, caches, files of one machine. Called by `rootfs.build.images`.
+The output is reproducible: owners are numeric, and times are whole seconds (zero in `from_files`). Devices, logs,
+caches and machine-specific files are excluded.
 
 Source: OCI image-spec `layer.md` (whiteouts), tar(5).
 """
@@ -21,7 +21,7 @@ import zstandard
 from rootfs.oci.store import BlobWriter
 from rootfs.types import MEDIA_TAR_ZSTD, Layer
 
-_ZSTD_LEVEL = 2  # 3 takes twice the time for a tenth less
+_ZSTD_LEVEL = 2  # Level 3 takes twice as long and saves a tenth.
 _LEFT_OUT = re.compile(
     r"(dev|proc|sys|run|tmp)/.+"
     r"|etc/(resolv\.conf|hostname|apt/apt\.conf\.d/99mmdebstrap|machine-id|\.pwd\.lock)"
@@ -32,7 +32,7 @@ _OPAQUE = "trusted.overlay.opaque"
 
 
 class LayerWriter:
-    """Collects members into one compressed tar and ends as a `Layer`."""
+    """Writes members to a compressed tar and computes the layer's digests."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._packed = BlobWriter(file)
@@ -40,18 +40,18 @@ class LayerWriter:
         self._compressor = compressor.stream_writer(self._packed, closefd=False)
         self._plain = BlobWriter(self._compressor)
         plain: Any = self._plain
-        # Not as a stream ("w|"): that copies its whole buffer for each piece that is added to it.
+        # Stream mode ("w|") would copy its whole buffer on every write.
         self._tar = tarfile.TarFile(fileobj=plain, mode="w", format=tarfile.PAX_FORMAT, copybufsize=2**18)
 
     def add(self, member: tarfile.TarInfo, content: IO[bytes] | None = None) -> None:
-        """Add one member, cleaned of what differs between machines."""
+        """Add a member without the metadata that differs between machines."""
         member.uname = member.gname = ""
         member.mtime = int(member.mtime)
         member.pax_headers = {}
         self._tar.addfile(member, content)
 
     def add_path(self, path: Path, name: str) -> None:
-        """Add what lies at `path`, an upper folder of overlayfs's or a part of it, as `name`."""
+        """Add the entry at `path` as `name`, converting overlayfs whiteouts and opaque directories to OCI's."""
         member = cast("tarfile.TarInfo | None", self._tar.gettarinfo(path, name))
         if member is None:  # a socket
             return
@@ -67,6 +67,7 @@ class LayerWriter:
             self.add(_info(f"{name}/.wh..wh..opq", tarfile.REGTYPE, 0o600))
 
     def finish(self) -> Layer:
+        """Close the tar and return its description."""
         self._tar.close()
         self._compressor.close()
         return Layer(
@@ -78,19 +79,19 @@ class LayerWriter:
 
 
 def from_tree(tree: Path, target: Path) -> Layer:
-    """Write a folder as a layer; what overlayfs has marked there as removed or replaced is so in the layer, too."""
+    """Write an overlayfs upper directory as a layer, preserving its whiteouts and opaque directories."""
     with target.open("wb") as file:
         writer = LayerWriter(file)
         for path in (tree, *_walk(tree)):
             name = str(path.relative_to(tree))
-            is_read = _DOCUMENTS.match(name) and not path.is_dir()  # some packages expect the folders
+            is_read = _DOCUMENTS.match(name) and not path.is_dir()  # Some packages expect the directories.
             if not (is_read or _LEFT_OUT.fullmatch(name)):
                 writer.add_path(path, name)
         return writer.finish()
 
 
 def from_files(files: Iterable[tuple[str, bytes | str, int]], target: Path) -> Layer:
-    """Write files as a layer: (path, content, mode); a `str` is the target of a symlink. Owner root, time 0."""
+    """Write (path, content, mode) tuples as a layer, owned by root with mtime 0. `str` content is a symlink target."""
     found = sorted(files)
     folders = sorted({parent for name, _, _ in found for parent in _ancestors(name)})
     with target.open("wb") as file:
@@ -123,7 +124,7 @@ def _info(name: str, kind: bytes, mode: int) -> tarfile.TarInfo:
 
 
 def _ancestors(name: str) -> Iterator[str]:
-    """Yield every folder above a path, up to `""`."""
+    """Yield every parent directory of a path, ending with "" for the root."""
     while name:
         name = name.rpartition("/")[0]
         yield name

@@ -1,8 +1,8 @@
-"""Reads the image recipes beside this file: which packages and layers make an image.
+"""Load the recipes in `rootfs/recipes`, which define the packages and layers of each platform image.
 
-A recipe is TOML: `about`, `extends` (an image whose layers come below), `packages` (Debian's), `layers` (of
-`tools`, `deps`, `code`, in this order on top), `wheels` (for the `tools` layer) and `env`. Unknown keys are errors.
-Called by `rootfs.build.images`.
+A recipe is a TOML file with the keys `description`, `extends` (the parent image), `packages` (Debian packages),
+`layers` (any of `tools`, `deps` and `code`, stacked in the listed order), `wheels` (the content of the `tools` layer)
+and `env`. Unknown keys are errors.
 """
 
 from __future__ import annotations
@@ -19,15 +19,16 @@ from rootfs.errors import BuildFailed, ImageMissing
 from rootfs.types import ImageConfig
 
 RECIPES = Path(__file__).parents[1] / "recipes"
-_FORMAT = "2"  # changes when the way in which layers are made does, so that cached ones are not taken for new
+_FORMAT = "2"  # Increment when the way layers are built changes, to invalidate cached layers.
 
 ExtraLayer = Literal["tools", "deps", "code"]
 
 
 class Wheel(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Files out of one wheel: `files` from a path in it (or a folder, with `/`) to one in the image.
+    """Files to extract from a wheel.
 
-    The wheel's hash is one of `sha256`; each kind of machine has a wheel of its own.
+    `files` maps a path in the wheel (a directory if it ends with `/`) to a path in the image. `sha256` lists the
+    accepted hashes, one per architecture.
     """
 
     requirement: str
@@ -37,8 +38,9 @@ class Wheel(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The definition of one platform image."""
     name: str
-    about: str
+    description: str
     extends: str = ""
     packages: tuple[str, ...] = ()
     layers: tuple[ExtraLayer, ...] = ()
@@ -47,17 +49,17 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 def load(folder: Path = RECIPES) -> dict[str, Recipe]:
-    """Return all recipes by name, each after the one that it extends.
+    """Return all recipes by name, parents first.
 
     Raises:
-        BuildFailed: one does not parse, or extends what is not there.
+        ImageBuildFailed: A recipe is malformed, or its parent is missing or forms a cycle.
     """
     found = {path.stem: _read(path) for path in sorted(folder.glob("*.toml"))}
     ordered: dict[str, Recipe] = {}
 
     def visit(name: str, path: tuple[str, ...]) -> None:
         if name in path or name not in found:
-            raise BuildFailed(f"recipe {path[-1]} extends {name!r}, which is itself or not there")
+            raise BuildFailed(f"recipe {path[-1]} extends {name!r}, which is missing or forms a cycle")
         if found[name].extends:
             visit(found[name].extends, (*path, name))
         ordered[name] = found[name]
@@ -71,31 +73,31 @@ def _read(path: Path) -> Recipe:
     try:
         return msgspec.convert({**tomllib.loads(path.read_text()), "name": path.stem}, Recipe)
     except (tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
-        raise BuildFailed(f"recipe {path}: {error}") from error
+        raise BuildFailed(f"invalid recipe {path}: {error}") from error
 
 
 def chosen(recipes: Mapping[str, Recipe], names: Iterable[str] | None) -> list[Recipe]:
-    """Return the named recipes (all if `None`) and those they stand on, lower ones first.
+    """Return the named recipes (all if `None`) and their ancestors, parents first.
 
     Raises:
-        ImageMissing: there is no recipe of that name.
+        ImageMissing: No recipe has one of the names.
     """
     wanted: set[str] = set()
     for name in recipes if names is None else names:
         if name not in recipes:
-            raise ImageMissing(f"no recipe for image {name!r}", hint="there are: " + ", ".join(sorted(recipes)))
+            raise ImageMissing(f"no recipe for image {name!r}", hint=f"choose from: {', '.join(sorted(recipes))}")
         wanted.update(recipe.name for recipe in lineage(recipes, name))
     return [recipe for name, recipe in recipes.items() if name in wanted]
 
 
 def lineage(recipes: Mapping[str, Recipe], name: str) -> list[Recipe]:
-    """Return a recipe and all that it stands on, lowest first."""
+    """Return a recipe and its ancestors, parents first."""
     recipe = recipes[name]
     return [*(lineage(recipes, recipe.extends) if recipe.extends else []), recipe]
 
 
 def config_of(recipes: Mapping[str, Recipe], name: str) -> ImageConfig:
-    """Return the image's configuration: the environment of the whole lineage, upper ones win."""
+    """Return the image's config. A recipe's environment overrides that of its ancestors."""
     env: dict[str, str] = {}
     for recipe in lineage(recipes, name):
         env.update(recipe.env)
@@ -103,11 +105,11 @@ def config_of(recipes: Mapping[str, Recipe], name: str) -> ImageConfig:
 
 
 def packages_key(recipes: Mapping[str, Recipe], name: str, suite: str, machine: str) -> str:
-    """Return the cache key of an image's package layer: same key, same content (but for Debian's own updates)."""
+    """Return the cache key of an image's package layer. Debian's package updates do not change the key."""
     packages = [recipe.packages for recipe in lineage(recipes, name)]
     return key_of("packages", suite, machine, msgspec.json.encode(packages).decode())
 
 
 def key_of(*parts: str) -> str:
-    """Return a short hash over texts and the format of this builder."""
+    """Return a short hash of `parts` and the layer format version."""
     return hashlib.sha256("\0".join((_FORMAT, *parts)).encode()).hexdigest()[:16]

@@ -1,9 +1,8 @@
-"""Finds the archive from which this machine installs Debian, so that images come from the same one.
+"""Read this machine's apt configuration, so that images are built from the same Debian archive.
 
-Only Debian's own suites count: the release, its updates and its security updates, with `main`. Images may stand on
-another release than the machine, whose archives have that one, too. Sources of other vendors are recognised by suite,
-key and, where apt has it, the archive's origin. apt's proxy and CA settings are passed on. Called by
-`rootfs.build.images`.
+Only `main` of Debian's own suites is used: the release, its updates and its security updates. An image may use a
+different release than the machine, from the same archives. Third-party sources are recognised by their suite, their
+signing key and, if apt has downloaded it, the archive's origin. apt's proxy and CA settings are passed on.
 
 Source: sources.list(5), apt.conf(5), os-release(5).
 """
@@ -41,12 +40,12 @@ def codename(os_release: Path = Path("/etc/os-release")) -> str:
     """Return the machine's Debian release, such as `bookworm`. Raises `BuildFailed`."""
     fields = dict(line.split("=", 1) for line in os_release.read_text().splitlines() if "=" in line)
     if fields.get("ID", "").strip('"') != "debian" or "VERSION_CODENAME" not in fields:
-        raise BuildFailed("images are built on Debian", hint="run this on Debian 12 or newer")
+        raise BuildFailed("building images requires Debian", hint="run this on Debian 12 or newer")
     return fields["VERSION_CODENAME"].strip('"')
 
 
 def debian_sources(suite: str, apt: Path = Path("/etc/apt"), lists: Path = Path("/var/lib/apt/lists")) -> list[Source]:
-    """Return Debian's own sources of this machine, in its order. Raises `BuildFailed`."""
+    """Return this machine's official Debian sources, in configuration order. Raises `ImageBuildFailed`."""
     suites = (suite, f"{suite}-updates", f"{suite}-security", f"{suite}/updates")
     found: list[Source] = []
     for source in _all(apt):
@@ -55,17 +54,17 @@ def debian_sources(suite: str, apt: Path = Path("/etc/apt"), lists: Path = Path(
             found.append(source)
     if not any(source.suite == suite for source in found):
         raise BuildFailed(
-            f"apt on this machine knows no archive with {suite} main",
-            hint=f"add Debian's {suite} to /etc/apt/sources.list, then `apt-get update`",
+            f"apt has no source for Debian {suite} main",
+            hint=f"add Debian {suite} to /etc/apt/sources.list, then run `apt-get update`",
         )
     return found
 
 
 def archive(suite: str) -> list[Source]:
-    """Return where this machine's archives have a release, be it the machine's own or another one.
+    """Return this machine's Debian sources, rewritten for the release `suite`.
 
     Raises:
-        BuildFailed: the machine does not run Debian, or its apt does not know its own release.
+        ImageBuildFailed: The machine does not run Debian, or apt has no source for the machine's release.
     """
     here = codename()
     return [replace(source, suite=source.suite.replace(here, suite)) for source in debian_sources(here)]
@@ -122,7 +121,7 @@ def _read_deb822(text: str) -> Iterator[Source]:
 
 
 def apt_options() -> list[str]:
-    """Return apt's own settings for reaching archives (proxy, CA, retries), as lines of apt.conf."""
+    """Return apt's network settings (proxy, CA, retries) as lines of apt.conf."""
     done = subprocess.run(
         ["apt-config", "dump", "--no-empty", "--format", '%F "%v";%n', "Acquire"],
         capture_output=True,

@@ -1,10 +1,8 @@
-"""Keeps layers unpacked, each once, by the digest of its blob: `<hex>/` beside `<hex>.ready`.
+"""Cache unpacked layers by blob digest, as a directory `<hex>/` and a marker file `<hex>.ready`.
 
-A layer counts only with its `.ready` file. That names the boot in which it was unpacked, and says `synced` once its
-bytes are on the disk. So a job can start as soon as its layer is unpacked, and after a power cut a layer that may have
-holes is unpacked again. `open` removes what a crash left. Called by `hostd.runtime.storage.manager`, which says what is
-still
-needed.
+A layer is valid only with its marker. The marker first holds the ID of the boot in which the layer was unpacked, and
+then `synced` once the data is on disk. A job can therefore start before the sync, and a layer that a power failure
+may have damaged is unpacked again.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ GetBlob = Callable[[], Awaitable[Path]]
 
 
 class Layers:
-    """One directory of unpacked layers, owned by one process."""
+    """A directory of unpacked layers, owned by one process."""
 
     def __init__(self, path: Path, *, limits: Limits | None = None, boot_id: str = "") -> None:
         self.path = path
@@ -51,7 +49,7 @@ class Layers:
         self._touched: dict[str, float] = {}
 
     def open(self) -> None:
-        """Read which layers are here; remove what is not whole."""
+        """Load the list of cached layers and remove incomplete ones."""
         self.path.mkdir(parents=True, exist_ok=True)
         for entry in self.path.iterdir():
             if entry.suffix == ".ready" and self._is_whole(entry):
@@ -64,14 +62,14 @@ class Layers:
         return ready.with_suffix("").is_dir() and ready.read_text() in (_SYNCED, self._boot_id)
 
     def path_of(self, digest: str) -> Path:
-        """Return the directory of a layer, whether it is here or not."""
+        """Return a layer's directory, which may not exist."""
         return self.path / hex_of(digest)
 
     def has(self, digest: str) -> bool:
         return hex_of(digest) in self._ready
 
     def touch(self, digest: str) -> None:
-        """Note that a layer is used now; once in an hour is enough."""
+        """Record that a layer is in use. Writes to disk at most once an hour per layer."""
         name, now = hex_of(digest), time.monotonic()
         if now - self._touched.get(name, -_TOUCH_S) >= _TOUCH_S:
             self._touched[name] = now
@@ -79,7 +77,7 @@ class Layers:
                 os.utime(self.path / f"{name}.ready")
 
     def used_at(self, digest: str) -> float:
-        """Return when a layer was last used or unpacked, in seconds since the epoch; 0 if it is not here."""
+        """Return when a layer was last used or unpacked, in seconds since the epoch, or 0 if it is not cached."""
         try:
             return (self.path / f"{hex_of(digest)}.ready").stat().st_mtime
         except FileNotFoundError:
@@ -89,10 +87,10 @@ class Layers:
         return tuple(f"sha256:{name}" for name in sorted(self._ready))
 
     async def ensure(self, digest: str, get_blob: GetBlob, limits: Limits | None = None) -> Path:
-        """Return the layer's directory; if it is missing, get the blob and unpack it within `limits`.
+        """Return the layer's directory, fetching and unpacking the blob within `limits` if it is not cached.
 
-        Concurrent callers wait for one unpacking. One that is cancelled leaves nothing that counts. Raises as `unpack`
-        and `get_blob`.
+        Concurrent callers share one unpacking. Cancellation never leaves a partial layer marked as ready. Errors from
+        `unpack` and `get_blob` propagate.
         """
         name = hex_of(digest)
         if name in self._ready:
@@ -111,7 +109,7 @@ class Layers:
 
     def _unpack(self, blob: Path, digest: str, limits: Limits | None) -> None:
         if not blob.is_file():
-            raise BlobMissing(f"no blob {digest} at {blob}")
+            raise BlobMissing(f"blob {digest} not found at {blob}")
         staging = Path(tempfile.mkdtemp(dir=self.path, prefix="new-"))
         try:
             staging.chmod(0o755)
@@ -127,7 +125,7 @@ class Layers:
         except OSError as error:
             if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):
                 raise
-            remove_tree(staging)  # a caller that was cancelled had got further: the same bytes
+            remove_tree(staging)  # A cancelled caller has already published the same content.
         self._write_ready(name, self._boot_id)
 
     def _write_ready(self, name: str, content: str) -> None:
@@ -137,8 +135,8 @@ class Layers:
         temporary.replace(ready)
 
     def settle(self) -> None:
-        """Sync all layers to the disk and note it in their `.ready`; blocking, runs after each unpacking."""
-        with self._settling:  # two unpackings may end together, and both would write the same files
+        """Sync all layers to disk and update their markers. Blocks."""
+        with self._settling:  # Concurrent calls would write the same marker files.
             self._settle()
 
     def _settle(self) -> None:
@@ -152,7 +150,7 @@ class Layers:
                 if name in self._ready:
                     self._write_ready(name, _SYNCED)
         except (OSError, subprocess.CalledProcessError) as error:
-            _log.warning("layers are not known to be on the disk yet, the next unpacking tries again: %s", error)
+            _log.warning("failed to sync layers to disk, will retry after the next unpack: %s", error)
 
     def _content(self, name: str) -> str:
         try:
@@ -161,9 +159,9 @@ class Layers:
             return ""
 
     async def collect(self, keep: Iterable[str]) -> int:
-        """Remove every layer that is not in `keep` (digests); return how many went.
+        """Remove every layer whose digest is not in `keep`, and return how many were removed.
 
-        The caller keeps those of all living jobs, or their files vanish under them.
+        `keep` must include the layers of all running jobs, or those jobs lose their files.
         """
         kept = {hex_of(digest) for digest in keep}
         doomed = []
@@ -171,7 +169,7 @@ class Layers:
             self._ready.discard(name)
             self._touched.pop(name, None)
             (self.path / f"{name}.ready").unlink(missing_ok=True)
-            # Renamed first, so that the same layer can be unpacked again while this one is being removed.
+            # Rename first, so that the layer can be unpacked again while the old copy is being removed.
             doomed.append(Path(tempfile.mkdtemp(dir=self.path, prefix="old-")))
             (self.path / name).rename(doomed[-1] / name)
         for path in doomed:
@@ -179,15 +177,15 @@ class Layers:
         return len(doomed)
 
     def close(self) -> None:
-        """Wait for the threads."""
+        """Wait for background work to finish."""
         self._threads.shutdown()
 
 
 def stacked(layers: Iterable[Path]) -> list[Path]:
-    """Return the layers that overlayfs needs of an image's, bottom first.
+    """Return the overlayfs lower directories for an image's layers. Both are ordered bottom first.
 
-    It takes none twice, and of equal ones only the top one shows. It does not look whether the root of a layer is
-    opaque: then nothing below it shows.
+    overlayfs rejects duplicates, so only the topmost copy of a layer is kept. It also ignores the opaque attribute on
+    a layer's root, so the layers below such a layer are dropped here.
     """
     found: dict[Path, None] = {}
     for layer in reversed(tuple(layers)):
@@ -203,4 +201,4 @@ def _is_opaque(layer: Path) -> bool:
 
 
 def _log_removal(path: str, error: OSError) -> None:
-    _log.warning("cannot remove %s, the next start tries again: %s", path, error)
+    _log.warning("failed to remove %s, will retry at the next start: %s", path, error)

@@ -1,8 +1,8 @@
-"""Finds files of an image in its unpacked layers, without mounting anything.
+"""Look up an image's files in its unpacked layers, without mounting them.
 
-Reads them as overlayfs would show them: the top one first, whiteouts and opaque directories hide what is below,
-symlinks stay inside the image. Each name is opened by itself in a directory that is open already, never through a
-symlink, so no path leads out. Blocking; called by `rootfs.passwd` and `hostd.runtime`.
+The result is what overlayfs would show: upper layers win, and whiteouts and opaque directories hide lower entries.
+Symlinks are resolved inside the image. Each path component is opened with `O_NOFOLLOW` relative to its open parent,
+so no path can escape. All functions block.
 
 Source: Documentation/filesystems/overlayfs.rst.
 """
@@ -28,9 +28,10 @@ _NOT_THERE = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EINVAL)
 
 
 class Found(NamedTuple):
-    """What a path leads to: the same place without symlinks and without a slash in front, and a plain file's bytes.
+    """The result of a lookup.
 
-    What is not there has the kind 0, a folder `stat.S_IFDIR`. `layer` is where a plain file lies.
+    `path` has no symlinks and no leading slash. `kind` is the `stat.S_IFMT`, or 0 if the path does not exist. `content`
+    and `layer` are set for regular files only.
     """
 
     path: str
@@ -40,18 +41,18 @@ class Found(NamedTuple):
 
 
 def read(layers: Sequence[Path], path: str) -> bytes:
-    """Return the bytes of a file of the image, none if there is none. Raises `NameInvalid`."""
+    """Return the content of a file in the image, or b"" if there is no such file. Raises `NameInvalid`."""
     return find(layers, path).content
 
 
 def find(layers: Sequence[Path], path: str) -> Found:
-    """Return what is at a path of the image. Raises `NameInvalid`: it leads in circles, or the file is too large."""
+    """Resolve a path in the image. Raises `NameInvalid` for a symlink loop or a file larger than 1 MiB."""
     with ExitStack() as stack:
         return _Walk(layers, stack).find(path)
 
 
 class _Walk:
-    """One look through layers; a directory is the list of its open parts, top layer first."""
+    """One lookup. A directory is a list of descriptors, one for each layer that contributes to it, top first."""
 
     def __init__(self, layers: Sequence[Path], stack: ExitStack) -> None:
         self._stack = stack
@@ -72,7 +73,7 @@ class _Walk:
             steps += 1
             name = todo.pop(0)
             if steps > _PARTS_MAX * 4:
-                raise NameInvalid(f"{path} leads too far")
+                raise NameInvalid(f"{path} has too many path components")
             if name == "..":
                 stack, names = stack[:-1] or stack, names[:-1] or names
                 continue
@@ -88,7 +89,7 @@ class _Walk:
                     stack, names = [self._root], [""]
                 todo = _parts(target) + todo
             elif stat.S_ISLNK(mode):
-                raise NameInvalid(f"{path} leads in circles")
+                raise NameInvalid(f"{path} has too many levels of symbolic links")
             else:
                 place = posixpath.normpath("/".join((*names, name, *todo))).lstrip("/")
                 if not stat.S_ISREG(mode) or todo:
@@ -97,7 +98,7 @@ class _Walk:
         return Found("/".join(names).lstrip("/"), stat.S_IFDIR)
 
     def _look(self, folder: list[int], name: str) -> list[int] | tuple[int, int]:
-        """Return what `name` is there: a directory's parts, or the part where it lies and its mode (0: nothing)."""
+        """Return a subdirectory's descriptors, or else the entry's parent descriptor and mode (0 if it is missing)."""
         parts: list[int] = []
         for parent in folder:
             try:
@@ -121,14 +122,14 @@ class _Walk:
         with os.fdopen(fd, "rb") as file:
             content = file.read(_FILE_BYTES_MAX + 1)
         if len(content) > _FILE_BYTES_MAX:
-            raise NameInvalid(f"{path} of the image has more than {_FILE_BYTES_MAX} bytes")
+            raise NameInvalid(f"{path} in the image is larger than {_FILE_BYTES_MAX} bytes")
         return content
 
 
 def _parts(path: str) -> list[str]:
     parts = [part for part in path.split("/") if part not in ("", ".")]
     if len(parts) > _PARTS_MAX:
-        raise NameInvalid("a symlink of the image leads too far")
+        raise NameInvalid("a path in the image has too many components")
     return parts
 
 

@@ -1,6 +1,7 @@
-"""Removes whole trees with rm(1), which follows no symlink and takes any depth: `shutil.rmtree` of Python 3.11 needs a
-stack frame and an open file for each level, so a job that nests a thousand directories would break the daemon that
-cleans up after it. Blocking; called by `layers` and by hostd.
+"""Remove directory trees of any depth without following symlinks.
+
+In Python 3.11, `shutil.rmtree` needs a stack frame and a file descriptor per level, so a job that nests a thousand
+directories would break the daemon that cleans up after it. rm(1) has no such limit.
 """
 
 from __future__ import annotations
@@ -15,16 +16,16 @@ from rootfs import commands
 
 OnError = Callable[[str, OSError], None]
 _SMALL_ENTRIES = 64
-"""So many are removed without rm(1), whose start costs a fifth of a short job. Most jobs leave fewer."""
+"""Trees up to this size are removed in-process. Starting rm(1) would add a fifth to the run time of a short job."""
 
 
 def remove_tree(path: Path, on_error: OnError | None = None) -> None:
-    """Remove `path` and all that is in it, if it is there.
+    """Remove `path` recursively if it exists. Blocks.
 
-    What cannot be removed is told to `on_error` and stays; without that, `OSError` is raised.
+    Each entry that cannot be removed is passed to `on_error`. Without `on_error`, the first failure raises `OSError`.
     """
     if path.name not in ("", ".."):  # rm refuses `/`, `.` and `..`
-        with contextlib.suppress(OSError):  # rm goes on from there, and names what fails
+        with contextlib.suppress(OSError):  # rm removes the rest and reports any failure.
             _remove_small(str(path), None, _SMALL_ENTRIES)
             return
     for line in commands.run("rm", "-rf", "--", path).stderr.splitlines():
@@ -36,7 +37,7 @@ def remove_tree(path: Path, on_error: OnError | None = None) -> None:
 
 
 def _remove_small(name: str, parent_fd: int | None, allowed: int) -> int:
-    """Remove a tree of at most `allowed` entries, and return how many more are allowed. Raises `OSError`."""
+    """Remove a tree of at most `budget` entries and return the remaining budget. Raises `OSError`."""
     if not allowed:
         raise OSError(errno.E2BIG, "not a small tree")
     allowed -= 1

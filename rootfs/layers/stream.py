@@ -1,9 +1,8 @@
-"""Reads a layer blob as a tar, one member at a time, and trusts nothing in it.
+"""Read an untrusted layer blob as a tar stream, one member at a time.
 
-Accepts plain tar, gzip and zstd, recognised by their first bytes. Everything read is hashed, packed and unpacked, and
-counted: a stream beyond the limits ends in `LayerInvalid`. Refuses sparse members (the OCI spec advises against them,
-and tarfile loops for ever on some), headers with negative or huge sizes, and too many bytes of names and attributes.
-Called by `rootfs.layers.unpack` and `rootfs.oci.archive`.
+Plain tar, gzip and zstd are detected by their magic bytes. Both the compressed and the uncompressed stream are hashed,
+and a stream that exceeds the limits raises `LayerInvalid`. So do sparse members (the OCI spec advises against them,
+and some send tarfile into an infinite loop), negative sizes and oversized extended headers.
 
 Source: OCI image-spec `layer.md`; tar(5); CPython's Lib/tarfile.py.
 """
@@ -26,25 +25,38 @@ import zstandard
 from rootfs.errors import BlobMismatch, LayerInvalid
 
 _CHUNK_BYTES = 1024 * 1024
-_TAR_BUFFER_BYTES = 64 * 1024  # tarfile copies what is left of its buffer with every read
+_TAR_BUFFER_BYTES = 64 * 1024  # tarfile copies the rest of its buffer on every read.
 _HEADER_BYTES_MAX = 1024 * 1024
 _HEADERS_BYTES_MAX = 256 * 1024 * 1024
 _GIB = 1024**3
 _BYTES_PER_INODE = 16 * 1024  # mke2fs.conf(5), inode_ratio
 _EXTENDED = (
-    *(tarfile.XHDTYPE, tarfile.XGLTYPE, tarfile.SOLARIS_XHDTYPE),
-    *(tarfile.GNUTYPE_LONGNAME, tarfile.GNUTYPE_LONGLINK),
+    tarfile.XHDTYPE,
+    tarfile.XGLTYPE,
+    tarfile.SOLARIS_XHDTYPE,
+    tarfile.GNUTYPE_LONGNAME,
+    tarfile.GNUTYPE_LONGLINK,
 )
 UNREADABLE = (
-    *(tarfile.TarError, zstandard.ZstdError, zlib.error, gzip.BadGzipFile, EOFError, ValueError),
-    *(OverflowError, RecursionError),  # an owner or time that is no number of the kernel's; a path without an end
+    tarfile.TarError,
+    zstandard.ZstdError,
+    zlib.error,
+    gzip.BadGzipFile,
+    EOFError,
+    ValueError,
+    OverflowError,  # an owner or time that is out of range for the kernel
+    RecursionError,  # excessive nesting
 )
-"""What the readers below raise over bytes that are no tar."""
+"""The exceptions that the decompressors and tarfile raise on malformed input."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Limits:
-    """What one layer may unpack to: up to `free_bytes` always, beyond that at most `ratio_max` times its size."""
+    """Limits on the unpacked size of one layer.
+
+    A layer may always unpack to `ratio_exempt_bytes`, and beyond that to `ratio_max` times its compressed size. It may
+    never exceed `bytes_max`.
+    """
 
     bytes_max: int = 16 * _GIB
     entries_max: int = 2_000_000
@@ -53,7 +65,7 @@ class Limits:
 
     @classmethod
     def of(cls, bytes_max: int) -> Limits:
-        """Return the limits of a layer that may take so much of a disk, with as many entries as ext4 has inodes."""
+        """Return limits for `bytes_max` of disk space, allowing as many entries as ext4 would have inodes."""
         return cls(bytes_max=bytes_max, entries_max=bytes_max // _BYTES_PER_INODE, free_bytes=bytes_max)
 
     def plain_bytes_max(self, packed_bytes: int) -> int:
@@ -62,7 +74,7 @@ class Limits:
 
 
 class _Counting(io.RawIOBase):
-    """Hashes and counts what is read."""
+    """A reader that hashes and counts the bytes that pass through it."""
 
     def __init__(self, file: Any, bytes_max: int | None = None) -> None:
         self._file = file
@@ -78,7 +90,7 @@ class _Counting(io.RawIOBase):
         self._hash.update(chunk)
         self.size_bytes += len(chunk)
         if self._bytes_max is not None and self.size_bytes > self._bytes_max:
-            raise LayerInvalid(f"unpacks to more than {self._bytes_max} bytes")
+            raise LayerInvalid(f"the layer unpacks to more than {self._bytes_max} bytes")
         buffer[: len(chunk)] = chunk
         return len(chunk)
 
@@ -92,27 +104,30 @@ class _Counting(io.RawIOBase):
 
 
 class BoundedTarInfo(tarfile.TarInfo):
-    """Refuses headers that tarfile would read into memory whole, loop on, or go backwards for."""
+    """Rejects headers that would make tarfile exhaust memory, loop or seek backwards.
+
+    This overrides private methods because tarfile has no public hook that runs before it reads an extended header.
+    """
 
     def _proc_member(self, tar: Any) -> Any:
         if self.size < 0:
-            raise LayerInvalid(f"a member of {self.size} bytes")
+            raise LayerInvalid(f"a tar member has a negative size ({self.size} bytes)")
         if self.type == tarfile.GNUTYPE_SPARSE:
             raise _sparse()
         if self.type in _EXTENDED:
             if self.size > _HEADER_BYTES_MAX:
-                raise LayerInvalid(f"a header of {self.size} bytes")
+                raise LayerInvalid(f"a tar header is too large ({self.size} bytes)")
             tar.header_bytes = getattr(tar, "header_bytes", 0) + self.size
-            # Global headers stay in memory, so all of them together may be as large as one other.
+            # Global headers stay in memory, so the limit for a single header applies to their total.
             tar.global_bytes = getattr(tar, "global_bytes", 0) + (self.size if self.type == tarfile.XGLTYPE else 0)
             if tar.header_bytes > _HEADERS_BYTES_MAX or tar.global_bytes > _HEADER_BYTES_MAX:
-                raise LayerInvalid("too many bytes of names and attributes")
+                raise LayerInvalid("the tar's names and attributes are too large in total")
         return super()._proc_member(tar)  # type: ignore[misc]
 
     def _apply_pax_info(self, *arguments: Any) -> None:
         super()._apply_pax_info(*arguments)  # type: ignore[misc]
         if self.size < 0:
-            raise LayerInvalid(f"a member of {self.size} bytes")
+            raise LayerInvalid(f"a tar member has a negative size ({self.size} bytes)")
 
     def _refuse_sparse(self, *_: Any) -> None:
         raise _sparse()
@@ -121,14 +136,16 @@ class BoundedTarInfo(tarfile.TarInfo):
 
 
 def _sparse() -> LayerInvalid:
-    return LayerInvalid("a sparse file, which no layer should have")
+    return LayerInvalid("sparse files are not supported")
 
 
 @contextmanager
 def opened(blob: Path, limits: Limits, *, digest: str = "", diff_id: str = "") -> Iterator[tarfile.TarFile]:
-    """Open a layer to be read member by member; at the end of the block its bytes have been compared.
+    """Open a layer for sequential reading, and verify its digests when the block exits.
 
-    Raises `LayerInvalid`, or `BlobMismatch` if it is not `digest` when packed, or not `diff_id` when unpacked.
+    Raises:
+        LayerInvalid: The blob is malformed or exceeds `limits`.
+        BlobMismatch: The blob does not match `digest`, or the uncompressed tar does not match `diff_id`.
     """
     what = digest or blob.name
     with blob.open("rb") as file:
@@ -146,37 +163,38 @@ def opened(blob: Path, limits: Limits, *, digest: str = "", diff_id: str = "") -
         except UNREADABLE as error:
             raise LayerInvalid(f"layer {what} cannot be read: {error}") from error
     if digest and packed.digest != digest:
-        raise BlobMismatch(f"layer {digest} has the bytes of {packed.digest}")
+        raise BlobMismatch(f"layer {digest} has the wrong digest {packed.digest}")
     if diff_id and plain.digest != diff_id:
-        raise BlobMismatch(f"layer {what} unpacks to {plain.digest}, its image says {diff_id}")
+        raise BlobMismatch(f"layer {what} unpacks to {plain.digest}, but the image config lists {diff_id}")
 
 
 def members(tar: tarfile.TarFile, entries_max: int) -> Iterator[tarfile.TarInfo]:
-    """Yield the members in order, remembering none of them. Raises `LayerInvalid` if there are too many."""
+    """Yield the members in order without retaining them. Raises `LayerInvalid` if there are too many."""
     for count, member in enumerate(tar, 1):
         if count > entries_max:
-            raise LayerInvalid(f"more than {entries_max} entries")
+            raise LayerInvalid(f"the layer has more than {entries_max} entries")
         yield member
-        tar.members.clear()  # type: ignore[attr-defined]  # it would remember them all
+        tar.members.clear()  # type: ignore[attr-defined]  # tarfile would keep every member in memory.
         if not _skip(tar, member):
             return
 
 
 def _skip(tar: Any, member: tarfile.TarInfo) -> bool:
-    """Go to the next header, as tarfile would, but stop at the end of the file, whatever the member's size says.
+    """Advance to the next header and return whether there can be one.
 
-    Returns whether there can be one. `umoci insert` ends a layer with its last file's last byte, without padding.
+    Unlike tarfile, this stops at the end of the file whatever size the member claims. Missing padding is accepted,
+    because `umoci insert` ends a layer with the last byte of its last file.
     """
     while (left := tar.offset - tar.fileobj.tell()) > 0:
         if not tar.fileobj.read(min(left, _TAR_BUFFER_BYTES)):
             if tar.fileobj.tell() < member.offset_data + member.size:
-                raise EOFError("it ends in the middle of a member")
+                raise EOFError("the tar ends in the middle of a member")
             return False
     return True
 
 
 def unpacked(file: IO[bytes]) -> Any:
-    """Return the stream inside a seekable file that may be packed; reading it raises one of `UNREADABLE`."""
+    """Return the uncompressed stream of a seekable file. Reading it may raise one of `READ_ERRORS`."""
     return _unpacked(file, file)
 
 

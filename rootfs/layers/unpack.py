@@ -1,15 +1,14 @@
-"""Unpacks one layer tar into an empty directory, or only checks whether that would work.
+"""Unpack an untrusted layer tar into an empty directory, or validate it without writing.
 
-OCI whiteouts become overlayfs's: `.wh.x` a character device 0/0 named `x`, `.wh..wh..opq` the xattr
-`trusted.overlay.opaque`. A later member takes the place of an earlier one. Of the attributes `user.*` and
-`security.capability` are kept, but none that overlayfs would obey; device nodes are left out, since no job can open
-them. Refuses paths that lead out of the layer or through a file, hard links to anything but an earlier file of the
-same layer, names that no disk takes, and whatever `rootfs.layers.stream` refuses. Blocking; called by
-`rootfs.layers.cache` in
-a thread and by `rootfs.oci.importer`.
+OCI whiteouts are converted for overlayfs: `.wh.x` becomes a 0/0 character device named `x`, and `.wh..wh..opq` becomes
+the xattr `trusted.overlay.opaque`. A later member replaces an earlier one. Only the xattrs `user.*` (except
+`user.overlay.*`) and `security.capability` are kept. Device nodes are skipped, because no job can open them.
 
-The directory is new and only this code writes into it, so a table of what was made tells where each path leads: the
-kernel never follows a symlink here.
+A layer is rejected if a path escapes the layer, passes through a file or is too long, or if a hard link points to
+anything but an earlier file of the same layer. `rootfs.layers.stream` applies further checks.
+
+The directory is new and only this code writes to it. Paths are therefore resolved in an in-memory copy of the tree,
+and the kernel never follows a symlink.
 
 Source: OCI image-spec `layer.md`; Documentation/filesystems/overlayfs.rst; capabilities(7).
 """
@@ -35,8 +34,9 @@ _RESERVED_PART, _RESERVE_BYTES_MAX = 20, 2 * 1024**3
 _WHITEOUT, _OPAQUE, _WHITEOUT_META = ".wh.", ".wh..wh..opq", ".wh..wh."
 _XATTR = "SCHILY.xattr."
 _FOLLOWED_PARTS_MAX = 1_000_000
-_NAME_BYTES_MAX, _PATH_BYTES_MAX, _LINK_BYTES_MAX = 255, 3584, 4095  # the directory's own path goes before
-_XATTR_BYTES_MAX = 3072  # what ext4 has room for in one block
+# The path limit leaves space for the target directory's own path.
+_NAME_BYTES_MAX, _PATH_BYTES_MAX, _LINK_BYTES_MAX = 255, 3584, 4095
+_XATTR_BYTES_MAX = 3072  # Fits into one ext4 block.
 _TIME_S_MAX = 2**34
 _ID_MAX = 2**32 - 2
 _LEFT_OUT = stat.S_IFBLK
@@ -44,15 +44,18 @@ _NOT_FOR_A_DISK = (errno.ENAMETOOLONG, errno.EMLINK, errno.EINVAL, errno.E2BIG, 
 
 
 def unpack(blob: Path, into: Path, *, digest: str = "", diff_id: str = "", limits: Limits | None = None) -> int:
-    """Unpack `blob` into the empty directory `into`; return the bytes of its files.
+    """Unpack `blob` into the empty directory `into` and return the total size of its files in bytes. Blocks.
 
-    Raises `LayerInvalid` for what this module refuses, `BlobMismatch` for a wrong `digest` or `diff_id`, or `DiskFull`.
+    Raises:
+        LayerInvalid: The layer is malformed, unsafe or too large.
+        BlobMismatch: The layer does not match `digest` or `diff_id`.
+        DiskFull: Unpacking would leave too little free space.
     """
     return _walk(blob, _Disk(into), digest, diff_id, limits or Limits()).bytes_written
 
 
 def look_through(blob: Path, *, digest: str = "", diff_id: str = "", limits: Limits | None = None) -> tuple[int, int]:
-    """Do all that `unpack` does but write; return the bytes and the entries."""
+    """Run the checks of `unpack` without writing. Return the total file size in bytes and the number of entries."""
     writer = _walk(blob, _Nowhere(), digest, diff_id, limits or Limits())
     return writer.bytes_written, writer.entries
 
@@ -67,7 +70,7 @@ def _walk(blob: Path, disk: _Disk | _Nowhere, digest: str, diff_id: str, limits:
             writer.finish()
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise DiskFull(f"no room for layer {digest or blob}", hint="free some disk space") from error
+            raise DiskFull(f"not enough disk space for layer {digest or blob}", hint="free some disk space") from error
         if error.errno in _NOT_FOR_A_DISK:
             raise LayerInvalid(
                 f"layer {digest or blob} has an entry that cannot be stored: {error.strerror}"
@@ -77,9 +80,9 @@ def _walk(blob: Path, disk: _Disk | _Nowhere, digest: str, diff_id: str, limits:
 
 
 class _Folder(dict[str, Any]):
-    """A folder's entries by name: a `_Folder`, the target of a symlink, or the `stat.S_IFMT` of anything else.
+    """A directory's entries by name: a `_DirNode`, a symlink target, or the `stat.S_IFMT` of any other type.
 
-    `at` is its time, if a member said one. One that only whiteouts lie in `is_implied`.
+    `mtime` is set if the tar has a member for the directory. `is_implied` means that only whiteouts refer to it.
     """
 
     __slots__ = ("at", "is_implied", "path")
@@ -92,7 +95,7 @@ class _Folder(dict[str, Any]):
 
 
 class _Writer:
-    """Decides what each member becomes, and remembers what it made."""
+    """Translates tar members into file system operations and tracks the resulting tree."""
 
     def __init__(self, disk: _Disk | _Nowhere, tar: tarfile.TarFile, bytes_max: int) -> None:
         self._disk = disk
@@ -112,7 +115,7 @@ class _Writer:
         if base.startswith(_WHITEOUT):
             self._whiteout(parent, base)
         elif not name and not member.isdir():
-            raise LayerInvalid("the root is not a directory")
+            raise LayerInvalid("the layer's root is not a directory")
         elif member.isdir():
             folder = self._make_folder(self._folder(parent), base) if name else self._root
             attributes = _Attributes(folder.path, member)
@@ -122,7 +125,7 @@ class _Writer:
             self._not_dir(self._folder(parent), base, member)
 
     def finish(self) -> None:
-        """Set the times of directories, which writing into them has changed."""
+        """Restore the mtimes of directories, which changed when their entries were created."""
         folders = [self._root]
         for folder in folders:
             if folder.at is not None:
@@ -130,7 +133,7 @@ class _Writer:
             folders += [each for each in folder.values() if isinstance(each, _Folder)]
 
     def _folder(self, path: str, *, is_made: bool = True) -> _Folder:
-        """Return the folder that `path` leads to, by symlinks as well; a missing one `is_made`."""
+        """Resolve `path` to a directory, following symlinks. With `create`, create missing directories."""
         way, todo = [self._root], path.split("/")[::-1]
         while todo:
             name = todo.pop()
@@ -148,12 +151,12 @@ class _Writer:
                 todo += found.split("/")[::-1]
                 self._followed_parts += len(todo)
                 if self._followed_parts > _FOLLOWED_PARTS_MAX:
-                    raise LayerInvalid(f"{path[:100]!r} leads too far, or in circles")
+                    raise LayerInvalid(f"{path[:100]!r} has too many levels of symbolic links")
             elif found in (None, stat.S_IFCHR) and is_made:
                 way.append(self._make_folder(way[-1], name))
                 way[-1].is_implied = False
             else:
-                raise LayerInvalid(f"{path[:100]!r} is not a directory, yet something should lie in it")
+                raise LayerInvalid(f"parent path {path[:100]!r} is not a directory")
         return way[-1]
 
     def _make_folder(self, parent: _Folder, name: str) -> _Folder:
@@ -163,13 +166,13 @@ class _Writer:
         made = _Folder(_join(parent, name))
         self._remove(parent, name)
         self._disk.make_dir(made.path)
-        if found == stat.S_IFCHR:  # a whiteout of the name hides only what lower layers have there
+        if found == stat.S_IFCHR:  # The whiteout must keep hiding the lower layers' entries.
             self._disk.make_opaque(made.path)
         parent[name] = made
         return made
 
     def _remove(self, parent: _Folder, name: str) -> None:
-        """Remove what earlier members made there, if they did."""
+        """Remove whatever earlier members created under this name."""
         if name not in parent:
             return
         doomed = [(_join(parent, name), parent.pop(name))]
@@ -187,16 +190,16 @@ class _Writer:
         for name in path.split("/") if path else ():
             found = folder.get(name)
             if found is not None and not isinstance(found, _Folder):
-                return  # what lower layers have there is hidden already
+                return  # A non-directory already hides the lower layers' entries.
             folder = self._make_folder(folder, name)
         if base == _OPAQUE:
             self._disk.make_opaque(folder.path)
             return
         if base.startswith(_WHITEOUT_META):
-            return  # aufs bookkeeping, too
+            return  # aufs bookkeeping
         hidden = base.removeprefix(_WHITEOUT)
         if hidden in ("", ".", ".."):
-            raise LayerInvalid(f"whiteout {base!r}")
+            raise LayerInvalid(f"invalid whiteout {base!r}")
         found = folder.get(hidden)
         if isinstance(found, _Folder) and not found.is_implied:
             self._disk.make_opaque(found.path)
@@ -227,62 +230,62 @@ class _Writer:
             folder[name] = _LEFT_OUT
             return
         else:
-            raise LayerInvalid(f"{path!r} is of unknown type {member.type!r}")
+            raise LayerInvalid(f"{path!r} has unknown type {member.type!r}")
         self._disk.set_attributes(path, attributes, is_symlink=member.issym())
         self._disk.set_time(path, attributes.at)
 
     def _linked(self, member: tarfile.TarInfo) -> tuple[str, Any]:
-        """Return the path of a hard link's target, and what it is."""
+        """Return the path of a hard link's target and its entry in the tree."""
         parent, _, name = _clean(member.linkname).rpartition("/")
         folder = self._folder(parent, is_made=False)
         found = folder.get(name)
         if found in (None, stat.S_IFCHR) or isinstance(found, _Folder):
-            raise LayerInvalid(f"hard link to {member.linkname[:100]!r}, which is no earlier file of this layer")
+            raise LayerInvalid(f"hard link target {member.linkname[:100]!r} is not an earlier file of this layer")
         return _join(folder, name), found
 
     def _file(self, name: str, member: tarfile.TarInfo) -> None:
         self.bytes_written += member.size
         if self.bytes_written > self._bytes_max:
-            raise LayerInvalid(f"unpacks to more than {self._bytes_max} bytes")
+            raise LayerInvalid(f"the layer unpacks to more than {self._bytes_max} bytes")
         source = self._tar.extractfile(member)
         assert source is not None
         self._disk.make_file(name, source, member.size)
 
 
 class _Attributes:
-    """A member's owner, mode, time and attributes; refuses values that no kernel accepts."""
+    """A member's owner, mode, mtime and xattrs, checked against the kernel's limits."""
 
     def __init__(self, name: str, member: tarfile.TarInfo) -> None:
         if not (0 <= member.uid <= _ID_MAX and 0 <= member.gid <= _ID_MAX):
-            raise LayerInvalid(f"{name!r} belongs to {member.uid}:{member.gid}")
+            raise LayerInvalid(f"{name!r} has an invalid owner {member.uid}:{member.gid}")
         if not math.isfinite(member.mtime) or abs(member.mtime) > _TIME_S_MAX:
-            raise LayerInvalid(f"{name!r} is of the time {member.mtime}")
+            raise LayerInvalid(f"{name!r} has an invalid mtime {member.mtime}")
         self.uid, self.gid, self.mode, self.at = member.uid, member.gid, member.mode & 0o7777, int(member.mtime)
         self.xattrs = []
         for key, value in member.pax_headers.items():
             if not key.startswith((_XATTR + "user.", _XATTR + "security.capability")):
                 continue
-            if key.startswith(_XATTR + "user.overlay."):  # overlayfs would obey it
+            if key.startswith(_XATTR + "user.overlay."):  # overlayfs would interpret it.
                 continue
             content = value.encode("utf-8", "surrogateescape")
             attribute = key.removeprefix(_XATTR)
             if len(content) > _XATTR_BYTES_MAX or len(attribute.encode("utf-8", "surrogateescape")) > _NAME_BYTES_MAX:
-                raise LayerInvalid(f"{name!r} has the attribute {key[:60]!r} of {len(content)} bytes")
+                raise LayerInvalid(f"{name!r} has an oversized attribute {key[:60]!r} ({len(content)} bytes)")
             self.xattrs.append((attribute, content))
 
 
 class _Disk:
-    """Writes the entries; their names are checked, and no parent is a symlink."""
+    """Writes entries to disk. The caller has validated their names, and no parent is a symlink."""
 
     def __init__(self, into: Path) -> None:
         self._root = str(into)
         self._unchecked = 0
 
     def check_room(self, wanted_bytes: int = 0) -> None:
-        """Raise `OSError` (ENOSPC) if what is left of the disk or its inodes would not be enough for others."""
+        """Raise `OSError` (ENOSPC) if the write would use the space or inodes reserved for other users of the disk."""
         found = os.statvfs(self._root)
         reserve_bytes = min(found.f_blocks * found.f_frsize // _RESERVED_PART, _RESERVE_BYTES_MAX)
-        # a file system without a table of inodes counts none
+        # A file system without an inode table reports zero inodes, and so passes the inode check.
         if (
             found.f_bavail * found.f_frsize < wanted_bytes + reserve_bytes
             or found.f_favail < found.f_files // _RESERVED_PART
@@ -290,7 +293,7 @@ class _Disk:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def _expect(self, size_bytes: int = 0) -> None:
-        """Check the room again for every `_CHECK_BYTES` of entries; each takes a block at least."""
+        """Recheck the free space after every `_CHECK_BYTES` written. Each entry takes at least one block."""
         self._unchecked += _BLOCK_BYTES + size_bytes
         if self._unchecked >= _CHECK_BYTES:
             self._unchecked = 0
@@ -301,8 +304,8 @@ class _Disk:
 
     def make_dir(self, name: str) -> None:
         self._expect()
-        os.mkdir(self._path(name))  # noqa: PTH102 — 20 000 times in a row: no Path objects here
-        os.chmod(self._path(name), 0o755)  # noqa: PTH101, S103 — against the umask
+        os.mkdir(self._path(name))  # noqa: PTH102 — Path objects are too slow for this hot path
+        os.chmod(self._path(name), 0o755)  # noqa: PTH101, S103 — override the umask
 
     def make_opaque(self, name: str) -> None:
         os.setxattr(self._path(name), "trusted.overlay.opaque", b"y")
@@ -350,15 +353,15 @@ class _Disk:
             try:
                 os.setxattr(path, key, content)
             except OSError as error:
-                # ext4 says ENOSPC also if one file has too many attributes; a full disk shows at the next write.
-                raise LayerInvalid(f"{name!r} cannot have the attribute {key!r}: {error.strerror}") from error
+                # ext4 also returns ENOSPC for too many attributes on one file. A full disk fails the next write.
+                raise LayerInvalid(f"cannot set attribute {key!r} on {name!r}: {error.strerror}") from error
 
     def set_time(self, name: str, at: int) -> None:
         os.utime(self._path(name), (at, at), follow_symlinks=False)
 
 
 class _Nowhere:
-    """Writes nothing, but reads every file's content."""
+    """Stands in for `_DiskSink`: writes nothing, but reads every file's content."""
 
     def check_room(self) -> None: ...
     def make_dir(self, name: str) -> None: ...
@@ -382,7 +385,7 @@ def _chunks(name: str, source: IO[bytes], size_bytes: int) -> Iterator[bytes]:
     while left > 0:
         chunk = source.read(min(left, _CHUNK_BYTES))
         if not chunk:
-            raise EOFError(f"{name!r}: the layer ends in the middle of it")
+            raise EOFError(f"the layer ends in the middle of {name!r}")
         left -= len(chunk)
         yield chunk
 
@@ -391,7 +394,7 @@ def _clean(name: str) -> str:
     """Return a member's path inside the layer, `""` for the root."""
     path = posixpath.normpath(name).lstrip("/")
     if "\0" in name or path.split("/")[0] == "..":
-        raise LayerInvalid(f"path {name[:100]!r} leads out of the layer")
+        raise LayerInvalid(f"path {name[:100]!r} escapes the layer")
     if len(path) > _PATH_BYTES_MAX:
         raise LayerInvalid(f"path {name[:100]!r} is too long")
     return "" if path == "." else path
@@ -408,5 +411,5 @@ def _join(folder: _Folder, name: str) -> str:
 def _link_target(member: tarfile.TarInfo) -> str:
     target = member.linkname
     if not target or "\0" in target or len(target.encode("utf-8", "surrogateescape")) > _LINK_BYTES_MAX:
-        raise LayerInvalid(f"symlink {member.name[:100]!r} to {target[:100]!r}")
+        raise LayerInvalid(f"symlink {member.name[:100]!r} has an invalid target {target[:100]!r}")
     return target

@@ -1,8 +1,8 @@
-"""Opens an image's archive or directory as named files that can be read in any order.
+"""Provide random access to the files of an untrusted image archive or directory.
 
-A packed archive (gzip, zstd) is unpacked into a nameless file, within limits. Links in it are followed by their text,
-never by the kernel; files of a directory are opened only below it (openat2). A later member of the same name wins, as
-with tar. Refuses sparse members and anything but plain files. Called by `rootfs.oci.importer`.
+A compressed archive (gzip, zstd) is decompressed into an anonymous temporary file, up to a size limit. Links in an
+archive are resolved by name, never by the kernel. Files in a directory are opened with `openat2(RESOLVE_BENEATH)`.
+As with tar, a later member replaces an earlier one. Sparse and special files are rejected.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _CHUNK_BYTES = 1024 * 1024
 
 
 def read(source: Source, name: str) -> bytes:
-    """Return a document's bytes. Raises `ImageInvalid`."""
+    """Return the content of a JSON document. Raises `ImageInvalid`."""
     with source.open(name) as file:
         content = file.read(DOCUMENT_BYTES_MAX + 1)
     if len(content) > DOCUMENT_BYTES_MAX:
@@ -40,7 +40,7 @@ def read(source: Source, name: str) -> bytes:
 
 @contextmanager
 def opened(path: Path, scratch: Path) -> Iterator[Source]:
-    """Open an archive or a directory; `scratch` is where a packed one is unpacked. Raises `ImageInvalid`."""
+    """Open an archive or a directory. A compressed archive is decompressed under `scratch`. Raises `ImageInvalid`."""
     if path.is_dir():
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
@@ -55,9 +55,10 @@ def opened(path: Path, scratch: Path) -> Iterator[Source]:
             with _plain(file, scratch) as plain:
                 yield _Archive(plain)
     except UNREADABLE as error:
-        raise ImageInvalid(f"{path} cannot be read: {error}", hint="a tar, or one packed by gzip or zstd") from error
+        hint = "expected a tar archive, optionally compressed with gzip or zstd"
+        raise ImageInvalid(f"{path} cannot be read: {error}", hint=hint) from error
     except FileNotFoundError as error:
-        raise ImageInvalid(f"{path} is not there") from error
+        raise ImageInvalid(f"{path} does not exist") from error
 
 
 @contextmanager
@@ -90,7 +91,7 @@ class _Directory:
         return True
 
     def open(self, name: str) -> IO[bytes]:
-        flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC  # a fifo must not keep us waiting
+        flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC  # Do not block on a FIFO.
         resolve = syscalls.RESOLVE_BENEATH | syscalls.RESOLVE_NO_MAGICLINKS
         try:
             fd = syscalls.openat2(self._fd, name, flags, 0, resolve)
@@ -99,12 +100,12 @@ class _Directory:
         file = os.fdopen(fd, "rb")
         if not stat.S_ISREG(os.fstat(fd).st_mode):
             file.close()
-            raise ImageInvalid(f"{name[:200]!r} is not a plain file")
+            raise ImageInvalid(f"{name[:200]!r} is not a regular file")
         return file
 
 
 class _Archive:
-    """A plain tar; members are found once, their bytes are read where they lie."""
+    """An uncompressed tar. Members are indexed once and read in place."""
 
     def __init__(self, file: Any) -> None:
         self._members: dict[str, tarfile.TarInfo] = {}
@@ -114,11 +115,12 @@ class _Archive:
             for count, member in enumerate(self._tar, 1):
                 if count > _ENTRIES_MAX:
                     raise ImageInvalid(f"the archive has more than {_ENTRIES_MAX} entries")
-                member.pax_headers = {}  # tarfile has applied them, and each has a copy of the global ones
+                # tarfile has already applied them, and each member holds a copy of the global headers.
+                member.pax_headers = {}
                 self._add(member)
-                self._tar.members.clear()  # type: ignore[attr-defined]  # it would remember them all
+                self._tar.members.clear()  # type: ignore[attr-defined]  # tarfile would keep every member in memory.
         except LayerInvalid as error:
-            raise ImageInvalid(f"the archive has {error}") from error
+            raise ImageInvalid(f"invalid archive: {error}") from error
 
     def _add(self, member: tarfile.TarInfo) -> None:
         name = posixpath.normpath(member.name).lstrip("/")
@@ -132,7 +134,7 @@ class _Archive:
         elif member.islnk():
             self._links[name] = posixpath.normpath(member.linkname)
         else:
-            raise ImageInvalid(f"{name[:200]!r} is not a plain file")
+            raise ImageInvalid(f"{name[:200]!r} is not a regular file")
 
     def _find(self, name: str) -> tarfile.TarInfo | None:
         name = posixpath.normpath(name)
@@ -153,4 +155,4 @@ class _Archive:
 
 
 Source = _Directory | _Archive
-"""Files by name."""
+"""An archive or directory whose files can be opened by name."""

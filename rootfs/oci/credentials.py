@@ -1,9 +1,9 @@
-"""Keeps the credentials for registries, and reads a registry's challenge.
+"""Store registry credentials and parse authentication challenges.
 
-The file has the format of Docker's `config.json` (`auths`, name and password in base64). It is refused if others than
-root can read it. Secrets are in no `repr`, argument list or error. Called by `rootfs.oci.registry` and the command.
+The file has the format of Docker's `config.json`: `auths` holds each user and password in base64. It is rejected if
+other users can access it. Passwords never appear in a `repr`, a command line or an error message.
 
-Source: RFC 9110, 11.6.1; distribution `token.md`.
+Source: RFC 9110, §11.6.1; distribution `token.md`.
 """
 
 from __future__ import annotations
@@ -27,43 +27,44 @@ _CHALLENGE_BYTES_MAX = 8192
 
 @dataclass(frozen=True)
 class Credentials:
-    """A name and its password."""
+    """A user name and password."""
 
     user: str
     password: str = field(repr=False)
 
     def basic(self) -> str:
-        """Return them as the value of an Authorization header."""
+        """Return the value of an Authorization header for HTTP Basic authentication."""
         return "Basic " + base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
 
 
 class CredentialsFile:
-    """The file on this host; a missing one has no credentials."""
+    """The host's credentials file. A missing file is treated as empty."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     def get(self, registry: str) -> Credentials | None:
-        """Return the credentials for a registry. Raises `AccessDenied` if others may read the file, or it is broken."""
+        """Return a registry's credentials. Raises `AccessDenied` if the file is malformed or other users can read it."""
         entry = self._read().get(registry)
         if entry is None:
             return None
         try:
             user, _, password = base64.b64decode(entry["auth"], validate=True).decode().partition(":")
         except (KeyError, TypeError, binascii.Error, UnicodeDecodeError):
-            raise AccessDenied(f"{self.path} is broken at {registry}", hint="hostd image login makes it anew") from None
+            hint = "run `hostd image login` to replace it"
+            raise AccessDenied(f"{self.path} has a malformed entry for {registry}", hint=hint) from None
         return Credentials(user, password)
 
     def set(self, registry: str, credentials: Credentials) -> None:
-        """Keep credentials for a registry."""
+        """Save a registry's credentials."""
         if ":" in credentials.user or not credentials.user:
-            raise NameInvalid(f"user {credentials.user[:40]!r}", hint="not empty, without a colon")
+            raise NameInvalid(f"invalid user name {credentials.user[:40]!r}", hint="it must not be empty or contain a colon")
         auths = self._read()
         auths[registry] = {"auth": credentials.basic().removeprefix("Basic ")}
         self._write(auths)
 
     def remove(self, registry: str) -> bool:
-        """Forget the credentials for a registry; return whether there were any."""
+        """Remove a registry's credentials and return whether there were any."""
         auths = self._read()
         if auths.pop(registry, None) is None:
             return False
@@ -78,12 +79,12 @@ class CredentialsFile:
         with os.fdopen(fd, "rb") as file:
             found = os.fstat(fd)
             if found.st_uid not in (0, os.geteuid()) or stat.S_IMODE(found.st_mode) & 0o077:
-                raise AccessDenied(f"{self.path} can be read by others", hint=f"chmod 600 {self.path}")
+                raise AccessDenied(f"{self.path} can be read by other users", hint=f"run `chmod 600 {self.path}`")
             content = file.read(1 << 20)
         try:
             auths = msgspec.json.decode(content, type=dict[str, Any]).get("auths")
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            raise AccessDenied(f"{self.path} is broken", hint="remove it, then hostd image login") from None
+            raise AccessDenied(f"{self.path} is malformed", hint="remove it, then run `hostd image login`") from None
         return auths if isinstance(auths, dict) else {}
 
     def _write(self, auths: dict[str, Any]) -> None:
@@ -92,9 +93,9 @@ class CredentialsFile:
 
 
 def challenge_of(header: str) -> tuple[str, dict[str, str]]:
-    """Read a WWW-Authenticate header: the scheme in lower case, and its parameters.
+    """Parse a WWW-Authenticate header into its lowercase scheme and its parameters.
 
-    Only the first challenge counts; of one that cannot be read there are no parameters.
+    Only the first challenge is used. A malformed challenge does not raise an error.
     """
     scheme, _, rest = header[:_CHALLENGE_BYTES_MAX].strip().partition(" ")
     parts = (part.partition("=") for part in parse_http_list(rest))

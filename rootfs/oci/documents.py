@@ -1,8 +1,7 @@
-"""Reads the JSON that describes an image: OCI and Docker manifests, indexes, configs, and `docker save`'s list; pure.
+"""Parse and validate image metadata: OCI and Docker manifests, indexes, configs and `docker save`'s manifest list.
 
-Refuses documents that are too large or have too many parts, invalid digests, Docker's first manifest format, and images
-for another machine. The `urls` of a layer are ignored: it comes from where the image does, or not at all. Called by
-`rootfs.oci.store`, `rootfs.oci.importer` and `rootfs.oci.registry`.
+Oversized documents, invalid digests, Docker schema 1 manifests and images for other platforms are rejected. A layer's
+`urls` are ignored, so layers only ever come from the image's own source.
 
 Source: OCI image-spec `manifest.md`, `image-index.md`, `config.md`; distribution `manifest-v2-2.md`.
 """
@@ -32,13 +31,13 @@ _PARTS_MAX = 4096
 _TEXT_BYTES_MAX = 128 * 1024
 _LAYER_BYTES_MAX = 16 * 1024**3
 ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(os.uname().machine, os.uname().machine)
-"""This machine's, as images name it."""
+"""This machine's architecture, under its OCI name."""
 
 T = TypeVar("T")
 
 
 class _Loose(msgspec.Struct, frozen=True, kw_only=True):
-    """A part of a foreign document; unknown fields are ignored."""
+    """Base class for documents that other tools write. Unknown fields are ignored."""
 
 
 class Platform(_Loose, frozen=True, kw_only=True):
@@ -48,7 +47,7 @@ class Platform(_Loose, frozen=True, kw_only=True):
 
 
 class Descriptor(_Loose, frozen=True, kw_only=True):
-    """Names a blob: its digest, size in bytes and what it is."""
+    """A reference to a blob: its digest, size in bytes and media type."""
 
     digest: str
     size: int
@@ -86,7 +85,7 @@ class _Runtime(_Loose, frozen=True, kw_only=True, rename="pascal"):
 
 
 class Config(_Loose, frozen=True, kw_only=True):
-    """The config document: what runs, on which machine, and the digests of the tars inside the layers."""
+    """An image config: the platform, the process defaults and the digests of the uncompressed layers."""
 
     architecture: str = ""
     os: str = ""
@@ -103,39 +102,43 @@ class Saved(_Loose, frozen=True, kw_only=True, rename="pascal"):
 
 
 for _kind in (Index, Manifest, Config, Saved):
-    msgspec.json.Decoder(_kind)  # threads decode these: msgspec 0.22 crashes if several are the first with a type
+    # Build the decoders now: msgspec 0.22 crashes if several threads decode a type for the first time at once.
+    msgspec.json.Decoder(_kind)
 
 
 def decode(content: bytes, kind: type[T], what: str) -> T:
-    """Read one document. Raises `ImageInvalid`."""
+    """Decode a JSON document. `label` names it in error messages. Raises `ImageInvalid`."""
     if len(content) > DOCUMENT_BYTES_MAX:
         raise ImageInvalid(f"{what} has {len(content)} bytes, more than {DOCUMENT_BYTES_MAX}")
     try:
         return msgspec.json.decode(content, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise ImageInvalid(f"{what} does not parse: {error}") from error
+        raise ImageInvalid(f"cannot parse {what}: {error}") from error
 
 
 def media_type_of(content: bytes, said: str = "") -> str:
-    """Return what a document is: by its own word, by what was `said` of it, or by its shape. Raises `ImageInvalid`."""
+    """Return a document's media type from its `mediaType`, its fields or `declared_type`, in that order.
+
+    Raises `ImageInvalid` unless the document is unambiguously a supported manifest or index.
+    """
     found = decode(content, dict[str, msgspec.Raw], "the manifest")
     own = found.get("mediaType")
     kind = decode(bytes(own), str, "mediaType") if own is not None else ""
     if not kind:
         kind = MEDIA_INDEX if "manifests" in found else MEDIA_MANIFEST if "layers" in found else said
     if kind in _OLD_TYPES or "fsLayers" in found:
-        raise ImageInvalid("a manifest of Docker's first format", hint="push the image again with a current tool")
+        raise ImageInvalid("Docker schema 1 manifests are not supported", hint="push the image again with a current tool")
     if kind not in MANIFEST_TYPES + INDEX_TYPES:
         raise ImageInvalid(f"{kind[:100]!r} is neither a manifest nor an index")
     if "manifests" in found and "layers" in found:
-        raise ImageInvalid("the document is a manifest and an index at once")
+        raise ImageInvalid("the document is both a manifest and an index")
     if said in MANIFEST_TYPES + INDEX_TYPES and (said in INDEX_TYPES) != (kind in INDEX_TYPES):
-        raise ImageInvalid(f"the document is {kind}, but was announced as {said}")
+        raise ImageInvalid(f"the document is {kind}, but was declared as {said}")
     return kind
 
 
 def index_of(content: bytes) -> Index:
-    """Read an index. Raises `ImageInvalid`."""
+    """Parse and validate an index. Raises `ImageInvalid`."""
     index = decode(content, Index, "the index")
     if len(index.manifests) > _INDEX_ENTRIES_MAX:
         raise ImageInvalid(f"the index has {len(index.manifests)} entries, more than {_INDEX_ENTRIES_MAX}")
@@ -145,13 +148,13 @@ def index_of(content: bytes) -> Index:
 
 
 def check(part: Descriptor, bytes_max: int, what: str) -> None:
-    """Raise `ImageInvalid` for a descriptor with an impossible digest or size."""
+    """Raise `ImageInvalid` if a descriptor has an invalid digest or size."""
     try:
         hex_of(part.digest)
     except NameInvalid as error:
-        raise ImageInvalid(f"{what}: {error}", hint="only sha256 digests are understood") from error
+        raise ImageInvalid(f"{what}: {error}", hint="only sha256 digests are supported") from error
     if not 0 <= part.size <= bytes_max:
-        raise ImageInvalid(f"{what} {part.digest} of {part.size} bytes, not 0 to {bytes_max}")
+        raise ImageInvalid(f"{what} {part.digest} has size {part.size}, expected 0 to {bytes_max}")
 
 
 def choose(index: Index) -> Descriptor:
@@ -164,29 +167,29 @@ def choose(index: Index) -> Descriptor:
         and (entry.media_type in MANIFEST_TYPES + INDEX_TYPES or not entry.media_type)
     ]
     if not fitting and index.manifests and all(entry.platform is None for entry in index.manifests):
-        return index.manifests[0]  # its config says for which machine it is
+        return index.manifests[0]  # Its config names the platform.
     if not fitting:
         found = sorted({f"{e.platform.os}/{e.platform.architecture}" for e in index.manifests if e.platform})
-        raise ImageInvalid(f"no image for linux/{ARCHITECTURE}, only {', '.join(found)[:200] or 'nameless ones'}")
-    # The plainest variant: one for newer processors would not start on an older one.
+        raise ImageInvalid(f"no image for linux/{ARCHITECTURE}, only {', '.join(found)[:200] or 'entries without a platform'}")
+    # Prefer the baseline variant, because one for newer processors would not run on older ones.
     return min(fitting, key=lambda entry: entry.platform.variant if entry.platform else "")
 
 
 def manifest_of(content: bytes) -> Manifest:
-    """Read a manifest. Raises `ImageInvalid`."""
+    """Parse and validate a manifest. Raises `ImageInvalid`."""
     manifest = decode(content, Manifest, "the manifest")
     check(manifest.config, DOCUMENT_BYTES_MAX, "the config")
     if len(manifest.layers) > LAYERS_MAX:
-        raise ImageInvalid(f"{len(manifest.layers)} layers, more than {LAYERS_MAX}")
+        raise ImageInvalid(f"the image has {len(manifest.layers)} layers, more than {LAYERS_MAX}")
     for layer in manifest.layers:
         check(layer, _LAYER_BYTES_MAX, "layer")
         if "tar" not in layer.media_type or "encrypted" in layer.media_type:
-            raise ImageInvalid(f"layer {layer.digest} is {layer.media_type[:100]!r}, no tar")
+            raise ImageInvalid(f"layer {layer.digest} has unsupported media type {layer.media_type[:100]!r}")
     return manifest
 
 
 def new_manifest(config: bytes, layers: Iterable[Layer]) -> bytes:
-    """Write the manifest of a config and layers, bottom first; the same ones give the same bytes."""
+    """Encode a manifest for a config and its layers, bottom first. The output is deterministic."""
     document = {
         "schemaVersion": 2,
         "mediaType": MEDIA_MANIFEST,
@@ -201,16 +204,16 @@ def digest_of(content: bytes) -> str:
 
 
 def config_of(content: bytes, layers: int) -> Config:
-    """Read the config of a manifest with so many layers. Raises `ImageInvalid`, also if it is for another machine."""
+    """Parse and validate the config of a manifest with `layer_count` layers. Raises `ImageInvalid`."""
     config = decode(content, Config, "the config")
     if (config.os or "linux", config.architecture or ARCHITECTURE) != ("linux", ARCHITECTURE):
         raise ImageInvalid(
-            f"an image for {config.os[:40]}/{config.architecture[:40]}, this host is linux/{ARCHITECTURE}"
+            f"the image is for {config.os[:40]}/{config.architecture[:40]}, but this host is linux/{ARCHITECTURE}"
         )
     if config.rootfs.type != "layers":
-        raise ImageInvalid(f"a root file system of {config.rootfs.type[:40]!r}, not of layers")
+        raise ImageInvalid(f"the config has rootfs type {config.rootfs.type[:40]!r}, expected 'layers'")
     if len(config.rootfs.diff_ids) != layers:
-        raise ImageInvalid(f"the config lists {len(config.rootfs.diff_ids)} layers, the manifest {layers}")
+        raise ImageInvalid(f"the config lists {len(config.rootfs.diff_ids)} layers, but the manifest lists {layers}")
     for diff_id in config.rootfs.diff_ids:
         check(Descriptor(digest=diff_id, size=0), 0, "a diff_id")
     runtime_of(config)
@@ -227,7 +230,7 @@ def layers_of(manifest: Manifest, config: Config) -> tuple[Layer, ...]:
 
 
 def runtime_of(config: Config) -> ImageConfig:
-    """Return what the image asks of whoever runs it. Raises `ImageInvalid`."""
+    """Return the image's process defaults. Raises `ImageInvalid`."""
     found = config.config or _Runtime()
     env = {}
     for text in found.env or ():
@@ -248,14 +251,14 @@ def runtime_of(config: Config) -> ImageConfig:
     texts = [*made.entrypoint, *made.cmd, *made.volumes, *made.exposed_ports, made.working_dir, made.user]
     texts += [text for pair in (*made.env.items(), *made.labels.items()) for text in pair]
     if len(texts) > _PARTS_MAX or sum(map(len, texts)) > _TEXT_BYTES_MAX * 8 or max(map(len, texts)) > _TEXT_BYTES_MAX:
-        raise ImageInvalid("the config has more words than a program can be given")
+        raise ImageInvalid("the config has too many strings, or they are too long")
     if any("\0" in text for text in texts):
-        raise ImageInvalid("the config has a text with a zero byte")
+        raise ImageInvalid("the config contains a NUL byte")
     return made
 
 
 def _words(found: tuple[str, ...] | str | None) -> tuple[str, ...]:
-    """Docker's oldest images have one text where a list belongs; it is for the shell."""
+    """Return an argument list. Very old Docker images have a shell command string instead of a list."""
     if isinstance(found, str):
         return ("/bin/sh", "-c", found) if found else ()
     return found or ()

@@ -1,12 +1,11 @@
-"""Imports images into the store. Every byte is checked first, and the image gets its name last.
+"""Verify images and import them into the store.
 
-Reads OCI archives, OCI layout directories and what `docker save` writes; `rootfs.oci.registry` uses `take` as well.
-Size
-and digest of every part are compared, every layer is unpacked without writing (`rootfs.layers.unpack.look_through`) and
-compared with its diff_id, and the whole image has limits. Whole layers of a refused image stay until `Store.collect`.
-Blocking.
+The supported formats are OCI archives, OCI layout directories and `docker save` archives. Every blob's size and digest
+are verified. Every layer is validated by a dry-run unpack and compared with its diff_id. The image is named last, so
+a partial image is never visible. Complete layers of a rejected image remain until `ImageStore.collect`. All functions
+block.
 
-Source: OCI image-spec `image-layout.md`; docker's `image/tarexport`.
+Source: OCI image-spec `image-layout.md`; Docker's `image/tarexport`.
 """
 
 from __future__ import annotations
@@ -42,13 +41,13 @@ _INDEX_DEPTH_MAX = 4
 _HEX = re.compile("[0-9a-f]{64}")
 Progress = Callable[[str], None]
 FetchBlob = Callable[[Descriptor, Callable[[Path], None]], None]
-"""Puts a blob into the store, unless the given function refuses the file."""
+"""Stores a blob, unless the callback raises when it is given the blob's file."""
 ForEach = Callable[[Callable[[Descriptor], None], list[Descriptor]], None]
 
 
 @dataclass(frozen=True, kw_only=True)
 class ImageLimits:
-    """What one image may be, all layers together."""
+    """Size limits for one image. `bytes_max` and `entries_max` apply to all layers together."""
 
     layer: Limits = field(default_factory=Limits)
     bytes_max: int = 64 * 1024**3
@@ -64,10 +63,10 @@ def import_images(
     limits: ImageLimits | None = None,
     progress: Progress = lambda text: None,
 ) -> tuple[Image, ...]:
-    """Import every image of an archive or directory (of an index only the one for this machine).
+    """Import every image in an archive or directory. From an index, only this machine's platform is imported.
 
-    `name` is for an archive with one image; otherwise the archive names them. Raises `ImageExists`, `NameInvalid`, and
-    as `Intake.take`.
+    `name` overrides the name in the archive, which must then hold a single image. Raises `ImageExists`, `NameInvalid`
+    and the errors of `BlobImporter.import_blobs`.
     """
     if name:
         parse_image_name(name)
@@ -77,10 +76,11 @@ def import_images(
         if not found:
             raise ImageInvalid(f"{path} has no image")
         if name and len(found) != 1:
-            raise ImageInvalid(f"{path} has {len(found)} images, --name is for one")
+            raise ImageInvalid(f"{path} has {len(found)} images, but --name requires exactly one")
         names = [_name_for(name or local_name(each.said) or _stem(path)) for each in found]
         if len(set(names)) != len(names):
-            raise NameInvalid(f"{path} has several images that would be called the same", hint=", ".join(names)[:200])
+            duplicates = ", ".join(names)[:200]
+            raise NameInvalid(f"{path} has several images with the same name", hint=f"the names are: {duplicates}")
         intake = Intake(store, limits=limits, progress=progress)
         images = []
         for chosen, each in zip(names, found, strict=True):
@@ -93,17 +93,17 @@ def _name_for(text: str) -> str:
     try:
         return parse_image_name(text)
     except NameInvalid as error:
-        raise NameInvalid(str(error), hint="say with --name what it is to be called here") from error
+        raise NameInvalid(str(error), hint="choose a name with --name") from error
 
 
 def one_by_one(act: Callable[[Descriptor], None], parts: list[Descriptor]) -> None:
-    """Do it for each part."""
+    """Call `action` for each descriptor in turn."""
     for part in parts:
         act(part)
 
 
 class Intake:
-    """Checks the parts of images on their way into one store."""
+    """Verifies the blobs of images and adds them to a store."""
 
     def __init__(
         self, store: Store, *, limits: ImageLimits | None = None, progress: Progress = lambda text: None
@@ -114,21 +114,21 @@ class Intake:
         self._looked: dict[tuple[str, str], tuple[int, int]] = {}
 
     def take(self, content: bytes, fetch: FetchBlob, for_each: ForEach = one_by_one) -> Manifest:
-        """Bring all parts of a manifest into the store; `for_each` may do it for several layers at a time.
+        """Verify and store every blob of a manifest. `for_each` may process several layers concurrently.
 
-        Raises `ImageInvalid`, `LayerInvalid`, `BlobMismatch`, `DiskFull`, and whatever `fetch` raises.
+        Raises `ImageInvalid`, `LayerInvalid`, `BlobMismatch`, `DiskFull` and the errors of `fetch`.
         """
         manifest = documents.manifest_of(content)
         if documents.media_type_of(content) not in documents.MANIFEST_TYPES:
             raise ImageInvalid("this is an index, not a manifest")
         if not manifest.layers:
-            raise ImageInvalid("the image has no layers", hint="nothing in it could run")
+            raise ImageInvalid("the image has no layers", hint="an empty image cannot run anything")
         self._have(manifest.config, fetch, lambda path: None)
         config = documents.config_of(self._store.read_blob(manifest.config.digest), len(manifest.layers))
         diff_ids: dict[str, str] = {}
         for layer, diff_id in zip(manifest.layers, config.rootfs.diff_ids, strict=True):
             if diff_ids.setdefault(layer.digest, diff_id) != diff_id:
-                raise ImageInvalid(f"layer {layer.digest} with two diff_ids")
+                raise ImageInvalid(f"layer {layer.digest} has two different diff_ids")
         unique = {layer.digest: layer for layer in manifest.layers}
 
         def bring(layer: Descriptor) -> None:
@@ -138,7 +138,7 @@ class Intake:
         looked = [self._looked[layer.digest, diff_ids[layer.digest]] for layer in manifest.layers]
         bytes_all, entries_all = (sum(column) for column in zip(*looked, strict=True))
         if bytes_all > self._limits.bytes_max or entries_all > self._limits.entries_max:
-            raise ImageInvalid(f"{bytes_all} bytes in {entries_all} files are more than one image may have")
+            raise ImageInvalid(f"the image is too large: {bytes_all} bytes in {entries_all} files")
         return manifest
 
     def _layer(self, layer: Descriptor, diff_id: str, fetch: FetchBlob) -> None:
@@ -158,32 +158,32 @@ class Intake:
             fetch(part, inspect)
             return
         if path.stat().st_size != part.size:
-            raise BlobMismatch(f"blob {part.digest} has {path.stat().st_size} bytes, not {part.size}")
+            raise BlobMismatch(f"blob {part.digest} has {path.stat().st_size} bytes, expected {part.size}")
         inspect(path)
 
 
 def resolve(content: bytes, read: Callable[[Descriptor], bytes], said: str = "") -> bytes:
-    """Return the manifest for this machine that a document is, or leads to. Raises `ImageInvalid`."""
+    """Follow indexes from `content` to the manifest for this machine. Raises `ImageInvalid`."""
     for _ in range(_INDEX_DEPTH_MAX):
         kind = documents.media_type_of(content, said)
         if kind in documents.MANIFEST_TYPES:
             return content
         entry = documents.choose(documents.index_of(content))
         content, said = read(entry), entry.media_type
-    raise ImageInvalid(f"indexes in indexes, more than {_INDEX_DEPTH_MAX} deep")
+    raise ImageInvalid(f"indexes are nested more than {_INDEX_DEPTH_MAX} deep")
 
 
 def checked(content: bytes, part: Descriptor) -> bytes:
-    """Return the bytes if they are what the descriptor says. Raises `BlobMismatch`."""
+    """Return `content` if it matches the descriptor. Raises `BlobMismatch`."""
     digest = documents.digest_of(content)
     if digest != part.digest or len(content) != part.size:
-        raise BlobMismatch(f"{part.digest} of {part.size} bytes is {digest} of {len(content)} bytes")
+        raise BlobMismatch(f"expected {part.digest} ({part.size} bytes), got {digest} ({len(content)} bytes)")
     return content
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Found:
-    """One image of an archive: its name there, its manifest, and the places of blobs that are not named by digest."""
+    """An image in an archive. `blob_paths` locates the blobs that are not stored under their digest."""
 
     said: str
     manifest: bytes
@@ -206,7 +206,8 @@ def _find(source: Source) -> list[_Found]:
     if source.has("manifest.json"):
         saved = documents.decode(archive.read(source, "manifest.json"), tuple[Saved, ...], "manifest.json")
         return [_of_saved(source, each, said) for each in saved for said in each.repo_tags or ("",)]
-    raise ImageInvalid("no image", hint="an OCI archive, an OCI layout directory, or what `docker save` wrote")
+    hint = "expected an OCI archive, an OCI layout directory or the output of `docker save`"
+    raise ImageInvalid("no image found", hint=hint)
 
 
 def _of_layout(source: Source) -> list[_Found]:
@@ -219,12 +220,12 @@ def _of_layout(source: Source) -> list[_Found]:
     for entry in index.manifests:
         groups.setdefault(_said_of(entry.annotations or {}), []).append(entry)
     if len(groups) > 1:
-        groups.pop("", None)  # what an image that was written later has taken the name from
+        groups.pop("", None)  # Unnamed entries are older images whose name has moved to a newer one.
     found = []
     for said, entries in groups.items():
-        # the last one is the newest
+        # The last entry is the newest.
         one = entries[0] if len(entries) == 1 else documents.choose(documents.Index(manifests=tuple(entries[::-1])))
-        # The name of a single image's file says more than a tag alone.
+        # For a single image, the file name makes a better name than a bare tag.
         is_name = "/" in said or ":" in said or len(groups) > 1
         found.append(_Found(said=said if is_name else "", manifest=resolve(read(one), read, one.media_type)))
     return found
@@ -236,14 +237,14 @@ def _said_of(notes: dict[str, str]) -> str:
 
 
 def _of_saved(source: Source, saved: Saved, said: str) -> _Found:
-    """Make the manifest that `docker save` does not write; the config stays as it is."""
+    """Create the manifest that `docker save` omits. The config is left unchanged."""
     config = archive.read(source, saved.config)
     stem = posixpath.basename(saved.config).removesuffix(".json")
     digest = documents.digest_of(config)
     if _HEX.fullmatch(stem) and digest != f"sha256:{stem}":
         raise BlobMismatch(f"config {saved.config[:200]} has digest {digest}")
     if len(saved.layers or ()) > documents.LAYERS_MAX:
-        raise ImageInvalid(f"{len(saved.layers or ())} layers, more than {documents.LAYERS_MAX}")
+        raise ImageInvalid(f"the image has {len(saved.layers or ())} layers, more than {documents.LAYERS_MAX}")
     layers = [_measure(source, name) for name in saved.layers or ()]
     places = {layer.digest: name for layer, name in zip(layers, saved.layers or (), strict=True)}
     return _Found(said=said, manifest=documents.new_manifest(config, layers), places={digest: saved.config, **places})

@@ -1,8 +1,6 @@
-"""Reads references to images in registries: `[REGISTRY/]NAME[:TAG][@DIGEST]`; pure.
+"""Parse image references: `[REGISTRY/]NAME[:TAG][@DIGEST]`.
 
-There is no default registry but the one that the operator has set. Called by `rootfs.oci.registry`,
-`rootfs.oci.importer` and the
-command.
+There is no default registry unless the operator configures one.
 
 Source: distribution `reference` grammar; OCI distribution-spec, "Pulling manifests".
 """
@@ -24,7 +22,7 @@ _NAME_BYTES_MAX = 255
 
 @dataclass(frozen=True, kw_only=True)
 class Reference:
-    """An image elsewhere; `is_explicit`: the registry was named, not taken from the settings."""
+    """An image in a registry. `is_explicit` is false if the registry is the configured default."""
 
     registry: str
     name: str
@@ -34,7 +32,7 @@ class Reference:
 
     @property
     def wanted(self) -> str:
-        """Return what to ask the registry for: the digest, else the tag."""
+        """The digest if there is one, otherwise the tag."""
         return self.digest or self.tag
 
     def __str__(self) -> str:
@@ -44,9 +42,9 @@ class Reference:
 
 
 def parse(text: str, default_registry: str = "") -> Reference:
-    """Read a reference; without tag and digest the tag is `latest`. Raises `NameInvalid`."""
+    """Parse a reference. Without a tag or digest, the tag is `latest`. Raises `NameInvalid`."""
     if len(text) > 1024:
-        raise NameInvalid("a reference of more than 1024 characters")
+        raise NameInvalid("the image reference is longer than 1024 characters")
     rest, _, digest = text.partition("@")
     if "@" in text:
         hex_of(digest)
@@ -55,28 +53,29 @@ def parse(text: str, default_registry: str = "") -> Reference:
     registry, path = (first, others) if is_explicit else (default_registry, rest)
     if not registry:
         raise NameInvalid(
-            f"{text[:100]!r} names no registry", hint="REGISTRY/NAME:TAG, or set default_registry in hostd.toml"
+            f"{text[:100]!r} names no registry", hint="use REGISTRY/NAME:TAG, or set default_registry in hostd.toml"
         )
     name, colon, tag = path.partition(":")
     if not _HOST.fullmatch(registry):
-        raise NameInvalid(f"registry {registry[:100]!r}", hint="HOST or HOST:PORT")
+        raise NameInvalid(f"invalid registry {registry[:100]!r}", hint="use HOST or HOST:PORT")
     if not _NAME.fullmatch(name) or len(name) > _NAME_BYTES_MAX:
-        raise NameInvalid(f"image {name[:100]!r}", hint="lowercase letters and digits, parted by / . _ or -")
+        raise NameInvalid(f"invalid image name {name[:100]!r}", hint="use lowercase letters and digits, separated by / . _ or -")
     if colon and not _TAG.fullmatch(tag):
-        raise NameInvalid(f"tag {tag[:100]!r}", hint="letters, digits, dots, dashes and underscores")
+        raise NameInvalid(f"invalid tag {tag[:100]!r}", hint="use letters, digits, dots, dashes and underscores")
     return Reference(
         registry=registry, name=name, tag=tag or ("" if digest else "latest"), digest=digest, is_explicit=is_explicit
     )
 
 
 def local_name(text: str) -> str:
-    """Return what an image of this reference is called here: its last word, and the tag unless it is `latest`."""
+    """Return the default local name for a reference: its last path component, plus the tag unless it is `latest`."""
     path = text.partition("@")[0].rpartition("/")[2]
     name, _, tag = path.partition(":")
     return name + (f"-{tag.lower()}" if tag not in ("", "latest") else "")
 
 
 def is_loopback(registry: str) -> bool:
+    """Return whether `HOST[:PORT]` is `localhost` or a loopback address."""
     host = registry.rpartition(":")[0] if re.search(r":\d+$", registry) else registry
     try:
         return host == "localhost" or ipaddress.ip_address(host.strip("[]")).is_loopback

@@ -1,10 +1,11 @@
-"""Pulls images from a registry into the store.
+"""Pull images from an OCI or Docker registry into the store.
 
-Speaks the OCI distribution API and Docker's: manifests and indexes, a few blobs at a time, tokens and passwords. TLS
-with the authorities that this host trusts; plain http only if the caller asks for it. An interrupted download continues
-where it was, also in another process, from `partial/` in the store. Refuses answers longer than promised, servers that
-trickle, and redirects in circles or from https to http. Credentials go only to the host that they are for, never in
-clear text over a network. Blocking, with a few threads of its own; called by the command.
+Supports bearer tokens and Basic authentication. TLS uses the host's trusted CAs, and plain HTTP must be requested
+explicitly. An interrupted download resumes from the store's `partial/` directory, even in another process.
+
+Oversized responses, very slow servers, redirect loops and redirects from HTTPS to HTTP are rejected. Credentials are
+sent only to the registry and its token service, and never in clear text over a network. All functions block. Layers
+are downloaded in a small thread pool.
 
 Source: OCI distribution-spec, "Pull"; distribution `token.md`.
 """
@@ -41,22 +42,23 @@ T = TypeVar("T")
 _PARALLEL = 4
 _REDIRECTS_MAX = 5
 _CHUNK_BYTES = 256 * 1024
-_PROGRESS_BYTES = 1024 * 1024  # an attempt that brought so much was worth it
+_PROGRESS_BYTES = 1024 * 1024  # An attempt that downloads this much resets the retry count.
 _TOKEN_BYTES_MAX = 64 * 1024
 _RETRIED = (408, 425, 429, 500, 502, 503, 504)
 _WRONG_RANGE, _PARTIAL = 416, 206
+_LOGIN_HINT = "run `hostd image login REGISTRY`"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Patience:
-    """How long to wait for a registry, and how often to ask again."""
+    """Timeouts and retries for registry requests."""
 
     stall_timeout_s: float = 30.0
     attempts: int = 5
     pause_s: float = 1.0
     pause_max_s: float = 30.0
     trickle_bytes: int = 32 * 1024
-    """What has to come in `stall_timeout_s`, or the server is taken for dead."""
+    """A response is abandoned if it delivers fewer bytes than this within `stall_timeout_s`."""
 
 
 def pull(
@@ -70,14 +72,15 @@ def pull(
     patience: Patience | None = None,
     progress: Progress = lambda text: None,
 ) -> Image:
-    """Pull an image, and call it `name` (default: its own last word and tag).
+    """Pull an image and store it as `name`, by default the reference's `local_name`.
 
-    Raises `AccessDenied`, `ImageMissing`, `FetchFailed` (what arrived stays for the next try), and as `import_images`.
+    Raises `AccessDenied`, `ImageMissing`, `FetchFailed` and the errors of `import_images`. After `FetchFailed`, the
+    downloaded data is kept for the next attempt.
     """
     chosen = parse_image_name(name or local_name(str(reference)))
     registry = _Registry(store, reference, credentials, is_insecure, patience or Patience())
     with store.busy():
-        progress(f"{reference}: asking {registry.base}")
+        progress(f"{reference}: contacting {registry.base}")
         first = registry.manifest(reference.wanted)
 
         def read(entry: Descriptor) -> bytes:
@@ -89,7 +92,7 @@ def pull(
 
 
 def check_login(store: Store, registry: str, credentials: Credentials, *, is_insecure: bool) -> None:
-    """Ask a registry whether it knows us. Raises `AccessDenied` or `FetchFailed`."""
+    """Verify credentials with a registry. Raises `AccessDenied` or `FetchFailed`."""
     reference = Reference(registry=registry, name="")
     _Registry(store, reference, credentials, is_insecure, Patience(attempts=2)).ping()
 
@@ -100,7 +103,7 @@ class _NoRedirects(HTTPRedirectHandler):
 
 
 class _Broken(Exception):
-    """An attempt failed; another may succeed, if the registry says so after `pause_s`."""
+    """An attempt failed and may be retried. `delay_s` is the registry's Retry-After value."""
 
     def __init__(self, what: str, pause_s: float = 0.0) -> None:
         super().__init__(what)
@@ -108,7 +111,7 @@ class _Broken(Exception):
 
 
 class _Registry:
-    """One registry and one repository there."""
+    """A client for one repository in one registry."""
 
     def __init__(
         self, store: Store, reference: Reference, credentials: Credentials | None, is_insecure: bool, patience: Patience
@@ -122,7 +125,7 @@ class _Registry:
         self._stop = threading.Event()
         self._is_loopback = is_loopback(reference.registry)
         self.base = f"{'http' if is_insecure else 'https'}://{reference.registry}"
-        # No proxy between this machine and itself.
+        # Never use a proxy for loopback addresses.
         proxies = [ProxyHandler({})] if self._is_loopback else []
         self._open = build_opener(*proxies, _NoRedirects(), HTTPSHandler(context=ssl.create_default_context())).open
 
@@ -130,18 +133,18 @@ class _Registry:
         def act() -> None:
             with self._answer(f"{self.base}/v2/", {}) as response:
                 if response.status != 200:
-                    raise FetchFailed(f"{self.base} answers {response.status}, is it a registry?")
+                    raise FetchFailed(f"{self.base} returned HTTP {response.status}", hint="check the registry's address")
 
         self._patiently(act)
 
     def manifest(self, wanted: str) -> tuple[bytes, str]:
-        """Return a manifest's or index's bytes, and what the registry says it is."""
+        """Return a manifest or index, and its Content-Type."""
         url = f"{self.base}/v2/{self._reference.name}/manifests/{wanted}"
 
         def act() -> tuple[bytes, str]:
             with self._answer(url, {"Accept": ", ".join((*MANIFEST_TYPES, *INDEX_TYPES))}) as response:
                 if response.status != 200:
-                    raise ImageMissing(f"{self._reference.registry} has no {self._reference.name} {wanted}")
+                    raise ImageMissing(f"{self._reference.registry} has no image {self._reference.name} with tag or digest {wanted}")
                 content = self._read_all(response, DOCUMENT_BYTES_MAX)
                 said = response.headers.get("Docker-Content-Digest", "")
             expected = wanted if wanted.startswith("sha256:") else said if said.startswith("sha256:") else ""
@@ -152,7 +155,7 @@ class _Registry:
         return self._patiently(act)
 
     def for_each(self, act: Callable[[Descriptor], None], parts: list[Descriptor]) -> None:
-        """Run `act` for a few parts at a time; the first failure ends all."""
+        """Run `action` for several descriptors concurrently. The first failure cancels the rest."""
         pool = ThreadPoolExecutor(_PARALLEL, thread_name_prefix="pull")
         futures = [pool.submit(act, part) for part in parts]
         try:
@@ -161,12 +164,12 @@ class _Registry:
             if failed:
                 raise failed[0]
         finally:
-            self._stop.set()  # nobody needs what is still under way
+            self._stop.set()  # Abort the remaining downloads.
             pool.shutdown(cancel_futures=True)
             self._stop.clear()
 
     def fetch(self, part: Descriptor, inspect: Callable[[Path], None]) -> None:
-        """Bring a blob into the store, and continue what was begun before."""
+        """Download a blob into the store, resuming a partial download."""
         with _partial(self._store, part) as (file, path):
             while True:
                 begun = os.fstat(file.fileno()).st_size
@@ -174,7 +177,7 @@ class _Registry:
                     self._complete(file, part)
                     return self._store.keep_file(path, part.digest, part.size, inspect=inspect)
                 except BlobMismatch:
-                    file.truncate(0)  # what lay here may have been the wrong part
+                    file.truncate(0)  # The partial download may have been corrupt.
                     if not begun:
                         path.unlink(missing_ok=True)
                         raise
@@ -195,7 +198,7 @@ class _Registry:
                 self._continue(url, file, part, before)
             except OSError as error:
                 if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                    raise DiskFull(f"no room in {self._store.path}", hint="free some disk space") from error
+                    raise DiskFull(f"not enough disk space in {self._store.path}", hint="free some disk space") from error
                 raise
             finally:
                 file.flush()
@@ -207,43 +210,41 @@ class _Registry:
         with self._answer(url, {"Range": f"bytes={begun}-"} if begun else {}) as response:
             if response.status == _WRONG_RANGE:
                 file.truncate(0)
-                raise _Broken("it does not have the rest")
+                raise _Broken("the server rejected the range request")
             if response.status not in (200, _PARTIAL):
-                raise BlobMissing(f"{self._reference.registry} has no blob {part.digest}: {response.status}")
+                raise BlobMissing(f"{self._reference.registry} has no blob {part.digest} (HTTP {response.status})")
             if response.status == 200:
                 file.truncate(0)
                 begun = 0
             elif not response.headers.get("Content-Range", "").startswith(f"bytes {begun}-"):
                 file.truncate(0)
-                raise _Broken("it sends another part than the one asked for")
+                raise _Broken("the server sent the wrong range")
             file.seek(begun)
             for chunk in self._chunks(response):
                 begun += len(chunk)
                 if begun > part.size:
-                    raise BlobMismatch(f"blob {part.digest} is longer than the {part.size} bytes promised")
+                    raise BlobMismatch(f"blob {part.digest} is longer than the expected {part.size} bytes")
                 file.write(chunk)
             if begun < part.size:
-                raise _Broken(f"it broke off after {begun} of {part.size} bytes")
-
-    # one request
+                raise _Broken(f"download interrupted after {begun} of {part.size} bytes")
 
     @contextmanager
     def _answer(self, url: str, headers: dict[str, str]) -> Iterator[Any]:
-        """Send a request, log in if asked to, follow redirects, and yield the last answer."""
+        """Send a request, authenticate if challenged, follow redirects and yield the final response."""
         proofs = 0
         for _ in range(_REDIRECTS_MAX + 3):
             response = self._ask(url, headers, self._authorization if self._is_ours(url) else "")
             try:
                 if response.status in _RETRIED:
                     wanted = response.headers.get("Retry-After", "")
-                    raise _Broken(f"it answers {response.status}", float(wanted) if wanted.isdecimal() else 0.0)
+                    raise _Broken(f"the server returned HTTP {response.status}", float(wanted) if wanted.isdecimal() else 0.0)
                 if response.status == 401 and self._is_ours(url) and proofs < 2:
                     proofs += 1
                     self._prove(response.headers.get("WWW-Authenticate", ""))
                     continue
                 if response.status in (401, 403):
                     raise AccessDenied(
-                        f"{urlsplit(url).netloc} refuses: {response.status}", hint="hostd image login REGISTRY"
+                        f"{urlsplit(url).netloc} denied access (HTTP {response.status})", hint=_LOGIN_HINT
                     )
                 if response.status in (301, 302, 303, 307, 308):
                     url = self._next(url, response.headers.get("Location", ""))
@@ -252,10 +253,10 @@ class _Registry:
                 return
             finally:
                 response.close()
-        raise FetchFailed(f"{self.base} redirects without an end")
+        raise FetchFailed(f"{self.base} redirected too many times")
 
     def _ask(self, url: str, headers: dict[str, str], authorization: str) -> Any:
-        request = Request(url, headers={"User-Agent": "hostd", **headers})  # noqa: S310 — its callers check the scheme
+        request = Request(url, headers={"User-Agent": "hostd", **headers})  # noqa: S310 — callers check the scheme
         if authorization:
             request.add_unredirected_header("Authorization", authorization)
         try:
@@ -272,21 +273,21 @@ class _Registry:
         found = urljoin(url, location)
         scheme = urlsplit(found).scheme
         if not location or scheme not in ("https", "http") or (scheme == "http" and not url.startswith("http:")):
-            raise FetchFailed(f"{urlsplit(url).netloc} redirects to {found[:200]!r}, which is not followed")
+            raise FetchFailed(f"refusing to follow the redirect from {urlsplit(url).netloc} to {found[:200]!r}")
         return found
 
     def _prove(self, header: str) -> None:
         scheme, challenge = challenge_of(header)
         if self._credentials is not None and self._is_insecure and not self._is_loopback:
-            raise AccessDenied("credentials are not sent in clear text over a network", hint="without --insecure")
+            raise AccessDenied("refusing to send credentials in clear text over a network", hint="omit --insecure")
         if scheme == "basic":
             if self._credentials is None:
-                raise AccessDenied(f"{self._reference.registry} wants credentials", hint="hostd image login REGISTRY")
+                raise AccessDenied(f"{self._reference.registry} requires credentials", hint=_LOGIN_HINT)
             self._authorization = self._credentials.basic()
         elif scheme == "bearer":
             self._authorization = "Bearer " + self._token(challenge)
         else:
-            raise AccessDenied(f"{self._reference.registry} wants an unknown kind of login: {scheme[:40]!r}")
+            raise AccessDenied(f"{self._reference.registry} requires the unsupported authentication scheme {scheme[:40]!r}")
 
     def _token(self, challenge: dict[str, str]) -> str:
         realm = challenge.get("realm", "")
@@ -295,53 +296,53 @@ class _Registry:
         if parts.scheme not in ("http", "https") or (
             is_clear and not (self._is_insecure and is_loopback(parts.netloc))
         ):
-            raise AccessDenied(f"{self._reference.registry} sends us to {realm[:200]!r} for a token")
+            raise AccessDenied(f"{self._reference.registry} names an insecure token service: {realm[:200]!r}")
         scope = f"repository:{self._reference.name}:pull" if self._reference.name else ""
         query = {key: value for key, value in (("service", challenge.get("service")), ("scope", scope)) if value}
         url = realm + ("&" if parts.query else "?") + urlencode(query)
         with closing(self._ask(url, {}, self._credentials.basic() if self._credentials else "")) as response:
             if response.status in _RETRIED:
-                raise _Broken(f"{parts.netloc} answers {response.status}")
+                raise _Broken(f"{parts.netloc} returned HTTP {response.status}")
             if not 200 <= response.status < 300:
-                raise AccessDenied(f"{parts.netloc} gives no token: {response.status}", hint="hostd image login")
+                raise AccessDenied(f"{parts.netloc} refused to issue a token (HTTP {response.status})", hint=_LOGIN_HINT)
             content = self._read_all(response, _TOKEN_BYTES_MAX)
         found = documents.decode(content, dict[str, Any], "the token")
         token = found.get("token") or found.get("access_token")
         if not isinstance(token, str) or not token.isascii() or not token.isprintable() or " " in token:
-            raise AccessDenied(f"{parts.netloc} gives no token")
+            raise AccessDenied(f"{parts.netloc} returned no valid token")
         return token
 
     def _chunks(self, response: Any) -> Iterator[bytes]:
-        """Read a body; a server that trickles counts as broken."""
+        """Yield the response body in chunks. Raises `_RetryableError` if the server is too slow."""
         window_s, at, came = self._patience.stall_timeout_s, time.monotonic(), 0
         while not self._stop.is_set():
             try:
                 chunk = response.read1(_CHUNK_BYTES)
             except (OSError, http.client.HTTPException, ValueError) as error:
-                raise _Broken(f"it broke off: {error}") from error
+                raise _Broken(f"download interrupted: {error}") from error
             if not chunk:
                 return
             yield chunk
             came += len(chunk)
             if time.monotonic() - at > window_s:
                 if came < self._patience.trickle_bytes:
-                    raise _Broken(f"{came} bytes in {window_s:g} s")
+                    raise _Broken(f"download too slow: {came} bytes in {window_s:g} s")
                 at, came = time.monotonic(), 0
-        raise FetchFailed("given up, since another part failed")
+        raise FetchFailed("cancelled because another download failed")
 
     def _read_all(self, response: Any, bytes_max: int) -> bytes:
         content = b""
         for chunk in self._chunks(response):
             content += chunk
             if len(content) > bytes_max:
-                raise ImageInvalid(f"{self.base} answers with more than {bytes_max} bytes")
+                raise ImageInvalid(f"{self.base} sent a response larger than {bytes_max} bytes")
         promised = response.headers.get("Content-Length", "")
         if promised.isdigit() and int(promised) != len(content):
-            raise _Broken(f"it broke off after {len(content)} of {promised} bytes")
+            raise _Broken(f"download interrupted after {len(content)} of {promised} bytes")
         return content
 
     def _patiently(self, act: Callable[[], T], is_worth_it: Callable[[], bool] = lambda: False) -> T:
-        """Try again with growing pauses; an attempt that brought something does not count."""
+        """Retry `action` with exponential backoff. An attempt that made progress resets the retry count."""
         left, pause_s = self._patience.attempts, self._patience.pause_s
         while True:
             try:
@@ -349,14 +350,14 @@ class _Registry:
             except _Broken as error:
                 left = self._patience.attempts if is_worth_it() else left - 1
                 if left <= 0 or self._stop.is_set():
-                    raise FetchFailed(f"{self.base}: {error}", hint="try again: what came until now stays") from error
+                    raise FetchFailed(f"{self.base}: {error}", hint="try again to resume the download") from error
                 self._stop.wait(min(max(pause_s, error.pause_s), self._patience.pause_max_s))
                 pause_s *= 2
 
 
 @contextmanager
 def _partial(store: Store, part: Descriptor) -> Iterator[tuple[Any, Path]]:
-    """Open the begun download of a blob, and lock it."""
+    """Open and lock a blob's partial download."""
     path = store.partial(part.digest)
     path.parent.mkdir(parents=True, exist_ok=True)
     while True:
@@ -366,7 +367,7 @@ def _partial(store: Store, part: Descriptor) -> Iterator[tuple[Any, Path]]:
             try:
                 if os.fstat(fd).st_ino != path.stat().st_ino:
                     continue
-            except FileNotFoundError:  # another pull has just finished it
+            except FileNotFoundError:  # Another pull has just completed the blob.
                 continue
             yield file, path
             return

@@ -1,8 +1,7 @@
-"""Keeps images on disk as an OCI image layout: `oci-layout`, `index.json`, `blobs/sha256/<hex>`.
+"""Store images on disk as an OCI image layout: `oci-layout`, `index.json` and `blobs/sha256/<hex>`.
 
-A blob gets its name only after its size and digest were checked and its bytes are on the disk. `index.json` changes by
-rename, under a lock of the directory. Blocking; called by `rootfs.build.images`, `rootfs.artifacts` (in threads) and
-`hostd.runtime.storage.manager`.
+A blob gets its final name only after it has been verified and synced to disk. `index.json` is replaced atomically
+under a lock. All functions block.
 
 Source: OCI image-spec, `image-layout.md`, `manifest.md`, `annotations.md`.
 """
@@ -41,14 +40,14 @@ CHUNK_BYTES = 1024 * 1024
 
 
 class Store:
-    """One image layout. Any number of processes may use it at the same time."""
+    """An OCI image layout. Safe for concurrent use by several processes."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.blobs = path / "blobs" / "sha256"
 
     def create(self) -> None:
-        """Make the layout's directories and files where they are missing."""
+        """Create the layout if it does not exist."""
         self.blobs.mkdir(parents=True, exist_ok=True)
         if not (self.path / "oci-layout").exists():
             write_durably(self.path / "oci-layout", b'{"imageLayoutVersion":"1.0.0"}')
@@ -56,11 +55,11 @@ class Store:
     # --- blobs
 
     def blob(self, digest: str) -> Path:
-        """Return where the blob lies or would lie. Raises `NameInvalid`."""
+        """Return a blob's path, which may not exist. Raises `NameInvalid`."""
         return self.blobs / hex_of(digest)
 
     def has_blob(self, digest: str) -> bool:
-        """Say whether the blob is here. The caller is about to use it, so `collect` leaves it for a while."""
+        """Return whether the blob exists, and mark it as recently used so that `collect` keeps it."""
         try:
             os.utime(self.blob(digest))
         except FileNotFoundError:
@@ -71,10 +70,13 @@ class Store:
     def new_blob(
         self, digest: str = "", size_bytes: int | None = None, *, inspect: Callable[[Path], None] | None = None
     ) -> Iterator[BlobWriter]:
-        """Write a blob in pieces; it is kept at the end of the block, unless that or `inspect` of its file raises.
+        """Yield a writer for a new blob, and commit the blob when the block exits.
 
-        Raises `BlobMismatch` if it is not what `digest` and `size_bytes` say, or `DiskFull`. Then nothing is left
-        behind.
+        `inspect` is called with the complete file and may raise to reject it. Nothing is left behind after an error.
+
+        Raises:
+            BlobMismatch: The content does not match `digest` or `size_bytes`.
+            DiskFull: There is no space for the blob.
         """
         self.create()
         with self._temporary_file() as file:
@@ -85,7 +87,7 @@ class Store:
             self._keep(Path(file.name), writer.digest, inspect)
 
     def add_blob(self, source: Path | bytes, digest: str = "", size_bytes: int | None = None) -> str:
-        """Copy bytes or a file in, and return the digest; a file of the same disk is linked. Raises `BlobMismatch`."""
+        """Add bytes or a file as a blob and return its digest. Hard-links if possible. Raises `BlobMismatch`."""
         if isinstance(source, Path) and digest and self.has_blob(digest):
             return digest
         if isinstance(source, bytes):
@@ -95,7 +97,7 @@ class Store:
         found = digest_of(source)
         size = source.stat().st_size
         if (digest and found != digest) or (size_bytes is not None and size != size_bytes):
-            raise BlobMismatch(f"{source} is {found} of {size} bytes, not {digest} of {size_bytes}")
+            raise BlobMismatch(f"{source} is {found} ({size} bytes), expected {digest} ({size_bytes} bytes)")
         self.create()
         target = self.blob(found)
         if not target.exists():
@@ -115,22 +117,25 @@ class Store:
                 shutil.copyfileobj(file, writer, CHUNK_BYTES)
 
     def partial(self, digest: str) -> Path:
-        """Return where the first bytes of a blob wait for the others."""
+        """Return the path of a blob's partial download."""
         return self.path / "partial" / hex_of(digest)
 
     def keep_file(
         self, source: Path, digest: str, size_bytes: int, *, inspect: Callable[[Path], None] | None = None
     ) -> None:
-        """Make a file of this directory a blob, if `inspect` does not refuse it. Raises `BlobMismatch`."""
+        """Verify a file on the store's file system and move it into the store. Raises `BlobMismatch`.
+
+        `inspect` is called with the file and may raise to reject it.
+        """
         self.create()
         found, size = digest_of(source), source.stat().st_size
         if found != digest or size != size_bytes:
-            raise BlobMismatch(f"blob {digest} of {size_bytes} bytes came as {found} of {size} bytes")
+            raise BlobMismatch(f"expected blob {digest} ({size_bytes} bytes), got {found} ({size} bytes)")
         self._keep(source, digest, inspect)
 
     @contextmanager
     def busy(self) -> Iterator[None]:
-        """Keep `collect` away while the parts of an image arrive, which has no name yet."""
+        """Prevent `collect` from running while the blobs of a still unnamed image are being added."""
         self.create()
         with (self.path / ".busy").open("a") as file:
             fcntl.flock(file, fcntl.LOCK_SH)
@@ -144,7 +149,7 @@ class Store:
         try:
             return self.blob(digest).read_bytes()
         except FileNotFoundError as error:
-            raise BlobMissing(f"no blob {digest} in {self.path}") from error
+            raise BlobMissing(f"blob {digest} not found in {self.path}") from error
 
     # --- images
 
@@ -156,15 +161,15 @@ class Store:
         return tuple(sorted(found, key=lambda image: image.name))
 
     def image(self, name: str) -> Image:
-        """Return one image, by its name or by the reference that it was pulled by. Raises `ImageMissing`."""
+        """Return an image by its name or by the reference that it was pulled from. Raises `ImageMissing`."""
         for key in (_REF_NAME, _REFERENCE):
             for entry in self._index():
                 if name and entry.get("annotations", {}).get(key) == name:
                     return self._read_image(entry["annotations"][_REF_NAME], entry)
-        raise ImageMissing(f"no image {name!r} on this host", hint="`hostd image list` shows what there is")
+        raise ImageMissing(f"no image {name!r} on this host", hint="list the images with `hostd image list`")
 
     def set_image(self, name: str, layers: Iterable[Layer], config: ImageConfig) -> Image:
-        """Make `name` stand for these layers (bottom first). Same input, same digest. Raises `BlobMissing`."""
+        """Create or replace an image from layers, bottom first. The digest is deterministic. Raises `BlobMissing`."""
         parse_image_name(name)
         kept = tuple(layers)
         for layer in kept:
@@ -176,13 +181,15 @@ class Store:
         return Image(name=name, digest=digest, layers=kept, config=config)
 
     def add_image(self, name: str, manifest: bytes, *, reference: str = "", is_replacing: bool = False) -> Image:
-        """Make `name` stand for a manifest from elsewhere, byte for byte; all its blobs must be here and checked.
+        """Add an imported manifest, unchanged, as `name`. All its blobs must already be verified and stored.
 
-        Raises `ImageExists` unless the name stands for the same image or reference, `NameInvalid` also for the
-        platform's names.
+        Raises:
+            ImageExists: The name refers to a different image from another reference, and `is_replacing` is false.
+            NameInvalid: The name is malformed or reserved for a platform image.
+            BlobMissing: One of the blobs is not in the store.
         """
         if parse_image_name(name) in PLATFORM_IMAGES:
-            raise NameInvalid(f"{name!r} is one of the platform's own images", hint="say with --name what to call it")
+            raise NameInvalid(f"{name!r} is reserved for a platform image", hint="choose another name with --name")
         found = documents.manifest_of(manifest)
         for part in (found.config, *found.layers):
             if not self.has_blob(part.digest):
@@ -191,7 +198,7 @@ class Store:
         return self.image(name)
 
     def _enter(self, name: str, manifest: bytes, reference: str, is_replacing: bool) -> str:
-        """Keep a manifest under a name, and return its digest."""
+        """Store a manifest, add it to the index as `name` and return its digest."""
         digest, media_type = self.add_blob(manifest), documents.media_type_of(manifest)
         annotations = {_REF_NAME: name} | ({_REFERENCE: reference} if reference else {})
         entry = {"mediaType": media_type, "digest": digest, "size": len(manifest), "annotations": annotations}
@@ -205,27 +212,29 @@ class Store:
                     is_replacing or each["digest"] == digest or (reference and notes.get(_REFERENCE) == reference)
                 ):
                     raise ImageExists(
-                        f"the name {name!r} stands for another image", hint="--name another, or --replace this one"
+                        f"the name {name!r} already refers to another image", hint="choose another name with --name, or use --replace"
                     )
             self._write_index([*others, entry])
         return digest
 
     def remove_image(self, name: str) -> None:
-        """Forget a name; its blobs stay until `collect`. Raises `ImageMissing`."""
+        """Remove an image from the index. Its blobs remain until `collect`. Raises `ImageMissing`."""
         with self._locked():
             index = self._index()
             kept = [each for each in index if each.get("annotations", {}).get(_REF_NAME) != name]
             if len(kept) == len(index):
-                raise ImageMissing(f"no image {name!r} on this host", hint="`hostd image list` shows what there is")
+                raise ImageMissing(f"no image {name!r} on this host", hint="list the images with `hostd image list`")
             self._write_index(kept)
 
     def collect(self, keep: Iterable[str] = (), *, unused_for_s: float = 0.0, is_dry_run: bool = False) -> int:
-        """Remove the blobs that no image and nobody in `keep` needs, and what pulls left; return the bytes freed.
+        """Remove unreferenced blobs and partial downloads, and return the number of bytes freed.
 
-        What was written or asked for in the last `unused_for_s` stays; `is_dry_run` only counts. Raises `StoreBusy`
-        while an image comes in or is built: its parts look unneeded until it has a name.
+        Blobs in `keep`, and files written or used within `unused_for_s`, are kept. `is_dry_run` only counts.
+
+        Raises:
+            StoreBusy: An image is being imported or built. Its blobs are unreferenced until it has a name.
         """
-        newest = time.time() - unused_for_s  # noqa: TID251 — compared with the file system's own times
+        newest = time.time() - unused_for_s  # noqa: TID251 — compared with file timestamps
         needed = {hex_of(digest) for digest in keep}
         freed = 0
         with self._locked(), self._idle():
@@ -248,10 +257,10 @@ class Store:
     def _idle(self) -> Iterator[None]:
         with (self.path / ".busy").open("a") as file:
             if not try_lock(file):
-                raise StoreBusy("an image is being stored", hint="try again when that is done")
+                raise StoreBusy("an image is being stored", hint="try again when that has finished")
             yield
 
-    # --- the files
+    # --- files
 
     def _index(self) -> list[dict[str, Any]]:
         try:
@@ -294,7 +303,7 @@ class Store:
                     Path(file.name).unlink(missing_ok=True)
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                raise DiskFull(f"no room in {self.path}", hint="free some disk space, then try again") from error
+                raise DiskFull(f"not enough disk space in {self.path}", hint="free some disk space, then try again") from error
             raise
 
     def _keep(self, source: Path, digest: str, inspect: Callable[[Path], None] | None) -> None:
@@ -308,7 +317,7 @@ class Store:
 
 
 class BlobWriter:
-    """Writes a blob's bytes and counts and hashes them on the way."""
+    """Writes a blob while counting and hashing its bytes."""
 
     def __init__(self, file: IO[bytes], digest: str = "", size_bytes: int | None = None) -> None:
         if digest:
@@ -321,36 +330,27 @@ class BlobWriter:
 
     @property
     def digest(self) -> str:
-        """Return the digest of what was written until now."""
+        """The digest of the bytes written so far."""
         return "sha256:" + self._hash.hexdigest()
 
     def write(self, chunk: bytes | memoryview) -> None:
-        """Write the next piece. Raises `BlobMismatch` if it is longer than promised."""
+        """Write a chunk. Raises `BlobMismatch` if the blob exceeds its expected size."""
         self.size_bytes += len(chunk)
         if self._size_wanted is not None and self.size_bytes > self._size_wanted:
-            raise BlobMismatch(f"blob {self._wanted} is longer than the {self._size_wanted} bytes promised")
+            raise BlobMismatch(f"blob {self._wanted} is longer than the expected {self._size_wanted} bytes")
         self._hash.update(chunk)
         self._file.write(chunk)
 
     def tell(self) -> int:
-        """Return how many bytes were written, as a file does."""
+        """Return the number of bytes written, as a file object does."""
         return self.size_bytes
 
     def check(self) -> None:
-        """Raise `BlobMismatch` if size or digest are not as promised."""
+        """Raise `BlobMismatch` unless the size and digest are the expected ones."""
         if self._size_wanted is not None and self.size_bytes != self._size_wanted:
-            raise BlobMismatch(f"blob {self._wanted} has {self.size_bytes} bytes, not {self._size_wanted}")
+            raise BlobMismatch(f"blob {self._wanted} has {self.size_bytes} bytes, expected {self._size_wanted}")
         if self._wanted and self.digest != self._wanted:
-            raise BlobMismatch(f"blob has digest {self.digest}, not {self._wanted}")
-
-
-def try_lock(file: IO[Any]) -> bool:
-    """Lock a file until it is closed, and say whether that worked: somebody else may have it."""
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
+            raise BlobMismatch(f"blob has digest {self.digest}, expected {self._wanted}")
 
 
 def digest_of(path: Path) -> str:
@@ -359,32 +359,8 @@ def digest_of(path: Path) -> str:
         return "sha256:" + hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def write_durably(path: Path, content: bytes, *, mode: int = 0o644) -> None:
-    """Replace a small file: after a power cut it is the old or the new one, never a part."""
-    with tempfile.NamedTemporaryFile(dir=path.parent, prefix=".", delete=False) as file:
-        try:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-            os.fchmod(file.fileno(), mode)
-            Path(file.name).replace(path)
-        except BaseException:
-            Path(file.name).unlink(missing_ok=True)
-            raise
-    sync_dir(path.parent)
-
-
-def sync_dir(path: Path) -> None:
-    """Make the names of a directory durable."""
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
-
-
 def _is_being_written(path: Path) -> bool:
-    """Tell a temporary file in use, which its writer has locked, from one that a crash left."""
+    """Return whether `path` is a temporary file that its writer still has locked, rather than one left by a crash."""
     if not path.name.startswith("."):
         return False
     with path.open("rb") as file:
