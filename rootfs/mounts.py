@@ -141,6 +141,11 @@ def plan(
 
     Args:
         lower: The layers, bottom first. The last one is the host layer.
+        upper: The overlay's upper directory.
+        work: The overlay's work directory.
+        kernel: The result of `probe`.
+        binds: Bind mounts, in any order.
+        shm_bytes: The size of /dev/shm.
         cgroups: The job's cgroup directories on the host, by controller ("" for cgroup v2). They are mounted
             read-only under /sys/fs/cgroup.
         uid_base: The host uid of the job's root user, or 0 without a user namespace.
@@ -185,7 +190,9 @@ def check_target(path: str) -> str:
         hint = "use an absolute path without `..`, such as /data"
         raise NameInvalid(f"invalid mount path {path[:100]!r}", hint=hint)
     if any(path == ours or path.startswith(ours + "/") for ours in _OURS):
-        raise NameInvalid(f"mount path {path!r} is inside a system directory", hint="use a path outside /proc, /sys and /dev")
+        raise NameInvalid(
+            f"mount path {path!r} is inside a system directory", hint="use a path outside /proc, /sys and /dev"
+        )
     return path
 
 
@@ -199,7 +206,9 @@ def _overlay(lower: Sequence[Path], upper: Path, work: Path) -> list[Step]:
         steps = [("open", str(path), fd) for fd, path in numbered]
         options = "lowerdir=" + ":".join(f"/proc/self/fd/{fd}" for fd, _ in numbered) + rest
     if len(options.encode()) > _OPTIONS_BYTES_MAX:
-        raise NameInvalid(f"{len(lower)} layers do not fit into one mount", hint="use fewer layers or a shorter state_dir")
+        raise NameInvalid(
+            f"{len(lower)} layers do not fit into one mount", hint="use fewer layers or a shorter state_dir"
+        )
     # nosuid: no_new_privs already disables setuid bits and file capabilities. But without nosuid, a program with a file
     # capability that the job may not have would fail to start.
     return [*steps, ("mount", "overlay", "/", "overlay", MS_NODEV | MS_NOSUID, options)]

@@ -1,24 +1,23 @@
-"""Puts certificates where HAProxy reads them: one PEM file a certificate in a 0700 directory, and the crt-list.
+"""Write certificates for HAProxy: one PEM file each in a 0700 directory, and a crt-list that names them.
 
-The first line of the list is what a client without (or with an unknown) SNI gets: a self-signed
-certificate of our own, made once a start. `client.check` refuses what no TLS server could use, before it gets here.
-Private keys are written 0600 and never logged.
+The first entry is served to clients with a missing or unknown SNI. It is a self-signed certificate, created once per
+router start. Private keys are written with mode 0600 and are never logged.
 """
 
 from __future__ import annotations
 
 import hashlib
-import os
 import subprocess
 import sys
 from collections.abc import Iterable
 from pathlib import Path
 
+from discovery.wire.files import write_private
 from router.table import Certificate
 
 
 def write_all(directory: Path, crt_list: Path, certificates: Iterable[Certificate]) -> None:
-    """Write what is missing, remove what is no longer used, and write the crt-list."""
+    """Write missing certificate files and the crt-list, and remove files that are no longer used."""
     folder = directory / "certs"
     folder.mkdir(mode=0o700, exist_ok=True)
     default = folder / "default.pem"
@@ -42,11 +41,3 @@ def make_self_signed(path: Path) -> None:
     """Create the default certificate in a subprocess, which keeps `cryptography` out of the router's memory."""
     command = [sys.executable, "-P", "-m", "discovery.wire.tls.certificates", "no-such-app.invalid"]
     write_private(path, subprocess.run(command, check=True, capture_output=True, text=True, timeout=30).stdout)
-
-
-def write_private(path: Path, text: str) -> None:
-    """Replace a file that only its owner may read, whole or not at all."""
-    beside = path.with_name(path.name + ".new")
-    with os.fdopen(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
-        file.write(text)
-    beside.replace(path)

@@ -1,7 +1,7 @@
-"""The front door of the router: routes as keys of discovery's store; the router follows them from there.
+"""The router's public API: validate routes and keep them in the discovery store.
 
-A route's key is made from its domain and path (or its port).
-Called by the controller; a change is live as soon as the routers have seen it, a few milliseconds later.
+A route's key is derived from its domain and path, or from its TCP port. The routers watch these keys, so a change
+takes effect within milliseconds.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ log = logging.getLogger(__name__)
 
 PREFIX = "/router/routes/"
 LAST_ADDED = "/router/last_added"
-"""Changes with every new route, so that two that clash cannot be added at the same time."""
+"""Updated with every new route, so that two conflicting routes cannot be added concurrently."""
 PROBLEMS = "/router/problems/"
-"""Under it each router that cannot serve all routes has one key, bound to a lease: problems by the id of the route."""
+"""Each router that cannot serve all routes has one leased key under this prefix. It maps route IDs to problems."""
 PORTS_REQUEST = "/router/ports_request"
 """A random ID. When it changes, every router reports the ports of its backends."""
 PORTS_REPLIES = "/router/ports_replies/"
@@ -41,46 +41,51 @@ _PATH = re.compile(r"/([A-Za-z0-9._~!$&'()*+,;=:@%-]+/)*")
 
 
 def check(route: Route) -> Route:
-    """Return the route in its one spelling: domain in lower case, path between slashes.
+    """Validate a route and return it normalized: the domain in lowercase, the path enclosed in slashes.
 
     Raises:
-        InvalidCertificate: the certificate and key cannot be served.
-        InvalidRoute: no such domain, path or port can be routed; says which and why.
+        InvalidCertificate: The certificate and key cannot be served.
+        InvalidRoute: The domain, path or port cannot be routed.
     """
     if not route.service:
         raise InvalidRoute("the route names no service")
     if route.kind == "tcp":
         if route.domain or not 1 <= route.port <= 65535 or route.port in RESERVED_TCP_PORTS:
-            raise InvalidRoute(f"TCP route on port {route.port}", hint="1 to 65535 but 80 and 443, and no domain")
+            hint = "use a port from 1 to 65535 other than 80 and 443, and no domain"
+            raise InvalidRoute(f"invalid TCP route on port {route.port}", hint=hint)
         if not _TOKEN.fullmatch(route.proxy_token):
             raise InvalidRoute("the route's PROXY token is not hexadecimal")
         return route
     domain = route.domain.lower().rstrip(".")
     if len(domain) > 253 or not _DOMAIN.fullmatch(domain):
-        raise InvalidRoute(f"domain {route.domain[:80]!r} is not one", hint="such as www.example.com or *.example.com")
+        raise InvalidRoute(
+            f"invalid domain {route.domain[:80]!r}", hint="use a name such as www.example.com or *.example.com"
+        )
     path = "/" + route.path.strip("/") + "/" if route.path.strip("/") else "/"
     if len(path) > 500 or not _PATH.fullmatch(path):
         raise InvalidRoute(
-            f"path {route.path[:80]!r} cannot be routed", hint="such as /api/, without spaces or queries"
+            f"path {route.path[:80]!r} cannot be routed", hint="use a path such as /api/, without spaces or a query"
         )
     if bool(route.certificate) != bool(route.private_key):
-        raise InvalidRoute("a certificate needs its private key, and a key its certificate")
+        raise InvalidRoute("a certificate and its private key must be given together")
     if route.certificate:
         check_pair(route.pem)
     return msgspec.structs.replace(route, domain=domain, path=path, port=0)
 
 
 def check_pair(pem: str) -> None:
-    """Load a certificate and its key as a TLS server does; HAProxy would take no change at all with one that it cannot.
+    """Load a certificate and its key as a TLS server would. One bad pair would make HAProxy reject every reload.
 
     Raises:
-        InvalidCertificate: says why it cannot be served.
+        InvalidCertificate: The pair cannot be served.
     """
 
     def refuse() -> NoReturn:
-        raise InvalidCertificate("the private key has a passphrase", hint="openssl pkey -in KEY -out PLAIN removes it")
+        raise InvalidCertificate(
+            "the private key has a passphrase", hint="remove it with `openssl pkey -in KEY -out PLAIN`"
+        )
 
-    with os.fdopen(os.memfd_create("pair"), "w") as file:  # the key is not to be on a disk
+    with os.fdopen(os.memfd_create("pair"), "w") as file:  # Keep the key off the disk.
         file.write(pem)
         file.flush()
         try:
@@ -90,22 +95,22 @@ def check_pair(pem: str) -> None:
             reason = (getattr(error, "reason", "") or "no PEM").replace("_", " ")
             raise InvalidCertificate(
                 f"the certificate and its key cannot be served: {reason}",
-                hint="PEM: the site's certificate first, then its chain, and the key that it was made for",
+                hint="use PEM files: the site's certificate followed by its chain, and the matching private key",
             ) from error
 
 
 def key_of(route: Route) -> str:
-    """Return the store's key for a route that `check` has passed."""
+    """Return the store key of a validated route."""
     return f"{PREFIX}tcp/{route.port}" if route.kind == "tcp" else f"{PREFIX}http/{route.domain}{route.path}"
 
 
 def name_of(route: Route) -> str:
-    """Say a route as a person would."""
+    """Return a route's name for messages: its port, or its domain and path."""
     return f"port {route.port}" if route.kind == "tcp" else route.domain + route.path.rstrip("/")
 
 
 def clash(new: Route, routes: Sequence[Route], *, is_default: bool) -> Route | None:
-    """Return a route that a new one cannot stand beside."""
+    """Return an existing route that conflicts with `new`, if there is one."""
     for other in routes:
         if key_of(other) == key_of(new):
             return other
@@ -116,28 +121,28 @@ def clash(new: Route, routes: Sequence[Route], *, is_default: bool) -> Route | N
 
 
 def _covers(domain: str, name: str) -> bool:
-    """Tell whether a domain, perhaps a wildcard, serves a name, perhaps a narrower wildcard."""
+    """Return whether `domain` matches `name`. Either may be a wildcard."""
     return name == domain or (domain.startswith("*.") and name.endswith(domain[1:]))
 
 
 class Routes:
-    """All routes of the cluster."""
+    """The cluster's routes."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
 
     async def list(self, owner: str = "") -> list[Route]:
-        """Return the routes (of one owner), oldest first."""
+        """Return all routes, or those of `owner`, oldest first."""
         found = []
         for item in (await self._store.range(PREFIX)).items:
             try:
                 found.append(decode(item.value))
             except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-                log.warning("%s is no route: %s", item.key, error)
+                log.warning("ignoring malformed route %s: %s", item.key, error)
         return sorted((r for r in found if owner in ("", r.owner)), key=lambda r: (r.created_at, r.id))
 
     async def statuses(self, owner: str = "") -> builtins.list[RouteStatus]:
-        """Return the routes with the `problem` that any router has with them."""
+        """Return the routes, each with any problem that a router has reported for it."""
         problems: dict[str, str] = {}
         for item in (await self._store.range(PROBLEMS)).items:
             problems |= msgspec.json.decode(item.value, type=dict[str, str])
@@ -147,26 +152,26 @@ class Routes:
         ]
 
     async def get(self, id: str) -> Route:
-        """Return a route by its id.
+        """Return a route by its ID.
 
         Raises:
-            RouteNotFound: there is none.
+            RouteNotFound: No route has this ID.
         """
         for route in await self.list():
             if route.id == id:
                 return route
-        raise RouteNotFound(f"no route {id}", hint="flynn route lists them")
+        raise RouteNotFound(f"no route {id}", hint="run `flynn route` to list the routes")
 
     async def add(self, route: Route, *, is_default: bool = False) -> Route:
-        """Add a route; a TCP route with port 0 takes the lowest free port from 3000.
+        """Add a route. A TCP route with port 0 gets the lowest free port from 3000.
 
-        Whoever has a host name has all its paths, and a wildcard claims every name below it, but for the default domain
-        of an app (`is_default`).
+        The owner of a domain owns all its paths, and a wildcard claims every name that it matches. An app's default
+        domain (`is_default`) is exempt from other owners' wildcards.
 
         Raises:
-            InvalidRoute: see `check`.
-            RouteExists: the port, the domain and path, or the domain of another owner is taken; `detail["owner"]` says
-                by whom.
+            InvalidRoute: See `validate_route`.
+            RouteExists: The port, or the domain and path, is already routed, or the domain has another owner.
+                `detail["owner"]` is the owner of the existing route.
         """
         if route.kind == "tcp" and route.port == 0:
             return await self._add_free_port(route)
@@ -175,8 +180,8 @@ class Routes:
             last = await self._store.get(LAST_ADDED)
             if other := clash(checked, await self.list(), is_default=is_default):
                 raise RouteExists(
-                    f"{name_of(other)} is routed already",
-                    hint="flynn route lists an app's routes; remove that one first, or take another name",
+                    f"{name_of(other)} is already routed",
+                    hint="remove the existing route first (see `flynn route`), or choose another name",
                     owner=other.owner,
                 )
             done = await self._store.txn(
@@ -193,25 +198,25 @@ class Routes:
                 try:
                     return await self.add(msgspec.structs.replace(route, port=port))
                 except RouteExists:
-                    continue  # somebody was faster
+                    continue  # Another caller took the port first.
         raise RouteExists(f"all TCP ports from {TCP_PORT_LOW} to {TCP_PORT_HIGH} are routed", owner="")
 
     async def remove(self, id: str) -> Route:
-        """Remove a route by its id and return it.
+        """Remove a route by its ID and return it.
 
         Raises:
-            RouteNotFound: there is none.
+            RouteNotFound: No route has this ID.
         """
         route = await self.get(id)
         await self._store.delete(key_of(route))
         return route
 
     async def change(self, id: str, **fields: object) -> Route:
-        """Change a route in its place: these fields get new values.
+        """Update fields of a route in place and return the result.
 
         Raises:
-            InvalidRoute: see `check`.
-            RouteNotFound: there is none.
+            InvalidRoute: See `validate_route`.
+            RouteNotFound: No route has this ID.
         """
         key = key_of(await self.get(id))
         while (item := await self._store.get(key)) and (route := decode(item.value)).id == id:
@@ -224,19 +229,19 @@ class Routes:
         raise RouteNotFound(f"route {id} was just removed")
 
     async def remove_owned(self, owner: str) -> int:
-        """Remove all routes of an owner; return how many there were."""
+        """Remove all routes of an owner and return their number."""
         owned = await self.list(owner)
         for route in owned:
             await self._store.delete(key_of(route))
         return len(owned)
 
     def watch(self) -> AsyncIterator[WatchEvent]:
-        """Follow all routes: snapshot, `is_current`, changes; decode values with `decode`."""
+        """Watch all routes: a snapshot, an `is_current` event, then changes. Decode values with `decode_route`."""
         return self._store.watch(PREFIX)
 
 
 def decode(value: bytes) -> Route:
-    """Read a stored route."""
+    """Decode a stored route."""
     return msgspec.json.decode(value, type=Route)
 
 

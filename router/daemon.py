@@ -1,9 +1,14 @@
-"""The router's job: follows routes and instances in discovery and keeps HAProxy serving them.
+"""The router job: watch routes and service instances, and keep HAProxy serving them.
 
-Run as `python3 -m router.daemon` on the host's network; everything comes from the environment:
-`DISCOVERD` (the store's address), `ROUTER_USER`, `SOURCE_CONNECTIONS_MAX` (how many one client address may have open;
-without it a quarter of all), `TLS_DIR` (has the CA bundle that verifies the platform's services).
-When discovery is away the last table goes on; when HAProxy dies it is started again at once.
+Run as `python3 -m router.daemon` on the host's network. It is configured by environment variables:
+
+    DISCOVERD               The address of the discovery store.
+    HOST_IP                 This host's address, under which the router publishes its ports.
+    ROUTER_USER             The user that HAProxy runs as.
+    SOURCE_CONNECTIONS_MAX  The connection limit per client address. Defaults to a quarter of the total.
+    TLS_DIR                 The directory with the CA bundle that verifies the platform's services.
+
+While discovery is unavailable, the last routing table stays in effect. If HAProxy exits, it is restarted immediately.
 """
 
 from __future__ import annotations
@@ -43,18 +48,18 @@ SWEEP_S = 10.0
 PROBE_S = 1.0
 CA_POLL_S = 1.0
 ANSWER_S = 1.5
-"""How long a host may take to answer: TCP repeats a lost packet after a second."""
-LATE = "not served yet: it waits, 15 minutes at most, for connections from before earlier changes to end"
+"""Longer than TCP's initial retransmission timeout of one second, so that one lost packet is tolerated."""
+LATE = "not served yet: waiting up to 15 minutes for connections from before earlier reloads to close"
 OTHER_FILES = 1000
 CONNECTION_BYTES = 64 * 1024
-"""What HAProxy needs at most for a client with TLS that uploads (measured: 24 KiB while it waits for an answer)."""
+"""HAProxy's peak memory for an uploading TLS client. Measured: 24 KiB while the client waits for a response."""
 
 DRAIN_S = 25.0
-"""How long requests under way may take once the job is told to stop; its release allows a little more."""
+"""How long in-flight requests may take after the job is asked to stop. Its stop timeout is a little longer."""
 
 
 class Router:
-    """What is wanted (routes, instances) and the loop that makes HAProxy follow it."""
+    """Tracks the desired state (routes and instances) and reconciles HAProxy with it."""
 
     def __init__(
         self, settings: Settings, store: Store, services: Services, host_ip: str = "", ca_file: Path | None = None
@@ -78,7 +83,7 @@ class Router:
         self._changed = asyncio.Event()
 
     def wanted(self) -> Table:
-        """Return the table for what is known now."""
+        """Return the routing table for the current routes and instances."""
         by_service: dict[str, list[Instance]] = {}
         for instance in self._instances.values():
             by_service.setdefault(instance.service, []).append(instance)
@@ -89,7 +94,7 @@ class Router:
         return build(self._routes.values(), by_service, self._silent, ca_pem=self._ca_pem)
 
     async def run(self) -> None:
-        """Follow and serve until cancelled."""
+        """Serve until cancelled, then drain and stop HAProxy."""
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._follow_routes())
@@ -133,7 +138,7 @@ class Router:
             self._changed.set()
 
     def _admit(self, key: str, value: bytes | None) -> None:
-        """Take in what is stored under a route's key, as far as it can be served: no route harms another."""
+        """Apply a change to a stored route. An invalid route is degraded or skipped, so it cannot affect others."""
         old = self._routes.pop(key, None)
         if old is not None:
             self._spoilt.pop(old.id, None)
@@ -147,18 +152,18 @@ class Router:
                 self._spoilt[route.id] = f"served without its certificate: {error.message}"
                 route = msgspec.structs.replace(route, certificate="", private_key="")
             self._routes[key] = route
-        except Exception as error:  # noqa: BLE001 — one route, whatever is wrong with it
-            log.error("%s is left out: %s", key, error)
+        except Exception as error:  # noqa: BLE001 — a bad route must not stop the router
+            log.error("ignoring invalid route %s: %s", key, error)
 
     def problems(self) -> dict[str, str]:
-        """Say what keeps routes from being served as they are, by the route's id."""
+        """Return, by route ID, why routes cannot be served as configured."""
         taken = self._haproxy.taken
         ports = {r.id: f"not served: port {r.port}: {taken[r.port]}" for r in self._routes.values() if r.port in taken}
         late = {r.id: LATE for r in self._routes.values() if self._haproxy.is_late and not self._haproxy.serves(r)}
         return self._spoilt | late | ports
 
     async def _tell_problems(self) -> None:
-        """Keep `problems` in the store, where `flynn route` finds them, while there are any and this router lives."""
+        """Publish `problems` for `flynn route`, under a lease that expires when this router is gone."""
         key = PROBLEMS + uuid4().hex
         while True:
             problems = self.problems()
@@ -170,14 +175,14 @@ class Router:
                     await self._store.delete(key)
                 self._told = problems
             except ServiceError as error:
-                log.warning("problems with routes cannot be told: %s", error)
+                log.warning("failed to publish route status: %s", error)
             self._has_news.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(TELL_S):
                     await self._has_news.wait()
 
     async def _tell_ports(self) -> None:
-        """Have hostd open the ports of TCP routes to jobs: only those that are ours, never another program's."""
+        """Publish the bound TCP route ports, so that hostd opens them to jobs. Other programs' ports stay closed."""
         told = None
         while await self._has_ports.wait():
             self._has_ports.clear()
@@ -212,14 +217,14 @@ class Router:
             self._changed.set()
 
     async def _probe_hosts(self) -> None:
-        """Leave out the hosts that do not answer this one: their leases end later, and without a majority never."""
+        """Exclude hosts that this router cannot reach. Their leases expire later, and never without a quorum."""
         while True:
             hosts = {each.host: each.port for each in self._instances.values() if each.service == "hostd"}
             async with asyncio.TaskGroup() as group:
                 probes = {h: group.create_task(_answers(h, port)) for h, port in hosts.items() if len(hosts) > 1}
             silent = frozenset(host for host, probe in probes.items() if not probe.result())
             if silent != self._silent:
-                log.info("hosts that do not answer: %s", ", ".join(sorted(silent)) or "none")
+                log.info("unreachable hosts: %s", ", ".join(sorted(silent)) or "none")
                 self._silent = silent
                 self._changed.set()
             await asyncio.sleep(PROBE_S)
@@ -243,14 +248,14 @@ class Router:
                 if self.problems() != self._told:
                     self._has_news.set()
                 if not self._haproxy.taken and not self._haproxy.is_late:
-                    retry_s = None  # else a port may be free by then, or an old process may have ended
-            except Exception as error:  # one turn: the last table goes on, the next change or second tries again
-                log.error("%s", error, exc_info=not isinstance(error, ServiceError))
+                    retry_s = None  # Otherwise poll for a port to be freed or an old process to exit.
+            except Exception as error:  # The last table stays in effect until the retry.
+                log.error("failed to apply the routing table: %s", error, exc_info=not isinstance(error, ServiceError))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(retry_s):
                     await self._changed.wait()
             if ended is not None and ended.done():
-                log.warning("HAProxy ended with %s; starting it again", ended.result())
+                log.warning("HAProxy exited with status %s, restarting it", ended.result())
                 ended = None
 
     async def _sweep(self) -> None:
@@ -261,7 +266,7 @@ class Router:
 
 
 async def _answers(host: str, port: int) -> bool:
-    """Tell whether a host is there; its hostd need not be, such as during an update."""
+    """Return whether a host is reachable. A refused connection counts, because hostd is down during an update."""
     try:
         async with asyncio.timeout(ANSWER_S):
             _, writer = await asyncio.open_connection(host, port)
@@ -274,14 +279,14 @@ async def _answers(host: str, port: int) -> bool:
 
 
 def connections_max() -> int:
-    """Return how many clients fit: each may need a second file, to its app, and all of them a quarter of the memory."""
+    """Return the connection limit. Each client needs two descriptors, and all may use a quarter of the memory."""
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     return min((files - OTHER_FILES) // 2, memory_bytes // 4 // CONNECTION_BYTES)
 
 
 async def main() -> None:
-    """Wire the room together and run until SIGTERM."""
+    """Run the router until SIGTERM or SIGINT."""
     wire_logging.configure()
     address, connections = os.environ["DISCOVERD"], connections_max()
     with tempfile.TemporaryDirectory(prefix="router-", ignore_cleanup_errors=True) as folder:

@@ -1,4 +1,4 @@
-"""What the router can refuse."""
+"""Errors raised by the router's public API."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Routes plus instances make a table of what HAProxy should do; pure, no clock, no I/O.
+"""Compute the routing table from routes and service instances, and the changes between two tables.
 
-`router.daemon` calls `build` whenever a route or an instance changes and compares the result with
-what runs: `shape` needs a reload when it differs, servers alone go through the runtime API.
+All functions are pure. A change of `RoutingTable.static_config` requires a reload of HAProxy. Servers and HTTP rules
+can be changed through its runtime API.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ WILDCARD_LABELS_MAX = 5
 
 @dataclass(frozen=True, order=True)
 class Server:
-    """One instance behind a backend; `name` is what HAProxy's runtime API knows it by."""
+    """One instance in a backend. `name` identifies it in HAProxy's runtime API."""
 
     name: str
     host: str
     port: int
     has_proxy_header: bool = False
     tls_name: str = ""
-    """If set, the connection is TLS, and the server's certificate must have this name and be the cluster CA's."""
+    """If set, connect with TLS and require a certificate for this name from the cluster CA."""
 
 
 @dataclass(frozen=True)
 class Backend:
-    """Where a service's requests go. A sticky backend sets a cookie naming the server."""
+    """The servers of one service. A sticky backend pins each client to a server with a cookie."""
 
     name: str
     service: str
@@ -43,7 +43,7 @@ class Backend:
 
 @dataclass(frozen=True, order=True)
 class HttpRule:
-    """`key` is what a request's host and path are compared with: `www.example.com/api/`."""
+    """Sends requests to a backend. `key` is matched against the host and path, for example `www.example.com/api/`."""
 
     key: str
     backend: str
@@ -51,6 +51,8 @@ class HttpRule:
 
 @dataclass(frozen=True, order=True)
 class TcpRule:
+    """Sends the connections on a port to a backend."""
+
     port: int
     backend: str
     proxy_token: str = ""
@@ -58,13 +60,15 @@ class TcpRule:
 
 @dataclass(frozen=True, order=True)
 class Certificate:
+    """A domain's certificate and private key."""
+
     domain: str
     pem: str
 
 
 @dataclass(frozen=True)
 class Table:
-    """Everything that the configuration is rendered from."""
+    """The input from which HAProxy's configuration is rendered."""
 
     http: tuple[HttpRule, ...] = ()
     tcp: tuple[TcpRule, ...] = ()
@@ -75,19 +79,19 @@ class Table:
 
     @property
     def shape(self) -> object:
-        """What cannot change at run time, beside that not every new backend can come then."""
+        """The parts that only a reload can change. A new backend may also require one."""
         return has_wildcards(self), self.tcp, self.certificates, self.ca_pem
 
 
 def backend_name(service: str, mode: str, is_sticky: bool) -> str:
-    """Name a backend so that HAProxy accepts it and two services never share one."""
+    """Return a backend name that is valid in HAProxy and unique to the service."""
     clean = re.sub(r"[^a-z0-9-]", "_", service.lower())[:60]
     mark = hashlib.sha256(service.encode()).hexdigest()[:8]
     return f"{mode}-{clean}-{mark}" + ("-sticky" if is_sticky else "")
 
 
 def server_of(instance: Instance, has_proxy_header: bool = False, tls_name: str = "") -> Server:
-    """Name a server by where it is, so that the same instance keeps its name."""
+    """Return the server for an instance. Its name derives from its address, so the name is stable."""
     name = f"s-{instance.host.replace(':', '_')}-{instance.port}"
     return Server(name, instance.host, instance.port, has_proxy_header, tls_name)
 
@@ -99,9 +103,9 @@ def build(
     *,
     ca_pem: str = "",
 ) -> Table:
-    """Make the table. Routes that clash (same domain and path, same port): the older one wins.
+    """Build the routing table. If two routes have the same domain and path, or the same port, the older one wins.
 
-    What runs on `silent` hosts gets no requests, unless all instances of its service are on such.
+    Instances on `unreachable_hosts` get no requests, unless their service has no other instance.
     """
     http: dict[str, HttpRule] = {}
     tcp: dict[int, TcpRule] = {}
@@ -140,7 +144,7 @@ def has_wildcards(table: Table) -> bool:
 
 
 def within(running: Table, wanted: Table, names: Container[str]) -> Table:
-    """Return as much of `wanted` as the process that serves `running`, and has these backends, can take at run time."""
+    """Return the part of `desired` that can be applied without a reload. `names` are the available backends."""
     backends = {backend.name: replace(backend, servers=()) for backend in running.backends}
     backends |= {backend.name: backend for backend in wanted.backends if backend.name in names}
     rules = (rule for rule in wanted.http if has_wildcards(running) or not rule.key.startswith("*."))
@@ -151,14 +155,14 @@ def within(running: Table, wanted: Table, names: Container[str]) -> Table:
 
 @dataclass(frozen=True)
 class RuleChange:
-    """One step in HAProxy's map: `add` a rule, `set` its backend, or `del` it."""
+    """A change to HAProxy's route map: `add` a rule, `set` its backend, or `del` it."""
 
     verb: str
     rule: HttpRule
 
 
 def rule_changes(seen: Table, wanted: Table) -> tuple[RuleChange, ...]:
-    """Say how to get from one table's rules to another's, whose backends are there already."""
+    """Return the rule changes from `current` to `desired`. The backends must already exist."""
     before = {rule.key: rule for rule in seen.http}
     after = {rule.key: rule for rule in wanted.http}
     gone = [RuleChange("del", before[key]) for key in sorted(before.keys() - after.keys())]
@@ -169,7 +173,7 @@ def rule_changes(seen: Table, wanted: Table) -> tuple[RuleChange, ...]:
 
 @dataclass(frozen=True)
 class ServerChange:
-    """One step at the runtime API: `add` brings a server in, `remove` takes it out without cutting its requests."""
+    """A change to a backend: `add` a server, or `remove` one without interrupting its requests."""
 
     verb: str
     backend: str
@@ -177,7 +181,7 @@ class ServerChange:
 
 
 def server_changes(seen: Table, wanted: Table) -> tuple[ServerChange, ...]:
-    """Say how to get from one table to another of the same shape: additions first, so that there is no gap."""
+    """Return the server changes from `current` to `desired`. Additions come first, to avoid a gap in service."""
     before, after = ({(b.name, server) for b in table.backends for server in b.servers} for table in (seen, wanted))
     return (
         *(ServerChange("add", *one) for one in sorted(after - before)),

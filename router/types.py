@@ -1,4 +1,4 @@
-"""The router's noun: a route from a domain and path, or a TCP port, to a service."""
+"""Routes: from a domain and path, or from a TCP port, to a service."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ import msgspec
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A route. `owner` is the app id that it belongs to; a domain may be `*.example.com`.
+    """A route to a service. `owner` is the ID of the app that it belongs to.
 
-    A path starts and ends with `/`.
-    A `tcp` route has `port` and no domain. `certificate` and `private_key` are PEM; empty = the default certificate.
-    With a `proxy_token` (hex) a TCP connection begins with a PROXY header, version 2, which tells the client's address
-    and has as its unique id the HMAC-SHA256 of that address, keyed with the token.
+    An `http` route has a `domain`, which may be a wildcard such as `*.example.com`, and a `path` that starts and ends
+    with `/`. `certificate` and `private_key` are PEM. If they are empty, the default certificate is served.
+
+    A `tcp` route has a `port` and no domain. With a `proxy_token` (hex), each connection starts with a PROXY protocol
+    v2 header. The header carries the client's address, and as its unique ID the HMAC-SHA256 of that address, keyed
+    with the token.
     """
 
     id: str
@@ -31,11 +33,11 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     @property
     def pem(self) -> str:
-        """The certificate and its key as the one text that a TLS server reads."""
+        """The certificate and its private key as a single PEM bundle."""
         return f"{self.certificate.strip()}\n{self.private_key.strip()}\n"
 
 
 class RouteStatus(Route, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A route as it is shown; `problem` is what keeps a router from serving it as it is."""
+    """A route and its status. `problem` says why a router cannot serve it as configured."""
 
     problem: str = ""

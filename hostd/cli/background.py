@@ -25,7 +25,7 @@ from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.config import Config
 from hostd.node import state_format
 from hostd.types import HostStatus
-from rootfs.oci.store import try_lock
+from rootfs.files import try_lock
 
 START_TIMEOUT_S = 90.0
 STOP_TIMEOUT_S = 300.0

@@ -128,7 +128,7 @@ def join(target: DaemonTarget, url: str, ca_file: Path) -> None:
     and stores the node's credentials. The daemon completes the join when it starts.
     """
     from hostd.node import identity, state_format
-    from rootfs.oci.store import write_durably
+    from rootfs.files import write_durably
 
     config = with_host_ip(target.local_config())
     state_format.check(config.state_dir)
@@ -164,7 +164,7 @@ def _join_request(config: Config, staging: Config) -> JoinRequest:
     """Build the join request. Its ID, keys and secret are saved in `staging`, so that a retry sends the same ones."""
     from hostd.node import identity
     from hostd.node.cluster import mesh
-    from rootfs.oci.store import write_durably
+    from rootfs.files import write_durably
 
     certificate = asyncio.run(identity.ensure_key(staging))
     secret_file = staging.state_dir / "secret"
@@ -185,7 +185,7 @@ def _join_request(config: Config, staging: Config) -> JoinRequest:
 def _install_identity(config: Config, staging: Config, response: JoinResponse) -> None:
     """Write the staged keys, the cluster's credentials and its roster to the state directory."""
     from hostd.node.cluster import mesh, roster
-    from rootfs.oci.store import write_durably
+    from rootfs.files import write_durably
 
     config.tls_dir.mkdir(mode=0o700, exist_ok=True)
     for path in (staging.uuid_file, staging.node_pem, staging.mesh_key):
@@ -226,7 +226,7 @@ def _discard_previous_cluster(config: Config) -> None:
 
 def _configure_external_store(store_urls: str, config: Config) -> None:
     """Append the cluster's external etcd to the settings file."""
-    from rootfs.oci.store import write_durably
+    from rootfs.files import write_durably
 
     path, tls_dir = settings_file(), config.tls_dir
     path.parent.mkdir(parents=True, exist_ok=True)

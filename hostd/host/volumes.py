@@ -23,8 +23,8 @@ from hostd.runtime.cgroup.tree import CgroupStep
 from hostd.runtime.storage.manager import FilesStep
 from hostd.runtime.storage.volumes import DATA, EXPORT_PREFIX, digest
 from hostd.types import Volume, VolumeSnapshot, parse_volume_name
+from rootfs.files import sync_dir
 from rootfs.layers.removal import remove_tree
-from rootfs.oci.store import sync_dir
 
 _TAR = ("--sparse", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
 MOVE_STALL_S = 30

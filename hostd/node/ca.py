@@ -43,7 +43,7 @@ from discovery.wire.tls import certificates
 from discovery.wire.tls import identity as tls_identity
 from discovery.wire.tls import services as service_tls
 from discovery.wire.tls.certificates import CLIENT_AUTH, SERVER_AUTH, CertifiedKey, host_alt_name, subject_name
-from rootfs.oci.store import write_durably
+from rootfs.files import write_durably
 
 CLIENT_DAYS, CLIENT_DAYS_MAX = 365, 3650
 _MEMBER_ID = re.compile(r"[A-Za-z0-9\[][A-Za-z0-9:._@\[\]-]{0,62}")

@@ -13,8 +13,8 @@ from pathlib import Path
 from discovery.wire.errors import AlreadyExists
 from hostd.config import Config, stored_host_id
 from hostd.node.discovery_process import log_path
+from rootfs.files import try_lock
 from rootfs.layers.removal import remove_tree
-from rootfs.oci.store import try_lock
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ import tempfile
 from discovery.wire.errors import Unavailable
 from hostd.config import Config
 from hostd.types import Condition
-from rootfs.oci.store import sync_dir, write_durably
+from rootfs.files import sync_dir, write_durably
 
 _REASONS = {
     "removed": "was removed from its cluster",

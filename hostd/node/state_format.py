@@ -18,7 +18,7 @@ from pathlib import Path
 
 from discovery.wire.errors import Conflict, ServiceError
 from hostd.config import load
-from rootfs.oci.store import write_durably
+from rootfs.files import write_durably
 
 log = logging.getLogger(__name__)
 

@@ -24,7 +24,7 @@ from hostd.config import Config
 from hostd.node import self_update
 from hostd.node.identity import node_uuid
 from hostd.types import UPDATES, Strict
-from rootfs.oci.store import try_lock, write_durably
+from rootfs.files import try_lock, write_durably
 
 log = logging.getLogger(__name__)
 

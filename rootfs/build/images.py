@@ -24,8 +24,9 @@ from rootfs.build import layer_tar, python_layers, recipes, sources
 from rootfs.build.debian import Debian
 from rootfs.build.recipes import Recipe
 from rootfs.errors import BuildFailed, DiskFull
+from rootfs.files import sync_dir, try_lock
 from rootfs.layers.unpack import unpack
-from rootfs.oci.store import Store, digest_of, sync_dir, try_lock
+from rootfs.oci.store import Store, digest_of
 from rootfs.types import DEBIAN_SUITE, Image, Layer, hex_of
 
 CACHE_DIR = Path("/var/cache/hostd/images")

@@ -1,10 +1,10 @@
-"""Collects the files of the layers that hold Python and tools: our code, what it stands on, and wheels.
+"""Collect the files of the `code`, `deps` and `tools` layers.
 
-`code` is what jobs import of our packages, as they lie in the repository or in site-packages; `deps` the distributions
-that they require, as the running interpreter has them (pip fetches those with binaries if the image's Python is
-another one);
-`tools` are files out of wheels that pip fetches. Byte code is compiled in advance and never checked against times
-(nobody could write it in a job). Called by `rootfs.build.images`.
+`code` holds the parts of the platform that its jobs import, from the repository or from site-packages. `deps` holds
+the third-party distributions, copied from the running interpreter. If the image has a different Python version, pip
+downloads those with extension modules. `tools` holds files extracted from wheels.
+
+Bytecode is compiled ahead of time and is not checked against its source, because a job could not update it.
 
 Source: PEP 552 (unchecked hash-based .pyc), PEP 376/427 (RECORD, wheels), PEP 508 (requirements).
 """
@@ -25,36 +25,40 @@ from pathlib import Path
 from rootfs.build.recipes import Wheel
 from rootfs.errors import BuildFailed
 
+_PUBLIC_MODULES = ("__init__", "client", "errors", "types")
 OF_JOBS = (
     "buildpack",
     "controller",
     "router",
-    *(f"{room}/{name}.py" for room in ("discovery", "hostd") for name in ("__init__", "client", "errors", "types")),
+    *(f"{package}/{name}.py" for package in ("discovery", "hostd") for name in _PUBLIC_MODULES),
     *(f"rootfs/{name}.py" for name in ("__init__", "errors", "layers/__init__", "layers/lookup", "passwd")),
     "discovery/wire",
     "discovery/etcd/__init__.py",
     "discovery/etcd/replies.py",
 )
-"""What the platform's jobs import: of hostd and discovery the front doors. With all of these two in it, the image would
-change whenever anything in hostd does, and so all these jobs would be replaced."""
+"""The code that the platform's jobs import.
+
+Only the public API of hostd and discovery is included. Otherwise every change to hostd would change the image, and an
+update would replace all of these jobs.
+"""
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 _CODE_ROOT, _DEPS_ROOT = "opt/hostd/code", "opt/hostd/deps"
 _LEFT_OUT = frozenset({".c", ".h", ".pxd", ".pyc", ".pyi", ".pyx"})
-LOCK = Path(__file__).parents[1] / "requirements.lock"  # the repository's own, by a link
+LOCK = Path(__file__).parents[1] / "requirements.lock"  # A symlink to the repository's lock file.
 
 LayerFile = tuple[str, bytes | str, int]
 
 
 def code_files(root: Path) -> list[LayerFile]:
-    """Return `OF_JOBS` under `/opt/hostd/code`, and `packaging` under `/opt/hostd/deps`, without byte code.
+    """Return `JOB_CODE_PATHS` under `/opt/hostd/code` and `packaging` under `/opt/hostd/deps`, without bytecode.
 
     `packaging` is the only library that the builder imports, and the `build` image has no `deps` layer.
-    Raises `BuildFailed` if a part of the code is missing.
+    Raises `ImageBuildFailed` if a part of the code is missing.
     """
     found = deps_files([metadata.distribution("packaging")])
     for name in OF_JOBS:
         if not (root / name).exists():
-            raise BuildFailed(f"{root} has no {name}", hint="give the repository or a site-packages folder")
+            raise BuildFailed(f"{root} has no {name}", hint="pass the repository or a site-packages directory")
         found += [(f"{_CODE_ROOT}/{path.relative_to(root)}", *_read(path)) for path in _walk(root / name)]
     return found
 
@@ -73,23 +77,23 @@ def _read(path: Path) -> tuple[bytes, int]:
 
 
 def deps() -> list[metadata.Distribution]:
-    """Return all distributions that a node runs, in the order of their lock.
+    """Return the installed distributions that the lock file lists, in its order.
 
     Raises:
-        BuildFailed: one is not installed.
+        ImageBuildFailed: A distribution is not installed.
     """
     found = []
     for name in _pins():
         try:
             found.append(metadata.distribution(name))
         except metadata.PackageNotFoundError as error:
-            hint = "pip install --no-build-isolation -r requirements.lock"
+            hint = "run `pip install --no-build-isolation -r requirements.lock`"
             raise BuildFailed(f"{name} is not installed for {sys.executable}", hint=hint) from error
     return found
 
 
 def _pins() -> dict[str, str]:
-    """Return each distribution's lines in the lock, with its version and hashes, by its name."""
+    """Return each distribution's entry in the lock file (version and hashes), by canonical name."""
     found = re.finditer(r"^([A-Za-z0-9][A-Za-z0-9._-]*)==(?:.*\\\n)+.*", LOCK.read_text(), re.MULTILINE)
     return {_canonical(match[1]): match[0] for match in found}
 
@@ -99,10 +103,12 @@ def _canonical(name: str) -> str:
 
 
 def fit_for(tree: Path, found: Sequence[metadata.Distribution], scratch: Path) -> list[metadata.Distribution]:
-    """Return the distributions for the Python of a Debian tree: those with binaries come from pip if it is another.
+    """Return distributions that work with the Python in `tree`.
+
+    If its version differs from the running one, those with extension modules are downloaded again.
 
     Raises:
-        BuildFailed: pip cannot get one.
+        ImageBuildFailed: pip failed to download a distribution.
     """
     version = (tree / "usr/bin/python3").readlink().name.removeprefix("python")
     if version == PYTHON_VERSION:
@@ -111,7 +117,7 @@ def fit_for(tree: Path, found: Sequence[metadata.Distribution], scratch: Path) -
     others = [_canonical(each.name) for each in found if any(file.suffix == ".so" for file in each.files or [])]
     folder = Path(tempfile.mkdtemp(dir=scratch))
     (folder / "requirements.txt").write_text("\n".join(pins[name] for name in others))
-    # Every C library from 2.17 to Debian 12's: pip takes these names literally.
+    # pip matches platform tags literally, so list every glibc version from 2.17 to Debian 12's.
     platforms = [f"--platform=manylinux_2_{minor}_{os.uname().machine}" for minor in range(17, 37)]
     _pip(
         ["install", "--no-compile", f"--python-version={version}", *platforms, f"--target={folder}"],
@@ -123,23 +129,23 @@ def fit_for(tree: Path, found: Sequence[metadata.Distribution], scratch: Path) -
 
 
 def deps_files(distributions: Iterable[metadata.Distribution]) -> list[LayerFile]:
-    """Return the distributions' files under `/opt/hostd/deps`, without byte code, scripts and C sources."""
+    """Return the distributions' files under `/opt/hostd/deps`, without bytecode, scripts and C sources."""
     found: list[LayerFile] = []
     for distribution in distributions:
         inside = [file for file in distribution.files or [] if ".." not in file.parts and not file.is_absolute()]
-        # `../../bin/x` is a script of the venv; what pip built from a source archive lists files that it left out.
+        # Paths like `../../bin/x` are venv scripts. A distribution built from source may list files that are missing.
         paths = {str(file): Path(str(file.locate())) for file in inside if file.suffix not in _LEFT_OUT}
         present = {name: path for name, path in paths.items() if path.is_file()}
         if not any(name.endswith((".py", ".so")) for name in present):
-            raise BuildFailed(f"{distribution.name} is installed without its files", hint="install it again with pip")
+            raise BuildFailed(f"{distribution.name} is installed without its files", hint="reinstall it with pip")
         found += [(f"{_DEPS_ROOT}/{name}", *_read(path)) for name, path in present.items()]
     return found
 
 
 def compiled(files: Iterable[LayerFile], tree: Path = Path("/")) -> list[LayerFile]:
-    """Return the files and the byte code of every module among them, made by a Debian tree's own Python.
+    """Return `files` plus the bytecode of every module among them, compiled by the Python in `tree`.
 
-    With a fixed hash seed, because the bytes depend on it.
+    The hash seed is fixed to make the bytecode reproducible.
     """
     found = list(files)
     with tempfile.TemporaryDirectory(prefix="hostd-compile-") as folder:
@@ -150,22 +156,22 @@ def compiled(files: Iterable[LayerFile], tree: Path = Path("/")) -> list[LayerFi
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_bytes(content)
         inside = "/usr/bin/python3 -ISm compileall -qq --invalidation-mode unchecked-hash -s /mnt -p / /mnt"
-        # Some distributions carry templates that are no valid Python; what does not compile has no byte code.
+        # Some distributions contain templates that are not valid Python. Those get no bytecode.
         enter = f'mount --bind "$1" "$2/mnt"; exec chroot "$2" {inside}'
         done = subprocess.run(
             ["unshare", "--mount", "sh", "-ec", enter, "sh", folder, tree],
             env={"PYTHONHASHSEED": "0", "PYTHONDONTWRITEBYTECODE": "1", "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"},
             check=False,
         )
-        if done.returncode > 1:  # 1 is compileall's own, for what does not compile
-            raise BuildFailed(f"the Python of {tree} does not run")
+        if done.returncode > 1:  # compileall exits with 1 if a file does not compile.
+            raise BuildFailed(f"failed to run Python in {tree}")
         for path in sorted(root.rglob("*.pyc")):
             found.append((str(path.relative_to(root)), path.read_bytes(), 0o644))
     return found
 
 
 def hash_of(files: Iterable[LayerFile]) -> str:
-    """Return a hash over names, contents and modes."""
+    """Return a hash of the files' names, contents and modes."""
     digest = hashlib.sha256()
     for name, content, mode in sorted(files):
         raw = content.encode() if isinstance(content, str) else content
@@ -175,7 +181,7 @@ def hash_of(files: Iterable[LayerFile]) -> str:
 
 
 def wheel_files(wheel: Wheel, downloads: Path) -> list[LayerFile]:
-    """Fetch a wheel with pip and return the files that the recipe wants of it. Raises `BuildFailed`."""
+    """Download a wheel with pip and return the files that the recipe selects. Raises `ImageBuildFailed`."""
     folder = Path(tempfile.mkdtemp(dir=downloads))
     pinned = folder / "requirements.txt"
     pinned.write_text(" ".join([wheel.requirement, *(f"--hash=sha256:{each}" for each in wheel.sha256)]))
@@ -198,7 +204,7 @@ def _pip(command: list[str], pinned: Path, what: str) -> None:
     )
     if done.returncode != 0:
         text = "\n  ".join([f"pip cannot download {what}:", *done.stderr.strip().splitlines()[-5:]])
-        raise BuildFailed(text, hint="is the package index reachable, and has it the very file that is pinned?")
+        raise BuildFailed(text, hint="check that the package index is reachable and has the pinned file")
 
 
 def _in_wheel(archive: zipfile.ZipFile, source: str, target: str) -> Iterator[LayerFile]:

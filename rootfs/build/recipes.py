@@ -39,6 +39,7 @@ class Wheel(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The definition of one platform image."""
+
     name: str
     description: str
     extends: str = ""

@@ -20,7 +20,7 @@ from urllib.request import parse_http_list
 import msgspec
 
 from rootfs.errors import AccessDenied, NameInvalid
-from rootfs.oci.store import write_durably
+from rootfs.files import write_durably
 
 _CHALLENGE_BYTES_MAX = 8192
 
@@ -44,7 +44,7 @@ class CredentialsFile:
         self.path = path
 
     def get(self, registry: str) -> Credentials | None:
-        """Return a registry's credentials. Raises `AccessDenied` if the file is malformed or other users can read it."""
+        """Return a registry's credentials. Raises `AccessDenied` if the file is malformed or others can read it."""
         entry = self._read().get(registry)
         if entry is None:
             return None
@@ -58,7 +58,9 @@ class CredentialsFile:
     def set(self, registry: str, credentials: Credentials) -> None:
         """Save a registry's credentials."""
         if ":" in credentials.user or not credentials.user:
-            raise NameInvalid(f"invalid user name {credentials.user[:40]!r}", hint="it must not be empty or contain a colon")
+            raise NameInvalid(
+                f"invalid user name {credentials.user[:40]!r}", hint="it must not be empty or contain a colon"
+            )
         auths = self._read()
         auths[registry] = {"auth": credentials.basic().removeprefix("Basic ")}
         self._write(auths)

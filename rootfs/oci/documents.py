@@ -127,7 +127,9 @@ def media_type_of(content: bytes, said: str = "") -> str:
     if not kind:
         kind = MEDIA_INDEX if "manifests" in found else MEDIA_MANIFEST if "layers" in found else said
     if kind in _OLD_TYPES or "fsLayers" in found:
-        raise ImageInvalid("Docker schema 1 manifests are not supported", hint="push the image again with a current tool")
+        raise ImageInvalid(
+            "Docker schema 1 manifests are not supported", hint="push the image again with a current tool"
+        )
     if kind not in MANIFEST_TYPES + INDEX_TYPES:
         raise ImageInvalid(f"{kind[:100]!r} is neither a manifest nor an index")
     if "manifests" in found and "layers" in found:
@@ -170,7 +172,9 @@ def choose(index: Index) -> Descriptor:
         return index.manifests[0]  # Its config names the platform.
     if not fitting:
         found = sorted({f"{e.platform.os}/{e.platform.architecture}" for e in index.manifests if e.platform})
-        raise ImageInvalid(f"no image for linux/{ARCHITECTURE}, only {', '.join(found)[:200] or 'entries without a platform'}")
+        raise ImageInvalid(
+            f"no image for linux/{ARCHITECTURE}, only {', '.join(found)[:200] or 'entries without a platform'}"
+        )
     # Prefer the baseline variant, because one for newer processors would not run on older ones.
     return min(fitting, key=lambda entry: entry.platform.variant if entry.platform else "")
 

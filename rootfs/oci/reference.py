@@ -59,7 +59,9 @@ def parse(text: str, default_registry: str = "") -> Reference:
     if not _HOST.fullmatch(registry):
         raise NameInvalid(f"invalid registry {registry[:100]!r}", hint="use HOST or HOST:PORT")
     if not _NAME.fullmatch(name) or len(name) > _NAME_BYTES_MAX:
-        raise NameInvalid(f"invalid image name {name[:100]!r}", hint="use lowercase letters and digits, separated by / . _ or -")
+        raise NameInvalid(
+            f"invalid image name {name[:100]!r}", hint="use lowercase letters and digits, separated by / . _ or -"
+        )
     if colon and not _TAG.fullmatch(tag):
         raise NameInvalid(f"invalid tag {tag[:100]!r}", hint="use letters, digits, dots, dashes and underscores")
     return Reference(

@@ -133,7 +133,9 @@ class _Registry:
         def act() -> None:
             with self._answer(f"{self.base}/v2/", {}) as response:
                 if response.status != 200:
-                    raise FetchFailed(f"{self.base} returned HTTP {response.status}", hint="check the registry's address")
+                    raise FetchFailed(
+                        f"{self.base} returned HTTP {response.status}", hint="check the registry's address"
+                    )
 
         self._patiently(act)
 
@@ -144,7 +146,9 @@ class _Registry:
         def act() -> tuple[bytes, str]:
             with self._answer(url, {"Accept": ", ".join((*MANIFEST_TYPES, *INDEX_TYPES))}) as response:
                 if response.status != 200:
-                    raise ImageMissing(f"{self._reference.registry} has no image {self._reference.name} with tag or digest {wanted}")
+                    raise ImageMissing(
+                        f"{self._reference.registry} has no image {self._reference.name} with tag or digest {wanted}"
+                    )
                 content = self._read_all(response, DOCUMENT_BYTES_MAX)
                 said = response.headers.get("Docker-Content-Digest", "")
             expected = wanted if wanted.startswith("sha256:") else said if said.startswith("sha256:") else ""
@@ -198,7 +202,9 @@ class _Registry:
                 self._continue(url, file, part, before)
             except OSError as error:
                 if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                    raise DiskFull(f"not enough disk space in {self._store.path}", hint="free some disk space") from error
+                    raise DiskFull(
+                        f"not enough disk space in {self._store.path}", hint="free some disk space"
+                    ) from error
                 raise
             finally:
                 file.flush()
@@ -237,7 +243,9 @@ class _Registry:
             try:
                 if response.status in _RETRIED:
                     wanted = response.headers.get("Retry-After", "")
-                    raise _Broken(f"the server returned HTTP {response.status}", float(wanted) if wanted.isdecimal() else 0.0)
+                    raise _Broken(
+                        f"the server returned HTTP {response.status}", float(wanted) if wanted.isdecimal() else 0.0
+                    )
                 if response.status == 401 and self._is_ours(url) and proofs < 2:
                     proofs += 1
                     self._prove(response.headers.get("WWW-Authenticate", ""))
@@ -287,7 +295,9 @@ class _Registry:
         elif scheme == "bearer":
             self._authorization = "Bearer " + self._token(challenge)
         else:
-            raise AccessDenied(f"{self._reference.registry} requires the unsupported authentication scheme {scheme[:40]!r}")
+            raise AccessDenied(
+                f"{self._reference.registry} requires the unsupported authentication scheme {scheme[:40]!r}"
+            )
 
     def _token(self, challenge: dict[str, str]) -> str:
         realm = challenge.get("realm", "")
@@ -304,7 +314,9 @@ class _Registry:
             if response.status in _RETRIED:
                 raise _Broken(f"{parts.netloc} returned HTTP {response.status}")
             if not 200 <= response.status < 300:
-                raise AccessDenied(f"{parts.netloc} refused to issue a token (HTTP {response.status})", hint=_LOGIN_HINT)
+                raise AccessDenied(
+                    f"{parts.netloc} refused to issue a token (HTTP {response.status})", hint=_LOGIN_HINT
+                )
             content = self._read_all(response, _TOKEN_BYTES_MAX)
         found = documents.decode(content, dict[str, Any], "the token")
         token = found.get("token") or found.get("access_token")

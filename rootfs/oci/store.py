@@ -23,6 +23,7 @@ from typing import IO, Any
 import msgspec
 
 from rootfs.errors import BlobMismatch, BlobMissing, DiskFull, ImageExists, ImageMissing, NameInvalid, StoreBusy
+from rootfs.files import sync_dir, try_lock, write_durably
 from rootfs.oci import documents
 from rootfs.types import (
     MEDIA_INDEX,
@@ -212,7 +213,8 @@ class Store:
                     is_replacing or each["digest"] == digest or (reference and notes.get(_REFERENCE) == reference)
                 ):
                     raise ImageExists(
-                        f"the name {name!r} already refers to another image", hint="choose another name with --name, or use --replace"
+                        f"the name {name!r} already refers to another image",
+                        hint="choose another name with --name, or use --replace",
                     )
             self._write_index([*others, entry])
         return digest
@@ -303,7 +305,9 @@ class Store:
                     Path(file.name).unlink(missing_ok=True)
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                raise DiskFull(f"not enough disk space in {self.path}", hint="free some disk space, then try again") from error
+                raise DiskFull(
+                    f"not enough disk space in {self.path}", hint="free some disk space, then try again"
+                ) from error
             raise
 
     def _keep(self, source: Path, digest: str, inspect: Callable[[Path], None] | None) -> None:

@@ -1,7 +1,9 @@
-"""Writes HAProxy's configuration and maps from a table; pure.
+"""Render HAProxy's configuration and route map from a routing table. All functions are pure.
 
-HAProxy 2.6 (Debian 12) to 3.0 (Debian 13). Source: its configuration manual, sections 4 and 5, management manual 9.3.
-TLS is Mozilla's intermediate profile, guideline 6.0 of April 2026.
+Supports HAProxy 2.6 (Debian 12) to 3.0 (Debian 13). TLS follows Mozilla's intermediate profile, guideline 6.0 of
+April 2026.
+
+Source: HAProxy configuration manual, sections 4 and 5; management manual, section 9.3.
 """
 
 from __future__ import annotations
@@ -14,29 +16,32 @@ from pathlib import Path
 from router.table import WILDCARD_LABELS_MAX, Backend, Server, Table, has_wildcards
 
 SERVER_OPTIONS = "pool-max-conn -1 pool-purge-delay 500ms"
-"""Idle pooled connections of a removed server go within half a second: hostd waits for them before it signals."""
+"""Close a removed server's idle connections within half a second. hostd waits for that before it signals the job."""
 
 TOLD_BY_US = "|".join(
     (
-        "connection$",  # what it names, a proxy inside an app would remove: our own headers, if the client may choose
+        # A client could list the router's headers here, and a proxy inside the app would then strip them.
+        "connection$",
         "forwarded$|x[-_]forwarded[-_]|x[-_]real[-_]ip$|x[-_]client[-_]ip$|true[-_]client[-_]ip$|x[-_]request[-_]start$",
-        "proxy$",  # CGI programs would take it for their HTTP_PROXY
+        "proxy$",  # CGI programs would read it as HTTP_PROXY.
     )
 )
-"""Headers by which apps learn of the client and its request: the edge says that, nobody else. Underscores, too: CGI and
-WSGI take them for dashes."""
+"""Request headers that only the router may set. They are removed from client requests.
+
+Underscores match too, because CGI and WSGI do not distinguish them from dashes.
+"""
 
 SAFE_ID = "{ req.hdr(x-request-id) -m reg ^[A-Za-z0-9_-]{20,200}$ }"
-"""A client may number its requests itself, with what breaks no log."""
+"""An ACL that accepts a client's own request ID if it is safe to log."""
 
 LITTLE = 64
-"""So many connections an address may have while most are taken: a handful of clients cannot have them all."""
+"""The connection limit per address when a frontend is busy, so that a few clients cannot take every connection."""
 
 KEPT = 20
-"""So many connections are left to this host itself: hostd replaces a router that does not answer its check."""
+"""Connections reserved for this host, because hostd replaces a router that fails its health check."""
 
 SOURCE = "src,ipmask(32,64)"
-"""Who a client is: an IPv6 one can choose among all the addresses of its /64."""
+"""The key that identifies a client. An IPv6 client can use any address in its /64."""
 
 NOT_FOUND = "No app is routed here.\\nAdd a route: flynn route add http DOMAIN\\n"
 UNAVAILABLE = """HTTP/1.0 503 Service Unavailable\r
@@ -59,17 +64,17 @@ CIPHERSUITES = "TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384:TLS_CHACHA20_POLY1
 CURVES = "X25519:prime256v1:secp384r1"
 
 SPARES = tuple(f"spare-{number}" for number in range(32))
-"""Empty backends, for services that get their first route at run time: only a reload can make new ones."""
+"""Empty backends for services that get their first route at run time. Only a reload can create backends."""
 
 OLD_PROCESS_S = 900
-"""How long connections may outlive a reload: long enough for a large download, and clients of WebSockets come again."""
+"""How long connections may outlive a reload. That is enough for a large download, and WebSocket clients reconnect."""
 
 
 @dataclass(frozen=True)
 class Settings:
-    """Where HAProxy listens, where its files are, and how many clients it takes. `user` empty: stay who we are.
+    """HAProxy's listeners, files and connection limits. If `user` is empty, HAProxy does not switch users.
 
-    `source_connections_max` is for one client address, which may be a whole office or a proxy.
+    `source_connections_max` applies to one client address, which may be a whole office or a proxy.
     """
 
     directory: Path
@@ -110,7 +115,7 @@ def _quoted(text: str) -> str:
 
 
 def render_map(table: Table) -> str:
-    """One line a rule: `host/path/ backend`."""
+    """Render the route map, with one `host/path/ backend` line per rule."""
     return "".join(f"{rule.key} {rule.backend}\n" for rule in table.http)
 
 
@@ -121,21 +126,21 @@ def _global(settings: Settings, descriptors: Mapping[int, int]) -> list[str]:
         "    log stdout format raw local0 warning",
         f"    stats socket {settings.socket} mode 600 level admin",
         "    stats timeout 1m",
-        # an inherited socket's number has to be below the count of files that HAProxy expects to need: this adds to it
+        # Inherited descriptors must be below HAProxy's computed descriptor limit. This setting raises that limit.
         f"    stats maxconn {max(descriptors.values()) + 1}",
         f"    hard-stop-after {OLD_PROCESS_S}s",
         f"    maxconn {settings.connections_max}",
         f"    ssl-default-bind-ciphers {CIPHERS}",
         f"    ssl-default-bind-ciphersuites {CIPHERSUITES}",
-        "    .if openssl_version_atleast(3.5.0)",  # an older one refuses a name that it does not know
+        "    .if openssl_version_atleast(3.5.0)",  # Older versions reject unknown curve names.
         f"    ssl-default-bind-curves X25519MLKEM768:{CURVES}",
         "    .else",
         f"    ssl-default-bind-curves {CURVES}",
         "    .endif",
         "    ssl-default-bind-options prefer-client-ciphers ssl-min-ver TLSv1.2 no-tls-tickets",
-        # Sessions that may be resumed, held in memory from the start: the default of 20000 takes 4.8 MiB (measured).
+        # The session cache is allocated at startup. The default of 20000 entries takes 4.8 MiB (measured).
         "    tune.ssl.cachesize 2000",
-        "    httpclient.ssl.verify none",  # we never use HAProxy's own client, for which it would load all public CAs
+        "    httpclient.ssl.verify none",  # HAProxy's HTTP client is unused, and would otherwise load all public CAs.
         *user,
         "",
         "defaults",
@@ -143,25 +148,31 @@ def _global(settings: Settings, descriptors: Mapping[int, int]) -> list[str]:
         "    mode http",
         "    option dontlognull",
         "    option dontlog-normal",
-        "    log-format %B",  # without one it writes a line for every request, and only then finds that nobody wants it
+        "    log-format %B",  # The default format is built for every request, even if the line is then discarded.
         "    option redispatch 1",
         "    retries 3",
-        "    retry-on conn-failure",  # nothing was sent yet: the only retry that is always safe
+        "    retry-on conn-failure",  # Nothing has been sent yet, so this retry is always safe.
         "    timeout connect 3s",
         "    timeout client 75s",
         "    timeout client-fin 10s",
         "    timeout server 5m",
         "    timeout http-request 5s",
         "    .if version_atleast(2.9)",
-        "    timeout client-hs 5s",  # before, an unfinished TLS handshake has the 75 s of `timeout client`
+        "    timeout client-hs 5s",  # Older versions allow a TLS handshake the 75 s of `timeout client`.
         "    .endif",
-        "    option http-ignore-probes",  # browsers open connections in advance: no 408 into those
-        "    option abortonclose",  # a client that has gone takes its request with it
-        *(f"    option {side}tcpka" for side in ("cli", "srv")),  # who vanished without a word is noticed, too
-        *(f"    clitcpka-{what}" for what in ("idle 60s", "intvl 10s", "cnt 6")),
-        *(f"    srvtcpka-{what}" for what in ("idle 4s", "intvl 2s", "cnt 3")),  # as soon as a lost host's lease ends
+        "    option http-ignore-probes",  # Do not send 408 on connections that browsers open in advance.
+        "    option abortonclose",  # Abort a request when its client disconnects.
+        "    option clitcpka",  # Detect peers that disappear without closing the connection.
+        "    option srvtcpka",
+        "    clitcpka-idle 60s",
+        "    clitcpka-intvl 10s",
+        "    clitcpka-cnt 6",
+        "    srvtcpka-idle 4s",  # Detect a lost host about as soon as its lease expires.
+        "    srvtcpka-intvl 2s",
+        "    srvtcpka-cnt 3",
         "    timeout http-keep-alive 75s",
-        "    option idle-close-on-response",  # else a reload closes idle connections, and their next request fails
+        # Otherwise a reload closes idle connections, and their next request fails.
+        "    option idle-close-on-response",
         "    timeout tunnel 1h",
         "    timeout queue 30s",
         f"    errorfile 503 {settings.unavailable_file}",
@@ -170,13 +181,13 @@ def _global(settings: Settings, descriptors: Mapping[int, int]) -> list[str]:
 
 
 def _sources() -> list[str]:
-    """Count what each address has open, over all ports."""
+    """Render the stick tables that count each address's connections across all ports."""
     table = "    stick-table type ipv6 size 100k expire 1m store conn_cur"
     return ["backend sources", table, "", "backend h2-sources", table, ""]
 
 
 def _admission(settings: Settings, crowd: int) -> list[str]:
-    """Bound what one address has open, more strictly while the port has a crowd: few addresses cannot take it all."""
+    """Limit connections per address, more strictly while the frontend has more than `busy_threshold` of them."""
     return [
         f"    tcp-request connection track-sc0 {SOURCE} table sources",
         f"    tcp-request connection reject if {{ sc0_conn_cur gt {settings.source_connections_max} }}",
@@ -194,11 +205,11 @@ def _frontend(table: Table, settings: Settings, descriptors: Mapping[int, int]) 
         f"    bind fd@{descriptors[settings.http_port]}",
         f"    bind fd@{descriptors[settings.https_port]} {tls}",
         "    tcp-request connection set-var(sess.own) dst",
-        "    tcp-request connection set-var-fmt(sess.client) %[src]",  # written out once, not for every request
+        "    tcp-request connection set-var-fmt(sess.client) %[src]",  # Format the address once per connection.
         "    acl is_own src,strcmp(sess.own) eq 0",
         f"    tcp-request connection reject if {{ fe_conn gt {settings.connections_max - KEPT} }} !is_own",
         *_admission(settings, settings.connections_max * 3 // 4),
-        # over HTTP/2 one connection asks for a hundred things at a time, each of which may need one to an app
+        # One HTTP/2 connection can carry a hundred concurrent requests, each with its own backend connection.
         f"    http-request track-sc1 {SOURCE} table h2-sources if {{ fc_http_major 2 }}",
         f"    http-request deny deny_status 429 if {{ fc_http_major 2 }} {{ sc1_conn_cur gt {most} }}",
         f"    http-request del-header '^({TOLD_BY_US})' -m reg",
@@ -209,7 +220,7 @@ def _frontend(table: Table, settings: Settings, descriptors: Mapping[int, int]) 
         "    http-request add-header X-Forwarded-Port %[dst_port]",
         "    http-request add-header X-Request-Start t=%[date(0,ms)]",
         "    http-request set-header X-Request-Id %[uuid] unless " + SAFE_ID,
-        # nearly every request is found as it was written; the others need their host without port and capitals
+        # Fast path: most requests match as sent. Otherwise strip the port from the host and lowercase it.
         f"    http-request set-var(txn.backend) base,concat(/),{find}",
         "    http-request allow if { var(txn.backend) -m found }",
         "    http-request set-var(txn.host) req.hdr(host),field(1,:),lower",
@@ -223,18 +234,24 @@ def _frontend(table: Table, settings: Settings, descriptors: Mapping[int, int]) 
                 f"    http-request set-var(txn.wild) {_quoted(wild)} if {missing}",
                 f"    http-request set-var(txn.backend) var(txn.wild),{find} if {missing}",
             ]
-    address = settings.bind_address or "127.0.0.1"
     return [
         *lines,
-        # the router's own check, for this host alone, also where an app has the host's address as its domain
+        # The health check, for local clients only. It also works if an app uses the host's address as its domain.
         "    acl is_check path /ping",
         "    acl is_by_address req.hdr(host),field(1,:),strcmp(sess.own) eq 0",
         "    use_backend unknown-host if is_check is_own is_by_address",
         "    use_backend %[var(txn.backend)]",
         "    default_backend unknown-host",
         "",
+    ]
+
+
+def _unknown_host_backend(settings: Settings) -> list[str]:
+    """Render the backend that returns 404 for unrouted requests and answers the router's health check."""
+    address = settings.bind_address or "127.0.0.1"
+    return [
         "backend unknown-host",
-        # the check goes on from the HTTP port to the TLS port, so it needs both
+        # The health check is forwarded from the HTTP port to the TLS port, so it tests both.
         "    acl is_check path /ping",
         "    acl is_own src,strcmp(sess.own) eq 0",
         f'    http-request return status 404 content-type text/plain string "{NOT_FOUND}" unless is_check is_own',
@@ -247,7 +264,7 @@ def _frontend(table: Table, settings: Settings, descriptors: Mapping[int, int]) 
 
 
 def options_of(server: Server, settings: Settings) -> str:
-    """Return what HAProxy has to know of a server beside its address, in its configuration or at run time."""
+    """Return a server's options, for the configuration file or the runtime API."""
     proxy = " send-proxy-v2 proxy-v2-options unique-id" if server.has_proxy_header else ""
     tls = f" ssl verify required ca-file {settings.ca_file} verifyhost {server.tls_name}" if server.tls_name else ""
     return SERVER_OPTIONS + proxy + tls
@@ -271,7 +288,7 @@ def _backend(backend: Backend, settings: Settings) -> list[str]:
     if backend.mode == "tcp":
         lines += ["    timeout server 1h"]
     if backend.is_sticky:
-        # made of the server's address, so that servers can come at run time
+        # The cookie is derived from the server's address, so servers can be added at run time.
         lines += [
             f"    dynamic-cookie-key {backend.name}",
             "    cookie _backend insert indirect nocache httponly dynamic",
@@ -281,8 +298,9 @@ def _backend(backend: Backend, settings: Settings) -> list[str]:
 
 
 def render(table: Table, settings: Settings, descriptors: Mapping[int, int]) -> str:
-    """Write the whole configuration file; `descriptors` has the listening socket of each port."""
+    """Render the configuration file. `descriptors` maps each port to its listening socket."""
     lines = _global(settings, descriptors) + _sources() + _frontend(table, settings, descriptors)
+    lines += _unknown_host_backend(settings)
     for rule in table.tcp:
         lines += [
             f"frontend tcp-{rule.port}",

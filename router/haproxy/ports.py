@@ -1,7 +1,7 @@
-"""The ports that are served: sockets of the router's own, which every HAProxy inherits (`bind fd@N`).
+"""Listening sockets that the router owns and every HAProxy process inherits (`bind fd@N`).
 
-HAProxy binds no port itself. So a taken port cannot stop its start, a new process takes nothing away from the old one,
-and while none runs the kernel lets clients wait instead of refusing them.
+HAProxy binds no port itself. A port that is in use therefore cannot stop it from starting, and a reload does not
+disturb the old process's listeners. While no HAProxy is running, the kernel queues clients instead of refusing them.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from collections.abc import Collection
 
 
 class Ports:
-    """The sockets by port, all on one address (empty: every IPv4 address of the host)."""
+    """Sockets by port, all bound to one address (empty for every IPv4 address of the host)."""
 
     def __init__(self, address: str) -> None:
         self._address = address
         self._sockets: dict[int, socket.socket] = {}
 
     def open(self, port: int, owner: int = -1) -> None:
-        """Take a port unless it is ours already; HAProxy listens on it once it is ready.
+        """Bind a port unless it is already bound. HAProxy calls listen(2) on it when it is ready.
 
-        Only routers may share it, so that one can replace another without a gap: the kernel lets sockets of the same
-        `owner` (a user id; -1: who we are) share a port. Raises `OSError`: somebody else has it.
+        `SO_REUSEPORT` lets one router replace another without a gap. The kernel only allows sockets of the same `owner`
+        (a uid, or -1 for the current user) to share a port. Raises `OSError` if the port is in use.
         """
         if port in self._sockets:
             return
@@ -38,9 +38,10 @@ class Ports:
         self._sockets[port] = sock
 
     def descriptors(self) -> dict[int, int]:
+        """Return the file descriptors by port."""
         return {port: sock.fileno() for port, sock in self._sockets.items()}
 
     def keep(self, ports: Collection[int]) -> None:
-        """Give back all other ports."""
+        """Close every socket whose port is not in `ports`."""
         for port in self._sockets.keys() - set(ports):
             self._sockets.pop(port).close()

@@ -176,7 +176,7 @@ async def deaf(haproxy: Haproxy) -> AsyncIterator[Instance]:
 
 
 async def connections(haproxy: Haproxy) -> int:
-    lines = (await haproxy._command("show info")).splitlines()
+    lines = (await haproxy._api.command("show info")).splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("CurrConns:"))
 
 
@@ -191,7 +191,7 @@ async def ask_deaf(settings: Settings, haproxy: Haproxy) -> asyncio.StreamWriter
 
 
 async def requests_to(haproxy: Haproxy, service: str) -> int:
-    lines = (await haproxy._command("show stat")).splitlines()
+    lines = (await haproxy._api.command("show stat")).splitlines()
     return next(
         int(line.split(",")[4]) for line in lines if line.startswith(f"http-{service}-") and ",BACKEND," in line
     )

@@ -18,7 +18,7 @@ from hostd.runtime.network import subnet
 from hostd.types import Node
 from netns.addresses import free_subnet
 from netns.links import device_mtu, link_index, open_links
-from rootfs.oci.store import write_durably
+from rootfs.files import write_durably
 
 _KEEPALIVE_S = 25
 """The interval of keepalive packets, which keep NAT mappings between nodes open; see wg(8)."""

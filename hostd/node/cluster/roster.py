@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from hostd.config import Config
 from hostd.types import ClusterRecord, Node, Roster, Standing
-from rootfs.oci.store import write_durably
+from rootfs.files import write_durably
 
 log = logging.getLogger(__name__)
 

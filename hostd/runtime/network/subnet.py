@@ -19,7 +19,7 @@ from discovery.wire.errors import Unavailable
 from netns.addresses import free_subnet
 from netns.errors import PoolExhausted
 from netns.links import Links
-from rootfs.oci.store import write_durably
+from rootfs.files import write_durably
 
 _log = logging.getLogger(__name__)
 

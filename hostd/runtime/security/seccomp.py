@@ -23,7 +23,7 @@ import msgspec
 
 from discovery.wire.errors import Invalid, ServiceError, Unavailable, error_from_response
 from hostd.runtime.security.seccomp_overrides import FILTER_PREFIX, OVERRIDES
-from rootfs.oci.store import write_durably
+from rootfs.files import write_durably
 
 PROFILE_PATH = Path("/usr/share/containers/seccomp.json")
 _CACHE_VERSION = "5"  # increment when the compiler or the overrides change

@@ -36,8 +36,8 @@ from hostd.runtime.storage import loopdev, volume_disks
 from hostd.runtime.storage.volume_disks import VolumeDisk
 from hostd.types import MIB, VolumeMount, VolumeSnapshot, parse_volume_name
 from rootfs import commands
+from rootfs.files import sync_dir
 from rootfs.layers.removal import remove_tree
-from rootfs.oci.store import sync_dir
 
 DATA, _NEW, _OLD = "data", ".new-", ".old-"
 EXPORT_PREFIX = "being-read-"

@@ -41,7 +41,13 @@ def test_key_changes_with_packages_below_and_suite() -> None:
 
 @pytest.mark.parametrize(
     "text",
-    ["about = 1", "about = 'x'\npakages = []", "not toml", "about = 'x'\nextends = 'a'", "about = 'x'\nlayers = ['z']"],
+    [
+        "description = 1",
+        "description = 'x'\npakages = []",
+        "not toml",
+        "description = 'x'\nextends = 'a'",
+        "description = 'x'\nlayers = ['z']",
+    ],
 )
 def test_wrong_recipes_are_refused(tmp_path: Path, text: str) -> None:
     (tmp_path / "a.toml").write_text(text)
