@@ -17,9 +17,9 @@ from pathlib import Path
 from bench.measure import Row, interleave, row
 from bench.wrk import free_ports, wrk
 from discovery.types import Instance
-from router.haproxy.config import Settings
+from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
-from router.table import build
+from router.table import build_table
 from router.types import Route
 
 CONNECTIONS = 64
@@ -49,14 +49,16 @@ async def _measure(rounds: int) -> list[Row]:
         servers = "".join(f" server s{p} 127.0.0.1:{p}\n" for p in backends)
         plain = f"frontend f\n bind 127.0.0.1:{plain_port}\n default_backend b\n"
         plain += f"backend b\n balance roundrobin\n http-reuse safe\n{servers}"
-        ours = Haproxy(Settings(directory=folder, http_port=ours_port, https_port=tls_port, bind_address="127.0.0.1"))
+        ours = Haproxy(
+            HaproxySettings(directory=folder, http_port=ours_port, https_port=tls_port, bind_address="127.0.0.1")
+        )
         processes = []
         try:
             processes.append(start_plain(folder, "backend", answer, backends[0]))
             processes.append(start_plain(folder, "plain", plain, plain_port))
             routes = [Route(id=str(n), kind="http", service="web", domain=f"app{n}.test") for n in range(ROUTES)]
             instances = [Instance(id=str(p), service="web", host="127.0.0.1", port=p) for p in backends]
-            await ours.apply(build(routes, {"web": instances}))
+            await ours.apply(build_table(routes, {"web": instances}))
             ask = partial(wrk, clients=CONNECTIONS, options=("-H", "Host: app50.test"))
             arms = {"ours": partial(ask, ours_port), "peer": partial(ask, plain_port)}
             found = await asyncio.to_thread(interleave, arms, rounds)

@@ -31,7 +31,7 @@ from hostd.types import (
 from netns.syscalls import CAPABILITIES
 from rootfs.errors import NameInvalid
 from rootfs.mounts import check_target
-from rootfs.types import hex_of
+from rootfs.types import digest_hex
 
 DEFAULT_CAPABILITIES = (
     "CHOWN DAC_OVERRIDE FOWNER FSETID KILL NET_BIND_SERVICE SETFCAP SETGID SETPCAP SETUID SYS_CHROOT"
@@ -130,7 +130,7 @@ def check_files(spec: JobSpec) -> None:
         raise InvalidSpec("layers: at least one is required", hint="specify an image", field="layers")
     try:
         for layer in spec.layers:
-            hex_of(layer.digest)
+            digest_hex(layer.digest)
         paths = [*(volume.path for volume in spec.volumes), *(mount.path for mount in spec.mounts)]
         targets = [check_target(path) for path in paths]
         for path in {*spec.directories, *(path for path in spec.read_only_paths if path != "/")}:

@@ -17,27 +17,29 @@ from pathlib import Path
 from urllib.parse import SplitResult, urlsplit
 
 from rootfs.errors import BlobMismatch, BlobMissing, FetchFailed, NameInvalid, RootfsError
-from rootfs.oci.store import BlobWriter, Store
+from rootfs.oci.store import BlobWriter, ImageStore
 
 Resolve = Callable[[str], Awaitable[list[tuple[str, int]]]]
 ServiceTls = Callable[[], ssl.SSLContext]
 
 _SERVICE_SUFFIX = ".discoverd"
 _BATCH_BYTES = 1024 * 1024
-_CONNECT_S = 5.0
-_STALL_S = 30.0
+_CONNECT_TIMEOUT_S = 5.0
+_STALL_TIMEOUT_S = 30.0
 _ATTEMPTS = 3
-_PAUSE_S = 0.5
+_RETRY_DELAY_S = 0.5
 
 
-class Artifacts:
+class ArtifactFetcher:
     """Downloads blobs into one image store.
 
     `resolve` maps a service name to its addresses, best first. `service_tls` returns the TLS client context for the
     cluster's services.
     """
 
-    def __init__(self, store: Store, *, resolve: Resolve | None = None, service_tls: ServiceTls | None = None) -> None:
+    def __init__(
+        self, store: ImageStore, *, resolve: Resolve | None = None, service_tls: ServiceTls | None = None
+    ) -> None:
         self._service_tls = service_tls
         self._store = store
         self._resolve = resolve
@@ -52,7 +54,7 @@ class Artifacts:
             BlobMissing: No server has the blob.
             BlobMismatch: The content has the wrong size or digest, and no other server has the blob.
             FetchFailed: No server was reachable, or the response was interrupted or stalled.
-            DiskFull: There is no space for the blob.
+            OutOfSpace: There is no space for the blob.
         """
         if self._store.has_blob(digest):
             return self._store.blob(digest)
@@ -60,22 +62,22 @@ class Artifacts:
         failure: Exception | None = None
         for attempt in range(_ATTEMPTS):
             if attempt:
-                await asyncio.sleep(_PAUSE_S * attempt)
-            places = await self._places(parsed)
-            refusals: list[RootfsError] = []
-            for host, port in places:
+                await asyncio.sleep(_RETRY_DELAY_S * attempt)
+            addresses = await self._addresses(parsed)
+            permanent_errors: list[RootfsError] = []
+            for host, port in addresses:
                 try:
                     await self._fetch_from(parsed, host, port, digest, size_bytes)
                     return self._store.blob(digest)
                 except (BlobMissing, BlobMismatch) as error:
-                    refusals.append(error)
+                    permanent_errors.append(error)
                 except (HTTPException, OSError, FetchFailed) as error:
                     failure = error
-            if refusals and len(refusals) == len(places):
-                raise refusals[-1]
+            if permanent_errors and len(permanent_errors) == len(addresses):
+                raise permanent_errors[-1]
         raise FetchFailed(f"failed to fetch {url}: {failure or 'no address'}") from failure
 
-    async def _places(self, url: SplitResult) -> list[tuple[str, int | None]]:
+    async def _addresses(self, url: SplitResult) -> list[tuple[str, int | None]]:
         host = url.hostname or ""
         if not host.endswith(_SERVICE_SUFFIX):
             return [(host, url.port)]
@@ -89,16 +91,16 @@ class Artifacts:
         """Download in a thread, so that the event loop is not blocked. Cancellation aborts the download immediately."""
         download = _Download(self._connection(url, host, port), url)
         try:
-            await asyncio.to_thread(download.take, self._store, digest, size_bytes)
+            await asyncio.to_thread(download.run, self._store, digest, size_bytes)
         finally:
             download.cancel()
 
     def _connection(self, url: SplitResult, host: str, port: int | None) -> HTTPConnection:
         name = url.hostname or ""
         if url.scheme == "http":
-            return HTTPConnection(host, port, timeout=_CONNECT_S)
+            return HTTPConnection(host, port, timeout=_CONNECT_TIMEOUT_S)
         if not name.endswith(_SERVICE_SUFFIX):
-            return HTTPSConnection(host, port, timeout=_CONNECT_S)
+            return HTTPSConnection(host, port, timeout=_CONNECT_TIMEOUT_S)
         if self._service_tls is None:
             raise FetchFailed(f"this host has no CA certificate to verify {name} with")
         return _ServiceConnection(host, port, name, self._service_tls())
@@ -108,7 +110,7 @@ class _ServiceConnection(HTTPConnection):
     """An HTTPS connection to an address whose certificate must name the service."""
 
     def __init__(self, host: str, port: int | None, name: str, context: ssl.SSLContext) -> None:
-        super().__init__(host, port, timeout=_CONNECT_S)
+        super().__init__(host, port, timeout=_CONNECT_TIMEOUT_S)
         self._service_name = name
         self._service_context = context
 
@@ -123,22 +125,22 @@ class _Download:
     def __init__(self, connection: HTTPConnection, url: SplitResult) -> None:
         self._connection = connection
         self._url = url
-        self._link: socket.socket | None = None
+        self._socket: socket.socket | None = None
         self._is_cancelled = False
 
     def cancel(self) -> None:
         """Abort `run` from another thread."""
         self._is_cancelled = True
-        if self._link is not None:
+        if self._socket is not None:
             with suppress(OSError):
                 # `SSLSocket.shutdown` would discard the TLS state that the other thread is still using.
-                socket.socket.shutdown(self._link, socket.SHUT_RDWR)
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
-    def take(self, store: Store, digest: str, size_bytes: int | None) -> None:
+    def run(self, store: ImageStore, digest: str, size_bytes: int | None) -> None:
         with store.new_blob(digest, size_bytes) as writer:
             while True:
                 offset_bytes = writer.size_bytes
-                with closing(self._connection), self._ask(offset_bytes) as response:
+                with closing(self._connection), self._request(offset_bytes) as response:
                     self._check(response, offset_bytes, size_bytes)
                     problem = _copy(response, writer)
                 if not problem:
@@ -146,13 +148,13 @@ class _Download:
                 if writer.size_bytes == offset_bytes or response.getheader("Accept-Ranges") != "bytes":
                     raise FetchFailed(f"{self._url.geturl()}: {problem}")
 
-    def _ask(self, offset_bytes: int) -> HTTPResponse:
+    def _request(self, offset_bytes: int) -> HTTPResponse:
         connection, url = self._connection, self._url
         connection.connect()
-        self._link = connection.sock
+        self._socket = connection.sock
         if self._is_cancelled:
             raise FetchFailed(f"the download of {url.geturl()} was cancelled")
-        connection.sock.settimeout(_STALL_S)
+        connection.sock.settimeout(_STALL_TIMEOUT_S)
         headers = {"Range": f"bytes={offset_bytes}-"} if offset_bytes else {}
         connection.request("GET", (url.path or "/") + ("?" + url.query if url.query else ""), headers=headers)
         return connection.getresponse()
@@ -170,8 +172,8 @@ class _Download:
 def _copy(response: HTTPResponse, writer: BlobWriter) -> str:
     """Copy the response body to `writer`. Return why the body is incomplete, or "" if it is complete."""
     try:
-        while part := response.read1(_BATCH_BYTES):
-            writer.write(part)
+        while chunk := response.read1(_BATCH_BYTES):
+            writer.write(chunk)
     except (ConnectionError, TimeoutError, ssl.SSLError) as error:
         return f"download interrupted: {error}"
     return "download interrupted" if response.length else ""

@@ -47,7 +47,7 @@ class FetchFailed(RootfsError):
     """A download failed. Retrying may help."""
 
 
-class BuildFailed(RootfsError):
+class ImageBuildFailed(RootfsError):
     """An image could not be built. The cache holds no partial result."""
 
 
@@ -55,5 +55,5 @@ class AccessDenied(RootfsError):
     """Registry credentials are missing, unusable or rejected."""
 
 
-class DiskFull(RootfsError):
+class OutOfSpace(RootfsError):
     """There is not enough disk space."""

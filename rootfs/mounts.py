@@ -53,7 +53,7 @@ Step = tuple[str | int | None, ...]
 
 MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC = 1, 2, 4, 8
 MS_REMOUNT, MS_BIND, MS_REC, MS_STRICTATIME = 32, 4096, 16384, 1 << 24
-_SAFE = MS_NOSUID | MS_NODEV | MS_NOEXEC
+_RESTRICTED = MS_NOSUID | MS_NODEV | MS_NOEXEC
 _REMOUNT_READ_ONLY = MS_REMOUNT | MS_BIND | MS_RDONLY
 
 INIT_PATH = "/dev/.hostd-init"
@@ -87,7 +87,7 @@ MASKED = (
     "/sys/kernel/tracing",
 )
 READ_ONLY = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
-_OURS = ("/proc", "/sys", "/dev", "/.hostd")
+_RESERVED_PATHS = ("/proc", "/sys", "/dev", "/.hostd")
 _CGROUPS = "/sys/fs/cgroup"
 _TTY_GID = 5
 
@@ -158,10 +158,10 @@ def plan(
     steps: list[Step] = [("idmap", path) for path in idmaps] if uid_base else []
     steps.extend(("attach", *each) for each in attached)
     steps.extend(_overlay(lower, upper, work))
-    steps.append(("mount", "proc", "/proc", "proc", _SAFE, None))
+    steps.append(("mount", "proc", "/proc", "proc", _RESTRICTED, None))
     steps.extend(_dev(has_mqueue=kernel.has_mqueue, shm_bytes=shm_bytes, uid_base=uid_base))
-    steps.append(("mount", "sysfs", "/sys", "sysfs", _SAFE | MS_RDONLY, None))
-    steps.extend(_hidden(kernel))
+    steps.append(("mount", "sysfs", "/sys", "sysfs", _RESTRICTED | MS_RDONLY, None))
+    steps.extend(_protect_kernel_paths(kernel))
     steps.extend(_cgroup_view(cgroups or {}))
     # Mount parents before children, so that binds can be nested.
     for bind in sorted(binds, key=lambda each: (each.target.count("/"), each.target)):
@@ -185,11 +185,11 @@ def read_only(paths: Iterable[str]) -> list[Step]:
 
 def check_target(path: str) -> str:
     """Validate a bind or volume target: absolute, normalized and not reserved. Raises `NameInvalid`."""
-    is_plain = path.startswith("/") and not path.startswith("//") and posixpath.normpath(path) == path
-    if not is_plain or path == "/" or "\0" in path or len(path) > 1024:
+    is_normalized = path.startswith("/") and not path.startswith("//") and posixpath.normpath(path) == path
+    if not is_normalized or path == "/" or "\0" in path or len(path) > 1024:
         hint = "use an absolute path without `..`, such as /data"
         raise NameInvalid(f"invalid mount path {path[:100]!r}", hint=hint)
-    if any(path == ours or path.startswith(ours + "/") for ours in _OURS):
+    if any(path == reserved or path.startswith(reserved + "/") for reserved in _RESERVED_PATHS):
         raise NameInvalid(
             f"mount path {path!r} is inside a system directory", hint="use a path outside /proc, /sys and /dev"
         )
@@ -220,16 +220,16 @@ def _escape(path: Path) -> str:
 
 def _cgroup_view(cgroups: Mapping[str, str]) -> list[Step]:
     """Expose the job's cgroups at the standard path, where programs look up their limits."""
-    read_only = MS_BIND | MS_RDONLY | _SAFE
+    read_only = MS_BIND | MS_RDONLY | _RESTRICTED
     if not cgroups:
         return []  # The job's sysfs has an empty directory there.
     if "" in cgroups:
         return [("mount", cgroups[""], _CGROUPS, None, read_only, None)]
-    steps: list[Step] = [("mount", "tmpfs", _CGROUPS, "tmpfs", _SAFE, "mode=755,size=16k")]
+    steps: list[Step] = [("mount", "tmpfs", _CGROUPS, "tmpfs", _RESTRICTED, "mode=755,size=16k")]
     for name, directory in sorted(cgroups.items()):
         steps.append(("mkdir", f"{_CGROUPS}/{name}", 0o755))
         steps.append(("mount", directory, f"{_CGROUPS}/{name}", None, read_only, None))
-    steps.append(("mount", None, _CGROUPS, None, _REMOUNT_READ_ONLY | _SAFE, None))
+    steps.append(("mount", None, _CGROUPS, None, _REMOUNT_READ_ONLY | _RESTRICTED, None))
     return steps
 
 
@@ -245,19 +245,19 @@ def _dev(*, has_mqueue: bool, shm_bytes: int, uid_base: int) -> tuple[Step, ...]
     pts_options = f"newinstance,ptmxmode=0666,mode=0620,gid={uid_base + _TTY_GID}"
     steps.append(("mount", "devpts", "/dev/pts", "devpts", MS_NOSUID | MS_NOEXEC, pts_options))
     steps.append(("mkdir", "/dev/shm", 0o1777))
-    steps.append(("mount", "shm", "/dev/shm", "tmpfs", _SAFE, f"mode=1777,size={shm_bytes}"))
+    steps.append(("mount", "shm", "/dev/shm", "tmpfs", _RESTRICTED, f"mode=1777,size={shm_bytes}"))
     if has_mqueue:
         steps.append(("mkdir", "/dev/mqueue", 0o755))
-        steps.append(("mount", "mqueue", "/dev/mqueue", "mqueue", _SAFE, None))
+        steps.append(("mount", "mqueue", "/dev/mqueue", "mqueue", _RESTRICTED, None))
     return tuple(steps)
 
 
 @lru_cache(4)
-def _hidden(kernel: KernelPaths) -> tuple[Step, ...]:
+def _protect_kernel_paths(kernel: KernelPaths) -> tuple[Step, ...]:
     steps: list[Step] = []
     for path in kernel.read_only:
         steps.append(("mount", None, path, None, MS_BIND | MS_REC, None))
-        steps.append(("mount", None, path, None, _REMOUNT_READ_ONLY | _SAFE, None))
+        steps.append(("mount", None, path, None, _REMOUNT_READ_ONLY | _RESTRICTED, None))
     steps += [("mask", path) for path in kernel.masked_files]
     steps += [("cover", path) for path in kernel.masked_dirs]
     return tuple(steps)

@@ -41,37 +41,39 @@ def find_user(layers: Sequence[Path], text: str) -> User:
     user = user or "0"
     if not _NAME.fullmatch(user) or (group and not _NAME.fullmatch(group)):
         raise NameInvalid(f"invalid user {text[:80]!r}", hint="use USER or USER:GROUP, as names or numeric IDs")
-    name, found = _user(read(layers, "etc/passwd"), user)
-    if found is None and not _NUMBER.fullmatch(user):
+    name, account = _lookup_user(read(layers, "etc/passwd"), user)
+    if account is None and not _NUMBER.fullmatch(user):
         raise NameInvalid(f"the image has no user {user[:80]!r}", hint="use a numeric user ID instead")
-    found = found or User(uid=int(user), gid=0)
+    account = account or User(uid=int(user), gid=0)
     if _NUMBER.fullmatch(group):
-        return replace(found, gid=int(group))
-    groups = _groups(read(layers, "etc/group"))
+        return replace(account, gid=int(group))
+    groups = _parse_groups(read(layers, "etc/group"))
     if group:
         if group not in groups:
             raise NameInvalid(f"the image has no group {group[:80]!r}", hint="use a numeric group ID instead")
-        return replace(found, gid=groups[group][0])
-    own = {gid for gid, members in groups.values() if name in members}
-    return replace(found, groups=tuple(sorted(own - {found.gid}))[:_GROUPS_MAX])
+        return replace(account, gid=groups[group][0])
+    supplementary = {gid for gid, members in groups.values() if name in members}
+    return replace(account, groups=tuple(sorted(supplementary - {account.gid}))[:_GROUPS_MAX])
 
 
-def _user(content: bytes, wanted: str) -> tuple[str, User | None]:
+def _lookup_user(content: bytes, name_or_uid: str) -> tuple[str, User | None]:
     for line in content.decode("utf-8", "replace").split("\n"):
-        parts = line.split(":")
-        if len(parts) < 6 or not (_NUMBER.fullmatch(parts[2]) and _NUMBER.fullmatch(parts[3])):
+        fields = line.split(":")
+        if len(fields) < 6 or not (_NUMBER.fullmatch(fields[2]) and _NUMBER.fullmatch(fields[3])):
             continue
-        if wanted in (parts[0], str(int(parts[2]))):
-            home = parts[5] if parts[5].startswith("/") and "\0" not in parts[5] and len(parts[5]) < 4096 else ""
-            return parts[0], User(uid=int(parts[2]), gid=int(parts[3]), home=home)
+        if name_or_uid in (fields[0], str(int(fields[2]))):
+            home = fields[5] if fields[5].startswith("/") and "\0" not in fields[5] and len(fields[5]) < 4096 else ""
+            return fields[0], User(uid=int(fields[2]), gid=int(fields[3]), home=home)
     return "", None
 
 
-def _groups(content: bytes) -> dict[str, tuple[int, list[str]]]:
+def _parse_groups(content: bytes) -> dict[str, tuple[int, list[str]]]:
     """Return each group's gid and members. If a name appears twice, the first entry wins."""
-    found: dict[str, tuple[int, list[str]]] = {}
+    groups: dict[str, tuple[int, list[str]]] = {}
     for line in content.decode("utf-8", "replace").split("\n"):
-        parts = line.strip().split(":")
-        if len(parts) >= 3 and _NUMBER.fullmatch(parts[2]):
-            found.setdefault(parts[0], (int(parts[2]), parts[3].split(",") if len(parts) > 3 and parts[3] else []))
-    return found
+        fields = line.strip().split(":")
+        if len(fields) >= 3 and _NUMBER.fullmatch(fields[2]):
+            groups.setdefault(
+                fields[0], (int(fields[2]), fields[3].split(",") if len(fields) > 3 and fields[3] else [])
+            )
+    return groups

@@ -23,7 +23,7 @@ _DIGEST = re.compile(r"sha256:([0-9a-f]{64})")
 _IMAGE_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
 
 
-class Layer(msgspec.Struct, frozen=True, kw_only=True):
+class StoredLayer(msgspec.Struct, frozen=True, kw_only=True):
     """A layer blob. `diff_id` is the digest of the uncompressed tar, or "" if it is unknown."""
 
     digest: str
@@ -32,7 +32,7 @@ class Layer(msgspec.Struct, frozen=True, kw_only=True):
     diff_id: str = ""
 
 
-class ImageConfig(msgspec.Struct, frozen=True, kw_only=True):
+class StoredImageConfig(msgspec.Struct, frozen=True, kw_only=True):
     """An image's defaults for running a process."""
 
     entrypoint: tuple[str, ...] = ()
@@ -46,7 +46,7 @@ class ImageConfig(msgspec.Struct, frozen=True, kw_only=True):
     labels: dict[str, str] = {}
 
 
-class Image(msgspec.Struct, frozen=True, kw_only=True):
+class StoredImage(msgspec.Struct, frozen=True, kw_only=True):
     """An image in the store.
 
     `layers` is ordered bottom first. `digest` is the manifest's digest. `reference` is where the image was pulled from.
@@ -54,12 +54,12 @@ class Image(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     digest: str
-    layers: tuple[Layer, ...]
-    config: ImageConfig = ImageConfig()
+    layers: tuple[StoredLayer, ...]
+    config: StoredImageConfig = StoredImageConfig()
     reference: str = ""
 
 
-def hex_of(digest: str) -> str:
+def digest_hex(digest: str) -> str:
     """Return the 64 hex digits of a digest. Raises `NameInvalid`."""
     match = _DIGEST.fullmatch(digest)
     if match is None:

@@ -18,22 +18,22 @@ from router.table import Certificate
 
 def write_all(directory: Path, crt_list: Path, certificates: Iterable[Certificate]) -> None:
     """Write missing certificate files and the crt-list, and remove files that are no longer used."""
-    folder = directory / "certs"
-    folder.mkdir(mode=0o700, exist_ok=True)
-    default = folder / "default.pem"
+    certs_dir = directory / "certs"
+    certs_dir.mkdir(mode=0o700, exist_ok=True)
+    default = certs_dir / "default.pem"
     if not default.exists():
         make_self_signed(default)
     lines = [str(default)]
     used = {default}
     for certificate in certificates:
-        mark = hashlib.sha256((certificate.domain + certificate.pem).encode()).hexdigest()[:24]
-        path = folder / f"{mark}.pem"
+        fingerprint = hashlib.sha256((certificate.domain + certificate.pem).encode()).hexdigest()[:24]
+        path = certs_dir / f"{fingerprint}.pem"
         if not path.exists():
             write_private(path, certificate.pem)
         used.add(path)
         lines.append(f"{path} {certificate.domain}")
     write_private(crt_list, "\n".join(lines) + "\n")
-    for stale in set(folder.glob("*.pem")) - used:
+    for stale in set(certs_dir.glob("*.pem")) - used:
         stale.unlink()
 
 

@@ -23,10 +23,10 @@ from router.types import Route, RouteStatus
 
 log = logging.getLogger(__name__)
 
-PREFIX = "/router/routes/"
-LAST_ADDED = "/router/last_added"
+ROUTES_PREFIX = "/router/routes/"
+LAST_ADDED_KEY = "/router/last_added"
 """Updated with every new route, so that two conflicting routes cannot be added concurrently."""
-PROBLEMS = "/router/problems/"
+PROBLEMS_PREFIX = "/router/problems/"
 """Each router that cannot serve all routes has one leased key under this prefix. It maps route IDs to problems."""
 PORTS_REQUEST = "/router/ports_request"
 """A random ID. When it changes, every router reports the ports of its backends."""
@@ -40,7 +40,7 @@ _TOKEN = re.compile(r"[0-9a-f]*")
 _PATH = re.compile(r"/([A-Za-z0-9._~!$&'()*+,;=:@%-]+/)*")
 
 
-def check(route: Route) -> Route:
+def validate_route(route: Route) -> Route:
     """Validate a route and return it normalized: the domain in lowercase, the path enclosed in slashes.
 
     Raises:
@@ -69,11 +69,11 @@ def check(route: Route) -> Route:
     if bool(route.certificate) != bool(route.private_key):
         raise InvalidRoute("a certificate and its private key must be given together")
     if route.certificate:
-        check_pair(route.pem)
+        validate_key_pair(route.pem)
     return msgspec.structs.replace(route, domain=domain, path=path, port=0)
 
 
-def check_pair(pem: str) -> None:
+def validate_key_pair(pem: str) -> None:
     """Load a certificate and its key as a TLS server would. One bad pair would make HAProxy reject every reload.
 
     Raises:
@@ -99,25 +99,27 @@ def check_pair(pem: str) -> None:
             ) from error
 
 
-def key_of(route: Route) -> str:
+def route_key(route: Route) -> str:
     """Return the store key of a validated route."""
-    return f"{PREFIX}tcp/{route.port}" if route.kind == "tcp" else f"{PREFIX}http/{route.domain}{route.path}"
+    return (
+        f"{ROUTES_PREFIX}tcp/{route.port}" if route.kind == "tcp" else f"{ROUTES_PREFIX}http/{route.domain}{route.path}"
+    )
 
 
-def name_of(route: Route) -> str:
+def route_name(route: Route) -> str:
     """Return a route's name for messages: its port, or its domain and path."""
     return f"port {route.port}" if route.kind == "tcp" else route.domain + route.path.rstrip("/")
 
 
-def clash(new: Route, routes: Sequence[Route], *, is_default: bool) -> Route | None:
+def find_conflict(new: Route, routes: Sequence[Route], *, is_default: bool) -> Route | None:
     """Return an existing route that conflicts with `new`, if there is one."""
     for other in routes:
-        if key_of(other) == key_of(new):
+        if route_key(other) == route_key(new):
             return other
-    near = [r for r in routes if r.domain and (_covers(r.domain, new.domain) or _covers(new.domain, r.domain))]
-    if new.kind == "tcp" or any((r.owner, r.domain) == (new.owner, new.domain) for r in near):
+    overlapping = [r for r in routes if r.domain and (_covers(r.domain, new.domain) or _covers(new.domain, r.domain))]
+    if new.kind == "tcp" or any((r.owner, r.domain) == (new.owner, new.domain) for r in overlapping):
         return None
-    return next((r for r in near if r.owner != new.owner and (r.domain == new.domain or not is_default)), None)
+    return next((r for r in overlapping if r.owner != new.owner and (r.domain == new.domain or not is_default)), None)
 
 
 def _covers(domain: str, name: str) -> bool:
@@ -133,18 +135,18 @@ class Routes:
 
     async def list(self, owner: str = "") -> list[Route]:
         """Return all routes, or those of `owner`, oldest first."""
-        found = []
-        for item in (await self._store.range(PREFIX)).items:
+        routes = []
+        for item in (await self._store.range(ROUTES_PREFIX)).items:
             try:
-                found.append(decode(item.value))
+                routes.append(decode_route(item.value))
             except (msgspec.MsgspecError, UnicodeDecodeError) as error:
                 log.warning("ignoring malformed route %s: %s", item.key, error)
-        return sorted((r for r in found if owner in ("", r.owner)), key=lambda r: (r.created_at, r.id))
+        return sorted((r for r in routes if owner in ("", r.owner)), key=lambda r: (r.created_at, r.id))
 
     async def statuses(self, owner: str = "") -> builtins.list[RouteStatus]:
         """Return the routes, each with any problem that a router has reported for it."""
         problems: dict[str, str] = {}
-        for item in (await self._store.range(PROBLEMS)).items:
+        for item in (await self._store.range(PROBLEMS_PREFIX)).items:
             problems |= msgspec.json.decode(item.value, type=dict[str, str])
         return [
             RouteStatus(**msgspec.structs.asdict(route), problem=problems.get(route.id, ""))
@@ -175,21 +177,21 @@ class Routes:
         """
         if route.kind == "tcp" and route.port == 0:
             return await self._add_free_port(route)
-        checked = check(route)
+        validated = validate_route(route)
         while True:
-            last = await self._store.get(LAST_ADDED)
-            if other := clash(checked, await self.list(), is_default=is_default):
+            last = await self._store.get(LAST_ADDED_KEY)
+            if other := find_conflict(validated, await self.list(), is_default=is_default):
                 raise RouteExists(
-                    f"{name_of(other)} is already routed",
+                    f"{route_name(other)} is already routed",
                     hint="remove the existing route first (see `flynn route`), or choose another name",
                     owner=other.owner,
                 )
-            done = await self._store.txn(
-                [compare_revision(LAST_ADDED, last.mod_revision if last else 0)],
-                [Put(key_of(checked), msgspec.json.encode(checked)), Put(LAST_ADDED, checked.id.encode())],
+            result = await self._store.txn(
+                [compare_revision(LAST_ADDED_KEY, last.mod_revision if last else 0)],
+                [Put(route_key(validated), msgspec.json.encode(validated)), Put(LAST_ADDED_KEY, validated.id.encode())],
             )
-            if done.succeeded:
-                return checked
+            if result.succeeded:
+                return validated
 
     async def _add_free_port(self, route: Route) -> Route:
         taken = {r.port for r in await self.list() if r.kind == "tcp"}
@@ -208,19 +210,19 @@ class Routes:
             RouteNotFound: No route has this ID.
         """
         route = await self.get(id)
-        await self._store.delete(key_of(route))
+        await self._store.delete(route_key(route))
         return route
 
-    async def change(self, id: str, **fields: object) -> Route:
+    async def update(self, id: str, **fields: object) -> Route:
         """Update fields of a route in place and return the result.
 
         Raises:
             InvalidRoute: See `validate_route`.
             RouteNotFound: No route has this ID.
         """
-        key = key_of(await self.get(id))
-        while (item := await self._store.get(key)) and (route := decode(item.value)).id == id:
-            changed = check(msgspec.structs.replace(route, **fields))
+        key = route_key(await self.get(id))
+        while (item := await self._store.get(key)) and (route := decode_route(item.value)).id == id:
+            changed = validate_route(msgspec.structs.replace(route, **fields))
             if changed == route:
                 return route
             put = Put(key, msgspec.json.encode(changed))
@@ -232,15 +234,15 @@ class Routes:
         """Remove all routes of an owner and return their number."""
         owned = await self.list(owner)
         for route in owned:
-            await self._store.delete(key_of(route))
+            await self._store.delete(route_key(route))
         return len(owned)
 
     def watch(self) -> AsyncIterator[WatchEvent]:
         """Watch all routes: a snapshot, an `is_current` event, then changes. Decode values with `decode_route`."""
-        return self._store.watch(PREFIX)
+        return self._store.watch(ROUTES_PREFIX)
 
 
-def decode(value: bytes) -> Route:
+def decode_route(value: bytes) -> Route:
     """Decode a stored route."""
     return msgspec.json.decode(value, type=Route)
 
@@ -252,9 +254,9 @@ async def request_backend_ports(store: Store, request_id: str) -> None:
 
 async def backend_ports(store: Store, request_id: str) -> dict[str, frozenset[int]]:
     """Return the replies to a request so far, by the address of the router's host. Raises `Unavailable`."""
-    found = {}
+    ports_by_host = {}
     for item in (await store.range(PORTS_REPLIES)).items:
-        answered_id, ports = msgspec.json.decode(item.value, type=tuple[str, frozenset[int]])
-        if answered_id == request_id:
-            found[item.key.removeprefix(PORTS_REPLIES)] = ports
-    return found
+        reply_id, ports = msgspec.json.decode(item.value, type=tuple[str, frozenset[int]])
+        if reply_id == request_id:
+            ports_by_host[item.key.removeprefix(PORTS_REPLIES)] = ports
+    return ports_by_host

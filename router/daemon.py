@@ -31,30 +31,30 @@ from discovery.wire import logging as wire_logging
 from discovery.wire.errors import ServiceError
 from discovery.wire.tls.services import TlsFiles
 from hostd.types import ROUTED_PORTS, serious_conditions
-from router.client import PORTS_REPLIES, PORTS_REQUEST, PROBLEMS, Routes, check, decode
+from router.client import PORTS_REPLIES, PORTS_REQUEST, PROBLEMS_PREFIX, Routes, decode_route, validate_route
 from router.errors import InvalidCertificate
-from router.haproxy.config import Settings
+from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
-from router.table import Table, build
+from router.table import RoutingTable, build_table
 from router.types import Route
 
 log = logging.getLogger(__name__)
 
 CONTROL_SERVICES = frozenset({"controller", "gitreceive"})
 """These run on every node and need its disk and clock, so their requests avoid nodes with a serious condition."""
-RETRY_S = 1.0
-TELL_S = 20
-SWEEP_S = 10.0
-PROBE_S = 1.0
-CA_POLL_S = 1.0
-ANSWER_S = 1.5
+RETRY_DELAY_S = 1.0
+PUBLISH_INTERVAL_S = 20
+SWEEP_INTERVAL_S = 10.0
+PROBE_INTERVAL_S = 1.0
+CA_POLL_INTERVAL_S = 1.0
+PROBE_TIMEOUT_S = 1.5
 """Longer than TCP's initial retransmission timeout of one second, so that one lost packet is tolerated."""
-LATE = "not served yet: waiting up to 15 minutes for connections from before earlier reloads to close"
-OTHER_FILES = 1000
+RELOAD_DEFERRED = "not served yet: waiting up to 15 minutes for connections from before earlier reloads to close"
+RESERVED_FDS = 1000
 CONNECTION_BYTES = 64 * 1024
 """HAProxy's peak memory for an uploading TLS client. Measured: 24 KiB while the client waits for a response."""
 
-DRAIN_S = 25.0
+DRAIN_TIMEOUT_S = 25.0
 """How long in-flight requests may take after the job is asked to stop. Its stop timeout is a little longer."""
 
 
@@ -62,64 +62,71 @@ class Router:
     """Tracks the desired state (routes and instances) and reconciles HAProxy with it."""
 
     def __init__(
-        self, settings: Settings, store: Store, services: Services, host_ip: str = "", ca_file: Path | None = None
+        self,
+        settings: HaproxySettings,
+        store: Store,
+        services: Services,
+        host_ip: str = "",
+        ca_file: Path | None = None,
     ) -> None:
         self._ca_file = ca_file
         self._ca_pem = ca_file.read_text(encoding="ascii") if ca_file else ""
         self._host_ip = host_ip
         self._ports: list[int] = []
-        self._has_ports = asyncio.Event()
+        self._ports_changed = asyncio.Event()
         self._haproxy = Haproxy(settings)
         self._store = store
         self._services = services
         self._routes: dict[str, Route] = {}
-        self._spoilt: dict[str, str] = {}
-        self._told: dict[str, str] = {}
-        self._has_news = asyncio.Event()
+        self._certificate_problems: dict[str, str] = {}
+        self._published_problems: dict[str, str] = {}
+        self._problems_changed = asyncio.Event()
         self._instances: dict[tuple[str, str], Instance] = {}
-        self._silent: frozenset[str] = frozenset()
+        self._unreachable_hosts: frozenset[str] = frozenset()
         self._has_routes = asyncio.Event()
         self._has_instances = asyncio.Event()
         self._changed = asyncio.Event()
 
-    def wanted(self) -> Table:
+    def desired_table(self) -> RoutingTable:
         """Return the routing table for the current routes and instances."""
         by_service: dict[str, list[Instance]] = {}
         for instance in self._instances.values():
             by_service.setdefault(instance.service, []).append(instance)
-        unhealthy = {each.host for each in by_service.get("hostd", ()) if serious_conditions(each.meta)}
+        unhealthy = {instance.host for instance in by_service.get("hostd", ()) if serious_conditions(instance.meta)}
         for service in CONTROL_SERVICES & by_service.keys():
-            healthy = [each for each in by_service[service] if each.host not in unhealthy | self._silent]
+            healthy = [
+                instance for instance in by_service[service] if instance.host not in unhealthy | self._unreachable_hosts
+            ]
             by_service[service] = healthy or by_service[service]
-        return build(self._routes.values(), by_service, self._silent, ca_pem=self._ca_pem)
+        return build_table(self._routes.values(), by_service, self._unreachable_hosts, ca_pem=self._ca_pem)
 
     async def run(self) -> None:
         """Serve until cancelled, then drain and stop HAProxy."""
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._follow_routes())
-                group.create_task(self._follow_instances())
+                group.create_task(self._watch_routes())
+                group.create_task(self._watch_instances())
                 await self._has_routes.wait()
                 await self._has_instances.wait()
-                group.create_task(self._serve())
+                group.create_task(self._reconcile())
                 group.create_task(self._sweep())
                 group.create_task(self._probe_hosts())
-                group.create_task(self._tell_problems())
+                group.create_task(self._publish_problems())
                 if self._ca_file:
-                    group.create_task(self._follow_ca(self._ca_file))
+                    group.create_task(self._watch_ca(self._ca_file))
                 if self._host_ip:
-                    group.create_task(self._tell_ports())
+                    group.create_task(self._publish_ports())
                     group.create_task(self._report_backend_ports())
         finally:
             try:
-                await self._haproxy.drain(DRAIN_S)
+                await self._haproxy.drain(DRAIN_TIMEOUT_S)
             finally:
                 await self._haproxy.stop()
 
-    async def _follow_ca(self, path: Path) -> None:
+    async def _watch_ca(self, path: Path) -> None:
         """Reload HAProxy when hostd has replaced the CA bundle."""
         while True:
-            await asyncio.sleep(CA_POLL_S)
+            await asyncio.sleep(CA_POLL_INTERVAL_S)
             try:
                 ca_pem = path.read_text(encoding="ascii")
             except OSError as error:
@@ -129,27 +136,27 @@ class Router:
                 self._ca_pem = ca_pem
                 self._changed.set()
 
-    async def _follow_routes(self) -> None:
+    async def _watch_routes(self) -> None:
         async for event in Routes(self._store).watch():
             if event.is_current:
                 self._has_routes.set()
             else:
-                self._admit(event.key, event.value)
+                self._update_route(event.key, event.value)
             self._changed.set()
 
-    def _admit(self, key: str, value: bytes | None) -> None:
+    def _update_route(self, key: str, value: bytes | None) -> None:
         """Apply a change to a stored route. An invalid route is degraded or skipped, so it cannot affect others."""
         old = self._routes.pop(key, None)
         if old is not None:
-            self._spoilt.pop(old.id, None)
+            self._certificate_problems.pop(old.id, None)
         if value is None:
             return
         try:
-            route = decode(value)
+            route = decode_route(value)
             try:
-                route = check(route)
+                route = validate_route(route)
             except InvalidCertificate as error:
-                self._spoilt[route.id] = f"served without its certificate: {error.message}"
+                self._certificate_problems[route.id] = f"served without its certificate: {error.message}"
                 route = msgspec.structs.replace(route, certificate="", private_key="")
             self._routes[key] = route
         except Exception as error:  # noqa: BLE001 — a bad route must not stop the router
@@ -157,42 +164,48 @@ class Router:
 
     def problems(self) -> dict[str, str]:
         """Return, by route ID, why routes cannot be served as configured."""
-        taken = self._haproxy.taken
-        ports = {r.id: f"not served: port {r.port}: {taken[r.port]}" for r in self._routes.values() if r.port in taken}
-        late = {r.id: LATE for r in self._routes.values() if self._haproxy.is_late and not self._haproxy.serves(r)}
-        return self._spoilt | late | ports
+        errors = self._haproxy.port_errors
+        ports = {
+            r.id: f"not served: port {r.port}: {errors[r.port]}" for r in self._routes.values() if r.port in errors
+        }
+        deferred = {
+            r.id: RELOAD_DEFERRED
+            for r in self._routes.values()
+            if self._haproxy.is_reload_deferred and not self._haproxy.serves(r)
+        }
+        return self._certificate_problems | deferred | ports
 
-    async def _tell_problems(self) -> None:
+    async def _publish_problems(self) -> None:
         """Publish `problems` for `flynn route`, under a lease that expires when this router is gone."""
-        key = PROBLEMS + uuid4().hex
+        key = PROBLEMS_PREFIX + uuid4().hex
         while True:
             problems = self.problems()
             try:
                 if problems:
-                    lease = await self._store.lease_grant(3 * TELL_S)
+                    lease = await self._store.lease_grant(3 * PUBLISH_INTERVAL_S)
                     await self._store.put(key, msgspec.json.encode(problems), lease=lease)
-                elif self._told:
+                elif self._published_problems:
                     await self._store.delete(key)
-                self._told = problems
+                self._published_problems = problems
             except ServiceError as error:
                 log.warning("failed to publish route status: %s", error)
-            self._has_news.clear()
+            self._problems_changed.clear()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(TELL_S):
-                    await self._has_news.wait()
+                async with asyncio.timeout(PUBLISH_INTERVAL_S):
+                    await self._problems_changed.wait()
 
-    async def _tell_ports(self) -> None:
+    async def _publish_ports(self) -> None:
         """Publish the bound TCP route ports, so that hostd opens them to jobs. Other programs' ports stay closed."""
-        told = None
-        while await self._has_ports.wait():
-            self._has_ports.clear()
-            while (ports := self._ports) != told:
+        published = None
+        while await self._ports_changed.wait():
+            self._ports_changed.clear()
+            while (ports := self._ports) != published:
                 try:
                     await self._store.put(ROUTED_PORTS + self._host_ip, msgspec.json.encode(ports))
-                    told = ports
+                    published = ports
                 except ServiceError:
-                    told = None
-                    await asyncio.sleep(RETRY_S)
+                    published = None
+                    await asyncio.sleep(RETRY_DELAY_S)
 
     async def _report_backend_ports(self) -> None:
         """Report on request which ports this router may connect to, so that the controller does not reassign them."""
@@ -206,7 +219,7 @@ class Router:
                 except ServiceError as error:  # the controller asks again
                     log.warning("failed to report backend ports: %s", error.message)
 
-    async def _follow_instances(self) -> None:
+    async def _watch_instances(self) -> None:
         async for event in self._services.watch():
             if event.instance is None:
                 self._has_instances.set()
@@ -219,56 +232,58 @@ class Router:
     async def _probe_hosts(self) -> None:
         """Exclude hosts that this router cannot reach. Their leases expire later, and never without a quorum."""
         while True:
-            hosts = {each.host: each.port for each in self._instances.values() if each.service == "hostd"}
+            hosts = {
+                instance.host: instance.port for instance in self._instances.values() if instance.service == "hostd"
+            }
             async with asyncio.TaskGroup() as group:
-                probes = {h: group.create_task(_answers(h, port)) for h, port in hosts.items() if len(hosts) > 1}
-            silent = frozenset(host for host, probe in probes.items() if not probe.result())
-            if silent != self._silent:
-                log.info("unreachable hosts: %s", ", ".join(sorted(silent)) or "none")
-                self._silent = silent
+                probes = {h: group.create_task(_is_reachable(h, port)) for h, port in hosts.items() if len(hosts) > 1}
+            unreachable = frozenset(host for host, probe in probes.items() if not probe.result())
+            if unreachable != self._unreachable_hosts:
+                log.info("unreachable hosts: %s", ", ".join(sorted(unreachable)) or "none")
+                self._unreachable_hosts = unreachable
                 self._changed.set()
-            await asyncio.sleep(PROBE_S)
+            await asyncio.sleep(PROBE_INTERVAL_S)
 
-    async def _serve(self) -> None:
-        ended: asyncio.Future[int] | None = None
+    async def _reconcile(self) -> None:
+        exited: asyncio.Future[int] | None = None
         while True:
             self._changed.clear()
-            retry_s: float | None = RETRY_S
+            retry_s: float | None = RETRY_DELAY_S
             try:
-                before = self._haproxy.pid
-                await self._haproxy.apply(self.wanted())
+                old_pid = self._haproxy.pid
+                await self._haproxy.apply(self.desired_table())
                 self._ports = self._haproxy.tcp_ports()
-                self._has_ports.set()
-                if self._haproxy.pid != before:
+                self._ports_changed.set()
+                if self._haproxy.pid != old_pid:
                     log.info("HAProxy %d serves %d routes", self._haproxy.pid, len(self._routes))
-                    if ended is not None:
-                        ended.cancel()
-                    ended = asyncio.ensure_future(self._haproxy.wait_ended())
-                    ended.add_done_callback(lambda _: self._changed.set())
-                if self.problems() != self._told:
-                    self._has_news.set()
-                if not self._haproxy.taken and not self._haproxy.is_late:
+                    if exited is not None:
+                        exited.cancel()
+                    exited = asyncio.ensure_future(self._haproxy.wait_exited())
+                    exited.add_done_callback(lambda _: self._changed.set())
+                if self.problems() != self._published_problems:
+                    self._problems_changed.set()
+                if not self._haproxy.port_errors and not self._haproxy.is_reload_deferred:
                     retry_s = None  # Otherwise poll for a port to be freed or an old process to exit.
             except Exception as error:  # The last table stays in effect until the retry.
                 log.error("failed to apply the routing table: %s", error, exc_info=not isinstance(error, ServiceError))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(retry_s):
                     await self._changed.wait()
-            if ended is not None and ended.done():
-                log.warning("HAProxy exited with status %s, restarting it", ended.result())
-                ended = None
+            if exited is not None and exited.done():
+                log.warning("HAProxy exited with status %s, restarting it", exited.result())
+                exited = None
 
     async def _sweep(self) -> None:
         while True:
-            await asyncio.sleep(SWEEP_S)
+            await asyncio.sleep(SWEEP_INTERVAL_S)
             with contextlib.suppress(ServiceError):
-                await self._haproxy.forget_removed()
+                await self._haproxy.delete_drained_servers()
 
 
-async def _answers(host: str, port: int) -> bool:
+async def _is_reachable(host: str, port: int) -> bool:
     """Return whether a host is reachable. A refused connection counts, because hostd is down during an update."""
     try:
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(PROBE_TIMEOUT_S):
             _, writer = await asyncio.open_connection(host, port)
             writer.close()
     except ConnectionRefusedError:
@@ -282,16 +297,16 @@ def connections_max() -> int:
     """Return the connection limit. Each client needs two descriptors, and all may use a quarter of the memory."""
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return min((files - OTHER_FILES) // 2, memory_bytes // 4 // CONNECTION_BYTES)
+    return min((files - RESERVED_FDS) // 2, memory_bytes // 4 // CONNECTION_BYTES)
 
 
 async def main() -> None:
     """Run the router until SIGTERM or SIGINT."""
     wire_logging.configure()
     address, connections = os.environ["DISCOVERD"], connections_max()
-    with tempfile.TemporaryDirectory(prefix="router-", ignore_cleanup_errors=True) as folder:
-        settings = Settings(
-            directory=Path(folder),
+    with tempfile.TemporaryDirectory(prefix="router-", ignore_cleanup_errors=True) as directory:
+        settings = HaproxySettings(
+            directory=Path(directory),
             user=os.environ.get("ROUTER_USER", ""),
             connections_max=connections,
             source_connections_max=int(os.environ.get("SOURCE_CONNECTIONS_MAX") or connections // 4),

@@ -19,7 +19,7 @@ WILDCARD_LABELS_MAX = 5
 
 
 @dataclass(frozen=True, order=True)
-class Server:
+class BackendServer:
     """One instance in a backend. `name` identifies it in HAProxy's runtime API."""
 
     name: str
@@ -38,7 +38,7 @@ class Backend:
     service: str
     mode: str
     is_sticky: bool
-    servers: tuple[Server, ...]
+    servers: tuple[BackendServer, ...]
 
 
 @dataclass(frozen=True, order=True)
@@ -67,7 +67,7 @@ class Certificate:
 
 
 @dataclass(frozen=True)
-class Table:
+class RoutingTable:
     """The input from which HAProxy's configuration is rendered."""
 
     http: tuple[HttpRule, ...] = ()
@@ -78,7 +78,7 @@ class Table:
     """The cluster's CA bundle. Without it, servers with a `tls_name` are left out."""
 
     @property
-    def shape(self) -> object:
+    def static_config(self) -> object:
         """The parts that only a reload can change. A new backend may also require one."""
         return has_wildcards(self), self.tcp, self.certificates, self.ca_pem
 
@@ -86,23 +86,23 @@ class Table:
 def backend_name(service: str, mode: str, is_sticky: bool) -> str:
     """Return a backend name that is valid in HAProxy and unique to the service."""
     clean = re.sub(r"[^a-z0-9-]", "_", service.lower())[:60]
-    mark = hashlib.sha256(service.encode()).hexdigest()[:8]
-    return f"{mode}-{clean}-{mark}" + ("-sticky" if is_sticky else "")
+    suffix = hashlib.sha256(service.encode()).hexdigest()[:8]
+    return f"{mode}-{clean}-{suffix}" + ("-sticky" if is_sticky else "")
 
 
-def server_of(instance: Instance, has_proxy_header: bool = False, tls_name: str = "") -> Server:
+def server_for(instance: Instance, has_proxy_header: bool = False, tls_name: str = "") -> BackendServer:
     """Return the server for an instance. Its name derives from its address, so the name is stable."""
     name = f"s-{instance.host.replace(':', '_')}-{instance.port}"
-    return Server(name, instance.host, instance.port, has_proxy_header, tls_name)
+    return BackendServer(name, instance.host, instance.port, has_proxy_header, tls_name)
 
 
-def build(
+def build_table(
     routes: Iterable[Route],
     instances: Mapping[str, Iterable[Instance]],
-    silent: Container[str] = frozenset(),
+    unreachable_hosts: Container[str] = frozenset(),
     *,
     ca_pem: str = "",
-) -> Table:
+) -> RoutingTable:
     """Build the routing table. If two routes have the same domain and path, or the same port, the older one wins.
 
     Instances on `unreachable_hosts` get no requests, unless their service has no other instance.
@@ -123,13 +123,13 @@ def build(
             if route.certificate and route.private_key:
                 certificates.setdefault(route.domain.lower(), Certificate(route.domain.lower(), route.pem))
         listening = [i for i in instances.get(route.service, ()) if i.protocol == "tcp"]
-        reachable = [i for i in listening if i.host not in silent] or listening
+        reachable = [i for i in listening if i.host not in unreachable_hosts] or listening
         tls_name = server_name(route.service) if route.service in HTTPS_SERVICES else ""
         if tls_name and not ca_pem:
             reachable = []
-        servers = tuple(sorted({server_of(i, bool(route.proxy_token), tls_name) for i in reachable}))
+        servers = tuple(sorted({server_for(i, bool(route.proxy_token), tls_name) for i in reachable}))
         backends[name] = Backend(name, route.service, route.kind, is_sticky, servers)
-    return Table(
+    return RoutingTable(
         tuple(sorted(http.values())),
         tuple(sorted(tcp.values())),
         tuple(sorted(certificates.values())),
@@ -138,16 +138,16 @@ def build(
     )
 
 
-def has_wildcards(table: Table) -> bool:
+def has_wildcards(table: RoutingTable) -> bool:
     """Return whether any rule needs the label-by-label lookup."""
     return any(rule.key.startswith("*.") for rule in table.http)
 
 
-def within(running: Table, wanted: Table, names: Container[str]) -> Table:
+def without_reload(running: RoutingTable, desired: RoutingTable, names: Container[str]) -> RoutingTable:
     """Return the part of `desired` that can be applied without a reload. `names` are the available backends."""
     backends = {backend.name: replace(backend, servers=()) for backend in running.backends}
-    backends |= {backend.name: backend for backend in wanted.backends if backend.name in names}
-    rules = (rule for rule in wanted.http if has_wildcards(running) or not rule.key.startswith("*."))
+    backends |= {backend.name: backend for backend in desired.backends if backend.name in names}
+    rules = (rule for rule in desired.http if has_wildcards(running) or not rule.key.startswith("*."))
     return replace(
         running, http=tuple(rule for rule in rules if rule.backend in names), backends=tuple(backends.values())
     )
@@ -161,14 +161,14 @@ class RuleChange:
     rule: HttpRule
 
 
-def rule_changes(seen: Table, wanted: Table) -> tuple[RuleChange, ...]:
+def rule_changes(current: RoutingTable, desired: RoutingTable) -> tuple[RuleChange, ...]:
     """Return the rule changes from `current` to `desired`. The backends must already exist."""
-    before = {rule.key: rule for rule in seen.http}
-    after = {rule.key: rule for rule in wanted.http}
-    gone = [RuleChange("del", before[key]) for key in sorted(before.keys() - after.keys())]
-    new = [RuleChange("add", after[key]) for key in sorted(after.keys() - before.keys())]
-    other = [RuleChange("set", after[k]) for k in sorted(before.keys() & after.keys()) if before[k] != after[k]]
-    return (*new, *other, *gone)
+    before = {rule.key: rule for rule in current.http}
+    after = {rule.key: rule for rule in desired.http}
+    removed = [RuleChange("del", before[key]) for key in sorted(before.keys() - after.keys())]
+    added = [RuleChange("add", after[key]) for key in sorted(after.keys() - before.keys())]
+    updated = [RuleChange("set", after[k]) for k in sorted(before.keys() & after.keys()) if before[k] != after[k]]
+    return (*added, *updated, *removed)
 
 
 @dataclass(frozen=True)
@@ -177,13 +177,13 @@ class ServerChange:
 
     verb: str
     backend: str
-    server: Server
+    server: BackendServer
 
 
-def server_changes(seen: Table, wanted: Table) -> tuple[ServerChange, ...]:
+def server_changes(current: RoutingTable, desired: RoutingTable) -> tuple[ServerChange, ...]:
     """Return the server changes from `current` to `desired`. Additions come first, to avoid a gap in service."""
-    before, after = ({(b.name, server) for b in table.backends for server in b.servers} for table in (seen, wanted))
+    before, after = ({(b.name, server) for b in table.backends for server in b.servers} for table in (current, desired))
     return (
-        *(ServerChange("add", *one) for one in sorted(after - before)),
-        *(ServerChange("remove", *one) for one in sorted(before - after)),
+        *(ServerChange("add", *pair) for pair in sorted(after - before)),
+        *(ServerChange("remove", *pair) for pair in sorted(before - after)),
     )

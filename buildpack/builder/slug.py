@@ -21,7 +21,7 @@ from buildpack.builder.errors import BuildError
 
 MEDIA_TYPE = "application/vnd.oci.image.layer.v1.tar+zstd"
 BYTES_PER_ENTRY = 16 * 1024
-"""Hosts allow one tar entry per this many bytes of the size limit. Must match `rootfs.layers.stream.Limits`."""
+"""Hosts allow one tar entry per this many bytes of the size limit. Must match `rootfs.layers.stream.UnpackLimits`."""
 TOO_LARGE_HINT = "List files that the app does not need at run time in .slugignore."
 _SUFFIXES = "BKMGT"
 _TAR = ["tar", "-c", "--null", "--no-recursion", "--files-from=-", "--format=gnu", "--numeric-owner", "--owner=0"]

@@ -97,9 +97,9 @@ def build_images(target: DaemonTarget, /, names: Sequence[str], fresh: bool, **s
 def import_images(target: DaemonTarget, /, path: Path, name: str, replace: bool, **settings: str | None) -> None:
     """Import images from an archive or a directory."""
     from rootfs.oci.importer import import_images
-    from rootfs.oci.store import Store
+    from rootfs.oci.store import ImageStore
 
-    store = Store(target.local_config(settings).images_dir)
+    store = ImageStore(target.local_config(settings).images_dir)
     with _translate_errors():
         images = import_images(store, path, name=name, is_replacing=replace, progress=_print_progress)
     for image in images:
@@ -120,7 +120,7 @@ def pull_image(
     from rootfs.oci.credentials import CredentialsFile
     from rootfs.oci.reference import is_loopback, parse
     from rootfs.oci.registry import pull
-    from rootfs.oci.store import Store
+    from rootfs.oci.store import ImageStore
 
     config = target.local_config(settings)
     with _translate_errors():
@@ -129,7 +129,7 @@ def pull_image(
             hint = "name the registry: REGISTRY/NAME:TAG"
             raise Invalid(f"--insecure does not apply to the default registry {reference.registry}", hint=hint)
         image = pull(
-            Store(config.images_dir),
+            ImageStore(config.images_dir),
             reference,
             name=name,
             credentials=CredentialsFile(config.registry_credentials).get(reference.registry),
@@ -151,15 +151,15 @@ def login(
     target: DaemonTarget, /, registry: str, user: str, password_stdin: bool, insecure: bool, **settings: str | None
 ) -> None:
     """Verify and store the credentials for a registry."""
-    from rootfs.oci.credentials import Credentials, CredentialsFile
+    from rootfs.oci.credentials import CredentialsFile, RegistryCredentials
     from rootfs.oci.registry import check_login
-    from rootfs.oci.store import Store
+    from rootfs.oci.store import ImageStore
 
     config = target.local_config(settings)
     password = sys.stdin.readline().rstrip("\n") if password_stdin else getpass.getpass("Password: ")
-    credentials = Credentials(user, password)
+    credentials = RegistryCredentials(user, password)
     with _translate_errors():
-        check_login(Store(config.images_dir), registry, credentials, is_insecure=insecure)
+        check_login(ImageStore(config.images_dir), registry, credentials, is_insecure=insecure)
         CredentialsFile(config.registry_credentials).set(registry, credentials)
     print(f"logged in to {registry} as {user}")
 
@@ -220,7 +220,7 @@ def _translate_errors() -> Iterator[None]:
         raise Unauthorized(str(error), hint=error.hint) from error
     except errors.StoreBusy as error:
         raise Conflict(str(error), hint=error.hint) from error
-    except (errors.FetchFailed, errors.DiskFull) as error:
+    except (errors.FetchFailed, errors.OutOfSpace) as error:
         raise Unavailable(str(error), hint=error.hint) from error
     except errors.RootfsError as error:
         raise Invalid(str(error), hint=error.hint) from error

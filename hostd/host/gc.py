@@ -28,8 +28,8 @@ from hostd.config import Config
 from hostd.jobs.jobs import JobManager, expired_job_ids, needs_restart
 from hostd.runtime.storage.manager import FilesStep
 from hostd.types import ENDED, DiskUse, RemovedObject
-from rootfs import types as rootfs_types
 from rootfs.errors import StoreBusy
+from rootfs.types import PLATFORM_IMAGES, StoredImage
 
 log = logging.getLogger(__name__)
 
@@ -166,16 +166,16 @@ class GarbageCollector:
             removed.append(await self._remove_image(image, is_dry_run=is_dry_run))
         return removed
 
-    def _unused_images(self, images: Iterable[rootfs_types.Image]) -> list[rootfs_types.Image]:
+    def _unused_images(self, images: Iterable[StoredImage]) -> list[StoredImage]:
         needed = self._needed_layers()
         unused = [
             image
             for image in images
-            if image.name not in rootfs_types.PLATFORM_IMAGES and image.layers and image.layers[-1].digest not in needed
+            if image.name not in PLATFORM_IMAGES and image.layers and image.layers[-1].digest not in needed
         ]
         return sorted(unused, key=lambda image: self._files.layers.used_at(image.layers[-1].digest))
 
-    async def _remove_image(self, image: rootfs_types.Image, *, is_dry_run: bool) -> RemovedObject:
+    async def _remove_image(self, image: StoredImage, *, is_dry_run: bool) -> RemovedObject:
         store, layers = self._files.images, self._files.layers
         shared = {
             layer.digest

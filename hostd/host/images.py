@@ -16,9 +16,7 @@ from hostd.jobs.records import JobRecords
 from hostd.runtime.storage.manager import FilesStep
 from hostd.types import HostImage, ImageUser, PruneResult
 from rootfs.errors import RootfsError, StoreBusy
-from rootfs.types import PLATFORM_IMAGES
-from rootfs.types import ImageConfig as StoredConfig
-from rootfs.types import Layer as StoredLayer
+from rootfs.types import PLATFORM_IMAGES, StoredImageConfig, StoredLayer
 
 log = logging.getLogger(__name__)
 _COPY_RETRY_S = 2.0
@@ -77,7 +75,7 @@ class ImageService:
         for layer in image.layers:
             await self._files.fetch(layer, store)
         layers = msgspec.convert(image.layers, tuple[StoredLayer, ...], from_attributes=True)
-        config = msgspec.convert(image.config, StoredConfig, from_attributes=True)
+        config = msgspec.convert(image.config, StoredImageConfig, from_attributes=True)
         await asyncio.to_thread(store.set_image, image.name, layers, config)
         log.info("copied image %s from another host", image.name)
 

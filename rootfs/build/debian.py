@@ -15,10 +15,10 @@ import subprocess
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from rootfs.errors import BuildFailed, DiskFull
+from rootfs.errors import ImageBuildFailed, OutOfSpace
 
 # Run in new PID and mount namespaces, so that killing the build also removes its processes and mounts.
-_DIE_TOGETHER = ("setpriv", "--pdeathsig", "KILL", "unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
+_ISOLATE = ("setpriv", "--pdeathsig", "KILL", "unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
 _APT_OPTIONS = ('Acquire::Languages "none"', 'APT::Install-Recommends "false"')
 _BOOTSTRAP = (
     "mmdebstrap",
@@ -61,7 +61,7 @@ rm "$root/usr/sbin/policy-rc.d"
 Progress = Callable[[str], None]
 
 
-class Debian:
+class DebianInstaller:
     """Installs packages of one Debian release from the given sources.list lines."""
 
     def __init__(self, suite: str, archive: Iterable[str], apt_options: Iterable[str]) -> None:
@@ -74,7 +74,7 @@ class Debian:
 
         Raises:
             ImageBuildFailed: The installation failed. The message ends with its last lines of output.
-            DiskFull: The disk filled up.
+            OutOfSpace: The disk filled up.
         """
         root, tree, work, empty = (scratch / name for name in ("root", "tree", "work", "empty"))
         for directory in (root, tree, work, empty):
@@ -86,24 +86,26 @@ class Debian:
             script, arguments = _OVERLAY + _INSTALL, list(packages)
         else:
             if shutil.which("mmdebstrap") is None:
-                raise BuildFailed("mmdebstrap is not installed", hint="run `apt-get install mmdebstrap`")
+                raise ImageBuildFailed("mmdebstrap is not installed", hint="run `apt-get install mmdebstrap`")
             script, arguments = _OVERLAY + 'exec "$@"', [*_BOOTSTRAP, f"--include={','.join(packages)}"]
             arguments += [*(f"--aptopt={line}" for line in self._apt_options), self.suite, overlay[0], *self._archive]
         environment = {name: value for name, value in os.environ.items() if name != "TMPDIR"}
         environment |= {"LC_ALL": "C.UTF-8", "DEBIAN_FRONTEND": "noninteractive"}
         environment |= {"APT_SETTINGS": settings, "DPKG_SETTINGS": _DPKG_SETTINGS}
-        last = _follow([*_DIE_TOGETHER, "sh", "-c", script, "sh", *overlay, *arguments], environment, progress)
-        if last:
-            text = "\n  ".join(["failed to install Debian packages:", *last])
-            if any("No space left" in line for line in last):
-                raise DiskFull(text, hint="free some disk space, then try again")
-            raise BuildFailed(text, hint="check that `apt-get update` works on this machine")
+        output_tail = _run_with_progress(
+            [*_ISOLATE, "sh", "-c", script, "sh", *overlay, *arguments], environment, progress
+        )
+        if output_tail:
+            text = "\n  ".join(["failed to install Debian packages:", *output_tail])
+            if any("No space left" in line for line in output_tail):
+                raise OutOfSpace(text, hint="free some disk space, then try again")
+            raise ImageBuildFailed(text, hint="check that `apt-get update` works on this machine")
         return tree
 
 
-def _follow(command: list[str], environment: dict[str, str], progress: Progress) -> list[str]:
+def _run_with_progress(command: list[str], environment: dict[str, str], progress: Progress) -> list[str]:
     """Run a command and report its steps as progress. Return its last lines of output if it failed, else []."""
-    last: collections.deque[str] = collections.deque(["(no output)"], maxlen=15)
+    output_tail: collections.deque[str] = collections.deque(["(no output)"], maxlen=15)
     with subprocess.Popen(
         command,
         env=environment,
@@ -115,7 +117,7 @@ def _follow(command: list[str], environment: dict[str, str], progress: Progress)
     ) as process:
         assert process.stdout is not None
         for line in process.stdout:
-            last.append(line.rstrip())
+            output_tail.append(line.rstrip())
             if line.startswith("I: ") and line.rstrip().endswith("..."):
                 progress(line.removeprefix("I: ").strip())
-    return list(last) if process.returncode != 0 else []
+    return list(output_tail) if process.returncode != 0 else []

@@ -21,20 +21,20 @@ from time import monotonic
 import msgspec
 
 from rootfs.build import layer_tar, python_layers, recipes, sources
-from rootfs.build.debian import Debian
+from rootfs.build.debian import DebianInstaller
 from rootfs.build.recipes import Recipe
-from rootfs.errors import BuildFailed, DiskFull
+from rootfs.errors import ImageBuildFailed, OutOfSpace
 from rootfs.files import sync_dir, try_lock
 from rootfs.layers.unpack import unpack
-from rootfs.oci.store import Store, digest_of
-from rootfs.types import DEBIAN_SUITE, Image, Layer, hex_of
+from rootfs.oci.store import ImageStore, digest_file
+from rootfs.types import DEBIAN_SUITE, StoredImage, StoredLayer, digest_hex
 
 CACHE_DIR = Path("/var/cache/hostd/images")
 _FREE_BYTES_MIN = 4 * 1024**3
-_KEPT_OF_A_KIND = 8
+_CACHED_LAYERS_PER_KIND = 8
 _APPS_IMAGE = "stack"
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-_AT_A_TIME = 3  # Debian packages, Python code and downloads
+_BUILD_THREADS = 3  # Debian packages, Python code and downloads
 Progress = Callable[[str], None]
 
 
@@ -47,7 +47,7 @@ def build_images(
     *,
     suite: str = DEBIAN_SUITE,
     is_fresh: bool = False,
-) -> tuple[Image, ...]:
+) -> tuple[StoredImage, ...]:
     """Build the named images (all if `None`) into the store at `store_dir` and return them.
 
     `repo_or_site_packages` is the directory that holds the platform's Python packages, by default the running ones.
@@ -57,17 +57,17 @@ def build_images(
     Raises:
         ImageMissing: A name has no recipe.
         ImageBuildFailed: A build step failed. The message includes its last lines of output.
-        DiskFull: Less than 4 GiB is free, or the disk filled up.
+        OutOfSpace: Less than 4 GiB is free, or the disk filled up.
     """
     if os.geteuid() != 0:
-        raise BuildFailed("building images requires root", hint="run the command with sudo")
+        raise ImageBuildFailed("building images requires root", hint="run the command with sudo")
     code_root = repo_or_site_packages or Path(__file__).resolve().parents[2]
-    store = Store(store_dir)
-    with _Cache.opened(cache_dir, progress) as cache, store.busy():
+    store = ImageStore(store_dir)
+    with _BuildCache.open(cache_dir, progress) as cache, store.busy():
         return _Build(cache, code_root, progress, suite=suite, is_fresh=is_fresh).run(store, names)
 
 
-class _Cache:
+class _BuildCache:
     """Built layers by cache key: `<key>.tar.zst` and its metadata `<key>.json`, which is written last."""
 
     def __init__(self, path: Path, scratch: Path, progress: Progress) -> None:
@@ -80,12 +80,12 @@ class _Cache:
 
     @classmethod
     @contextmanager
-    def opened(cls, path: Path, progress: Progress) -> Iterator[_Cache]:
+    def open(cls, path: Path, progress: Progress) -> Iterator[_BuildCache]:
         path.mkdir(parents=True, exist_ok=True)
-        with (path / ".lock").open("w") as lock:
-            if try_lock(lock):  # No other build is running.
+        with (path / ".lock").open("w") as lock_file:
+            if try_lock(lock_file):  # No other build is running.
                 shutil.rmtree(path / "tmp", ignore_errors=True)  # Left by an interrupted build.
-            fcntl.flock(lock, fcntl.LOCK_SH)
+            fcntl.flock(lock_file, fcntl.LOCK_SH)
             (path / "tmp").mkdir(exist_ok=True)
             scratch = Path(tempfile.mkdtemp(prefix=f"{os.getpid()}-", dir=path / "tmp"))
             cache = cls(path, scratch, progress)
@@ -93,216 +93,227 @@ class _Cache:
                 yield cache
             finally:
                 shutil.rmtree(scratch, ignore_errors=True)
-                if try_lock(lock):
+                if try_lock(lock_file):
                     shutil.rmtree(path / "tmp", ignore_errors=True)
                     cache.prune()
 
     @contextmanager
-    def held(self, key: str) -> Iterator[None]:
+    def lock(self, key: str) -> Iterator[None]:
         """Lock a cache key against other threads and processes, waiting for the current holder."""
-        with (self.path / "tmp" / f"{key}.lock").open("w") as lock:
-            if not try_lock(lock):
+        with (self.path / "tmp" / f"{key}.lock").open("w") as lock_file:
+            if not try_lock(lock_file):
                 self._progress(f"{key.partition('-')[0]}: waiting for another build of this layer")
-                fcntl.flock(lock, fcntl.LOCK_EX)
+                fcntl.flock(lock_file, fcntl.LOCK_EX)
             yield
 
     def file(self, key: str) -> Path:
         return self.path / f"{key}.tar.zst"
 
-    def get(self, key: str) -> Layer | None:
+    def get(self, key: str) -> StoredLayer | None:
         """Return a cached layer, or `None` if it is missing or its file has the wrong size."""
         try:
-            layer = msgspec.json.decode((self.path / f"{key}.json").read_bytes(), type=Layer)
-            is_whole = self.file(key).stat().st_size == layer.size_bytes
+            layer = msgspec.json.decode((self.path / f"{key}.json").read_bytes(), type=StoredLayer)
+            is_complete = self.file(key).stat().st_size == layer.size_bytes
         except (FileNotFoundError, msgspec.MsgspecError):
             return None
-        return layer if is_whole else None
+        return layer if is_complete else None
 
-    def forget(self, key: str) -> None:
+    def evict(self, key: str) -> None:
         (self.path / f"{key}.json").unlink(missing_ok=True)
 
-    def tree(self, key: str, layer: Layer) -> Path:
+    def tree(self, key: str, layer: StoredLayer) -> Path:
         """Return the directory with a layer's files, unpacking the layer if necessary."""
-        with self.held(f"tree-{key}"):
-            tree = self._trees / hex_of(layer.digest)
+        with self.lock(f"tree-{key}"):
+            tree = self._trees / digest_hex(layer.digest)
             if not tree.exists():
                 new = Path(tempfile.mkdtemp(dir=self.scratch))
                 unpack(self.file(key), new, digest=layer.digest)
                 self.keep_tree(layer, new)
             return tree
 
-    def keep_tree(self, layer: Layer, tree: Path) -> None:
+    def keep_tree(self, layer: StoredLayer, tree: Path) -> None:
         """Move a layer's tree into the cache, so that other layers can be built on it."""
         tree.chmod(0o755)
         self._trees.mkdir(parents=True, exist_ok=True)
-        tree.rename(self._trees / hex_of(layer.digest))
+        tree.rename(self._trees / digest_hex(layer.digest))
 
     def prune(self) -> None:
         """Remove unused trees and all but the newest layers of each kind. Every code change adds a layer."""
         layers = [self.get(key) for key in self.used]
-        kept = {self._trees / hex_of(layer.digest) for layer in layers if layer}
+        used_trees = {self._trees / digest_hex(layer.digest) for layer in layers if layer}
         for tree in self.path.glob("trees/*/*"):
-            if tree not in kept:
+            if tree not in used_trees:
                 shutil.rmtree(tree)
         newest_first = sorted(self.path.glob("*.json"), key=lambda path: -path.stat().st_mtime_ns)
-        seen: collections.Counter[str] = collections.Counter()
-        for note in newest_first:
-            seen[note.stem.partition("-")[0]] += 1
-            if seen[note.stem.partition("-")[0]] > _KEPT_OF_A_KIND and note.stem not in self.used:
-                note.unlink()
-                self.file(note.stem).unlink(missing_ok=True)
+        count_by_kind: collections.Counter[str] = collections.Counter()
+        for metadata_file in newest_first:
+            count_by_kind[metadata_file.stem.partition("-")[0]] += 1
+            if (
+                count_by_kind[metadata_file.stem.partition("-")[0]] > _CACHED_LAYERS_PER_KIND
+                and metadata_file.stem not in self.used
+            ):
+                metadata_file.unlink()
+                self.file(metadata_file.stem).unlink(missing_ok=True)
 
-    def put(self, key: str, make: Callable[[Path], Layer]) -> Layer:
+    def put(self, key: str, build: Callable[[Path], StoredLayer]) -> StoredLayer:
         """Call `build` to write a layer file, and add that file to the cache."""
         temporary = self.scratch / f"{key}.tar.zst"
-        layer = make(temporary)
+        layer = build(temporary)
         with temporary.open("rb") as file:
             os.fsync(file.fileno())
         temporary.replace(self.file(key))
-        note = self.scratch / f"{key}.json"
-        note.write_bytes(msgspec.json.encode(layer))
-        note.replace(self.path / note.name)
+        metadata_file = self.scratch / f"{key}.json"
+        metadata_file.write_bytes(msgspec.json.encode(layer))
+        metadata_file.replace(self.path / metadata_file.name)
         sync_dir(self.path)
         return layer
 
 
-def _keep_old(store: Store, layers: list[Layer]) -> None:
+def _preserve_previous_stack(store: ImageStore, layers: list[StoredLayer]) -> None:
     """Keep the current stack image under another name before it is replaced.
 
     Existing releases refer to its layers. Without an image that refers to them, they would be garbage collected.
     """
     for old in store.images():
         if old.name == _APPS_IMAGE and old.layers != tuple(layers):
-            store.set_image(f"{old.name}-{hex_of(old.digest)[:12]}", old.layers, old.config)
+            store.set_image(f"{old.name}-{digest_hex(old.digest)[:12]}", old.layers, old.config)
 
 
 class _Build:
-    def __init__(self, cache: _Cache, code_root: Path, progress: Progress, *, suite: str, is_fresh: bool) -> None:
+    def __init__(self, cache: _BuildCache, code_root: Path, progress: Progress, *, suite: str, is_fresh: bool) -> None:
         self._cache = cache
         self._code_root = code_root
         self._progress = progress
         self._is_fresh = is_fresh
         self._recipes = recipes.load()
-        self._debian = Debian(suite, [each.line() for each in sources.archive(suite)], sources.apt_options())
+        self._debian = DebianInstaller(
+            suite, [source.line() for source in sources.for_suite(suite)], sources.apt_options()
+        )
         self._keys: dict[str, str] = {}
         self._finished: list[str] = []
         self._count = 0
 
-    def run(self, store: Store, names: Iterable[str] | None) -> tuple[Image, ...]:
-        wanted = recipes.chosen(self._recipes, names)
-        layers: dict[tuple[str, str], Future[Layer]] = {}
-        self._count = sum(len(recipe.layers) + bool(recipe.packages) for recipe in wanted)
+    def run(self, store: ImageStore, names: Iterable[str] | None) -> tuple[StoredImage, ...]:
+        selected = recipes.select(self._recipes, names)
+        layers: dict[tuple[str, str], Future[StoredLayer]] = {}
+        self._count = sum(len(recipe.layers) + bool(recipe.packages) for recipe in selected)
         # Parents are submitted first, so a task only ever waits for tasks that have already started.
-        with ThreadPoolExecutor(_AT_A_TIME, thread_name_prefix="image") as threads:
-            for recipe in wanted:
-                names_below = [each.name for each in recipes.lineage(self._recipes, recipe.name)[:-1]]
+        with ThreadPoolExecutor(_BUILD_THREADS, thread_name_prefix="image") as threads:
+            for recipe in selected:
+                names_below = [ancestor.name for ancestor in recipes.lineage(self._recipes, recipe.name)[:-1]]
                 below = [layers[name, "packages"] for name in names_below if (name, "packages") in layers]
                 if recipe.packages:
                     layers[recipe.name, "packages"] = threads.submit(self._package_layer, recipe, below)
                 for kind in recipe.layers:
                     layers[recipe.name, kind] = threads.submit(self._extra_layer, recipe, kind, below)
-            return tuple(self._store(store, recipe.name, layers) for recipe in wanted)
+            return tuple(self._store(store, recipe.name, layers) for recipe in selected)
 
-    def _say(self, text: str) -> None:
+    def _report(self, text: str) -> None:
         """Report progress, prefixed with the number of finished layers."""
         self._progress(f"{len(self._finished)}/{self._count} {text}")
 
-    def _store(self, store: Store, name: str, made: dict[tuple[str, str], Future[Layer]]) -> Image:
-        parts = [(each, kind) for each in recipes.lineage(self._recipes, name) for kind in ("packages", *each.layers)]
-        layers = [made[each.name, kind].result() for each, kind in parts if (each.name, kind) in made]
+    def _store(self, store: ImageStore, name: str, futures: dict[tuple[str, str], Future[StoredLayer]]) -> StoredImage:
+        parts = [
+            (ancestor, kind)
+            for ancestor in recipes.lineage(self._recipes, name)
+            for kind in ("packages", *ancestor.layers)
+        ]
+        layers = [futures[ancestor.name, kind].result() for ancestor, kind in parts if (ancestor.name, kind) in futures]
         for layer in layers:
             key = self._keys[layer.digest]
             source = self._cache.file(key)
             if not store.has_blob(layer.digest):
-                if digest_of(source) != layer.digest:
-                    self._cache.forget(key)
-                    raise BuildFailed(f"cached layer {source} is corrupt and was evicted", hint="build again")
+                if digest_file(source) != layer.digest:
+                    self._cache.evict(key)
+                    raise ImageBuildFailed(f"cached layer {source} is corrupt and was evicted", hint="build again")
                 store.add_blob(source, layer.digest, layer.size_bytes)
         if name == _APPS_IMAGE:
-            _keep_old(store, layers)
-        image = store.set_image(name, layers, recipes.config_of(self._recipes, name))
+            _preserve_previous_stack(store, layers)
+        image = store.set_image(name, layers, recipes.image_config(self._recipes, name))
         size_mib = sum(layer.size_bytes for layer in layers) / 2**20
-        self._say(f"{name}: {image.digest[:19]}, {len(layers)} layers, {size_mib:.1f} MiB")
+        self._report(f"{name}: {image.digest[:19]}, {len(layers)} layers, {size_mib:.1f} MiB")
         return image
 
-    def _layer(self, what: str, key: str, make: Callable[[Path], Layer], *, can_age: bool = True) -> Layer:
+    def _layer(
+        self, label: str, key: str, build: Callable[[Path], StoredLayer], *, can_be_outdated: bool = True
+    ) -> StoredLayer:
         """Return a layer from the cache or build it, and report its size and build time."""
-        with self._cache.held(key):
-            found = None if self._is_fresh and can_age else self._cache.get(key)
-            began = monotonic()
-            took = "" if found else " in {:.1f} s"
-            found = found or self._cache.put(key, make)
+        with self._cache.lock(key):
+            layer = None if self._is_fresh and can_be_outdated else self._cache.get(key)
+            started_s = monotonic()
+            duration_format = "" if layer else " in {:.1f} s"
+            layer = layer or self._cache.put(key, build)
         self._cache.used.add(key)
-        self._keys[found.digest] = key
-        self._finished.append(what)
-        self._say(f"{what}: {found.size_bytes / 2**20:.1f} MiB" + took.format(monotonic() - began))
-        return found
+        self._keys[layer.digest] = key
+        self._finished.append(label)
+        self._report(f"{label}: {layer.size_bytes / 2**20:.1f} MiB" + duration_format.format(monotonic() - started_s))
+        return layer
 
     # --- Debian
 
-    def _package_layer(self, recipe: Recipe, below: list[Future[Layer]]) -> Layer:
-        layers = [each.result() for each in below]
+    def _package_layer(self, recipe: Recipe, below: list[Future[StoredLayer]]) -> StoredLayer:
+        layers = [future.result() for future in below]
         packages = recipes.packages_key(self._recipes, recipe.name, self._debian.suite, os.uname().machine)
         # A layer is only valid on the exact layer that it was built on, so that digest is part of the key.
-        key = "-".join([recipe.name, packages, *(hex_of(layer.digest)[:12] for layer in layers[-1:])])
+        key = "-".join([recipe.name, packages, *(digest_hex(layer.digest)[:12] for layer in layers[-1:])])
 
-        def make(target: Path) -> Layer:
+        def build(target: Path) -> StoredLayer:
             free_bytes = shutil.disk_usage(self._cache.scratch).free
             if free_bytes < _FREE_BYTES_MIN:
                 free = f"{self._cache.path} has {free_bytes / 2**30:.1f} GiB free"
-                raise DiskFull(free, hint="building needs about 4 GiB; free some disk space")
+                raise OutOfSpace(free, hint="building needs about 4 GiB; free some disk space")
             scratch = Path(tempfile.mkdtemp(dir=self._cache.scratch, prefix=f"{recipe.name}-"))
             trees = [self._cache.tree(self._keys[layer.digest], layer) for layer in layers]
-            self._say(f"{recipe.name}: Debian {self._debian.suite}, {len(recipe.packages)} packages requested")
+            self._report(f"{recipe.name}: Debian {self._debian.suite}, {len(recipe.packages)} packages requested")
             tree = self._debian.make_tree(
-                recipe.packages, trees, scratch, lambda text: self._say(f"{recipe.name}: {text}")
+                recipe.packages, trees, scratch, lambda text: self._report(f"{recipe.name}: {text}")
             )
             layer = layer_tar.from_tree(tree, target)
             if not layers:
                 self._cache.keep_tree(layer, tree)
             return layer
 
-        return self._layer(recipe.name, key, make)
+        return self._layer(recipe.name, key, build)
 
     # --- tools and Python
 
-    def _extra_layer(self, recipe: Recipe, kind: recipes.ExtraLayer, below: list[Future[Layer]]) -> Layer:
+    def _extra_layer(self, recipe: Recipe, kind: recipes.ExtraLayer, below: list[Future[StoredLayer]]) -> StoredLayer:
         if kind == "tools":
             return self._tools(recipe)
-        lowest = below[0].result()  # The bottom layer contains Python.
-        return self._deps(lowest) if kind == "deps" else self._code(lowest)
+        base_layer = below[0].result()  # The bottom layer contains Python.
+        return self._deps(base_layer) if kind == "deps" else self._code(base_layer)
 
-    def _tools(self, recipe: Recipe) -> Layer:
-        what = f"{recipe.name} tools"
+    def _tools(self, recipe: Recipe) -> StoredLayer:
+        label = f"{recipe.name} tools"
         wheels = msgspec.json.encode(recipe.wheels, order="deterministic").decode()
-        key = f"tools-{recipes.key_of('tools', os.uname().machine, wheels)}"
+        key = f"tools-{recipes.cache_key('tools', os.uname().machine, wheels)}"
 
-        def make(target: Path) -> Layer:
-            self._say(f"{what}: fetching {', '.join(wheel.requirement for wheel in recipe.wheels)}")
+        def build(target: Path) -> StoredLayer:
+            self._report(f"{label}: fetching {', '.join(wheel.requirement for wheel in recipe.wheels)}")
             found = [python_layers.wheel_files(wheel, self._cache.scratch) for wheel in recipe.wheels]
             return layer_tar.from_files((file for files in found for file in files), target)
 
-        return self._layer(what, key, make)
+        return self._layer(label, key, build)
 
-    def _deps(self, lowest: Layer) -> Layer:
-        found = python_layers.deps()
-        versions = [f"{each.name}=={each.version}" for each in found]
-        key = f"deps-{recipes.key_of('deps', lowest.digest, *versions)}"
+    def _deps(self, base_layer: StoredLayer) -> StoredLayer:
+        distributions = python_layers.deps()
+        versions = [f"{distribution.name}=={distribution.version}" for distribution in distributions]
+        key = f"deps-{recipes.cache_key('deps', base_layer.digest, *versions)}"
 
-        def make(target: Path) -> Layer:
-            self._say(f"deps: compiling {len(versions)} Python distributions")
-            tree = self._cache.tree(self._keys[lowest.digest], lowest)
-            files = python_layers.deps_files(python_layers.fit_for(tree, found, self._cache.scratch))
-            return layer_tar.from_files(python_layers.compiled(files, tree), target)
+        def build(target: Path) -> StoredLayer:
+            self._report(f"deps: compiling {len(versions)} Python distributions")
+            tree = self._cache.tree(self._keys[base_layer.digest], base_layer)
+            files = python_layers.deps_files(python_layers.for_python_in(tree, distributions, self._cache.scratch))
+            return layer_tar.from_files(python_layers.with_bytecode(files, tree), target)
 
-        return self._layer("deps", key, make)
+        return self._layer("deps", key, build)
 
-    def _code(self, lowest: Layer) -> Layer:
+    def _code(self, base_layer: StoredLayer) -> StoredLayer:
         files = python_layers.code_files(self._code_root)
-        key = f"code-{recipes.key_of('code', lowest.digest, python_layers.hash_of(files))}"
+        key = f"code-{recipes.cache_key('code', base_layer.digest, python_layers.hash_files(files))}"
 
-        def make(target: Path) -> Layer:
-            tree = self._cache.tree(self._keys[lowest.digest], lowest)
-            return layer_tar.from_files(python_layers.compiled(files, tree), target)
+        def build(target: Path) -> StoredLayer:
+            tree = self._cache.tree(self._keys[base_layer.digest], base_layer)
+            return layer_tar.from_files(python_layers.with_bytecode(files, tree), target)
 
-        return self._layer("code", key, make, can_age=False)
+        return self._layer("code", key, build, can_be_outdated=False)

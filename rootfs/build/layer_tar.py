@@ -19,15 +19,15 @@ from typing import IO, Any, cast
 import zstandard
 
 from rootfs.oci.store import BlobWriter
-from rootfs.types import MEDIA_TAR_ZSTD, Layer
+from rootfs.types import MEDIA_TAR_ZSTD, StoredLayer
 
 _ZSTD_LEVEL = 2  # Level 3 takes twice as long and saves a tenth.
-_LEFT_OUT = re.compile(
+_EXCLUDED = re.compile(
     r"(dev|proc|sys|run|tmp)/.+"
     r"|etc/(resolv\.conf|hostname|apt/apt\.conf\.d/99mmdebstrap|machine-id|\.pwd\.lock)"
     r"|var/log/.+\.log|var/cache/(apt/.+|ldconfig/.+|debconf/.+-old)|var/lib/(dpkg/.+-old|apt/lists/.+)"
 )
-_DOCUMENTS = re.compile(r"usr/share/((man|locale|info)/|doc/[^/]+/(?!copyright$))")
+_DOCUMENTATION = re.compile(r"usr/share/((man|locale|info)/|doc/[^/]+/(?!copyright$))")
 _OPAQUE = "trusted.overlay.opaque"
 
 
@@ -35,13 +35,13 @@ class LayerWriter:
     """Writes members to a compressed tar and computes the layer's digests."""
 
     def __init__(self, file: IO[bytes]) -> None:
-        self._packed = BlobWriter(file)
+        self._compressed = BlobWriter(file)
         compressor: Any = zstandard.ZstdCompressor(level=_ZSTD_LEVEL, threads=2)
-        self._compressor = compressor.stream_writer(self._packed, closefd=False)
-        self._plain = BlobWriter(self._compressor)
-        plain: Any = self._plain
+        self._compressor = compressor.stream_writer(self._compressed, closefd=False)
+        self._uncompressed = BlobWriter(self._compressor)
+        tar_output: Any = self._uncompressed
         # Stream mode ("w|") would copy its whole buffer on every write.
-        self._tar = tarfile.TarFile(fileobj=plain, mode="w", format=tarfile.PAX_FORMAT, copybufsize=2**18)
+        self._tar = tarfile.TarFile(fileobj=tar_output, mode="w", format=tarfile.PAX_FORMAT, copybufsize=2**18)
 
     def add(self, member: tarfile.TarInfo, content: IO[bytes] | None = None) -> None:
         """Add a member without the metadata that differs between machines."""
@@ -66,39 +66,39 @@ class LayerWriter:
         if member.isdir() and _OPAQUE in os.listxattr(path):
             self.add(_info(f"{name}/.wh..wh..opq", tarfile.REGTYPE, 0o600))
 
-    def finish(self) -> Layer:
+    def finish(self) -> StoredLayer:
         """Close the tar and return its description."""
         self._tar.close()
         self._compressor.close()
-        return Layer(
-            digest=self._packed.digest,
-            size_bytes=self._packed.size_bytes,
+        return StoredLayer(
+            digest=self._compressed.digest,
+            size_bytes=self._compressed.size_bytes,
             media_type=MEDIA_TAR_ZSTD,
-            diff_id=self._plain.digest,
+            diff_id=self._uncompressed.digest,
         )
 
 
-def from_tree(tree: Path, target: Path) -> Layer:
+def from_tree(tree: Path, target: Path) -> StoredLayer:
     """Write an overlayfs upper directory as a layer, preserving its whiteouts and opaque directories."""
     with target.open("wb") as file:
         writer = LayerWriter(file)
         for path in (tree, *_walk(tree)):
             name = str(path.relative_to(tree))
-            is_read = _DOCUMENTS.match(name) and not path.is_dir()  # Some packages expect the directories.
-            if not (is_read or _LEFT_OUT.fullmatch(name)):
+            is_documentation = _DOCUMENTATION.match(name) and not path.is_dir()  # Some packages expect the directories.
+            if not (is_documentation or _EXCLUDED.fullmatch(name)):
                 writer.add_path(path, name)
         return writer.finish()
 
 
-def from_files(files: Iterable[tuple[str, bytes | str, int]], target: Path) -> Layer:
+def from_files(files: Iterable[tuple[str, bytes | str, int]], target: Path) -> StoredLayer:
     """Write (path, content, mode) tuples as a layer, owned by root with mtime 0. `str` content is a symlink target."""
-    found = sorted(files)
-    folders = sorted({parent for name, _, _ in found for parent in _ancestors(name)})
+    sorted_files = sorted(files)
+    directories = sorted({parent for name, _, _ in sorted_files for parent in _ancestors(name)})
     with target.open("wb") as file:
         writer = LayerWriter(file)
-        for name in folders:
+        for name in directories:
             writer.add(_info(name, tarfile.DIRTYPE, 0o755))
-        for name, content, mode in found:
+        for name, content, mode in sorted_files:
             if isinstance(content, str):
                 member = _info(name, tarfile.SYMTYPE, 0o777)
                 member.linkname = content
@@ -110,8 +110,8 @@ def from_files(files: Iterable[tuple[str, bytes | str, int]], target: Path) -> L
         return writer.finish()
 
 
-def _walk(folder: Path) -> Iterator[Path]:
-    for path in sorted(folder.iterdir()):
+def _walk(directory: Path) -> Iterator[Path]:
+    for path in sorted(directory.iterdir()):
         yield path
         if path.is_dir() and not path.is_symlink():
             yield from _walk(path)

@@ -23,10 +23,10 @@ from importlib import metadata
 from pathlib import Path
 
 from rootfs.build.recipes import Wheel
-from rootfs.errors import BuildFailed
+from rootfs.errors import ImageBuildFailed
 
 _PUBLIC_MODULES = ("__init__", "client", "errors", "types")
-OF_JOBS = (
+JOB_CODE_PATHS = (
     "buildpack",
     "controller",
     "router",
@@ -43,8 +43,8 @@ update would replace all of these jobs.
 """
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 _CODE_ROOT, _DEPS_ROOT = "opt/hostd/code", "opt/hostd/deps"
-_LEFT_OUT = frozenset({".c", ".h", ".pxd", ".pyc", ".pyi", ".pyx"})
-LOCK = Path(__file__).parents[1] / "requirements.lock"  # A symlink to the repository's lock file.
+_EXCLUDED_SUFFIXES = frozenset({".c", ".h", ".pxd", ".pyc", ".pyi", ".pyx"})
+LOCK_FILE = Path(__file__).parents[1] / "requirements.lock"  # A symlink to the repository's lock file.
 
 LayerFile = tuple[str, bytes | str, int]
 
@@ -55,12 +55,12 @@ def code_files(root: Path) -> list[LayerFile]:
     `packaging` is the only library that the builder imports, and the `build` image has no `deps` layer.
     Raises `ImageBuildFailed` if a part of the code is missing.
     """
-    found = deps_files([metadata.distribution("packaging")])
-    for name in OF_JOBS:
+    files = deps_files([metadata.distribution("packaging")])
+    for name in JOB_CODE_PATHS:
         if not (root / name).exists():
-            raise BuildFailed(f"{root} has no {name}", hint="pass the repository or a site-packages directory")
-        found += [(f"{_CODE_ROOT}/{path.relative_to(root)}", *_read(path)) for path in _walk(root / name)]
-    return found
+            raise ImageBuildFailed(f"{root} has no {name}", hint="pass the repository or a site-packages directory")
+        files += [(f"{_CODE_ROOT}/{path.relative_to(root)}", *_read(path)) for path in _walk(root / name)]
+    return files
 
 
 def _walk(path: Path) -> Iterator[Path]:
@@ -82,27 +82,29 @@ def deps() -> list[metadata.Distribution]:
     Raises:
         ImageBuildFailed: A distribution is not installed.
     """
-    found = []
+    distributions = []
     for name in _pins():
         try:
-            found.append(metadata.distribution(name))
+            distributions.append(metadata.distribution(name))
         except metadata.PackageNotFoundError as error:
             hint = "run `pip install --no-build-isolation -r requirements.lock`"
-            raise BuildFailed(f"{name} is not installed for {sys.executable}", hint=hint) from error
-    return found
+            raise ImageBuildFailed(f"{name} is not installed for {sys.executable}", hint=hint) from error
+    return distributions
 
 
 def _pins() -> dict[str, str]:
     """Return each distribution's entry in the lock file (version and hashes), by canonical name."""
-    found = re.finditer(r"^([A-Za-z0-9][A-Za-z0-9._-]*)==(?:.*\\\n)+.*", LOCK.read_text(), re.MULTILINE)
-    return {_canonical(match[1]): match[0] for match in found}
+    matches = re.finditer(r"^([A-Za-z0-9][A-Za-z0-9._-]*)==(?:.*\\\n)+.*", LOCK_FILE.read_text(), re.MULTILINE)
+    return {_canonical(match[1]): match[0] for match in matches}
 
 
 def _canonical(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
-def fit_for(tree: Path, found: Sequence[metadata.Distribution], scratch: Path) -> list[metadata.Distribution]:
+def for_python_in(
+    tree: Path, distributions: Sequence[metadata.Distribution], scratch: Path
+) -> list[metadata.Distribution]:
     """Return distributions that work with the Python in `tree`.
 
     If its version differs from the running one, those with extension modules are downloaded again.
@@ -112,65 +114,67 @@ def fit_for(tree: Path, found: Sequence[metadata.Distribution], scratch: Path) -
     """
     version = (tree / "usr/bin/python3").readlink().name.removeprefix("python")
     if version == PYTHON_VERSION:
-        return list(found)
+        return list(distributions)
     pins = _pins()
-    others = [_canonical(each.name) for each in found if any(file.suffix == ".so" for file in each.files or [])]
-    folder = Path(tempfile.mkdtemp(dir=scratch))
-    (folder / "requirements.txt").write_text("\n".join(pins[name] for name in others))
+    binary_names = [
+        _canonical(dist.name) for dist in distributions if any(file.suffix == ".so" for file in dist.files or [])
+    ]
+    directory = Path(tempfile.mkdtemp(dir=scratch))
+    (directory / "requirements.txt").write_text("\n".join(pins[name] for name in binary_names))
     # pip matches platform tags literally, so list every glibc version from 2.17 to Debian 12's.
     platforms = [f"--platform=manylinux_2_{minor}_{os.uname().machine}" for minor in range(17, 37)]
     _pip(
-        ["install", "--no-compile", f"--python-version={version}", *platforms, f"--target={folder}"],
-        folder / "requirements.txt",
+        ["install", "--no-compile", f"--python-version={version}", *platforms, f"--target={directory}"],
+        directory / "requirements.txt",
         f"libraries for Python {version}",
     )
-    fetched = {_canonical(each.name): each for each in metadata.distributions(path=[str(folder)])}
-    return [fetched.get(_canonical(each.name), each) for each in found]
+    fetched = {_canonical(dist.name): dist for dist in metadata.distributions(path=[str(directory)])}
+    return [fetched.get(_canonical(dist.name), dist) for dist in distributions]
 
 
 def deps_files(distributions: Iterable[metadata.Distribution]) -> list[LayerFile]:
     """Return the distributions' files under `/opt/hostd/deps`, without bytecode, scripts and C sources."""
-    found: list[LayerFile] = []
+    files: list[LayerFile] = []
     for distribution in distributions:
         inside = [file for file in distribution.files or [] if ".." not in file.parts and not file.is_absolute()]
         # Paths like `../../bin/x` are venv scripts. A distribution built from source may list files that are missing.
-        paths = {str(file): Path(str(file.locate())) for file in inside if file.suffix not in _LEFT_OUT}
+        paths = {str(file): Path(str(file.locate())) for file in inside if file.suffix not in _EXCLUDED_SUFFIXES}
         present = {name: path for name, path in paths.items() if path.is_file()}
         if not any(name.endswith((".py", ".so")) for name in present):
-            raise BuildFailed(f"{distribution.name} is installed without its files", hint="reinstall it with pip")
-        found += [(f"{_DEPS_ROOT}/{name}", *_read(path)) for name, path in present.items()]
-    return found
+            raise ImageBuildFailed(f"{distribution.name} is installed without its files", hint="reinstall it with pip")
+        files += [(f"{_DEPS_ROOT}/{name}", *_read(path)) for name, path in present.items()]
+    return files
 
 
-def compiled(files: Iterable[LayerFile], tree: Path = Path("/")) -> list[LayerFile]:
+def with_bytecode(files: Iterable[LayerFile], tree: Path = Path("/")) -> list[LayerFile]:
     """Return `files` plus the bytecode of every module among them, compiled by the Python in `tree`.
 
     The hash seed is fixed to make the bytecode reproducible.
     """
-    found = list(files)
-    with tempfile.TemporaryDirectory(prefix="hostd-compile-") as folder:
-        root = Path(folder)
-        for name, content, _ in found:
+    all_files = list(files)
+    with tempfile.TemporaryDirectory(prefix="hostd-compile-") as directory:
+        root = Path(directory)
+        for name, content, _ in all_files:
             if name.endswith(".py") and isinstance(content, bytes):
                 path = root / name
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_bytes(content)
-        inside = "/usr/bin/python3 -ISm compileall -qq --invalidation-mode unchecked-hash -s /mnt -p / /mnt"
+        compile_command = "/usr/bin/python3 -ISm compileall -qq --invalidation-mode unchecked-hash -s /mnt -p / /mnt"
         # Some distributions contain templates that are not valid Python. Those get no bytecode.
-        enter = f'mount --bind "$1" "$2/mnt"; exec chroot "$2" {inside}'
-        done = subprocess.run(
-            ["unshare", "--mount", "sh", "-ec", enter, "sh", folder, tree],
+        script = f'mount --bind "$1" "$2/mnt"; exec chroot "$2" {compile_command}'
+        result = subprocess.run(
+            ["unshare", "--mount", "sh", "-ec", script, "sh", directory, tree],
             env={"PYTHONHASHSEED": "0", "PYTHONDONTWRITEBYTECODE": "1", "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"},
             check=False,
         )
-        if done.returncode > 1:  # compileall exits with 1 if a file does not compile.
-            raise BuildFailed(f"failed to run Python in {tree}")
+        if result.returncode > 1:  # compileall exits with 1 if a file does not compile.
+            raise ImageBuildFailed(f"failed to run Python in {tree}")
         for path in sorted(root.rglob("*.pyc")):
-            found.append((str(path.relative_to(root)), path.read_bytes(), 0o644))
-    return found
+            all_files.append((str(path.relative_to(root)), path.read_bytes(), 0o644))
+    return all_files
 
 
-def hash_of(files: Iterable[LayerFile]) -> str:
+def hash_files(files: Iterable[LayerFile]) -> str:
     """Return a hash of the files' names, contents and modes."""
     digest = hashlib.sha256()
     for name, content, mode in sorted(files):
@@ -182,35 +186,35 @@ def hash_of(files: Iterable[LayerFile]) -> str:
 
 def wheel_files(wheel: Wheel, downloads: Path) -> list[LayerFile]:
     """Download a wheel with pip and return the files that the recipe selects. Raises `ImageBuildFailed`."""
-    folder = Path(tempfile.mkdtemp(dir=downloads))
-    pinned = folder / "requirements.txt"
-    pinned.write_text(" ".join([wheel.requirement, *(f"--hash=sha256:{each}" for each in wheel.sha256)]))
-    _pip(["download", f"--dest={folder}"], pinned, wheel.requirement)
-    wheels = list(folder.glob("*.whl"))
-    found: list[LayerFile] = []
+    directory = Path(tempfile.mkdtemp(dir=downloads))
+    requirements_file = directory / "requirements.txt"
+    requirements_file.write_text(" ".join([wheel.requirement, *(f"--hash=sha256:{sha256}" for sha256 in wheel.sha256)]))
+    _pip(["download", f"--dest={directory}"], requirements_file, wheel.requirement)
+    wheels = list(directory.glob("*.whl"))
+    files: list[LayerFile] = []
     with zipfile.ZipFile(wheels[0]) as archive:
         for source, target in wheel.files.items():
             matches = list(_in_wheel(archive, source, target))
             if not matches:
-                raise BuildFailed(f"{wheels[0].name} has no {source}")
-            found += matches
-    return [*found, *((name, to, 0o777) for name, to in wheel.links.items())]
+                raise ImageBuildFailed(f"{wheels[0].name} has no {source}")
+            files += matches
+    return [*files, *((name, to, 0o777) for name, to in wheel.links.items())]
 
 
-def _pip(command: list[str], pinned: Path, what: str) -> None:
-    words = [*command, "-q", "--no-deps", "--only-binary=:all:", "--require-hashes", "-r", str(pinned)]
-    done = subprocess.run(
-        [sys.executable, "-m", "pip", *words], capture_output=True, text=True, check=False, stdin=subprocess.DEVNULL
+def _pip(command: list[str], requirements_file: Path, label: str) -> None:
+    arguments = [*command, "-q", "--no-deps", "--only-binary=:all:", "--require-hashes", "-r", str(requirements_file)]
+    result = subprocess.run(
+        [sys.executable, "-m", "pip", *arguments], capture_output=True, text=True, check=False, stdin=subprocess.DEVNULL
     )
-    if done.returncode != 0:
-        text = "\n  ".join([f"pip cannot download {what}:", *done.stderr.strip().splitlines()[-5:]])
-        raise BuildFailed(text, hint="check that the package index is reachable and has the pinned file")
+    if result.returncode != 0:
+        text = "\n  ".join([f"pip cannot download {label}:", *result.stderr.strip().splitlines()[-5:]])
+        raise ImageBuildFailed(text, hint="check that the package index is reachable and has the pinned file")
 
 
 def _in_wheel(archive: zipfile.ZipFile, source: str, target: str) -> Iterator[LayerFile]:
     for info in archive.infolist():
-        is_meant = info.filename == source or (source.endswith("/") and info.filename.startswith(source))
-        if is_meant and not info.is_dir():
+        is_selected = info.filename == source or (source.endswith("/") and info.filename.startswith(source))
+        if is_selected and not info.is_dir():
             content = archive.read(info)
             is_program = content.startswith((b"#!", b"\x7fELF"))
             yield target + info.filename.removeprefix(source), content, 0o755 if is_program else 0o644

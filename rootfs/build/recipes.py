@@ -15,11 +15,11 @@ from typing import Literal
 
 import msgspec
 
-from rootfs.errors import BuildFailed, ImageMissing
-from rootfs.types import ImageConfig
+from rootfs.errors import ImageBuildFailed, ImageMissing
+from rootfs.types import StoredImageConfig
 
-RECIPES = Path(__file__).parents[1] / "recipes"
-_FORMAT = "2"  # Increment when the way layers are built changes, to invalidate cached layers.
+RECIPES_DIR = Path(__file__).parents[1] / "recipes"
+_FORMAT_VERSION = "2"  # Increment when the way layers are built changes, to invalidate cached layers.
 
 ExtraLayer = Literal["tools", "deps", "code"]
 
@@ -49,23 +49,23 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     env: dict[str, str] = {}
 
 
-def load(folder: Path = RECIPES) -> dict[str, Recipe]:
+def load(directory: Path = RECIPES_DIR) -> dict[str, Recipe]:
     """Return all recipes by name, parents first.
 
     Raises:
         ImageBuildFailed: A recipe is malformed, or its parent is missing or forms a cycle.
     """
-    found = {path.stem: _read(path) for path in sorted(folder.glob("*.toml"))}
+    by_name = {path.stem: _read(path) for path in sorted(directory.glob("*.toml"))}
     ordered: dict[str, Recipe] = {}
 
     def visit(name: str, path: tuple[str, ...]) -> None:
-        if name in path or name not in found:
-            raise BuildFailed(f"recipe {path[-1]} extends {name!r}, which is missing or forms a cycle")
-        if found[name].extends:
-            visit(found[name].extends, (*path, name))
-        ordered[name] = found[name]
+        if name in path or name not in by_name:
+            raise ImageBuildFailed(f"recipe {path[-1]} extends {name!r}, which is missing or forms a cycle")
+        if by_name[name].extends:
+            visit(by_name[name].extends, (*path, name))
+        ordered[name] = by_name[name]
 
-    for name in found:
+    for name in by_name:
         visit(name, ())
     return ordered
 
@@ -74,21 +74,21 @@ def _read(path: Path) -> Recipe:
     try:
         return msgspec.convert({**tomllib.loads(path.read_text()), "name": path.stem}, Recipe)
     except (tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
-        raise BuildFailed(f"invalid recipe {path}: {error}") from error
+        raise ImageBuildFailed(f"invalid recipe {path}: {error}") from error
 
 
-def chosen(recipes: Mapping[str, Recipe], names: Iterable[str] | None) -> list[Recipe]:
+def select(recipes: Mapping[str, Recipe], names: Iterable[str] | None) -> list[Recipe]:
     """Return the named recipes (all if `None`) and their ancestors, parents first.
 
     Raises:
         ImageMissing: No recipe has one of the names.
     """
-    wanted: set[str] = set()
+    selected: set[str] = set()
     for name in recipes if names is None else names:
         if name not in recipes:
             raise ImageMissing(f"no recipe for image {name!r}", hint=f"choose from: {', '.join(sorted(recipes))}")
-        wanted.update(recipe.name for recipe in lineage(recipes, name))
-    return [recipe for name, recipe in recipes.items() if name in wanted]
+        selected.update(recipe.name for recipe in lineage(recipes, name))
+    return [recipe for name, recipe in recipes.items() if name in selected]
 
 
 def lineage(recipes: Mapping[str, Recipe], name: str) -> list[Recipe]:
@@ -97,20 +97,20 @@ def lineage(recipes: Mapping[str, Recipe], name: str) -> list[Recipe]:
     return [*(lineage(recipes, recipe.extends) if recipe.extends else []), recipe]
 
 
-def config_of(recipes: Mapping[str, Recipe], name: str) -> ImageConfig:
+def image_config(recipes: Mapping[str, Recipe], name: str) -> StoredImageConfig:
     """Return the image's config. A recipe's environment overrides that of its ancestors."""
     env: dict[str, str] = {}
     for recipe in lineage(recipes, name):
         env.update(recipe.env)
-    return ImageConfig(env=env)
+    return StoredImageConfig(env=env)
 
 
 def packages_key(recipes: Mapping[str, Recipe], name: str, suite: str, machine: str) -> str:
     """Return the cache key of an image's package layer. Debian's package updates do not change the key."""
     packages = [recipe.packages for recipe in lineage(recipes, name)]
-    return key_of("packages", suite, machine, msgspec.json.encode(packages).decode())
+    return cache_key("packages", suite, machine, msgspec.json.encode(packages).decode())
 
 
-def key_of(*parts: str) -> str:
+def cache_key(*parts: str) -> str:
     """Return a short hash of `parts` and the layer format version."""
-    return hashlib.sha256("\0".join((_FORMAT, *parts)).encode()).hexdigest()[:16]
+    return hashlib.sha256("\0".join((_FORMAT_VERSION, *parts)).encode()).hexdigest()[:16]

@@ -15,14 +15,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from rootfs.errors import BuildFailed
+from rootfs.errors import ImageBuildFailed
 
 _ONE_LINE = re.compile(r"deb\s+(?:\[(?P<options>[^\]]*)\]\s+)?(?P<uri>\S+)\s+(?P<suite>\S+)\s+(?P<components>.+)")
-_PASSED_ON = re.compile(r"Acquire::(https?::.*|Retries|ForceIPv[46]) ", re.IGNORECASE)
+_NETWORK_OPTIONS = re.compile(r"Acquire::(https?::.*|Retries|ForceIPv[46]) ", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
-class Source:
+class AptSource:
     """One suite of one archive."""
 
     uri: str
@@ -37,40 +37,42 @@ class Source:
 
 
 def codename(os_release: Path = Path("/etc/os-release")) -> str:
-    """Return the machine's Debian release, such as `bookworm`. Raises `BuildFailed`."""
+    """Return the machine's Debian release, such as `bookworm`. Raises `ImageBuildFailed`."""
     fields = dict(line.split("=", 1) for line in os_release.read_text().splitlines() if "=" in line)
     if fields.get("ID", "").strip('"') != "debian" or "VERSION_CODENAME" not in fields:
-        raise BuildFailed("building images requires Debian", hint="run this on Debian 12 or newer")
+        raise ImageBuildFailed("building images requires Debian", hint="run this on Debian 12 or newer")
     return fields["VERSION_CODENAME"].strip('"')
 
 
-def debian_sources(suite: str, apt: Path = Path("/etc/apt"), lists: Path = Path("/var/lib/apt/lists")) -> list[Source]:
+def debian_sources(
+    suite: str, apt: Path = Path("/etc/apt"), lists: Path = Path("/var/lib/apt/lists")
+) -> list[AptSource]:
     """Return this machine's official Debian sources, in configuration order. Raises `ImageBuildFailed`."""
     suites = (suite, f"{suite}-updates", f"{suite}-security", f"{suite}/updates")
-    found: list[Source] = []
-    for source in _all(apt):
-        is_wanted = source.suite in suites and "main" in source.components and _is_debians(source, lists)
-        if is_wanted and source not in found:
-            found.append(source)
-    if not any(source.suite == suite for source in found):
-        raise BuildFailed(
+    selected: list[AptSource] = []
+    for source in _read_all_sources(apt):
+        is_official = source.suite in suites and "main" in source.components and _is_from_debian(source, lists)
+        if is_official and source not in selected:
+            selected.append(source)
+    if not any(source.suite == suite for source in selected):
+        raise ImageBuildFailed(
             f"apt has no source for Debian {suite} main",
             hint=f"add Debian {suite} to /etc/apt/sources.list, then run `apt-get update`",
         )
-    return found
+    return selected
 
 
-def archive(suite: str) -> list[Source]:
+def for_suite(suite: str) -> list[AptSource]:
     """Return this machine's Debian sources, rewritten for the release `suite`.
 
     Raises:
         ImageBuildFailed: The machine does not run Debian, or apt has no source for the machine's release.
     """
-    here = codename()
-    return [replace(source, suite=source.suite.replace(here, suite)) for source in debian_sources(here)]
+    host_suite = codename()
+    return [replace(source, suite=source.suite.replace(host_suite, suite)) for source in debian_sources(host_suite)]
 
 
-def _is_debians(source: Source, lists: Path) -> bool:
+def _is_from_debian(source: AptSource, lists: Path) -> bool:
     if source.signed_by and not Path(source.signed_by).name.startswith("debian-archive-"):
         return False
     stem = re.sub(r"^[a-z+]+://", "", source.uri).strip("/").replace("/", "_")
@@ -81,7 +83,7 @@ def _is_debians(source: Source, lists: Path) -> bool:
     return True
 
 
-def _all(apt: Path) -> Iterator[Source]:
+def _read_all_sources(apt: Path) -> Iterator[AptSource]:
     one_line = [apt / "sources.list", *sorted((apt / "sources.list.d").glob("*.list"))]
     for path in one_line:
         if path.is_file():
@@ -90,15 +92,17 @@ def _all(apt: Path) -> Iterator[Source]:
         yield from _read_deb822(path.read_text())
 
 
-def _read_one_line(text: str) -> Iterator[Source]:
+def _read_one_line(text: str) -> Iterator[AptSource]:
     for line in text.splitlines():
         match = _ONE_LINE.fullmatch(line.split("#")[0].strip())
         if match:
             options = dict(part.split("=", 1) for part in (match["options"] or "").split() if "=" in part)
-            yield Source(match["uri"], match["suite"], tuple(match["components"].split()), options.get("signed-by", ""))
+            yield AptSource(
+                match["uri"], match["suite"], tuple(match["components"].split()), options.get("signed-by", "")
+            )
 
 
-def _read_deb822(text: str) -> Iterator[Source]:
+def _read_deb822(text: str) -> Iterator[AptSource]:
     for stanza in re.split(r"\n\s*\n", text):
         fields: dict[str, str] = {}
         name = ""
@@ -117,15 +121,15 @@ def _read_deb822(text: str) -> Iterator[Source]:
         for uri in fields.get("uris", "").split():
             for suite in fields.get("suites", "").split():
                 components = tuple(fields.get("components", "").split())
-                yield Source(uri, suite, components, signed_by)
+                yield AptSource(uri, suite, components, signed_by)
 
 
 def apt_options() -> list[str]:
     """Return apt's network settings (proxy, CA, retries) as lines of apt.conf."""
-    done = subprocess.run(
+    result = subprocess.run(
         ["apt-config", "dump", "--no-empty", "--format", '%F "%v";%n', "Acquire"],
         capture_output=True,
         text=True,
         check=True,
     )
-    return [line.rstrip(";") for line in done.stdout.splitlines() if _PASSED_ON.match(line)]
+    return [line.rstrip(";") for line in result.stdout.splitlines() if _NETWORK_OPTIONS.match(line)]

@@ -23,55 +23,55 @@ from pathlib import Path
 
 from rootfs.errors import BlobMissing
 from rootfs.layers.removal import remove_tree
-from rootfs.layers.stream import Limits
+from rootfs.layers.stream import UnpackLimits
 from rootfs.layers.unpack import unpack
-from rootfs.types import hex_of
+from rootfs.types import digest_hex
 
 _SYNCED = "synced"
-_TOUCH_S = 3600.0
+_TOUCH_INTERVAL_S = 3600.0
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _log = logging.getLogger(__name__)
 
 GetBlob = Callable[[], Awaitable[Path]]
 
 
-class Layers:
+class LayerCache:
     """A directory of unpacked layers, owned by one process."""
 
-    def __init__(self, path: Path, *, limits: Limits | None = None, boot_id: str = "") -> None:
+    def __init__(self, path: Path, *, limits: UnpackLimits | None = None, boot_id: str = "") -> None:
         self.path = path
-        self._limits = limits or Limits()
+        self._limits = limits or UnpackLimits()
         self._boot_id = boot_id or _BOOT_ID.read_text().strip()
         self._ready: set[str] = set()
         self._locks: dict[str, asyncio.Lock] = {}
         self._threads = ThreadPoolExecutor(max_workers=3, thread_name_prefix="layers")
-        self._settling = threading.Lock()
+        self._sync_lock = threading.Lock()
         self._touched: dict[str, float] = {}
 
     def open(self) -> None:
         """Load the list of cached layers and remove incomplete ones."""
         self.path.mkdir(parents=True, exist_ok=True)
         for entry in self.path.iterdir():
-            if entry.suffix == ".ready" and self._is_whole(entry):
+            if entry.suffix == ".ready" and self._is_valid(entry):
                 self._ready.add(entry.stem)
         for entry in self.path.iterdir():
             if entry.name.removesuffix(".ready") not in self._ready:
                 remove_tree(entry)
 
-    def _is_whole(self, ready: Path) -> bool:
+    def _is_valid(self, ready: Path) -> bool:
         return ready.with_suffix("").is_dir() and ready.read_text() in (_SYNCED, self._boot_id)
 
     def path_of(self, digest: str) -> Path:
         """Return a layer's directory, which may not exist."""
-        return self.path / hex_of(digest)
+        return self.path / digest_hex(digest)
 
     def has(self, digest: str) -> bool:
-        return hex_of(digest) in self._ready
+        return digest_hex(digest) in self._ready
 
     def touch(self, digest: str) -> None:
         """Record that a layer is in use. Writes to disk at most once an hour per layer."""
-        name, now = hex_of(digest), time.monotonic()
-        if now - self._touched.get(name, -_TOUCH_S) >= _TOUCH_S:
+        name, now = digest_hex(digest), time.monotonic()
+        if now - self._touched.get(name, -_TOUCH_INTERVAL_S) >= _TOUCH_INTERVAL_S:
             self._touched[name] = now
             with contextlib.suppress(OSError):
                 os.utime(self.path / f"{name}.ready")
@@ -79,20 +79,20 @@ class Layers:
     def used_at(self, digest: str) -> float:
         """Return when a layer was last used or unpacked, in seconds since the epoch, or 0 if it is not cached."""
         try:
-            return (self.path / f"{hex_of(digest)}.ready").stat().st_mtime
+            return (self.path / f"{digest_hex(digest)}.ready").stat().st_mtime
         except FileNotFoundError:
             return 0.0
 
     def digests(self) -> tuple[str, ...]:
         return tuple(f"sha256:{name}" for name in sorted(self._ready))
 
-    async def ensure(self, digest: str, get_blob: GetBlob, limits: Limits | None = None) -> Path:
+    async def ensure(self, digest: str, get_blob: GetBlob, limits: UnpackLimits | None = None) -> Path:
         """Return the layer's directory, fetching and unpacking the blob within `limits` if it is not cached.
 
         Concurrent callers share one unpacking. Cancellation never leaves a partial layer marked as ready. Errors from
         `unpack` and `get_blob` propagate.
         """
-        name = hex_of(digest)
+        name = digest_hex(digest)
         if name in self._ready:
             return self.path / name
         lock = self._locks.setdefault(name, asyncio.Lock())
@@ -102,19 +102,19 @@ class Layers:
                     blob = await get_blob()
                     await asyncio.get_running_loop().run_in_executor(self._threads, self._unpack, blob, digest, limits)
                     self._ready.add(name)
-                    self._threads.submit(self.settle)
+                    self._threads.submit(self.sync)
         finally:
             self._locks.pop(name, None)
         return self.path / name
 
-    def _unpack(self, blob: Path, digest: str, limits: Limits | None) -> None:
+    def _unpack(self, blob: Path, digest: str, limits: UnpackLimits | None) -> None:
         if not blob.is_file():
             raise BlobMissing(f"blob {digest} not found at {blob}")
         staging = Path(tempfile.mkdtemp(dir=self.path, prefix="new-"))
         try:
             staging.chmod(0o755)
             unpack(blob, staging, digest=digest, limits=limits or self._limits)
-            self._publish(staging, hex_of(digest))
+            self._publish(staging, digest_hex(digest))
         except BaseException:
             remove_tree(staging, _log_removal)
             raise
@@ -126,33 +126,33 @@ class Layers:
             if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):
                 raise
             remove_tree(staging)  # A cancelled caller has already published the same content.
-        self._write_ready(name, self._boot_id)
+        self._write_marker(name, self._boot_id)
 
-    def _write_ready(self, name: str, content: str) -> None:
+    def _write_marker(self, name: str, content: str) -> None:
         ready = self.path / f"{name}.ready"
         temporary = ready.with_suffix(".writing")
         temporary.write_text(content)
         temporary.replace(ready)
 
-    def settle(self) -> None:
+    def sync(self) -> None:
         """Sync all layers to disk and update their markers. Blocks."""
-        with self._settling:  # Concurrent calls would write the same marker files.
-            self._settle()
+        with self._sync_lock:  # Concurrent calls would write the same marker files.
+            self._sync()
 
-    def _settle(self) -> None:
-        waiting = [name for name in tuple(self._ready) if self._content(name) == self._boot_id]
-        if not waiting:
+    def _sync(self) -> None:
+        unsynced = [name for name in tuple(self._ready) if self._read_marker(name) == self._boot_id]
+        if not unsynced:
             return
         try:
             # coreutils' `sync -f` is syncfs(2): one call for thousands of files.
             subprocess.run(["sync", "-f", str(self.path)], stdin=subprocess.DEVNULL, check=True)
-            for name in waiting:
+            for name in unsynced:
                 if name in self._ready:
-                    self._write_ready(name, _SYNCED)
+                    self._write_marker(name, _SYNCED)
         except (OSError, subprocess.CalledProcessError) as error:
             _log.warning("failed to sync layers to disk, will retry after the next unpack: %s", error)
 
-    def _content(self, name: str) -> str:
+    def _read_marker(self, name: str) -> str:
         try:
             return (self.path / f"{name}.ready").read_text()
         except FileNotFoundError:
@@ -163,36 +163,36 @@ class Layers:
 
         `keep` must include the layers of all running jobs, or those jobs lose their files.
         """
-        kept = {hex_of(digest) for digest in keep}
-        doomed = []
-        for name in sorted(self._ready - kept):
+        retained = {digest_hex(digest) for digest in keep}
+        trash_dirs = []
+        for name in sorted(self._ready - retained):
             self._ready.discard(name)
             self._touched.pop(name, None)
             (self.path / f"{name}.ready").unlink(missing_ok=True)
             # Rename first, so that the layer can be unpacked again while the old copy is being removed.
-            doomed.append(Path(tempfile.mkdtemp(dir=self.path, prefix="old-")))
-            (self.path / name).rename(doomed[-1] / name)
-        for path in doomed:
+            trash_dirs.append(Path(tempfile.mkdtemp(dir=self.path, prefix="old-")))
+            (self.path / name).rename(trash_dirs[-1] / name)
+        for path in trash_dirs:
             await asyncio.get_running_loop().run_in_executor(self._threads, remove_tree, path)
-        return len(doomed)
+        return len(trash_dirs)
 
     def close(self) -> None:
         """Wait for background work to finish."""
         self._threads.shutdown()
 
 
-def stacked(layers: Iterable[Path]) -> list[Path]:
+def lower_dirs(layers: Iterable[Path]) -> list[Path]:
     """Return the overlayfs lower directories for an image's layers. Both are ordered bottom first.
 
     overlayfs rejects duplicates, so only the topmost copy of a layer is kept. It also ignores the opaque attribute on
     a layer's root, so the layers below such a layer are dropped here.
     """
-    found: dict[Path, None] = {}
+    visible: dict[Path, None] = {}
     for layer in reversed(tuple(layers)):
-        found.setdefault(layer)
+        visible.setdefault(layer)
         if _is_opaque(layer):
             break
-    return list(found)[::-1]
+    return list(visible)[::-1]
 
 
 @lru_cache(4096)

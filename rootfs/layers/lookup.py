@@ -23,11 +23,11 @@ from rootfs.errors import NameInvalid
 _FILE_BYTES_MAX = 1024 * 1024
 _LINKS_MAX = 40
 _PARTS_MAX = 256
-_LOOK = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
-_NOT_THERE = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EINVAL)
+_LOOKUP_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+_NOT_FOUND_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EINVAL)
 
 
-class Found(NamedTuple):
+class ResolvedPath(NamedTuple):
     """The result of a lookup.
 
     `path` has no symlinks and no leading slash. `kind` is the `stat.S_IFMT`, or 0 if the path does not exist. `content`
@@ -45,7 +45,7 @@ def read(layers: Sequence[Path], path: str) -> bytes:
     return find(layers, path).content
 
 
-def find(layers: Sequence[Path], path: str) -> Found:
+def find(layers: Sequence[Path], path: str) -> ResolvedPath:
     """Resolve a path in the image. Raises `NameInvalid` for a symlink loop or a file larger than 1 MiB."""
     with ExitStack() as stack:
         return _Walk(layers, stack).find(path)
@@ -59,59 +59,59 @@ class _Walk:
         self._layers = {}
         self._root = []
         for layer in reversed(layers):
-            self._root.append(self._kept(os.open(layer, _LOOK | os.O_DIRECTORY)))
+            self._root.append(self._track(os.open(layer, _LOOKUP_FLAGS | os.O_DIRECTORY)))
             self._layers[self._root[-1]] = layer
 
-    def _kept(self, fd: int) -> int:
+    def _track(self, fd: int) -> int:
         self._stack.callback(os.close, fd)
         return fd
 
-    def find(self, path: str) -> Found:
-        todo, stack, names = _parts(path), [self._root], [""]
+    def find(self, path: str) -> ResolvedPath:
+        pending, stack, names = _parts(path), [self._root], [""]
         links = steps = 0
-        while todo:
+        while pending:
             steps += 1
-            name = todo.pop(0)
+            name = pending.pop(0)
             if steps > _PARTS_MAX * 4:
                 raise NameInvalid(f"{path} has too many path components")
             if name == "..":
                 stack, names = stack[:-1] or stack, names[:-1] or names
                 continue
-            found = self._look(stack[-1], name)
-            if isinstance(found, list):
-                stack.append(found)
+            entry = self._lookup(stack[-1], name)
+            if isinstance(entry, list):
+                stack.append(entry)
                 names.append(name)
                 continue
-            parent, mode = found
+            parent, mode = entry
             if stat.S_ISLNK(mode) and (links := links + 1) <= _LINKS_MAX:
                 target = os.readlink(name, dir_fd=parent)
                 if target.startswith("/"):
                     stack, names = [self._root], [""]
-                todo = _parts(target) + todo
+                pending = _parts(target) + pending
             elif stat.S_ISLNK(mode):
                 raise NameInvalid(f"{path} has too many levels of symbolic links")
             else:
-                place = posixpath.normpath("/".join((*names, name, *todo))).lstrip("/")
-                if not stat.S_ISREG(mode) or todo:
-                    return Found(place, 0 if todo else stat.S_IFMT(mode))
-                return Found(place, stat.S_IFREG, self._content(parent, name, path), self._layers[parent])
-        return Found("/".join(names).lstrip("/"), stat.S_IFDIR)
+                resolved = posixpath.normpath("/".join((*names, name, *pending))).lstrip("/")
+                if not stat.S_ISREG(mode) or pending:
+                    return ResolvedPath(resolved, 0 if pending else stat.S_IFMT(mode))
+                return ResolvedPath(resolved, stat.S_IFREG, self._content(parent, name, path), self._layers[parent])
+        return ResolvedPath("/".join(names).lstrip("/"), stat.S_IFDIR)
 
-    def _look(self, folder: list[int], name: str) -> list[int] | tuple[int, int]:
+    def _lookup(self, directory: list[int], name: str) -> list[int] | tuple[int, int]:
         """Return a subdirectory's descriptors, or else the entry's parent descriptor and mode (0 if it is missing)."""
         parts: list[int] = []
-        for parent in folder:
+        for parent in directory:
             try:
-                fd = self._kept(os.open(name, _LOOK, dir_fd=parent))
+                fd = self._track(os.open(name, _LOOKUP_FLAGS, dir_fd=parent))
             except OSError as error:
-                if error.errno in _NOT_THERE:
+                if error.errno in _NOT_FOUND_ERRNOS:
                     continue
                 raise
             self._layers[fd] = self._layers[parent]
-            found = os.fstat(fd)
-            if not stat.S_ISDIR(found.st_mode):
-                is_whiteout = stat.S_ISCHR(found.st_mode) and found.st_rdev == 0
-                return parts or (parent, 0 if is_whiteout else found.st_mode)
+            status = os.fstat(fd)
+            if not stat.S_ISDIR(status.st_mode):
+                is_whiteout = stat.S_ISCHR(status.st_mode) and status.st_rdev == 0
+                return parts or (parent, 0 if is_whiteout else status.st_mode)
             parts.append(fd)
             if _is_opaque(fd):
                 break

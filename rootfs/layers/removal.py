@@ -15,7 +15,7 @@ from pathlib import Path
 from rootfs import commands
 
 OnError = Callable[[str, OSError], None]
-_SMALL_ENTRIES = 64
+_IN_PROCESS_ENTRIES_MAX = 64
 """Trees up to this size are removed in-process. Starting rm(1) would add a fifth to the run time of a short job."""
 
 
@@ -26,21 +26,21 @@ def remove_tree(path: Path, on_error: OnError | None = None) -> None:
     """
     if path.name not in ("", ".."):  # rm refuses `/`, `.` and `..`
         with contextlib.suppress(OSError):  # rm removes the rest and reports any failure.
-            _remove_small(str(path), None, _SMALL_ENTRIES)
+            _remove_small(str(path), None, _IN_PROCESS_ENTRIES_MAX)
             return
     for line in commands.run("rm", "-rf", "--", path).stderr.splitlines():
-        what, _, why = line.rpartition(": ")
-        error = OSError(next((number for number in errno.errorcode if os.strerror(number) == why), errno.EIO), line)
+        failed_entry, _, reason = line.rpartition(": ")
+        error = OSError(next((number for number in errno.errorcode if os.strerror(number) == reason), errno.EIO), line)
         if on_error is None:
             raise error
-        on_error(what, error)
+        on_error(failed_entry, error)
 
 
-def _remove_small(name: str, parent_fd: int | None, allowed: int) -> int:
+def _remove_small(name: str, parent_fd: int | None, budget: int) -> int:
     """Remove a tree of at most `budget` entries and return the remaining budget. Raises `OSError`."""
-    if not allowed:
+    if not budget:
         raise OSError(errno.E2BIG, "not a small tree")
-    allowed -= 1
+    budget -= 1
     try:
         os.unlink(name, dir_fd=parent_fd)
     except IsADirectoryError:
@@ -48,8 +48,8 @@ def _remove_small(name: str, parent_fd: int | None, allowed: int) -> int:
         try:
             with os.scandir(fd) as entries:
                 for entry in entries:
-                    allowed = _remove_small(entry.name, fd, allowed)
+                    budget = _remove_small(entry.name, fd, budget)
         finally:
             os.close(fd)
         os.rmdir(name, dir_fd=parent_fd)
-    return allowed
+    return budget

@@ -30,14 +30,14 @@ _HEADER_BYTES_MAX = 1024 * 1024
 _HEADERS_BYTES_MAX = 256 * 1024 * 1024
 _GIB = 1024**3
 _BYTES_PER_INODE = 16 * 1024  # mke2fs.conf(5), inode_ratio
-_EXTENDED = (
+_EXTENDED_HEADER_TYPES = (
     tarfile.XHDTYPE,
     tarfile.XGLTYPE,
     tarfile.SOLARIS_XHDTYPE,
     tarfile.GNUTYPE_LONGNAME,
     tarfile.GNUTYPE_LONGLINK,
 )
-UNREADABLE = (
+READ_ERRORS = (
     tarfile.TarError,
     zstandard.ZstdError,
     zlib.error,
@@ -51,7 +51,7 @@ UNREADABLE = (
 
 
 @dataclass(frozen=True, kw_only=True)
-class Limits:
+class UnpackLimits:
     """Limits on the unpacked size of one layer.
 
     A layer may always unpack to `ratio_exempt_bytes`, and beyond that to `ratio_max` times its compressed size. It may
@@ -61,19 +61,19 @@ class Limits:
     bytes_max: int = 16 * _GIB
     entries_max: int = 2_000_000
     ratio_max: int = 1000
-    free_bytes: int = _GIB
+    ratio_exempt_bytes: int = _GIB
 
     @classmethod
-    def of(cls, bytes_max: int) -> Limits:
+    def for_disk_space(cls, bytes_max: int) -> UnpackLimits:
         """Return limits for `bytes_max` of disk space, allowing as many entries as ext4 would have inodes."""
-        return cls(bytes_max=bytes_max, entries_max=bytes_max // _BYTES_PER_INODE, free_bytes=bytes_max)
+        return cls(bytes_max=bytes_max, entries_max=bytes_max // _BYTES_PER_INODE, ratio_exempt_bytes=bytes_max)
 
-    def plain_bytes_max(self, packed_bytes: int) -> int:
+    def unpacked_bytes_max(self, compressed_bytes: int) -> int:
         """Return how many bytes a blob of this size may unpack to."""
-        return min(self.bytes_max, max(self.free_bytes, packed_bytes * self.ratio_max))
+        return min(self.bytes_max, max(self.ratio_exempt_bytes, compressed_bytes * self.ratio_max))
 
 
-class _Counting(io.RawIOBase):
+class _HashingReader(io.RawIOBase):
     """A reader that hashes and counts the bytes that pass through it."""
 
     def __init__(self, file: Any, bytes_max: int | None = None) -> None:
@@ -113,8 +113,8 @@ class BoundedTarInfo(tarfile.TarInfo):
         if self.size < 0:
             raise LayerInvalid(f"a tar member has a negative size ({self.size} bytes)")
         if self.type == tarfile.GNUTYPE_SPARSE:
-            raise _sparse()
-        if self.type in _EXTENDED:
+            raise _sparse_error()
+        if self.type in _EXTENDED_HEADER_TYPES:
             if self.size > _HEADER_BYTES_MAX:
                 raise LayerInvalid(f"a tar header is too large ({self.size} bytes)")
             tar.header_bytes = getattr(tar, "header_bytes", 0) + self.size
@@ -130,42 +130,42 @@ class BoundedTarInfo(tarfile.TarInfo):
             raise LayerInvalid(f"a tar member has a negative size ({self.size} bytes)")
 
     def _refuse_sparse(self, *_: Any) -> None:
-        raise _sparse()
+        raise _sparse_error()
 
     _proc_gnusparse_00 = _proc_gnusparse_01 = _proc_gnusparse_10 = _refuse_sparse
 
 
-def _sparse() -> LayerInvalid:
+def _sparse_error() -> LayerInvalid:
     return LayerInvalid("sparse files are not supported")
 
 
 @contextmanager
-def opened(blob: Path, limits: Limits, *, digest: str = "", diff_id: str = "") -> Iterator[tarfile.TarFile]:
+def open_layer(blob: Path, limits: UnpackLimits, *, digest: str = "", diff_id: str = "") -> Iterator[tarfile.TarFile]:
     """Open a layer for sequential reading, and verify its digests when the block exits.
 
     Raises:
         LayerInvalid: The blob is malformed or exceeds `limits`.
         BlobMismatch: The blob does not match `digest`, or the uncompressed tar does not match `diff_id`.
     """
-    what = digest or blob.name
+    label = digest or blob.name
     with blob.open("rb") as file:
-        packed = _Counting(file)
+        compressed = _HashingReader(file)
         try:
-            plain = _Counting(_unpacked(packed, file), limits.plain_bytes_max(blob.stat().st_size))
-            buffered: Any = io.BufferedReader(plain, _CHUNK_BYTES)
+            uncompressed = _HashingReader(_decompress(compressed, file), limits.unpacked_bytes_max(blob.stat().st_size))
+            buffered: Any = io.BufferedReader(uncompressed, _CHUNK_BYTES)
             with tarfile.open(
                 fileobj=buffered, mode="r|", tarinfo=BoundedTarInfo, bufsize=_TAR_BUFFER_BYTES, encoding="utf-8"
             ) as tar:
                 yield tar
             if diff_id:
-                plain.drain()
-            packed.drain()
-        except UNREADABLE as error:
-            raise LayerInvalid(f"layer {what} cannot be read: {error}") from error
-    if digest and packed.digest != digest:
-        raise BlobMismatch(f"layer {digest} has the wrong digest {packed.digest}")
-    if diff_id and plain.digest != diff_id:
-        raise BlobMismatch(f"layer {what} unpacks to {plain.digest}, but the image config lists {diff_id}")
+                uncompressed.drain()
+            compressed.drain()
+        except READ_ERRORS as error:
+            raise LayerInvalid(f"layer {label} cannot be read: {error}") from error
+    if digest and compressed.digest != digest:
+        raise BlobMismatch(f"layer {digest} has the wrong digest {compressed.digest}")
+    if diff_id and uncompressed.digest != diff_id:
+        raise BlobMismatch(f"layer {label} unpacks to {uncompressed.digest}, but the image config lists {diff_id}")
 
 
 def members(tar: tarfile.TarFile, entries_max: int) -> Iterator[tarfile.TarInfo]:
@@ -185,20 +185,20 @@ def _skip(tar: Any, member: tarfile.TarInfo) -> bool:
     Unlike tarfile, this stops at the end of the file whatever size the member claims. Missing padding is accepted,
     because `umoci insert` ends a layer with the last byte of its last file.
     """
-    while (left := tar.offset - tar.fileobj.tell()) > 0:
-        if not tar.fileobj.read(min(left, _TAR_BUFFER_BYTES)):
+    while (remaining := tar.offset - tar.fileobj.tell()) > 0:
+        if not tar.fileobj.read(min(remaining, _TAR_BUFFER_BYTES)):
             if tar.fileobj.tell() < member.offset_data + member.size:
                 raise EOFError("the tar ends in the middle of a member")
             return False
     return True
 
 
-def unpacked(file: IO[bytes]) -> Any:
+def decompress(file: IO[bytes]) -> Any:
     """Return the uncompressed stream of a seekable file. Reading it may raise one of `READ_ERRORS`."""
-    return _unpacked(file, file)
+    return _decompress(file, file)
 
 
-def _unpacked(reader: Any, file: IO[bytes]) -> Any:
+def _decompress(reader: Any, file: IO[bytes]) -> Any:
     head = file.read(4)
     file.seek(0)
     if head.startswith(b"\x1f\x8b"):

@@ -25,12 +25,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any
 
-from rootfs.errors import DiskFull, LayerInvalid
-from rootfs.layers.stream import Limits, members, opened
+from rootfs.errors import LayerInvalid, OutOfSpace
+from rootfs.layers.stream import UnpackLimits, members, open_layer
 
 _CHUNK_BYTES = 1024 * 1024
 _BLOCK_BYTES, _CHECK_BYTES = 4096, 1024 * 1024
-_RESERVED_PART, _RESERVE_BYTES_MAX = 20, 2 * 1024**3
+_RESERVE_DIVISOR, _RESERVE_BYTES_MAX = 20, 2 * 1024**3
 _WHITEOUT, _OPAQUE, _WHITEOUT_META = ".wh.", ".wh..wh..opq", ".wh..wh."
 _XATTR = "SCHILY.xattr."
 _FOLLOWED_PARTS_MAX = 1_000_000
@@ -39,76 +39,80 @@ _NAME_BYTES_MAX, _PATH_BYTES_MAX, _LINK_BYTES_MAX = 255, 3584, 4095
 _XATTR_BYTES_MAX = 3072  # Fits into one ext4 block.
 _TIME_S_MAX = 2**34
 _ID_MAX = 2**32 - 2
-_LEFT_OUT = stat.S_IFBLK
-_NOT_FOR_A_DISK = (errno.ENAMETOOLONG, errno.EMLINK, errno.EINVAL, errno.E2BIG, errno.ERANGE, errno.ENOENT)
+_SKIPPED_DEVICE = stat.S_IFBLK
+_INVALID_ENTRY_ERRNOS = (errno.ENAMETOOLONG, errno.EMLINK, errno.EINVAL, errno.E2BIG, errno.ERANGE, errno.ENOENT)
 
 
-def unpack(blob: Path, into: Path, *, digest: str = "", diff_id: str = "", limits: Limits | None = None) -> int:
+def unpack(blob: Path, into: Path, *, digest: str = "", diff_id: str = "", limits: UnpackLimits | None = None) -> int:
     """Unpack `blob` into the empty directory `into` and return the total size of its files in bytes. Blocks.
 
     Raises:
         LayerInvalid: The layer is malformed, unsafe or too large.
         BlobMismatch: The layer does not match `digest` or `diff_id`.
-        DiskFull: Unpacking would leave too little free space.
+        OutOfSpace: Unpacking would leave too little free space.
     """
-    return _walk(blob, _Disk(into), digest, diff_id, limits or Limits()).bytes_written
+    return _extract(blob, _DiskSink(into), digest, diff_id, limits or UnpackLimits()).bytes_written
 
 
-def look_through(blob: Path, *, digest: str = "", diff_id: str = "", limits: Limits | None = None) -> tuple[int, int]:
+def validate_layer(
+    blob: Path, *, digest: str = "", diff_id: str = "", limits: UnpackLimits | None = None
+) -> tuple[int, int]:
     """Run the checks of `unpack` without writing. Return the total file size in bytes and the number of entries."""
-    writer = _walk(blob, _Nowhere(), digest, diff_id, limits or Limits())
-    return writer.bytes_written, writer.entries
+    extractor = _extract(blob, _NullSink(), digest, diff_id, limits or UnpackLimits())
+    return extractor.bytes_written, extractor.entries
 
 
-def _walk(blob: Path, disk: _Disk | _Nowhere, digest: str, diff_id: str, limits: Limits) -> _Writer:
+def _extract(blob: Path, disk: _DiskSink | _NullSink, digest: str, diff_id: str, limits: UnpackLimits) -> _Extractor:
     try:
-        disk.check_room()
-        with opened(blob, limits, digest=digest, diff_id=diff_id) as tar:
-            writer = _Writer(disk, tar, limits.plain_bytes_max(blob.stat().st_size))
+        disk.check_space()
+        with open_layer(blob, limits, digest=digest, diff_id=diff_id) as tar:
+            extractor = _Extractor(disk, tar, limits.unpacked_bytes_max(blob.stat().st_size))
             for member in members(tar, limits.entries_max):
-                writer.write(member)
-            writer.finish()
+                extractor.write(member)
+            extractor.finish()
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise DiskFull(f"not enough disk space for layer {digest or blob}", hint="free some disk space") from error
-        if error.errno in _NOT_FOR_A_DISK:
+            raise OutOfSpace(
+                f"not enough disk space for layer {digest or blob}", hint="free some disk space"
+            ) from error
+        if error.errno in _INVALID_ENTRY_ERRNOS:
             raise LayerInvalid(
                 f"layer {digest or blob} has an entry that cannot be stored: {error.strerror}"
             ) from error
         raise
-    return writer
+    return extractor
 
 
-class _Folder(dict[str, Any]):
+class _DirNode(dict[str, Any]):
     """A directory's entries by name: a `_DirNode`, a symlink target, or the `stat.S_IFMT` of any other type.
 
     `mtime` is set if the tar has a member for the directory. `is_implied` means that only whiteouts refer to it.
     """
 
-    __slots__ = ("at", "is_implied", "path")
+    __slots__ = ("is_implied", "mtime", "path")
 
     def __init__(self, path: str) -> None:
         super().__init__()
         self.path = path
-        self.at: int | None = None
+        self.mtime: int | None = None
         self.is_implied = True
 
 
-class _Writer:
+class _Extractor:
     """Translates tar members into file system operations and tracks the resulting tree."""
 
-    def __init__(self, disk: _Disk | _Nowhere, tar: tarfile.TarFile, bytes_max: int) -> None:
+    def __init__(self, disk: _DiskSink | _NullSink, tar: tarfile.TarFile, bytes_max: int) -> None:
         self._disk = disk
         self._tar = tar
         self._bytes_max = bytes_max
-        self._root = _Folder("")
+        self._root = _DirNode("")
         self._followed_parts = 0
         self.entries = 0
         self.bytes_written = 0
 
     def write(self, member: tarfile.TarInfo) -> None:
         self.entries += 1
-        name = _clean(member.name)
+        name = _normalize(member.name)
         parent, _, base = name.rpartition("/")
         if any(part.startswith(_WHITEOUT_META) for part in parent.split("/")):
             return  # aufs bookkeeping
@@ -117,133 +121,133 @@ class _Writer:
         elif not name and not member.isdir():
             raise LayerInvalid("the layer's root is not a directory")
         elif member.isdir():
-            folder = self._make_folder(self._folder(parent), base) if name else self._root
-            attributes = _Attributes(folder.path, member)
-            folder.at, folder.is_implied = attributes.at, False
-            self._disk.set_attributes(folder.path, attributes)
+            directory = self._ensure_dir(self._resolve_dir(parent), base) if name else self._root
+            attributes = _Attributes(directory.path, member)
+            directory.mtime, directory.is_implied = attributes.mtime, False
+            self._disk.set_attributes(directory.path, attributes)
         else:
-            self._not_dir(self._folder(parent), base, member)
+            self._write_non_directory(self._resolve_dir(parent), base, member)
 
     def finish(self) -> None:
         """Restore the mtimes of directories, which changed when their entries were created."""
-        folders = [self._root]
-        for folder in folders:
-            if folder.at is not None:
-                self._disk.set_time(folder.path, folder.at)
-            folders += [each for each in folder.values() if isinstance(each, _Folder)]
+        directories = [self._root]
+        for directory in directories:
+            if directory.mtime is not None:
+                self._disk.set_time(directory.path, directory.mtime)
+            directories += [entry for entry in directory.values() if isinstance(entry, _DirNode)]
 
-    def _folder(self, path: str, *, is_made: bool = True) -> _Folder:
+    def _resolve_dir(self, path: str, *, create: bool = True) -> _DirNode:
         """Resolve `path` to a directory, following symlinks. With `create`, create missing directories."""
-        way, todo = [self._root], path.split("/")[::-1]
-        while todo:
-            name = todo.pop()
-            found = way[-1].get(name)
-            if isinstance(found, _Folder):
-                found.is_implied = False
-                way.append(found)
+        ancestors, pending = [self._root], path.split("/")[::-1]
+        while pending:
+            name = pending.pop()
+            entry = ancestors[-1].get(name)
+            if isinstance(entry, _DirNode):
+                entry.is_implied = False
+                ancestors.append(entry)
             elif name in ("", "."):
                 continue
             elif name == "..":
-                way = way[:-1] or way
-            elif isinstance(found, str):
-                if found.startswith("/"):
-                    way = [self._root]
-                todo += found.split("/")[::-1]
-                self._followed_parts += len(todo)
+                ancestors = ancestors[:-1] or ancestors
+            elif isinstance(entry, str):
+                if entry.startswith("/"):
+                    ancestors = [self._root]
+                pending += entry.split("/")[::-1]
+                self._followed_parts += len(pending)
                 if self._followed_parts > _FOLLOWED_PARTS_MAX:
                     raise LayerInvalid(f"{path[:100]!r} has too many levels of symbolic links")
-            elif found in (None, stat.S_IFCHR) and is_made:
-                way.append(self._make_folder(way[-1], name))
-                way[-1].is_implied = False
+            elif entry in (None, stat.S_IFCHR) and create:
+                ancestors.append(self._ensure_dir(ancestors[-1], name))
+                ancestors[-1].is_implied = False
             else:
                 raise LayerInvalid(f"parent path {path[:100]!r} is not a directory")
-        return way[-1]
+        return ancestors[-1]
 
-    def _make_folder(self, parent: _Folder, name: str) -> _Folder:
-        found = parent.get(name)
-        if isinstance(found, _Folder):
-            return found
-        made = _Folder(_join(parent, name))
+    def _ensure_dir(self, parent: _DirNode, name: str) -> _DirNode:
+        entry = parent.get(name)
+        if isinstance(entry, _DirNode):
+            return entry
+        directory = _DirNode(_join(parent, name))
         self._remove(parent, name)
-        self._disk.make_dir(made.path)
-        if found == stat.S_IFCHR:  # The whiteout must keep hiding the lower layers' entries.
-            self._disk.make_opaque(made.path)
-        parent[name] = made
-        return made
+        self._disk.make_dir(directory.path)
+        if entry == stat.S_IFCHR:  # The whiteout must keep hiding the lower layers' entries.
+            self._disk.make_opaque(directory.path)
+        parent[name] = directory
+        return directory
 
-    def _remove(self, parent: _Folder, name: str) -> None:
+    def _remove(self, parent: _DirNode, name: str) -> None:
         """Remove whatever earlier members created under this name."""
         if name not in parent:
             return
-        doomed = [(_join(parent, name), parent.pop(name))]
-        for path, entry in doomed:
-            if isinstance(entry, _Folder):
-                doomed += [(f"{path}/{inner}", each) for inner, each in entry.items()]
-        for path, entry in reversed(doomed):
-            if isinstance(entry, _Folder):
+        entries = [(_join(parent, name), parent.pop(name))]
+        for path, entry in entries:
+            if isinstance(entry, _DirNode):
+                entries += [(f"{path}/{child_name}", child) for child_name, child in entry.items()]
+        for path, entry in reversed(entries):
+            if isinstance(entry, _DirNode):
                 self._disk.remove_dir(path)
-            elif entry != _LEFT_OUT:
+            elif entry != _SKIPPED_DEVICE:
                 self._disk.remove(path)
 
     def _whiteout(self, path: str, base: str) -> None:
-        folder = self._root
+        directory = self._root
         for name in path.split("/") if path else ():
-            found = folder.get(name)
-            if found is not None and not isinstance(found, _Folder):
+            entry = directory.get(name)
+            if entry is not None and not isinstance(entry, _DirNode):
                 return  # A non-directory already hides the lower layers' entries.
-            folder = self._make_folder(folder, name)
+            directory = self._ensure_dir(directory, name)
         if base == _OPAQUE:
-            self._disk.make_opaque(folder.path)
+            self._disk.make_opaque(directory.path)
             return
         if base.startswith(_WHITEOUT_META):
             return  # aufs bookkeeping
         hidden = base.removeprefix(_WHITEOUT)
         if hidden in ("", ".", ".."):
             raise LayerInvalid(f"invalid whiteout {base!r}")
-        found = folder.get(hidden)
-        if isinstance(found, _Folder) and not found.is_implied:
-            self._disk.make_opaque(found.path)
-        elif found is None or isinstance(found, _Folder):
-            self._remove(folder, hidden)
-            self._disk.make_whiteout(_join(folder, hidden))
-            folder[hidden] = stat.S_IFCHR
+        entry = directory.get(hidden)
+        if isinstance(entry, _DirNode) and not entry.is_implied:
+            self._disk.make_opaque(entry.path)
+        elif entry is None or isinstance(entry, _DirNode):
+            self._remove(directory, hidden)
+            self._disk.make_whiteout(_join(directory, hidden))
+            directory[hidden] = stat.S_IFCHR
 
-    def _not_dir(self, folder: _Folder, name: str, member: tarfile.TarInfo) -> None:
-        path = _join(folder, name)
+    def _write_non_directory(self, directory: _DirNode, name: str, member: tarfile.TarInfo) -> None:
+        path = _join(directory, name)
         attributes = _Attributes(path, member)
-        self._remove(folder, name)
+        self._remove(directory, name)
         if member.islnk():
-            target, folder[name] = self._linked(member)
-            if folder[name] != _LEFT_OUT:
+            target, directory[name] = self._hard_link_target(member)
+            if directory[name] != _SKIPPED_DEVICE:
                 self._disk.link(target, path)
             return
         if member.issym():
-            folder[name] = _link_target(member)
-            self._disk.make_symlink(path, folder[name])
+            directory[name] = _link_target(member)
+            self._disk.make_symlink(path, directory[name])
         elif member.isreg():
-            self._file(path, member)
-            folder[name] = stat.S_IFREG
+            self._write_file(path, member)
+            directory[name] = stat.S_IFREG
         elif member.isfifo():
             self._disk.make_fifo(path)
-            folder[name] = stat.S_IFIFO
+            directory[name] = stat.S_IFIFO
         elif member.isdev():
-            folder[name] = _LEFT_OUT
+            directory[name] = _SKIPPED_DEVICE
             return
         else:
             raise LayerInvalid(f"{path!r} has unknown type {member.type!r}")
         self._disk.set_attributes(path, attributes, is_symlink=member.issym())
-        self._disk.set_time(path, attributes.at)
+        self._disk.set_time(path, attributes.mtime)
 
-    def _linked(self, member: tarfile.TarInfo) -> tuple[str, Any]:
+    def _hard_link_target(self, member: tarfile.TarInfo) -> tuple[str, Any]:
         """Return the path of a hard link's target and its entry in the tree."""
-        parent, _, name = _clean(member.linkname).rpartition("/")
-        folder = self._folder(parent, is_made=False)
-        found = folder.get(name)
-        if found in (None, stat.S_IFCHR) or isinstance(found, _Folder):
+        parent, _, name = _normalize(member.linkname).rpartition("/")
+        directory = self._resolve_dir(parent, create=False)
+        entry = directory.get(name)
+        if entry in (None, stat.S_IFCHR) or isinstance(entry, _DirNode):
             raise LayerInvalid(f"hard link target {member.linkname[:100]!r} is not an earlier file of this layer")
-        return _join(folder, name), found
+        return _join(directory, name), entry
 
-    def _file(self, name: str, member: tarfile.TarInfo) -> None:
+    def _write_file(self, name: str, member: tarfile.TarInfo) -> None:
         self.bytes_written += member.size
         if self.bytes_written > self._bytes_max:
             raise LayerInvalid(f"the layer unpacks to more than {self._bytes_max} bytes")
@@ -260,7 +264,7 @@ class _Attributes:
             raise LayerInvalid(f"{name!r} has an invalid owner {member.uid}:{member.gid}")
         if not math.isfinite(member.mtime) or abs(member.mtime) > _TIME_S_MAX:
             raise LayerInvalid(f"{name!r} has an invalid mtime {member.mtime}")
-        self.uid, self.gid, self.mode, self.at = member.uid, member.gid, member.mode & 0o7777, int(member.mtime)
+        self.uid, self.gid, self.mode, self.mtime = member.uid, member.gid, member.mode & 0o7777, int(member.mtime)
         self.xattrs = []
         for key, value in member.pax_headers.items():
             if not key.startswith((_XATTR + "user.", _XATTR + "security.capability")):
@@ -274,36 +278,36 @@ class _Attributes:
             self.xattrs.append((attribute, content))
 
 
-class _Disk:
+class _DiskSink:
     """Writes entries to disk. The caller has validated their names, and no parent is a symlink."""
 
     def __init__(self, into: Path) -> None:
         self._root = str(into)
-        self._unchecked = 0
+        self._unchecked_bytes = 0
 
-    def check_room(self, wanted_bytes: int = 0) -> None:
+    def check_space(self, needed_bytes: int = 0) -> None:
         """Raise `OSError` (ENOSPC) if the write would use the space or inodes reserved for other users of the disk."""
-        found = os.statvfs(self._root)
-        reserve_bytes = min(found.f_blocks * found.f_frsize // _RESERVED_PART, _RESERVE_BYTES_MAX)
+        usage = os.statvfs(self._root)
+        reserve_bytes = min(usage.f_blocks * usage.f_frsize // _RESERVE_DIVISOR, _RESERVE_BYTES_MAX)
         # A file system without an inode table reports zero inodes, and so passes the inode check.
         if (
-            found.f_bavail * found.f_frsize < wanted_bytes + reserve_bytes
-            or found.f_favail < found.f_files // _RESERVED_PART
+            usage.f_bavail * usage.f_frsize < needed_bytes + reserve_bytes
+            or usage.f_favail < usage.f_files // _RESERVE_DIVISOR
         ):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    def _expect(self, size_bytes: int = 0) -> None:
+    def _account(self, size_bytes: int = 0) -> None:
         """Recheck the free space after every `_CHECK_BYTES` written. Each entry takes at least one block."""
-        self._unchecked += _BLOCK_BYTES + size_bytes
-        if self._unchecked >= _CHECK_BYTES:
-            self._unchecked = 0
-            self.check_room(size_bytes)
+        self._unchecked_bytes += _BLOCK_BYTES + size_bytes
+        if self._unchecked_bytes >= _CHECK_BYTES:
+            self._unchecked_bytes = 0
+            self.check_space(size_bytes)
 
     def _path(self, name: str) -> str:
         return f"{self._root}/{name}" if name else self._root
 
     def make_dir(self, name: str) -> None:
-        self._expect()
+        self._account()
         os.mkdir(self._path(name))  # noqa: PTH102 — Path objects are too slow for this hot path
         os.chmod(self._path(name), 0o755)  # noqa: PTH101, S103 — override the umask
 
@@ -311,15 +315,15 @@ class _Disk:
         os.setxattr(self._path(name), "trusted.overlay.opaque", b"y")
 
     def make_whiteout(self, name: str) -> None:
-        self._expect()
+        self._account()
         os.mknod(self._path(name), stat.S_IFCHR | 0o600, os.makedev(0, 0))
 
     def make_symlink(self, name: str, target: str) -> None:
-        self._expect()
+        self._account()
         os.symlink(target, self._path(name))  # noqa: PTH211
 
     def make_fifo(self, name: str) -> None:
-        self._expect()
+        self._account()
         os.mkfifo(self._path(name))
 
     def link(self, target: str, name: str) -> None:
@@ -332,7 +336,7 @@ class _Disk:
         os.rmdir(self._path(name))  # noqa: PTH106
 
     def make_file(self, name: str, source: IO[bytes], size_bytes: int) -> None:
-        self._expect(size_bytes)
+        self._account(size_bytes)
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
         fd = os.open(self._path(name), flags, 0o600)
         try:
@@ -356,14 +360,14 @@ class _Disk:
                 # ext4 also returns ENOSPC for too many attributes on one file. A full disk fails the next write.
                 raise LayerInvalid(f"cannot set attribute {key!r} on {name!r}: {error.strerror}") from error
 
-    def set_time(self, name: str, at: int) -> None:
-        os.utime(self._path(name), (at, at), follow_symlinks=False)
+    def set_time(self, name: str, mtime: int) -> None:
+        os.utime(self._path(name), (mtime, mtime), follow_symlinks=False)
 
 
-class _Nowhere:
+class _NullSink:
     """Stands in for `_DiskSink`: writes nothing, but reads every file's content."""
 
-    def check_room(self) -> None: ...
+    def check_space(self) -> None: ...
     def make_dir(self, name: str) -> None: ...
     def make_opaque(self, name: str) -> None: ...
     def make_whiteout(self, name: str) -> None: ...
@@ -372,7 +376,7 @@ class _Nowhere:
     def link(self, target: str, name: str) -> None: ...
     def remove(self, name: str) -> None: ...
     def remove_dir(self, name: str) -> None: ...
-    def set_time(self, name: str, at: int) -> None: ...
+    def set_time(self, name: str, mtime: int) -> None: ...
     def set_attributes(self, name: str, attributes: _Attributes, *, is_symlink: bool = False) -> None: ...
 
     def make_file(self, name: str, source: IO[bytes], size_bytes: int) -> None:
@@ -381,16 +385,16 @@ class _Nowhere:
 
 
 def _chunks(name: str, source: IO[bytes], size_bytes: int) -> Iterator[bytes]:
-    left = size_bytes
-    while left > 0:
-        chunk = source.read(min(left, _CHUNK_BYTES))
+    remaining = size_bytes
+    while remaining > 0:
+        chunk = source.read(min(remaining, _CHUNK_BYTES))
         if not chunk:
             raise EOFError(f"the layer ends in the middle of {name!r}")
-        left -= len(chunk)
+        remaining -= len(chunk)
         yield chunk
 
 
-def _clean(name: str) -> str:
+def _normalize(name: str) -> str:
     """Return a member's path inside the layer, `""` for the root."""
     path = posixpath.normpath(name).lstrip("/")
     if "\0" in name or path.split("/")[0] == "..":
@@ -400,8 +404,8 @@ def _clean(name: str) -> str:
     return "" if path == "." else path
 
 
-def _join(folder: _Folder, name: str) -> str:
-    path = f"{folder.path}/{name}" if folder.path else name
+def _join(directory: _DirNode, name: str) -> str:
+    path = f"{directory.path}/{name}" if directory.path else name
     name_bytes, path_bytes = (len(text.encode("utf-8", "surrogateescape")) for text in (name, path))
     if name_bytes > _NAME_BYTES_MAX or path_bytes > _PATH_BYTES_MAX:
         raise LayerInvalid(f"path {path[:100]!r} is too long")

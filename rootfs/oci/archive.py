@@ -20,16 +20,16 @@ from typing import IO, Any
 from netns import syscalls
 from netns.errors import KernelError
 from rootfs.errors import ImageInvalid, LayerInvalid
-from rootfs.layers.stream import UNREADABLE, BoundedTarInfo, Limits, unpacked
+from rootfs.layers.stream import READ_ERRORS, BoundedTarInfo, UnpackLimits, decompress
 from rootfs.oci.documents import DOCUMENT_BYTES_MAX
 
-_LIMITS = Limits(bytes_max=64 * 1024**3)
+_LIMITS = UnpackLimits(bytes_max=64 * 1024**3)
 _ENTRIES_MAX = 20_000
 _LINKS_MAX = 8
 _CHUNK_BYTES = 1024 * 1024
 
 
-def read(source: Source, name: str) -> bytes:
+def read(source: ImageSource, name: str) -> bytes:
     """Return the content of a JSON document. Raises `ImageInvalid`."""
     with source.open(name) as file:
         content = file.read(DOCUMENT_BYTES_MAX + 1)
@@ -39,7 +39,7 @@ def read(source: Source, name: str) -> bytes:
 
 
 @contextmanager
-def opened(path: Path, scratch: Path) -> Iterator[Source]:
+def open_source(path: Path, scratch: Path) -> Iterator[ImageSource]:
     """Open an archive or a directory. A compressed archive is decompressed under `scratch`. Raises `ImageInvalid`."""
     if path.is_dir():
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -52,9 +52,9 @@ def opened(path: Path, scratch: Path) -> Iterator[Source]:
         with path.open("rb") as file:
             if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
                 raise ImageInvalid(f"{path} is neither a file nor a directory")
-            with _plain(file, scratch) as plain:
-                yield _Archive(plain)
-    except UNREADABLE as error:
+            with _decompressed(file, scratch) as tar_file:
+                yield _Archive(tar_file)
+    except READ_ERRORS as error:
         hint = "expected a tar archive, optionally compressed with gzip or zstd"
         raise ImageInvalid(f"{path} cannot be read: {error}", hint=hint) from error
     except FileNotFoundError as error:
@@ -62,21 +62,21 @@ def opened(path: Path, scratch: Path) -> Iterator[Source]:
 
 
 @contextmanager
-def _plain(file: Any, scratch: Path) -> Iterator[Any]:
-    stream = unpacked(file)
+def _decompressed(file: Any, scratch: Path) -> Iterator[Any]:
+    stream = decompress(file)
     if stream is file:
         yield file
         return
-    bytes_max = _LIMITS.plain_bytes_max(os.fstat(file.fileno()).st_size)
-    with tempfile.TemporaryFile(dir=scratch) as plain:
+    bytes_max = _LIMITS.unpacked_bytes_max(os.fstat(file.fileno()).st_size)
+    with tempfile.TemporaryFile(dir=scratch) as temp_file:
         size = 0
         while chunk := stream.read(_CHUNK_BYTES):
             size += len(chunk)
             if size > bytes_max:
                 raise ImageInvalid(f"the archive unpacks to more than {bytes_max} bytes")
-            plain.write(chunk)
-        plain.seek(0)
-        yield plain
+            temp_file.write(chunk)
+        temp_file.seek(0)
+        yield temp_file
 
 
 class _Directory:
@@ -154,5 +154,5 @@ class _Archive:
         return file
 
 
-Source = _Directory | _Archive
+ImageSource = _Directory | _Archive
 """An archive or directory whose files can be opened by name."""

@@ -26,7 +26,7 @@ _CHALLENGE_BYTES_MAX = 8192
 
 
 @dataclass(frozen=True)
-class Credentials:
+class RegistryCredentials:
     """A user name and password."""
 
     user: str
@@ -43,7 +43,7 @@ class CredentialsFile:
     def __init__(self, path: Path) -> None:
         self.path = path
 
-    def get(self, registry: str) -> Credentials | None:
+    def get(self, registry: str) -> RegistryCredentials | None:
         """Return a registry's credentials. Raises `AccessDenied` if the file is malformed or others can read it."""
         entry = self._read().get(registry)
         if entry is None:
@@ -53,9 +53,9 @@ class CredentialsFile:
         except (KeyError, TypeError, binascii.Error, UnicodeDecodeError):
             hint = "run `hostd image login` to replace it"
             raise AccessDenied(f"{self.path} has a malformed entry for {registry}", hint=hint) from None
-        return Credentials(user, password)
+        return RegistryCredentials(user, password)
 
-    def set(self, registry: str, credentials: Credentials) -> None:
+    def set(self, registry: str, credentials: RegistryCredentials) -> None:
         """Save a registry's credentials."""
         if ":" in credentials.user or not credentials.user:
             raise NameInvalid(
@@ -79,8 +79,8 @@ class CredentialsFile:
         except FileNotFoundError:
             return {}
         with os.fdopen(fd, "rb") as file:
-            found = os.fstat(fd)
-            if found.st_uid not in (0, os.geteuid()) or stat.S_IMODE(found.st_mode) & 0o077:
+            status = os.fstat(fd)
+            if status.st_uid not in (0, os.geteuid()) or stat.S_IMODE(status.st_mode) & 0o077:
                 raise AccessDenied(f"{self.path} can be read by other users", hint=f"run `chmod 600 {self.path}`")
             content = file.read(1 << 20)
         try:
@@ -94,12 +94,12 @@ class CredentialsFile:
         write_durably(self.path, msgspec.json.encode({"auths": auths}), mode=0o600)
 
 
-def challenge_of(header: str) -> tuple[str, dict[str, str]]:
+def parse_challenge(header: str) -> tuple[str, dict[str, str]]:
     """Parse a WWW-Authenticate header into its lowercase scheme and its parameters.
 
     Only the first challenge is used. A malformed challenge does not raise an error.
     """
     scheme, _, rest = header[:_CHALLENGE_BYTES_MAX].strip().partition(" ")
     parts = (part.partition("=") for part in parse_http_list(rest))
-    found = {name.lower(): value.removeprefix('"').removesuffix('"') for name, _, value in parts if name}
-    return scheme.lower(), found
+    parameters = {name.lower(): value.removeprefix('"').removesuffix('"') for name, _, value in parts if name}
+    return scheme.lower(), parameters

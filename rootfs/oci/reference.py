@@ -12,7 +12,7 @@ import re
 from dataclasses import dataclass
 
 from rootfs.errors import NameInvalid
-from rootfs.types import hex_of
+from rootfs.types import digest_hex
 
 _HOST = re.compile(r"(?:[a-zA-Z0-9](?:[a-zA-Z0-9.-]{0,252}[a-zA-Z0-9])?|\[[0-9a-fA-F:.]{2,45}\])(?::[0-9]{1,5})?")
 _NAME = re.compile(r"[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*(?:/[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*)*")
@@ -31,7 +31,7 @@ class Reference:
     is_explicit: bool = True
 
     @property
-    def wanted(self) -> str:
+    def tag_or_digest(self) -> str:
         """The digest if there is one, otherwise the tag."""
         return self.digest or self.tag
 
@@ -47,7 +47,7 @@ def parse(text: str, default_registry: str = "") -> Reference:
         raise NameInvalid("the image reference is longer than 1024 characters")
     rest, _, digest = text.partition("@")
     if "@" in text:
-        hex_of(digest)
+        digest_hex(digest)
     first, slash, others = rest.partition("/")
     is_explicit = bool(slash) and ("." in first or ":" in first or first == "localhost")
     registry, path = (first, others) if is_explicit else (default_registry, rest)

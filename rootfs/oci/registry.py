@@ -29,72 +29,72 @@ from urllib.error import HTTPError, URLError
 from urllib.parse import urlencode, urljoin, urlsplit
 from urllib.request import HTTPRedirectHandler, HTTPSHandler, ProxyHandler, Request, build_opener
 
-from rootfs.errors import AccessDenied, BlobMismatch, BlobMissing, DiskFull, FetchFailed, ImageInvalid, ImageMissing
+from rootfs.errors import AccessDenied, BlobMismatch, BlobMissing, FetchFailed, ImageInvalid, ImageMissing, OutOfSpace
 from rootfs.oci import documents
-from rootfs.oci.credentials import Credentials, challenge_of
+from rootfs.oci.credentials import RegistryCredentials, parse_challenge
 from rootfs.oci.documents import DOCUMENT_BYTES_MAX, INDEX_TYPES, MANIFEST_TYPES, Descriptor
-from rootfs.oci.importer import Intake, Progress, checked, resolve
+from rootfs.oci.importer import BlobImporter, Progress, resolve_manifest, verify_content
 from rootfs.oci.reference import Reference, is_loopback, local_name
-from rootfs.oci.store import Store
-from rootfs.types import Image, parse_image_name
+from rootfs.oci.store import ImageStore
+from rootfs.types import StoredImage, parse_image_name
 
 T = TypeVar("T")
-_PARALLEL = 4
+_DOWNLOAD_THREADS = 4
 _REDIRECTS_MAX = 5
 _CHUNK_BYTES = 256 * 1024
-_PROGRESS_BYTES = 1024 * 1024  # An attempt that downloads this much resets the retry count.
+_RETRY_RESET_BYTES = 1024 * 1024  # An attempt that downloads this much resets the retry count.
 _TOKEN_BYTES_MAX = 64 * 1024
-_RETRIED = (408, 425, 429, 500, 502, 503, 504)
-_WRONG_RANGE, _PARTIAL = 416, 206
+_RETRYABLE_STATUSES = (408, 425, 429, 500, 502, 503, 504)
+_RANGE_NOT_SATISFIABLE, _PARTIAL_CONTENT = 416, 206
 _LOGIN_HINT = "run `hostd image login REGISTRY`"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Patience:
+class RetryPolicy:
     """Timeouts and retries for registry requests."""
 
     stall_timeout_s: float = 30.0
     attempts: int = 5
-    pause_s: float = 1.0
-    pause_max_s: float = 30.0
-    trickle_bytes: int = 32 * 1024
+    delay_s: float = 1.0
+    delay_max_s: float = 30.0
+    progress_bytes_min: int = 32 * 1024
     """A response is abandoned if it delivers fewer bytes than this within `stall_timeout_s`."""
 
 
 def pull(
-    store: Store,
+    store: ImageStore,
     reference: Reference,
     *,
     name: str = "",
-    credentials: Credentials | None = None,
+    credentials: RegistryCredentials | None = None,
     is_insecure: bool = False,
     is_replacing: bool = False,
-    patience: Patience | None = None,
+    retry_policy: RetryPolicy | None = None,
     progress: Progress = lambda text: None,
-) -> Image:
+) -> StoredImage:
     """Pull an image and store it as `name`, by default the reference's `local_name`.
 
     Raises `AccessDenied`, `ImageMissing`, `FetchFailed` and the errors of `import_images`. After `FetchFailed`, the
     downloaded data is kept for the next attempt.
     """
-    chosen = parse_image_name(name or local_name(str(reference)))
-    registry = _Registry(store, reference, credentials, is_insecure, patience or Patience())
+    image_name = parse_image_name(name or local_name(str(reference)))
+    registry = _RegistryClient(store, reference, credentials, is_insecure, retry_policy or RetryPolicy())
     with store.busy():
-        progress(f"{reference}: contacting {registry.base}")
-        first = registry.manifest(reference.wanted)
+        progress(f"{reference}: contacting {registry.base_url}")
+        first = registry.manifest(reference.tag_or_digest)
 
         def read(entry: Descriptor) -> bytes:
-            return checked(registry.manifest(entry.digest)[0], entry)
+            return verify_content(registry.manifest(entry.digest)[0], entry)
 
-        manifest = resolve(first[0], read, first[1])
-        Intake(store, progress=progress).take(manifest, registry.fetch, registry.for_each)
-        return store.add_image(chosen, manifest, reference=str(reference), is_replacing=is_replacing)
+        manifest = resolve_manifest(first[0], read, first[1])
+        BlobImporter(store, progress=progress).import_blobs(manifest, registry.fetch, registry.for_each)
+        return store.add_image(image_name, manifest, reference=str(reference), is_replacing=is_replacing)
 
 
-def check_login(store: Store, registry: str, credentials: Credentials, *, is_insecure: bool) -> None:
+def check_login(store: ImageStore, registry: str, credentials: RegistryCredentials, *, is_insecure: bool) -> None:
     """Verify credentials with a registry. Raises `AccessDenied` or `FetchFailed`."""
     reference = Reference(registry=registry, name="")
-    _Registry(store, reference, credentials, is_insecure, Patience(attempts=2)).ping()
+    _RegistryClient(store, reference, credentials, is_insecure, RetryPolicy(attempts=2)).ping()
 
 
 class _NoRedirects(HTTPRedirectHandler):
@@ -102,66 +102,77 @@ class _NoRedirects(HTTPRedirectHandler):
         return None
 
 
-class _Broken(Exception):
+class _RetryableError(Exception):
     """An attempt failed and may be retried. `delay_s` is the registry's Retry-After value."""
 
-    def __init__(self, what: str, pause_s: float = 0.0) -> None:
-        super().__init__(what)
-        self.pause_s = pause_s
+    def __init__(self, message: str, delay_s: float = 0.0) -> None:
+        super().__init__(message)
+        self.delay_s = delay_s
 
 
-class _Registry:
+class _RegistryClient:
     """A client for one repository in one registry."""
 
     def __init__(
-        self, store: Store, reference: Reference, credentials: Credentials | None, is_insecure: bool, patience: Patience
+        self,
+        store: ImageStore,
+        reference: Reference,
+        credentials: RegistryCredentials | None,
+        is_insecure: bool,
+        retry_policy: RetryPolicy,
     ) -> None:
         self._store = store
         self._reference = reference
         self._credentials = credentials
         self._is_insecure = is_insecure
-        self._patience = patience
+        self._retry_policy = retry_policy
         self._authorization = ""
         self._stop = threading.Event()
         self._is_loopback = is_loopback(reference.registry)
-        self.base = f"{'http' if is_insecure else 'https'}://{reference.registry}"
+        self.base_url = f"{'http' if is_insecure else 'https'}://{reference.registry}"
         # Never use a proxy for loopback addresses.
         proxies = [ProxyHandler({})] if self._is_loopback else []
         self._open = build_opener(*proxies, _NoRedirects(), HTTPSHandler(context=ssl.create_default_context())).open
 
     def ping(self) -> None:
-        def act() -> None:
-            with self._answer(f"{self.base}/v2/", {}) as response:
+        def attempt() -> None:
+            with self._request(f"{self.base_url}/v2/", {}) as response:
                 if response.status != 200:
                     raise FetchFailed(
-                        f"{self.base} returned HTTP {response.status}", hint="check the registry's address"
+                        f"{self.base_url} returned HTTP {response.status}", hint="check the registry's address"
                     )
 
-        self._patiently(act)
+        self._with_retries(attempt)
 
-    def manifest(self, wanted: str) -> tuple[bytes, str]:
+    def manifest(self, tag_or_digest: str) -> tuple[bytes, str]:
         """Return a manifest or index, and its Content-Type."""
-        url = f"{self.base}/v2/{self._reference.name}/manifests/{wanted}"
+        url = f"{self.base_url}/v2/{self._reference.name}/manifests/{tag_or_digest}"
 
-        def act() -> tuple[bytes, str]:
-            with self._answer(url, {"Accept": ", ".join((*MANIFEST_TYPES, *INDEX_TYPES))}) as response:
+        def attempt() -> tuple[bytes, str]:
+            with self._request(url, {"Accept": ", ".join((*MANIFEST_TYPES, *INDEX_TYPES))}) as response:
                 if response.status != 200:
                     raise ImageMissing(
-                        f"{self._reference.registry} has no image {self._reference.name} with tag or digest {wanted}"
+                        f"{self._reference.registry} has no image {self._reference.name} ({tag_or_digest})"
                     )
                 content = self._read_all(response, DOCUMENT_BYTES_MAX)
-                said = response.headers.get("Docker-Content-Digest", "")
-            expected = wanted if wanted.startswith("sha256:") else said if said.startswith("sha256:") else ""
+                declared = response.headers.get("Docker-Content-Digest", "")
+            expected = (
+                tag_or_digest
+                if tag_or_digest.startswith("sha256:")
+                else declared
+                if declared.startswith("sha256:")
+                else ""
+            )
             if expected:
-                checked(content, Descriptor(digest=expected, size=len(content)))
+                verify_content(content, Descriptor(digest=expected, size=len(content)))
             return content, response.headers.get_content_type()
 
-        return self._patiently(act)
+        return self._with_retries(attempt)
 
-    def for_each(self, act: Callable[[Descriptor], None], parts: list[Descriptor]) -> None:
+    def for_each(self, action: Callable[[Descriptor], None], blobs: list[Descriptor]) -> None:
         """Run `action` for several descriptors concurrently. The first failure cancels the rest."""
-        pool = ThreadPoolExecutor(_PARALLEL, thread_name_prefix="pull")
-        futures = [pool.submit(act, part) for part in parts]
+        pool = ThreadPoolExecutor(_DOWNLOAD_THREADS, thread_name_prefix="pull")
+        futures = [pool.submit(action, blob) for blob in blobs]
         try:
             done, _ = wait(futures, return_when=FIRST_EXCEPTION)
             failed = [error for future in done if (error := future.exception())]
@@ -172,120 +183,121 @@ class _Registry:
             pool.shutdown(cancel_futures=True)
             self._stop.clear()
 
-    def fetch(self, part: Descriptor, inspect: Callable[[Path], None]) -> None:
+    def fetch(self, blob: Descriptor, inspect: Callable[[Path], None]) -> None:
         """Download a blob into the store, resuming a partial download."""
-        with _partial(self._store, part) as (file, path):
+        with _open_partial(self._store, blob) as (file, path):
             while True:
-                begun = os.fstat(file.fileno()).st_size
+                offset = os.fstat(file.fileno()).st_size
                 try:
-                    self._complete(file, part)
-                    return self._store.keep_file(path, part.digest, part.size, inspect=inspect)
+                    self._download(file, blob)
+                    return self._store.commit_file(path, blob.digest, blob.size, inspect=inspect)
                 except BlobMismatch:
                     file.truncate(0)  # The partial download may have been corrupt.
-                    if not begun:
+                    if not offset:
                         path.unlink(missing_ok=True)
                         raise
 
-    def _complete(self, file: Any, part: Descriptor) -> None:
-        url = f"{self.base}/v2/{self._reference.name}/blobs/{part.digest}"
-        gained = 0
+    def _download(self, file: Any, blob: Descriptor) -> None:
+        url = f"{self.base_url}/v2/{self._reference.name}/blobs/{blob.digest}"
+        received_bytes = 0
 
-        def act() -> None:
-            nonlocal gained
+        def attempt() -> None:
+            nonlocal received_bytes
             before = os.fstat(file.fileno()).st_size
-            if before > part.size:
+            if before > blob.size:
                 file.truncate(0)
                 before = 0
-            if before == part.size:
+            if before == blob.size:
                 return
             try:
-                self._continue(url, file, part, before)
+                self._download_from(url, file, blob, before)
             except OSError as error:
                 if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                    raise DiskFull(
+                    raise OutOfSpace(
                         f"not enough disk space in {self._store.path}", hint="free some disk space"
                     ) from error
                 raise
             finally:
                 file.flush()
-                gained = os.fstat(file.fileno()).st_size - before
+                received_bytes = os.fstat(file.fileno()).st_size - before
 
-        self._patiently(act, is_worth_it=lambda: gained >= _PROGRESS_BYTES)
+        self._with_retries(attempt, made_progress=lambda: received_bytes >= _RETRY_RESET_BYTES)
 
-    def _continue(self, url: str, file: Any, part: Descriptor, begun: int) -> None:
-        with self._answer(url, {"Range": f"bytes={begun}-"} if begun else {}) as response:
-            if response.status == _WRONG_RANGE:
+    def _download_from(self, url: str, file: Any, blob: Descriptor, offset: int) -> None:
+        with self._request(url, {"Range": f"bytes={offset}-"} if offset else {}) as response:
+            if response.status == _RANGE_NOT_SATISFIABLE:
                 file.truncate(0)
-                raise _Broken("the server rejected the range request")
-            if response.status not in (200, _PARTIAL):
-                raise BlobMissing(f"{self._reference.registry} has no blob {part.digest} (HTTP {response.status})")
+                raise _RetryableError("the server rejected the range request")
+            if response.status not in (200, _PARTIAL_CONTENT):
+                raise BlobMissing(f"{self._reference.registry} has no blob {blob.digest} (HTTP {response.status})")
             if response.status == 200:
                 file.truncate(0)
-                begun = 0
-            elif not response.headers.get("Content-Range", "").startswith(f"bytes {begun}-"):
+                offset = 0
+            elif not response.headers.get("Content-Range", "").startswith(f"bytes {offset}-"):
                 file.truncate(0)
-                raise _Broken("the server sent the wrong range")
-            file.seek(begun)
+                raise _RetryableError("the server sent the wrong range")
+            file.seek(offset)
             for chunk in self._chunks(response):
-                begun += len(chunk)
-                if begun > part.size:
-                    raise BlobMismatch(f"blob {part.digest} is longer than the expected {part.size} bytes")
+                offset += len(chunk)
+                if offset > blob.size:
+                    raise BlobMismatch(f"blob {blob.digest} is longer than the expected {blob.size} bytes")
                 file.write(chunk)
-            if begun < part.size:
-                raise _Broken(f"download interrupted after {begun} of {part.size} bytes")
+            if offset < blob.size:
+                raise _RetryableError(f"download interrupted after {offset} of {blob.size} bytes")
 
     @contextmanager
-    def _answer(self, url: str, headers: dict[str, str]) -> Iterator[Any]:
+    def _request(self, url: str, headers: dict[str, str]) -> Iterator[Any]:
         """Send a request, authenticate if challenged, follow redirects and yield the final response."""
-        proofs = 0
+        auth_attempts = 0
         for _ in range(_REDIRECTS_MAX + 3):
-            response = self._ask(url, headers, self._authorization if self._is_ours(url) else "")
+            response = self._send(url, headers, self._authorization if self._is_registry_url(url) else "")
             try:
-                if response.status in _RETRIED:
-                    wanted = response.headers.get("Retry-After", "")
-                    raise _Broken(
-                        f"the server returned HTTP {response.status}", float(wanted) if wanted.isdecimal() else 0.0
+                if response.status in _RETRYABLE_STATUSES:
+                    retry_after = response.headers.get("Retry-After", "")
+                    raise _RetryableError(
+                        f"the server returned HTTP {response.status}",
+                        float(retry_after) if retry_after.isdecimal() else 0.0,
                     )
-                if response.status == 401 and self._is_ours(url) and proofs < 2:
-                    proofs += 1
-                    self._prove(response.headers.get("WWW-Authenticate", ""))
+                if response.status == 401 and self._is_registry_url(url) and auth_attempts < 2:
+                    auth_attempts += 1
+                    self._authenticate(response.headers.get("WWW-Authenticate", ""))
                     continue
                 if response.status in (401, 403):
                     raise AccessDenied(
                         f"{urlsplit(url).netloc} denied access (HTTP {response.status})", hint=_LOGIN_HINT
                     )
                 if response.status in (301, 302, 303, 307, 308):
-                    url = self._next(url, response.headers.get("Location", ""))
+                    url = self._redirect_target(url, response.headers.get("Location", ""))
                     continue
                 yield response
                 return
             finally:
                 response.close()
-        raise FetchFailed(f"{self.base} redirected too many times")
+        raise FetchFailed(f"{self.base_url} redirected too many times")
 
-    def _ask(self, url: str, headers: dict[str, str], authorization: str) -> Any:
+    def _send(self, url: str, headers: dict[str, str], authorization: str) -> Any:
         request = Request(url, headers={"User-Agent": "hostd", **headers})  # noqa: S310 — callers check the scheme
         if authorization:
             request.add_unredirected_header("Authorization", authorization)
         try:
-            return self._open(request, timeout=self._patience.stall_timeout_s)
+            return self._open(request, timeout=self._retry_policy.stall_timeout_s)
         except HTTPError as answer:
             return answer
         except (URLError, OSError, http.client.HTTPException, ValueError) as error:
-            raise _Broken(str(getattr(error, "reason", error))) from error
+            raise _RetryableError(str(getattr(error, "reason", error))) from error
 
-    def _is_ours(self, url: str) -> bool:
-        return url.startswith(self.base + "/")
+    def _is_registry_url(self, url: str) -> bool:
+        return url.startswith(self.base_url + "/")
 
-    def _next(self, url: str, location: str) -> str:
-        found = urljoin(url, location)
-        scheme = urlsplit(found).scheme
+    def _redirect_target(self, url: str, location: str) -> str:
+        target = urljoin(url, location)
+        scheme = urlsplit(target).scheme
         if not location or scheme not in ("https", "http") or (scheme == "http" and not url.startswith("http:")):
-            raise FetchFailed(f"refusing to follow the redirect from {urlsplit(url).netloc} to {found[:200]!r}")
-        return found
+            raise FetchFailed(f"refusing to follow the redirect from {urlsplit(url).netloc} to {target[:200]!r}")
+        return target
 
-    def _prove(self, header: str) -> None:
-        scheme, challenge = challenge_of(header)
+    def _authenticate(self, header: str) -> None:
+        scheme, challenge = parse_challenge(header)
         if self._credentials is not None and self._is_insecure and not self._is_loopback:
             raise AccessDenied("refusing to send credentials in clear text over a network", hint="omit --insecure")
         if scheme == "basic":
@@ -293,53 +305,53 @@ class _Registry:
                 raise AccessDenied(f"{self._reference.registry} requires credentials", hint=_LOGIN_HINT)
             self._authorization = self._credentials.basic()
         elif scheme == "bearer":
-            self._authorization = "Bearer " + self._token(challenge)
+            self._authorization = "Bearer " + self._fetch_token(challenge)
         else:
             raise AccessDenied(
                 f"{self._reference.registry} requires the unsupported authentication scheme {scheme[:40]!r}"
             )
 
-    def _token(self, challenge: dict[str, str]) -> str:
+    def _fetch_token(self, challenge: dict[str, str]) -> str:
         realm = challenge.get("realm", "")
         parts = urlsplit(realm)
-        is_clear = parts.scheme == "http"
+        is_cleartext = parts.scheme == "http"
         if parts.scheme not in ("http", "https") or (
-            is_clear and not (self._is_insecure and is_loopback(parts.netloc))
+            is_cleartext and not (self._is_insecure and is_loopback(parts.netloc))
         ):
             raise AccessDenied(f"{self._reference.registry} names an insecure token service: {realm[:200]!r}")
         scope = f"repository:{self._reference.name}:pull" if self._reference.name else ""
         query = {key: value for key, value in (("service", challenge.get("service")), ("scope", scope)) if value}
         url = realm + ("&" if parts.query else "?") + urlencode(query)
-        with closing(self._ask(url, {}, self._credentials.basic() if self._credentials else "")) as response:
-            if response.status in _RETRIED:
-                raise _Broken(f"{parts.netloc} returned HTTP {response.status}")
+        with closing(self._send(url, {}, self._credentials.basic() if self._credentials else "")) as response:
+            if response.status in _RETRYABLE_STATUSES:
+                raise _RetryableError(f"{parts.netloc} returned HTTP {response.status}")
             if not 200 <= response.status < 300:
                 raise AccessDenied(
                     f"{parts.netloc} refused to issue a token (HTTP {response.status})", hint=_LOGIN_HINT
                 )
             content = self._read_all(response, _TOKEN_BYTES_MAX)
-        found = documents.decode(content, dict[str, Any], "the token")
-        token = found.get("token") or found.get("access_token")
+        body = documents.decode(content, dict[str, Any], "the token")
+        token = body.get("token") or body.get("access_token")
         if not isinstance(token, str) or not token.isascii() or not token.isprintable() or " " in token:
             raise AccessDenied(f"{parts.netloc} returned no valid token")
         return token
 
     def _chunks(self, response: Any) -> Iterator[bytes]:
         """Yield the response body in chunks. Raises `_RetryableError` if the server is too slow."""
-        window_s, at, came = self._patience.stall_timeout_s, time.monotonic(), 0
+        window_s, started_s, received_bytes = self._retry_policy.stall_timeout_s, time.monotonic(), 0
         while not self._stop.is_set():
             try:
                 chunk = response.read1(_CHUNK_BYTES)
             except (OSError, http.client.HTTPException, ValueError) as error:
-                raise _Broken(f"download interrupted: {error}") from error
+                raise _RetryableError(f"download interrupted: {error}") from error
             if not chunk:
                 return
             yield chunk
-            came += len(chunk)
-            if time.monotonic() - at > window_s:
-                if came < self._patience.trickle_bytes:
-                    raise _Broken(f"download too slow: {came} bytes in {window_s:g} s")
-                at, came = time.monotonic(), 0
+            received_bytes += len(chunk)
+            if time.monotonic() - started_s > window_s:
+                if received_bytes < self._retry_policy.progress_bytes_min:
+                    raise _RetryableError(f"download too slow: {received_bytes} bytes in {window_s:g} s")
+                started_s, received_bytes = time.monotonic(), 0
         raise FetchFailed("cancelled because another download failed")
 
     def _read_all(self, response: Any, bytes_max: int) -> bytes:
@@ -347,30 +359,30 @@ class _Registry:
         for chunk in self._chunks(response):
             content += chunk
             if len(content) > bytes_max:
-                raise ImageInvalid(f"{self.base} sent a response larger than {bytes_max} bytes")
-        promised = response.headers.get("Content-Length", "")
-        if promised.isdigit() and int(promised) != len(content):
-            raise _Broken(f"download interrupted after {len(content)} of {promised} bytes")
+                raise ImageInvalid(f"{self.base_url} sent a response larger than {bytes_max} bytes")
+        content_length = response.headers.get("Content-Length", "")
+        if content_length.isdigit() and int(content_length) != len(content):
+            raise _RetryableError(f"download interrupted after {len(content)} of {content_length} bytes")
         return content
 
-    def _patiently(self, act: Callable[[], T], is_worth_it: Callable[[], bool] = lambda: False) -> T:
+    def _with_retries(self, action: Callable[[], T], made_progress: Callable[[], bool] = lambda: False) -> T:
         """Retry `action` with exponential backoff. An attempt that made progress resets the retry count."""
-        left, pause_s = self._patience.attempts, self._patience.pause_s
+        attempts_left, delay_s = self._retry_policy.attempts, self._retry_policy.delay_s
         while True:
             try:
-                return act()
-            except _Broken as error:
-                left = self._patience.attempts if is_worth_it() else left - 1
-                if left <= 0 or self._stop.is_set():
-                    raise FetchFailed(f"{self.base}: {error}", hint="try again to resume the download") from error
-                self._stop.wait(min(max(pause_s, error.pause_s), self._patience.pause_max_s))
-                pause_s *= 2
+                return action()
+            except _RetryableError as error:
+                attempts_left = self._retry_policy.attempts if made_progress() else attempts_left - 1
+                if attempts_left <= 0 or self._stop.is_set():
+                    raise FetchFailed(f"{self.base_url}: {error}", hint="try again to resume the download") from error
+                self._stop.wait(min(max(delay_s, error.delay_s), self._retry_policy.delay_max_s))
+                delay_s *= 2
 
 
 @contextmanager
-def _partial(store: Store, part: Descriptor) -> Iterator[tuple[Any, Path]]:
+def _open_partial(store: ImageStore, blob: Descriptor) -> Iterator[tuple[Any, Path]]:
     """Open and lock a blob's partial download."""
-    path = store.partial(part.digest)
+    path = store.partial(blob.digest)
     path.parent.mkdir(parents=True, exist_ok=True)
     while True:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)

@@ -22,16 +22,16 @@ from typing import IO, Any
 
 import msgspec
 
-from rootfs.errors import BlobMismatch, BlobMissing, DiskFull, ImageExists, ImageMissing, NameInvalid, StoreBusy
+from rootfs.errors import BlobMismatch, BlobMissing, ImageExists, ImageMissing, NameInvalid, OutOfSpace, StoreBusy
 from rootfs.files import sync_dir, try_lock, write_durably
 from rootfs.oci import documents
 from rootfs.types import (
     MEDIA_INDEX,
     PLATFORM_IMAGES,
-    Image,
-    ImageConfig,
-    Layer,
-    hex_of,
+    StoredImage,
+    StoredImageConfig,
+    StoredLayer,
+    digest_hex,
     parse_image_name,
 )
 
@@ -40,7 +40,7 @@ _REFERENCE = "io.hostd.reference"
 CHUNK_BYTES = 1024 * 1024
 
 
-class Store:
+class ImageStore:
     """An OCI image layout. Safe for concurrent use by several processes."""
 
     def __init__(self, path: Path) -> None:
@@ -57,7 +57,7 @@ class Store:
 
     def blob(self, digest: str) -> Path:
         """Return a blob's path, which may not exist. Raises `NameInvalid`."""
-        return self.blobs / hex_of(digest)
+        return self.blobs / digest_hex(digest)
 
     def has_blob(self, digest: str) -> bool:
         """Return whether the blob exists, and mark it as recently used so that `collect` keeps it."""
@@ -77,7 +77,7 @@ class Store:
 
         Raises:
             BlobMismatch: The content does not match `digest` or `size_bytes`.
-            DiskFull: There is no space for the blob.
+            OutOfSpace: There is no space for the blob.
         """
         self.create()
         with self._temporary_file() as file:
@@ -85,7 +85,7 @@ class Store:
             yield writer
             writer.check()
             file.flush()
-            self._keep(Path(file.name), writer.digest, inspect)
+            self._commit(Path(file.name), writer.digest, inspect)
 
     def add_blob(self, source: Path | bytes, digest: str = "", size_bytes: int | None = None) -> str:
         """Add bytes or a file as a blob and return its digest. Hard-links if possible. Raises `BlobMismatch`."""
@@ -95,15 +95,15 @@ class Store:
             with self.new_blob(digest, size_bytes) as writer:
                 writer.write(source)
             return writer.digest
-        found = digest_of(source)
+        actual = digest_file(source)
         size = source.stat().st_size
-        if (digest and found != digest) or (size_bytes is not None and size != size_bytes):
-            raise BlobMismatch(f"{source} is {found} ({size} bytes), expected {digest} ({size_bytes} bytes)")
+        if (digest and actual != digest) or (size_bytes is not None and size != size_bytes):
+            raise BlobMismatch(f"{source} is {actual} ({size} bytes), expected {digest} ({size_bytes} bytes)")
         self.create()
-        target = self.blob(found)
+        target = self.blob(actual)
         if not target.exists():
-            self._link_or_copy(source, target, found)
-        return found
+            self._link_or_copy(source, target, actual)
+        return actual
 
     def _link_or_copy(self, source: Path, target: Path, digest: str) -> None:
         try:
@@ -119,9 +119,9 @@ class Store:
 
     def partial(self, digest: str) -> Path:
         """Return the path of a blob's partial download."""
-        return self.path / "partial" / hex_of(digest)
+        return self.path / "partial" / digest_hex(digest)
 
-    def keep_file(
+    def commit_file(
         self, source: Path, digest: str, size_bytes: int, *, inspect: Callable[[Path], None] | None = None
     ) -> None:
         """Verify a file on the store's file system and move it into the store. Raises `BlobMismatch`.
@@ -129,10 +129,10 @@ class Store:
         `inspect` is called with the file and may raise to reject it.
         """
         self.create()
-        found, size = digest_of(source), source.stat().st_size
-        if found != digest or size != size_bytes:
-            raise BlobMismatch(f"expected blob {digest} ({size_bytes} bytes), got {found} ({size} bytes)")
-        self._keep(source, digest, inspect)
+        actual, size = digest_file(source), source.stat().st_size
+        if actual != digest or size != size_bytes:
+            raise BlobMismatch(f"expected blob {digest} ({size_bytes} bytes), got {actual} ({size} bytes)")
+        self._commit(source, digest, inspect)
 
     @contextmanager
     def busy(self) -> Iterator[None]:
@@ -154,14 +154,14 @@ class Store:
 
     # --- images
 
-    def images(self) -> tuple[Image, ...]:
-        found = []
+    def images(self) -> tuple[StoredImage, ...]:
+        images = []
         for entry in self._index():
             if name := entry.get("annotations", {}).get(_REF_NAME):
-                found.append(self._read_image(name, entry))
-        return tuple(sorted(found, key=lambda image: image.name))
+                images.append(self._read_image(name, entry))
+        return tuple(sorted(images, key=lambda image: image.name))
 
-    def image(self, name: str) -> Image:
+    def image(self, name: str) -> StoredImage:
         """Return an image by its name or by the reference that it was pulled from. Raises `ImageMissing`."""
         for key in (_REF_NAME, _REFERENCE):
             for entry in self._index():
@@ -169,19 +169,19 @@ class Store:
                     return self._read_image(entry["annotations"][_REF_NAME], entry)
         raise ImageMissing(f"no image {name!r} on this host", hint="list the images with `hostd image list`")
 
-    def set_image(self, name: str, layers: Iterable[Layer], config: ImageConfig) -> Image:
+    def set_image(self, name: str, layers: Iterable[StoredLayer], config: StoredImageConfig) -> StoredImage:
         """Create or replace an image from layers, bottom first. The digest is deterministic. Raises `BlobMissing`."""
         parse_image_name(name)
-        kept = tuple(layers)
-        for layer in kept:
+        image_layers = tuple(layers)
+        for layer in image_layers:
             if not self.has_blob(layer.digest):
                 raise BlobMissing(f"layer {layer.digest} of image {name} is not in {self.path}")
-        config_bytes = _encode(_config_document(kept, config))
+        config_bytes = _encode(_config_document(image_layers, config))
         self.add_blob(config_bytes)
-        digest = self._enter(name, documents.new_manifest(config_bytes, kept), "", is_replacing=True)
-        return Image(name=name, digest=digest, layers=kept, config=config)
+        digest = self._register(name, documents.new_manifest(config_bytes, image_layers), "", is_replacing=True)
+        return StoredImage(name=name, digest=digest, layers=image_layers, config=config)
 
-    def add_image(self, name: str, manifest: bytes, *, reference: str = "", is_replacing: bool = False) -> Image:
+    def add_image(self, name: str, manifest: bytes, *, reference: str = "", is_replacing: bool = False) -> StoredImage:
         """Add an imported manifest, unchanged, as `name`. All its blobs must already be verified and stored.
 
         Raises:
@@ -191,26 +191,28 @@ class Store:
         """
         if parse_image_name(name) in PLATFORM_IMAGES:
             raise NameInvalid(f"{name!r} is reserved for a platform image", hint="choose another name with --name")
-        found = documents.manifest_of(manifest)
-        for part in (found.config, *found.layers):
-            if not self.has_blob(part.digest):
-                raise BlobMissing(f"blob {part.digest} of image {name} is not in {self.path}")
-        self._enter(name, manifest, reference, is_replacing)
+        parsed = documents.parse_manifest(manifest)
+        for blob in (parsed.config, *parsed.layers):
+            if not self.has_blob(blob.digest):
+                raise BlobMissing(f"blob {blob.digest} of image {name} is not in {self.path}")
+        self._register(name, manifest, reference, is_replacing)
         return self.image(name)
 
-    def _enter(self, name: str, manifest: bytes, reference: str, is_replacing: bool) -> str:
+    def _register(self, name: str, manifest: bytes, reference: str, is_replacing: bool) -> str:
         """Store a manifest, add it to the index as `name` and return its digest."""
-        digest, media_type = self.add_blob(manifest), documents.media_type_of(manifest)
+        digest, media_type = self.add_blob(manifest), documents.detect_media_type(manifest)
         annotations = {_REF_NAME: name} | ({_REFERENCE: reference} if reference else {})
         entry = {"mediaType": media_type, "digest": digest, "size": len(manifest), "annotations": annotations}
         with self._locked():
             others = []
-            for each in self._index():
-                notes = each.get("annotations", {})
-                if notes.get(_REF_NAME) != name:
-                    others.append(each)
+            for existing in self._index():
+                existing_annotations = existing.get("annotations", {})
+                if existing_annotations.get(_REF_NAME) != name:
+                    others.append(existing)
                 elif not (
-                    is_replacing or each["digest"] == digest or (reference and notes.get(_REFERENCE) == reference)
+                    is_replacing
+                    or existing["digest"] == digest
+                    or (reference and existing_annotations.get(_REFERENCE) == reference)
                 ):
                     raise ImageExists(
                         f"the name {name!r} already refers to another image",
@@ -223,10 +225,10 @@ class Store:
         """Remove an image from the index. Its blobs remain until `collect`. Raises `ImageMissing`."""
         with self._locked():
             index = self._index()
-            kept = [each for each in index if each.get("annotations", {}).get(_REF_NAME) != name]
-            if len(kept) == len(index):
+            remaining = [entry for entry in index if entry.get("annotations", {}).get(_REF_NAME) != name]
+            if len(remaining) == len(index):
                 raise ImageMissing(f"no image {name!r} on this host", hint="list the images with `hostd image list`")
-            self._write_index(kept)
+            self._write_index(remaining)
 
     def collect(self, keep: Iterable[str] = (), *, unused_for_s: float = 0.0, is_dry_run: bool = False) -> int:
         """Remove unreferenced blobs and partial downloads, and return the number of bytes freed.
@@ -236,19 +238,19 @@ class Store:
         Raises:
             StoreBusy: An image is being imported or built. Its blobs are unreferenced until it has a name.
         """
-        newest = time.time() - unused_for_s  # noqa: TID251 — compared with file timestamps
-        needed = {hex_of(digest) for digest in keep}
+        cutoff_s = time.time() - unused_for_s  # noqa: TID251 — compared with file timestamps
+        needed = {digest_hex(digest) for digest in keep}
         freed = 0
         with self._locked(), self._idle():
             for entry in self._index():
-                manifest = documents.decode(self.read_blob(entry["digest"]), documents.Manifest, "the manifest")
-                needed.add(hex_of(entry["digest"]))
-                needed.update(hex_of(part.digest) for part in (manifest.config, *manifest.layers))
+                manifest = documents.decode(self.read_blob(entry["digest"]), documents.ImageManifest, "the manifest")
+                needed.add(digest_hex(entry["digest"]))
+                needed.update(digest_hex(blob.digest) for blob in (manifest.config, *manifest.layers))
             partial = self.path / "partial"
             for path in [*self.blobs.iterdir(), *(partial.iterdir() if partial.is_dir() else ())]:
                 if path.parent != partial and path.name in needed:
                     continue
-                if _is_being_written(path) or path.stat().st_ctime > newest:
+                if _is_being_written(path) or path.stat().st_ctime > cutoff_s:
                     continue
                 freed += path.stat().st_size
                 if not is_dry_run:
@@ -276,14 +278,16 @@ class Store:
         document = {"schemaVersion": 2, "mediaType": MEDIA_INDEX, "manifests": manifests}
         write_durably(self.path / "index.json", _encode(document))
 
-    def _read_image(self, name: str, entry: dict[str, Any]) -> Image:
-        manifest = documents.decode(self.read_blob(entry["digest"]), documents.Manifest, f"the manifest of {name}")
-        config = documents.decode(self.read_blob(manifest.config.digest), documents.Config, f"the config of {name}")
-        return Image(
+    def _read_image(self, name: str, entry: dict[str, Any]) -> StoredImage:
+        manifest = documents.decode(self.read_blob(entry["digest"]), documents.ImageManifest, f"the manifest of {name}")
+        config = documents.decode(
+            self.read_blob(manifest.config.digest), documents.ConfigDocument, f"the config of {name}"
+        )
+        return StoredImage(
             name=name,
             digest=entry["digest"],
-            layers=documents.layers_of(manifest, config),
-            config=documents.runtime_of(config),
+            layers=documents.image_layers(manifest, config),
+            config=documents.process_config(config),
             reference=entry.get("annotations", {}).get(_REFERENCE, ""),
         )
 
@@ -305,12 +309,12 @@ class Store:
                     Path(file.name).unlink(missing_ok=True)
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                raise DiskFull(
+                raise OutOfSpace(
                     f"not enough disk space in {self.path}", hint="free some disk space, then try again"
                 ) from error
             raise
 
-    def _keep(self, source: Path, digest: str, inspect: Callable[[Path], None] | None) -> None:
+    def _commit(self, source: Path, digest: str, inspect: Callable[[Path], None] | None) -> None:
         if inspect is not None:
             inspect(source)
         with source.open("rb") as file:
@@ -325,10 +329,10 @@ class BlobWriter:
 
     def __init__(self, file: IO[bytes], digest: str = "", size_bytes: int | None = None) -> None:
         if digest:
-            hex_of(digest)
+            digest_hex(digest)
         self._file = file
-        self._wanted = digest
-        self._size_wanted = size_bytes
+        self._expected_digest = digest
+        self._expected_bytes = size_bytes
         self._hash = hashlib.sha256()
         self.size_bytes = 0
 
@@ -340,8 +344,8 @@ class BlobWriter:
     def write(self, chunk: bytes | memoryview) -> None:
         """Write a chunk. Raises `BlobMismatch` if the blob exceeds its expected size."""
         self.size_bytes += len(chunk)
-        if self._size_wanted is not None and self.size_bytes > self._size_wanted:
-            raise BlobMismatch(f"blob {self._wanted} is longer than the expected {self._size_wanted} bytes")
+        if self._expected_bytes is not None and self.size_bytes > self._expected_bytes:
+            raise BlobMismatch(f"blob {self._expected_digest} is longer than the expected {self._expected_bytes} bytes")
         self._hash.update(chunk)
         self._file.write(chunk)
 
@@ -351,13 +355,15 @@ class BlobWriter:
 
     def check(self) -> None:
         """Raise `BlobMismatch` unless the size and digest are the expected ones."""
-        if self._size_wanted is not None and self.size_bytes != self._size_wanted:
-            raise BlobMismatch(f"blob {self._wanted} has {self.size_bytes} bytes, expected {self._size_wanted}")
-        if self._wanted and self.digest != self._wanted:
-            raise BlobMismatch(f"blob has digest {self.digest}, expected {self._wanted}")
+        if self._expected_bytes is not None and self.size_bytes != self._expected_bytes:
+            raise BlobMismatch(
+                f"blob {self._expected_digest} has {self.size_bytes} bytes, expected {self._expected_bytes}"
+            )
+        if self._expected_digest and self.digest != self._expected_digest:
+            raise BlobMismatch(f"blob has digest {self.digest}, expected {self._expected_digest}")
 
 
-def digest_of(path: Path) -> str:
+def digest_file(path: Path) -> str:
     """Return a file's digest."""
     with path.open("rb") as file:
         return "sha256:" + hashlib.file_digest(file, "sha256").hexdigest()
@@ -375,7 +381,7 @@ def _encode(document: object) -> bytes:
     return msgspec.json.encode(document, order="deterministic")
 
 
-def _config_document(layers: tuple[Layer, ...], config: ImageConfig) -> dict[str, Any]:
+def _config_document(layers: tuple[StoredLayer, ...], config: StoredImageConfig) -> dict[str, Any]:
     return {
         "architecture": documents.ARCHITECTURE,
         "os": "linux",

@@ -13,12 +13,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from router.table import WILDCARD_LABELS_MAX, Backend, Server, Table, has_wildcards
+from router.table import WILDCARD_LABELS_MAX, Backend, BackendServer, RoutingTable, has_wildcards
 
 SERVER_OPTIONS = "pool-max-conn -1 pool-purge-delay 500ms"
 """Close a removed server's idle connections within half a second. hostd waits for that before it signals the job."""
 
-TOLD_BY_US = "|".join(
+PROXY_HEADERS = "|".join(
     (
         # A client could list the router's headers here, and a proxy inside the app would then strip them.
         "connection$",
@@ -31,16 +31,16 @@ TOLD_BY_US = "|".join(
 Underscores match too, because CGI and WSGI do not distinguish them from dashes.
 """
 
-SAFE_ID = "{ req.hdr(x-request-id) -m reg ^[A-Za-z0-9_-]{20,200}$ }"
+SAFE_REQUEST_ID = "{ req.hdr(x-request-id) -m reg ^[A-Za-z0-9_-]{20,200}$ }"
 """An ACL that accepts a client's own request ID if it is safe to log."""
 
-LITTLE = 64
+MAX_CONNS_PER_IP_UNDER_LOAD = 64
 """The connection limit per address when a frontend is busy, so that a few clients cannot take every connection."""
 
-KEPT = 20
+RESERVED_LOCAL_CONNS = 20
 """Connections reserved for this host, because hostd replaces a router that fails its health check."""
 
-SOURCE = "src,ipmask(32,64)"
+CLIENT_KEY = "src,ipmask(32,64)"
 """The key that identifies a client. An IPv6 client can use any address in its /64."""
 
 NOT_FOUND = "No app is routed here.\\nAdd a route: flynn route add http DOMAIN\\n"
@@ -63,15 +63,15 @@ CIPHERS = ":".join(
 CIPHERSUITES = "TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384:TLS_CHACHA20_POLY1305_SHA256"
 CURVES = "X25519:prime256v1:secp384r1"
 
-SPARES = tuple(f"spare-{number}" for number in range(32))
+SPARE_BACKENDS = tuple(f"spare-{number}" for number in range(32))
 """Empty backends for services that get their first route at run time. Only a reload can create backends."""
 
-OLD_PROCESS_S = 900
+HARD_STOP_AFTER_S = 900
 """How long connections may outlive a reload. That is enough for a large download, and WebSocket clients reconnect."""
 
 
 @dataclass(frozen=True)
-class Settings:
+class HaproxySettings:
     """HAProxy's listeners, files and connection limits. If `user` is empty, HAProxy does not switch users.
 
     `source_connections_max` applies to one client address, which may be a whole office or a proxy.
@@ -114,12 +114,12 @@ def _quoted(text: str) -> str:
     return '"' + text.replace("\\", "\\\\") + '"'
 
 
-def render_map(table: Table) -> str:
+def render_map(table: RoutingTable) -> str:
     """Render the route map, with one `host/path/ backend` line per rule."""
     return "".join(f"{rule.key} {rule.backend}\n" for rule in table.http)
 
 
-def _global(settings: Settings, descriptors: Mapping[int, int]) -> list[str]:
+def _global(settings: HaproxySettings, descriptors: Mapping[int, int]) -> list[str]:
     user = [f"    user {settings.user}", f"    group {settings.user}"] if settings.user else []
     return [
         "global",
@@ -128,7 +128,7 @@ def _global(settings: Settings, descriptors: Mapping[int, int]) -> list[str]:
         "    stats timeout 1m",
         # Inherited descriptors must be below HAProxy's computed descriptor limit. This setting raises that limit.
         f"    stats maxconn {max(descriptors.values()) + 1}",
-        f"    hard-stop-after {OLD_PROCESS_S}s",
+        f"    hard-stop-after {HARD_STOP_AFTER_S}s",
         f"    maxconn {settings.connections_max}",
         f"    ssl-default-bind-ciphers {CIPHERS}",
         f"    ssl-default-bind-ciphersuites {CIPHERSUITES}",
@@ -186,19 +186,21 @@ def _sources() -> list[str]:
     return ["backend sources", table, "", "backend h2-sources", table, ""]
 
 
-def _admission(settings: Settings, crowd: int) -> list[str]:
+def _admission(settings: HaproxySettings, busy_threshold: int) -> list[str]:
     """Limit connections per address, more strictly while the frontend has more than `busy_threshold` of them."""
+    is_busy = f"{{ fe_conn gt {busy_threshold} }}"
     return [
-        f"    tcp-request connection track-sc0 {SOURCE} table sources",
+        f"    tcp-request connection track-sc0 {CLIENT_KEY} table sources",
         f"    tcp-request connection reject if {{ sc0_conn_cur gt {settings.source_connections_max} }}",
-        f"    tcp-request connection reject if {{ sc0_conn_cur gt {LITTLE} }} {{ fe_conn gt {crowd} }}",
+        f"    tcp-request connection reject if {{ sc0_conn_cur gt {MAX_CONNS_PER_IP_UNDER_LOAD} }} {is_busy}",
     ]
 
 
-def _frontend(table: Table, settings: Settings, descriptors: Mapping[int, int]) -> list[str]:
-    find = f"map_beg({settings.map_file})"
+def _frontend(table: RoutingTable, settings: HaproxySettings, descriptors: Mapping[int, int]) -> list[str]:
+    lookup = f"map_beg({settings.map_file})"
     missing = "!{ var(txn.backend) -m found }"
-    most = settings.source_connections_max
+    remote_max = settings.connections_max - RESERVED_LOCAL_CONNS
+    source_max = settings.source_connections_max
     tls = f"ssl crt-list {settings.crt_list} alpn h2,http/1.1"
     lines = [
         "frontend http",
@@ -207,32 +209,32 @@ def _frontend(table: Table, settings: Settings, descriptors: Mapping[int, int]) 
         "    tcp-request connection set-var(sess.own) dst",
         "    tcp-request connection set-var-fmt(sess.client) %[src]",  # Format the address once per connection.
         "    acl is_own src,strcmp(sess.own) eq 0",
-        f"    tcp-request connection reject if {{ fe_conn gt {settings.connections_max - KEPT} }} !is_own",
+        f"    tcp-request connection reject if {{ fe_conn gt {remote_max} }} !is_own",
         *_admission(settings, settings.connections_max * 3 // 4),
         # One HTTP/2 connection can carry a hundred concurrent requests, each with its own backend connection.
-        f"    http-request track-sc1 {SOURCE} table h2-sources if {{ fc_http_major 2 }}",
-        f"    http-request deny deny_status 429 if {{ fc_http_major 2 }} {{ sc1_conn_cur gt {most} }}",
-        f"    http-request del-header '^({TOLD_BY_US})' -m reg",
+        f"    http-request track-sc1 {CLIENT_KEY} table h2-sources if {{ fc_http_major 2 }}",
+        f"    http-request deny deny_status 429 if {{ fc_http_major 2 }} {{ sc1_conn_cur gt {source_max} }}",
+        f"    http-request del-header '^({PROXY_HEADERS})' -m reg",
         "    http-request add-header Connection upgrade if { req.hdr(upgrade) -m found }",
         "    http-request add-header X-Forwarded-For %[var(sess.client)]",
         "    http-request add-header X-Forwarded-Host %[req.hdr(host)]",
         "    http-request add-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]",
         "    http-request add-header X-Forwarded-Port %[dst_port]",
         "    http-request add-header X-Request-Start t=%[date(0,ms)]",
-        "    http-request set-header X-Request-Id %[uuid] unless " + SAFE_ID,
+        "    http-request set-header X-Request-Id %[uuid] unless " + SAFE_REQUEST_ID,
         # Fast path: most requests match as sent. Otherwise strip the port from the host and lowercase it.
-        f"    http-request set-var(txn.backend) base,concat(/),{find}",
+        f"    http-request set-var(txn.backend) base,concat(/),{lookup}",
         "    http-request allow if { var(txn.backend) -m found }",
         "    http-request set-var(txn.host) req.hdr(host),field(1,:),lower",
         "    http-request set-var(txn.path) path,concat(/)",
-        f"    http-request set-var(txn.backend) var(txn.host),concat(,txn.path),{find}",
+        f"    http-request set-var(txn.backend) var(txn.host),concat(,txn.path),{lookup}",
     ]
     if has_wildcards(table):
         for labels in range(1, WILDCARD_LABELS_MAX + 1):
             wild = r"var(txn.host),regsub('^([^.]+\.){" + str(labels) + "}','*.'),concat(,txn.path)"
             lines += [
                 f"    http-request set-var(txn.wild) {_quoted(wild)} if {missing}",
-                f"    http-request set-var(txn.backend) var(txn.wild),{find} if {missing}",
+                f"    http-request set-var(txn.backend) var(txn.wild),{lookup} if {missing}",
             ]
     return [
         *lines,
@@ -246,7 +248,7 @@ def _frontend(table: Table, settings: Settings, descriptors: Mapping[int, int]) 
     ]
 
 
-def _unknown_host_backend(settings: Settings) -> list[str]:
+def _unknown_host_backend(settings: HaproxySettings) -> list[str]:
     """Render the backend that returns 404 for unrouted requests and answers the router's health check."""
     address = settings.bind_address or "127.0.0.1"
     return [
@@ -263,7 +265,7 @@ def _unknown_host_backend(settings: Settings) -> list[str]:
     ]
 
 
-def options_of(server: Server, settings: Settings) -> str:
+def server_options(server: BackendServer, settings: HaproxySettings) -> str:
     """Return a server's options, for the configuration file or the runtime API."""
     proxy = " send-proxy-v2 proxy-v2-options unique-id" if server.has_proxy_header else ""
     tls = f" ssl verify required ca-file {settings.ca_file} verifyhost {server.tls_name}" if server.tls_name else ""
@@ -275,13 +277,13 @@ def _signed_source(token: str) -> str:
     return f"%[src,hmac(sha256,{base64.b64encode(token.encode()).decode()}),hex]"
 
 
-def _cluster_ca(settings: Settings) -> list[str]:
+def _cluster_ca(settings: HaproxySettings) -> list[str]:
     """Load the CA bundle at the start: a server that is added at run time can only use files that are loaded."""
     server = f"    server unused 127.0.0.1:1 disabled ssl verify required ca-file {settings.ca_file}"
     return ["backend cluster-ca", server, ""]
 
 
-def _backend(backend: Backend, settings: Settings) -> list[str]:
+def _backend(backend: Backend, settings: HaproxySettings) -> list[str]:
     lines = [f"backend {backend.name}", f"    mode {backend.mode}", "    balance roundrobin"]
     if backend.mode == "http":
         lines.append("    http-reuse safe")
@@ -293,11 +295,11 @@ def _backend(backend: Backend, settings: Settings) -> list[str]:
             f"    dynamic-cookie-key {backend.name}",
             "    cookie _backend insert indirect nocache httponly dynamic",
         ]
-    lines += [f"    server {s.name} {s.host}:{s.port} {options_of(s, settings)}" for s in backend.servers]
+    lines += [f"    server {s.name} {s.host}:{s.port} {server_options(s, settings)}" for s in backend.servers]
     return [*lines, ""]
 
 
-def render(table: Table, settings: Settings, descriptors: Mapping[int, int]) -> str:
+def render(table: RoutingTable, settings: HaproxySettings, descriptors: Mapping[int, int]) -> str:
     """Render the configuration file. `descriptors` maps each port to its listening socket."""
     lines = _global(settings, descriptors) + _sources() + _frontend(table, settings, descriptors)
     lines += _unknown_host_backend(settings)
@@ -312,7 +314,7 @@ def render(table: Table, settings: Settings, descriptors: Mapping[int, int]) -> 
             f"    default_backend {rule.backend}",
             "",
         ]
-    for backend in (*table.backends, *(Backend(name, "", "http", False, ()) for name in SPARES)):
+    for backend in (*table.backends, *(Backend(name, "", "http", False, ()) for name in SPARE_BACKENDS)):
         lines += _backend(backend, settings)
     if table.ca_pem:
         lines += _cluster_ca(settings)

@@ -11,7 +11,7 @@ import socket
 from collections.abc import Collection
 
 
-class Ports:
+class ListeningSockets:
     """Sockets by port, all bound to one address (empty for every IPv4 address of the host)."""
 
     def __init__(self, address: str) -> None:
@@ -41,7 +41,7 @@ class Ports:
         """Return the file descriptors by port."""
         return {port: sock.fileno() for port, sock in self._sockets.items()}
 
-    def keep(self, ports: Collection[int]) -> None:
+    def close_except(self, ports: Collection[int]) -> None:
         """Close every socket whose port is not in `ports`."""
         for port in self._sockets.keys() - set(ports):
             self._sockets.pop(port).close()

@@ -24,9 +24,9 @@ from discovery.wire.errors import Internal, Unavailable
 from discovery.wire.files import write_private
 from router import certs
 from router.haproxy import config
-from router.haproxy.ports import Ports
+from router.haproxy.ports import ListeningSockets
 from router.haproxy.runtime_api import RuntimeApi
-from router.table import Table, rule_changes, server_changes, within
+from router.table import RoutingTable, rule_changes, server_changes, without_reload
 from router.types import Route
 
 log = logging.getLogger(__name__)
@@ -43,17 +43,17 @@ That costs as much CPU as serving the connection (measured).
 class Haproxy:
     """The current HAProxy process and its draining predecessors. Not safe for concurrent calls to `apply`."""
 
-    def __init__(self, settings: config.Settings) -> None:
+    def __init__(self, settings: config.HaproxySettings) -> None:
         self.settings = settings
-        self.running = Table()
+        self.running = RoutingTable()
         self._process: Process | None = None
-        self._old: list[Process] = []
-        self._names: dict[str, str] = {}
+        self._old_processes: list[Process] = []
+        self._backend_names: dict[str, str] = {}
         """HAProxy's name for each available backend. Backends that were added at run time have a spare's name."""
         self._api = RuntimeApi(settings)
-        self._ports = Ports(settings.bind_address)
-        self.taken: dict[int, str] = {}
-        self.is_late = False
+        self._sockets = ListeningSockets(settings.bind_address)
+        self.port_errors: dict[int, str] = {}
+        self.is_reload_deferred = False
         """Whether a reload is deferred because too many old processes still have connections."""
 
     @property
@@ -65,7 +65,7 @@ class Haproxy:
     def pid(self) -> int:
         return self._process.pid if self._process is not None else 0
 
-    async def apply(self, table: Table) -> None:
+    async def apply(self, table: RoutingTable) -> None:
         """Make HAProxy serve `table`, reloading it only if necessary. See also `is_reload_deferred`.
 
         Raises:
@@ -73,53 +73,62 @@ class Haproxy:
                 reload.
             Unavailable: HAProxy did not start, or the HTTP or HTTPS port is in use.
         """
-        table = self._take_ports(table)
+        table = self._bind_ports(table)
         if self.is_alive:
-            has_backends = self._name_backends(table)
-            if has_backends and table.shape == self.running.shape and await self._change_to(table):
-                self.is_late = False
+            has_backends = self._assign_spares(table)
+            if (
+                has_backends
+                and table.static_config == self.running.static_config
+                and await self._apply_at_runtime(table)
+            ):
+                self.is_reload_deferred = False
                 return
-            self._old = [process for process in self._old if process.returncode is None]
-            was_late, self.is_late = self.is_late, len(self._old) >= OLD_PROCESSES_MAX
-            if self.is_late:
-                if not was_late:
-                    log.warning("deferring the reload until one of %d old processes exits", len(self._old))
-                await self._change_what_it_can(table)
+            self._old_processes = [process for process in self._old_processes if process.returncode is None]
+            was_deferred, self.is_reload_deferred = (
+                self.is_reload_deferred,
+                len(self._old_processes) >= OLD_PROCESSES_MAX,
+            )
+            if self.is_reload_deferred:
+                if not was_deferred:
+                    log.warning("deferring the reload until one of %d old processes exits", len(self._old_processes))
+                await self._apply_partially(table)
                 return
         self._write(table)
         try:
             await self._start()
         except BaseException:
-            await self._change_what_it_can(table)
+            await self._apply_partially(table)
             raise
         self.running = table
-        self._names = {backend.name: backend.name for backend in table.backends}
+        self._backend_names = {backend.name: backend.name for backend in table.backends}
         self._api.reset()
-        self._ports.keep(self._serving())
+        self._sockets.close_except(self._served_ports())
 
-    async def _change_what_it_can(self, table: Table) -> None:
+    async def _apply_partially(self, table: RoutingTable) -> None:
         """Apply the parts of `table` that need no reload."""
-        self._ports.keep(self._serving() if self.is_alive else ())  # The next attempt binds new ports again.
+        self._sockets.close_except(
+            self._served_ports() if self.is_alive else ()
+        )  # The next attempt binds new ports again.
         if self.is_alive:
-            await self._change_to(within(self.running, table, self._names))
+            await self._apply_at_runtime(without_reload(self.running, table, self._backend_names))
 
-    def _name_backends(self, table: Table) -> bool:
+    def _assign_spares(self, table: RoutingTable) -> bool:
         """Assign spare backends to new backends, and return whether every one is now available."""
-        new = [backend for backend in table.backends if backend.name not in self._names]
+        new = [backend for backend in table.backends if backend.name not in self._backend_names]
         plain = [backend.name for backend in new if backend.mode == "http" and not backend.is_sticky]
-        spares = [name for name in config.SPARES if name not in self._names.values()]
-        self._names |= zip(plain, spares, strict=False)
-        return all(backend.name in self._names for backend in new)
+        spares = [name for name in config.SPARE_BACKENDS if name not in self._backend_names.values()]
+        self._backend_names |= zip(plain, spares, strict=False)
+        return all(backend.name in self._backend_names for backend in new)
 
-    async def _change_to(self, table: Table) -> bool:
+    async def _apply_at_runtime(self, table: RoutingTable) -> bool:
         """Apply `table` through the runtime API, and return whether that succeeded."""
         if table == self.running:
             return True
         try:
             for change in server_changes(self.running, table):
-                await self._api.change_server(change, self._names)
+                await self._api.change_server(change, self._backend_names)
             for rule_change in rule_changes(self.running, table):
-                await self._api.change_rule(rule_change, self._names)
+                await self._api.change_rule(rule_change, self._backend_names)
         except (Internal, Unavailable) as error:
             log.warning("failed to apply a change through the runtime API: %s", error)
             return False
@@ -132,65 +141,69 @@ class Haproxy:
         ports, keys = ({rule.port for rule in self.running.tcp}, {rule.key for rule in self.running.http})
         return route.port in ports if route.kind == "tcp" else route.domain + route.path in keys
 
-    def _serving(self) -> set[int]:
+    def _served_ports(self) -> set[int]:
         return {self.settings.http_port, self.settings.https_port, *(rule.port for rule in self.running.tcp)}
 
     def tcp_ports(self) -> list[int]:
         """Return the ports that the router holds for TCP routes."""
-        return sorted(self._ports.descriptors().keys() - {self.settings.http_port, self.settings.https_port})
+        return sorted(self._sockets.descriptors().keys() - {self.settings.http_port, self.settings.https_port})
 
-    def _take_ports(self, table: Table) -> Table:
+    def _bind_ports(self, table: RoutingTable) -> RoutingTable:
         """Bind the table's ports. Return it without the TCP routes whose port is in use, and set `port_errors`."""
         settings = self.settings
-        own = (settings.http_port, settings.https_port)
-        for port in own:
+        http_ports = (settings.http_port, settings.https_port)
+        for port in http_ports:
             try:
-                self._ports.open(port)
+                self._sockets.open(port)
             except OSError as error:
                 hint = "free the port; the router keeps retrying"
                 raise Unavailable(f"cannot bind port {port}: {error.strerror}", hint=hint) from error
         owner = pwd.getpwnam(settings.user).pw_uid if settings.user else -1
-        self.taken = {port: "reserved for HTTP routes" for port in own if any(rule.port == port for rule in table.tcp)}
+        self.port_errors = {
+            port: "reserved for HTTP routes" for port in http_ports if any(rule.port == port for rule in table.tcp)
+        }
         for rule in table.tcp:
             try:
-                self._ports.open(rule.port, owner)
+                self._sockets.open(rule.port, owner)
             except OSError as error:
-                self.taken[rule.port] = error.strerror or str(error)
-        return replace(table, tcp=tuple(rule for rule in table.tcp if rule.port not in self.taken))
+                self.port_errors[rule.port] = error.strerror or str(error)
+        return replace(table, tcp=tuple(rule for rule in table.tcp if rule.port not in self.port_errors))
 
-    async def wait_ended(self) -> int:
+    async def wait_exited(self) -> int:
         """Wait for the current process to exit and return its status, which is negative for a signal."""
         assert self._process is not None
         return await self._process.wait()
 
     async def drain(self, timeout_s: float) -> None:
         """Stop listening, and wait up to `timeout_s` for open connections to finish."""
-        self._ports.keep(())
-        left = [process for process in [*self._old, *filter(None, [self._process])] if process.returncode is None]
-        for process in left:
-            self._finish(process)
+        self._sockets.close_except(())
+        processes = [
+            process for process in [*self._old_processes, *filter(None, [self._process])] if process.returncode is None
+        ]
+        for process in processes:
+            self._soft_stop(process)
         try:
             async with asyncio.timeout(timeout_s):
-                for process in left:
+                for process in processes:
                     await process.wait()
         except TimeoutError:
             log.warning("connections were still open after %g s", timeout_s)
 
-    def _finish(self, process: Process) -> None:
+    def _soft_stop(self, process: Process) -> None:
         """Ask a process to stop listening and to exit after its last connection."""
         with contextlib.suppress(ProcessLookupError):
             process.send_signal(signal.SIGUSR1)
 
-    async def _until_deaf(self, old: Process) -> None:
+    async def _wait_listeners_closed(self, old: Process) -> None:
         """Wait until an old process has closed the listening sockets, because it routes by the old table.
 
         If HAProxy runs as another user, its descriptors are not visible in /proc. It may then accept connections for a
         few more milliseconds.
         """
-        ours = self._ports.descriptors()[self.settings.http_port]
+        listener_fd = self._sockets.descriptors()[self.settings.http_port]
         deadline = monotonic_s() + START_TIMEOUT_S
         with contextlib.suppress(OSError):
-            while os.path.samestat(Path(f"/proc/{old.pid}/fd/{ours}").stat(), os.fstat(ours)):
+            while os.path.samestat(Path(f"/proc/{old.pid}/fd/{listener_fd}").stat(), os.fstat(listener_fd)):
                 if monotonic_s() > deadline:
                     log.warning("old HAProxy process %d did not stop listening, killing it", old.pid)
                     await _kill(old)
@@ -199,30 +212,30 @@ class Haproxy:
 
     async def stop(self) -> None:
         """Kill all processes immediately."""
-        self._ports.keep(())
-        for process in [*self._old, *([self._process] if self._process else [])]:
+        self._sockets.close_except(())
+        for process in [*self._old_processes, *([self._process] if self._process else [])]:
             await _kill(process)
-        self._old.clear()
+        self._old_processes.clear()
         self._process = None
 
-    async def forget_removed(self) -> None:
+    async def delete_drained_servers(self) -> None:
         """Delete removed servers that have finished their requests."""
         await self._api.delete_drained_servers()
 
-    def _write(self, table: Table) -> None:
+    def _write(self, table: RoutingTable) -> None:
         settings = self.settings
         certs.write_all(settings.directory, settings.crt_list, table.certificates)
         write_private(settings.ca_file, table.ca_pem)
         write_private(settings.map_file, config.render_map(table))
         write_private(settings.unavailable_file, config.UNAVAILABLE)
-        write_private(settings.config_file, config.render(table, settings, self._ports.descriptors()))
+        write_private(settings.config_file, config.render(table, settings, self._sockets.descriptors()))
 
     async def _start(self) -> None:
         old = self._process if self.is_alive else None
         if old is None:
             self.settings.socket.unlink(missing_ok=True)
-        said = self.settings.directory / "haproxy.err"
-        with said.open("wb") as stderr:
+        stderr_file = self.settings.directory / "haproxy.err"
+        with stderr_file.open("wb") as stderr:
             process = await asyncio.create_subprocess_exec(
                 "haproxy",
                 "-db",
@@ -231,24 +244,24 @@ class Haproxy:
                 stdin=asyncio.subprocess.DEVNULL,
                 stderr=stderr,
                 start_new_session=True,  # The job's SIGTERM must reach only the router, which then drains HAProxy.
-                pass_fds=tuple(self._ports.descriptors().values()),
+                pass_fds=tuple(self._sockets.descriptors().values()),
             )
         try:
-            await self._wait_serving(process, said)
+            await self._wait_serving(process, stderr_file)
         except BaseException:
             await _kill(process)
             raise
         self._process = process
         if old is not None:
-            self._old.append(old)
-            self._finish(old)
-            await self._until_deaf(old)
+            self._old_processes.append(old)
+            self._soft_stop(old)
+            await self._wait_listeners_closed(old)
 
-    async def _wait_serving(self, process: Process, said: Path) -> None:
+    async def _wait_serving(self, process: Process, stderr_file: Path) -> None:
         deadline = monotonic_s() + START_TIMEOUT_S
         while monotonic_s() < deadline:
             if process.returncode is not None:
-                text = said.read_text(errors="replace").strip() or f"exit status {process.returncode}"
+                text = stderr_file.read_text(errors="replace").strip() or f"exit status {process.returncode}"
                 raise Internal(f"HAProxy rejected its configuration: {text[-2000:]}")
             if await self._api.pid() == process.pid:
                 return

@@ -24,7 +24,7 @@ class RuntimeApi:
     the routing table's backend names to those in the running process.
     """
 
-    def __init__(self, settings: config.Settings) -> None:
+    def __init__(self, settings: config.HaproxySettings) -> None:
         self._settings = settings
         self._draining_servers: set[str] = set()
 
@@ -53,7 +53,9 @@ class RuntimeApi:
             await self._expect(f"set server {name} state ready", "")
         else:
             # HAProxy 2.6 computes a server's cookie only when its address changes, so set the address separately.
-            await self._expect(f"add server {name} 0.0.0.0:1 {config.options_of(server, self._settings)}", "registered")
+            await self._expect(
+                f"add server {name} 0.0.0.0:1 {config.server_options(server, self._settings)}", "registered"
+            )
             await self._expect(f"set server {name} addr {server.host} port {server.port}", "changed")
             await self._expect(f"enable server {name}", "")
 

@@ -18,7 +18,7 @@ import pytest
 from controller.types import NewJob
 from rootfs.build.images import build_images
 from rootfs.layers.unpack import unpack
-from rootfs.oci.store import Store
+from rootfs.oci.store import ImageStore
 from tests.buildpack.fakes import REPOSITORY
 from tests.support.web import Session
 
@@ -84,7 +84,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Machine:
         pytest.skip("needs the images: hostd image build")
     directory = tmp_path_factory.mktemp("machine")
     build_images(directory / "store", IMAGE_CACHE, REPOSITORY, names=["stack"], progress=lambda text: None)
-    store = Store(directory / "store")
+    store = ImageStore(directory / "store")
     layers: list[Path] = []
     for number, layer in enumerate(store.image("stack").layers):
         into = directory / f"layer-{number}"

@@ -59,7 +59,7 @@ def archive_of_files() -> Path:
             sh(
                 "mmdebstrap", "--quiet", "--variant=minbase", "--mode=root", f"--include={','.join(PACKAGES)}",
                 *(f"--aptopt={line}" for line in sources.apt_options()),
-                SUITE, str(new), *(source.line() for source in sources.archive(SUITE)),
+                SUITE, str(new), *(source.line() for source in sources.for_suite(SUITE)),
                 timeout_s=1200,
             )  # fmt: skip
             new.rename(done)

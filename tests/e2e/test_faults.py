@@ -432,7 +432,7 @@ def _push_to_a_full_disk(sandbox: Sandbox, faulty: Faulty, push: Callable[[], Pr
     with Client(sandbox, DOMAIN) as client:
         done = push()
     assert done.status != 0
-    assert re.search(r"disk.* full|[Nn]o space left|no room", done.text), done.text
+    assert re.search(r"disk.* full|[Nn]o space left|no room|not enough disk space", done.text), done.text
     assert "Traceback" not in done.text
     assert (set(client.codes), client.bodies) == ({"200"}, {page}), client.codes
     (sandbox.state / "ballast").unlink()

@@ -364,7 +364,7 @@ def test_bad_input_gets_a_clear_error_and_leaves_nothing_behind(sandbox: Sandbox
     cases: list[tuple[tuple[str, ...], str]] = [
         (("flynn", "scale", "web=-1"), "web"),
         (("flynn", "scale", "nosuch=1"), "nosuch"),
-        (("flynn", "route-add-http", "www.example.test"), "routed already, to example"),
+        (("flynn", "route-add-http", "www.example.test"), "already routed, to example"),
         (("flynn", "create", ".."), "app name"),
         (("flynn", "create", "A b"), "app name"),
         (("flynn", "create", "a" * 200), "app name"),

@@ -16,19 +16,19 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from rootfs.errors import RootfsError
-from rootfs.layers.cache import Layers
-from rootfs.layers.stream import Limits
-from rootfs.layers.unpack import look_through
+from rootfs.layers.cache import LayerCache
+from rootfs.layers.stream import UnpackLimits
+from rootfs.layers.unpack import validate_layer
 from rootfs.oci import documents, reference
 from rootfs.oci.importer import ImageLimits, import_images
-from rootfs.oci.store import Store
-from rootfs.types import hex_of
+from rootfs.oci.store import ImageStore
+from rootfs.types import digest_hex
 from tests.fuzz import mutation
 from tests.fuzz.harness import Violation
 from tests.rootfs import ociimages
-from tests.rootfs.tars import device, file, folder, link, packed, tar_of
+from tests.rootfs.tars import compress, device, directory, file, link, tar_of
 
-LIMITS = Limits(bytes_max=2_000_000, free_bytes=1_000_000, ratio_max=10, entries_max=2000)
+LIMITS = UnpackLimits(bytes_max=2_000_000, ratio_exempt_bytes=1_000_000, ratio_max=10, entries_max=2000)
 ROOMS = Path("/dev/shm") if Path("/dev/shm").is_dir() else Path(tempfile.gettempdir())
 
 
@@ -60,7 +60,7 @@ class LayerTars:
         capability.pax_headers = {"SCHILY.xattr.user.note": "hi", "path": "a/long"}
         plain = tar_of(
             *(
-                folder("a"),
+                directory("a"),
                 file("a/b", b"hello" * 200, mode=0o4755, uid=7),
                 link("l", "/etc/passwd"),
                 link("a/s", ".."),
@@ -68,10 +68,17 @@ class LayerTars:
             *(link("h", "a/b", is_hard=True), file("a/.wh.gone"), file("a/.wh..wh..opq"), (capability, b"x")),
         )
         for how in ("plain", "gzip", "zstd"):
-            yield packed(plain, how)
+            yield compress(plain, how)
         yield tar_of(
-            *(folder("u/l"), link("l", "/u/l"), file("l/f", b"f"), link("h", "l/f", is_hard=True), device("u/d")),
-            *(file("u/.wh.l"), file("w/a/.wh.x"), file("w/.wh.a"), link("w/a", ".."), file("w/a/u", b"x"), folder("h")),
+            *(directory("u/l"), link("l", "/u/l"), file("l/f", b"f"), link("h", "l/f", is_hard=True), device("u/d")),
+            *(
+                file("u/.wh.l"),
+                file("w/a/.wh.x"),
+                file("w/.wh.a"),
+                link("w/a", ".."),
+                file("w/a/u", b"x"),
+                directory("h"),
+            ),
         )
         old = io.BytesIO()
         with tarfile.open(fileobj=old, mode="w", format=tarfile.GNU_FORMAT) as tar:
@@ -89,12 +96,12 @@ class LayerTars:
         blob = self._top / "blob"
         blob.write_bytes(data)
         try:
-            look_through(blob, digest=digest, limits=LIMITS)
+            validate_layer(blob, digest=digest, limits=LIMITS)
             looked = "fine"
         except RootfsError as error:
             looked = _word(error)
-        layers = Layers(self._top / "layers", limits=LIMITS, boot_id="fuzz")
-        layers.settle = lambda: None  # type: ignore[method-assign]  # syncing the disk is not what is looked at
+        layers = LayerCache(self._top / "layers", limits=LIMITS, boot_id="fuzz")
+        layers.sync = lambda: None  # type: ignore[method-assign]  # syncing the disk is not what is looked at
         layers.open()
 
         async def get_blob() -> Path:
@@ -108,10 +115,10 @@ class LayerTars:
         finally:
             layers.close()
         found = sorted(path.name for path in layers.path.iterdir())
-        wanted = [hex_of(digest), f"{hex_of(digest)}.ready"] if unpacked == "fine" else []
+        wanted = [digest_hex(digest), f"{digest_hex(digest)}.ready"] if unpacked == "fine" else []
         if found != wanted:
             raise Violation(f"{unpacked}, yet there is {found}")
-        is_for_the_disk = "layer has what no disk" in unpacked or "cannot have the attribute" in unpacked
+        is_for_the_disk = "cannot be stored" in unpacked or "cannot set attribute" in unpacked
         if (looked == "fine") != (unpacked == "fine") and not is_for_the_disk:
             raise Violation(f"looking through says {looked}, unpacking {unpacked}")
         check_kinds(layers.path)
@@ -136,12 +143,12 @@ class Archives:
     def seeds(self) -> Iterable[bytes]:
         yield ociimages.archive(ociimages.image("plain"))
         yield ociimages.archive(ociimages.image("gzip"), "gzip")
-        yield ociimages.archive(ociimages.saved())
+        yield ociimages.archive(ociimages.docker_save())
         files: ociimages.Files = {}
         own = ociimages.manifest(files) | {"platform": {"os": "linux", "architecture": ociimages.ARCHITECTURE}}
-        other = ociimages.manifest(files) | {"platform": {"os": "linux", "architecture": ociimages.OTHER}}
+        other = ociimages.manifest(files) | {"platform": {"os": "linux", "architecture": ociimages.OTHER_ARCHITECTURE}}
         yield ociimages.archive(ociimages.layout(own, other, files=files), "zstd")
-        saved = ociimages.saved()
+        saved = ociimages.docker_save()
         saved["blobs/l"] = saved.pop("1/layer.tar")
         yield ociimages.tar_with_links(saved, {"1/layer.tar": "../blobs/l"})
 
@@ -163,7 +170,7 @@ class Archives:
     def run(self, data: bytes) -> str:
         path = self._room / "image.tar"
         path.write_bytes(data)
-        store = Store(self._room / "images")
+        store = ImageStore(self._room / "images")
         try:
             images = import_images(store, path, limits=ImageLimits(layer=LIMITS, bytes_max=4_000_000, entries_max=3000))
             outcome = f"fine:{len(images)}"
@@ -172,7 +179,7 @@ class Archives:
         try:
             for image in images:
                 for layer in image.layers:
-                    look_through(store.blob(layer.digest), digest=layer.digest, diff_id=layer.diff_id, limits=LIMITS)
+                    validate_layer(store.blob(layer.digest), digest=layer.digest, diff_id=layer.diff_id, limits=LIMITS)
             if len(store.images()) < len({image.name for image in images}):
                 raise Violation("an image has no name")
             for blob in store.blobs.iterdir() if store.blobs.is_dir() else ():
@@ -226,7 +233,7 @@ class Documents:
     def close(self) -> None: ...
 
     def seeds(self) -> Iterable[bytes]:
-        for files in (ociimages.image(), ociimages.saved()):
+        for files in (ociimages.image(), ociimages.docker_save()):
             yield from (content for content in files.values() if content[:1] in (b"{", b"["))
         yield from (b"registry.test:5000/a/b_c.d:tag@sha256:" + b"0" * 64, b"alpine", b"localhost/x:1")
 
@@ -237,11 +244,11 @@ class Documents:
         words = []
         text = data.decode("utf-8", "replace")
         for act in (
-            lambda: documents.media_type_of(data),
-            lambda: documents.choose(documents.index_of(data)),
-            lambda: documents.manifest_of(data),
-            lambda: documents.config_of(data, 2),
-            lambda: documents.decode(data, tuple[documents.Saved, ...], "manifest.json"),
+            lambda: documents.detect_media_type(data),
+            lambda: documents.select_platform(documents.parse_index(data)),
+            lambda: documents.parse_manifest(data),
+            lambda: documents.parse_config(data, 2),
+            lambda: documents.decode(data, tuple[documents.DockerSaveEntry, ...], "manifest.json"),
             lambda: reference.parse(str(reference.parse(text, "default.test"))),
             lambda: reference.local_name(text),
             lambda: reference.is_loopback(text),

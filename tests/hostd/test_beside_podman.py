@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from tests.rootfs.ociimages import Files, layout, manifest, write
-from tests.rootfs.tars import device, file, folder, link, tar_of
+from tests.rootfs.tars import device, directory, file, link, tar_of
 from tests.support.waiting import SLOWNESS
 from vagrant.lab.node import LabNode, node, sh
 
@@ -40,7 +40,7 @@ NOT_COMPARED = re.compile(r"(HOSTNAME|container|TERM|[a-zA-Z_]*proxy|[A-Z_]*PROX
 
 def base() -> bytes:
     """Return a small root of this machine's own programs, with a user and what `LOOK` looks at."""
-    members = [folder(name) for name in ("bin", "data", "opt", "opt/old", "srv")]
+    members = [directory(name) for name in ("bin", "data", "opt", "opt/old", "srv")]
     wanted = {"/bin/sh": "bin/sh"} | {str(shutil.which(tool)): f"bin/{tool}" for tool in TOOLS}
     for program in list(wanted):
         for path in re.findall(r"(/\S+) \(0x", sh("ldd", program)):
@@ -151,7 +151,7 @@ def skopeo_twice(make: Maker) -> str:
 def ko(make: Maker) -> str:
     """Absolute names, a user that no file names, and the program's folder in front of the path."""
     app = tar_of(
-        folder("/ko-app"), file("/ko-app/app", b"#!/bin/sh\n. /look\n", mode=0o555), link("/app", "/ko-app/app")
+        directory("/ko-app"), file("/ko-app/app", b"#!/bin/sh\n. /look\n", mode=0o555), link("/app", "/ko-app/app")
     )
     env = ["PATH=/bin:/ko-app", "KO_DATA_PATH=/var/run/ko"]
     return make.crafted(app, Entrypoint=["/ko-app/app"], Env=env, User="65532")
@@ -160,8 +160,10 @@ def ko(make: Maker) -> str:
 def buildpacks(make: Maker) -> str:
     """A launcher, layers of one build that name each other's folders, and the same empty layer in several places."""
     empty = tar_of()
-    launcher = tar_of(folder("/cnb/lifecycle"), file("/cnb/lifecycle/launcher", b'#!/bin/sh\nexec "$@"\n', mode=0o755))
-    app = tar_of(folder("/data", uid=1001), file("/data/procfile", b"web", uid=1001), link("/w", "/data"))
+    launcher = tar_of(
+        directory("/cnb/lifecycle"), file("/cnb/lifecycle/launcher", b'#!/bin/sh\nexec "$@"\n', mode=0o755)
+    )
+    app = tar_of(directory("/data", uid=1001), file("/data/procfile", b"web", uid=1001), link("/w", "/data"))
     config = {"Entrypoint": ["/cnb/lifecycle/launcher"], "Cmd": ["sh", "/look"], "User": "1001:1002"}
     return make.crafted(empty, launcher, empty, app, empty, **config, Env=["CNB_APP_DIR=/data"], WorkingDir="/data")
 
@@ -175,7 +177,7 @@ def debian_tree(make: Maker) -> str:
 
 def kaniko(make: Maker) -> str:
     """A folder that became a link, whiteouts of what was in one that is gone, and attributes of an overlay."""
-    overlay = folder("srv")
+    overlay = directory("srv")
     overlay[0].pax_headers = {"SCHILY.xattr.user.overlay.impure": "y"}
     changed = tar_of(
         file("opt/.wh.old"), file("opt/old/.wh.file"), file("data/.wh.file"), link("data", "/opt"), overlay

@@ -7,18 +7,18 @@ from collections.abc import Iterator
 
 import pytest
 
-from rootfs.oci.store import Store
-from tests.rootfs.ociimages import OCI, config, dump, layout, put, sha, write
-from tests.rootfs.tars import file, folder, tar_of
+from rootfs.oci.store import ImageStore
+from tests.rootfs.ociimages import OCI, add_blob, config, dump, layout, sha, write
+from tests.rootfs.tars import directory, file, tar_of
 from vagrant.lab.node import LabNode, node
 
 pytestmark = pytest.mark.needs_root
 
 TOP = tar_of(
-    folder("etc"),
+    directory("etc"),
     file("etc/passwd", b"root:x:0:0::/root:/bin/sh\napp:x:1001:1002::/srv/home:/bin/sh\n"),
     file("etc/group", b"root:x:0:\nstaff:x:50:\ncert:x:60:app\n"),
-    folder("data", uid=1001),
+    directory("data", uid=1001),
     file("data/seed", b"from the image", uid=1001),
 )
 
@@ -33,17 +33,19 @@ def machine() -> Iterator[LabNode]:
 
 def _import(machine: LabNode) -> None:
     """Put one more layer on `base` and import that."""
-    store = Store(machine.state_dir / "images")
+    store = ImageStore(machine.state_dir / "images")
     base = store.image("base")
     files: dict[str, bytes] = {}
-    parts = [put(files, store.read_blob(each.digest), each.media_type) for each in base.layers]
-    parts.append(put(files, TOP, OCI + "layer.v1.tar"))
+    parts = [add_blob(files, store.read_blob(each.digest), each.media_type) for each in base.layers]
+    parts.append(add_blob(files, TOP, OCI + "layer.v1.tar"))
     document = config(TOP)
     document["rootfs"]["diff_ids"] = [*(each.diff_id for each in base.layers), sha(TOP)]
     say = "id; pwd; echo $A $HOME; cat /data/seed; ls -A /var/new"
     document["config"] |= {"Entrypoint": ["/bin/sh", "-c"], "Cmd": [say], "Volumes": {"/data": {}, "/var/new/": {}}}
-    of = {"schemaVersion": 2, "layers": parts, "config": put(files, dump(document), OCI + "config.v1+json")}
-    place = write(machine.directory / "layout", layout(put(files, dump(of), OCI + "manifest.v1+json"), files=files))
+    of = {"schemaVersion": 2, "layers": parts, "config": add_blob(files, dump(document), OCI + "config.v1+json")}
+    place = write(
+        machine.directory / "layout", layout(add_blob(files, dump(of), OCI + "manifest.v1+json"), files=files)
+    )
     done = machine.hostd("image", "import", str(place), "--name", "app")
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith("app sha256:")

@@ -1,4 +1,4 @@
-"""Makes small images as files by name: OCI layouts and what `docker save` writes, honest ones and others."""
+"""Build small test images as dicts of files, in OCI layout or `docker save` format."""
 
 import copy
 import gzip
@@ -10,14 +10,16 @@ from pathlib import Path
 from typing import Any
 
 from rootfs.oci.documents import ARCHITECTURE as ARCHITECTURE
-from tests.rootfs.tars import file, folder, packed, tar_of
+from tests.rootfs.tars import compress, directory, file, tar_of
 
-OTHER = "arm64" if ARCHITECTURE == "amd64" else "amd64"
+OTHER_ARCHITECTURE = "arm64" if ARCHITECTURE == "amd64" else "amd64"
 OCI = "application/vnd.oci.image."
 Files = dict[str, bytes]
 
 LAYER_ONE = tar_of(
-    folder("etc"), file("etc/passwd", b"root:x:0:0::/root:/bin/sh\napp:x:1001:1002::/srv:/bin/sh\n"), file("gone", b"g")
+    directory("etc"),
+    file("etc/passwd", b"root:x:0:0::/root:/bin/sh\napp:x:1001:1002::/srv:/bin/sh\n"),
+    file("gone", b"g"),
 )
 LAYER_TWO = tar_of(file(".wh.gone"), file("etc/group", b"staff:x:50:app\n"), file("srv/data", b"data"))
 RUNTIME: dict[str, Any] = {
@@ -41,26 +43,26 @@ def dump(document: object) -> bytes:
     return json.dumps(document).encode()
 
 
-def put(files: Files, content: bytes, media_type: str, **more: Any) -> dict[str, Any]:
+def add_blob(files: Files, content: bytes, media_type: str, **overrides: Any) -> dict[str, Any]:
     """Add a blob and return its descriptor."""
     files[f"blobs/sha256/{sha(content)[7:]}"] = content
-    return {"mediaType": media_type, "digest": sha(content), "size": len(content), **more}
+    return {"mediaType": media_type, "digest": sha(content), "size": len(content), **overrides}
 
 
-def config(*layers: bytes, **more: Any) -> dict[str, Any]:
-    document = {"architecture": ARCHITECTURE, "os": "linux", "config": copy.deepcopy(RUNTIME)}  # callers change it
-    return document | {"rootfs": {"type": "layers", "diff_ids": [sha(layer) for layer in layers]}} | more
+def config(*layers: bytes, **overrides: Any) -> dict[str, Any]:
+    document = {"architecture": ARCHITECTURE, "os": "linux", "config": copy.deepcopy(RUNTIME)}  # Callers modify it.
+    return document | {"rootfs": {"type": "layers", "diff_ids": [sha(layer) for layer in layers]}} | overrides
 
 
 def manifest(
-    files: Files, layers: tuple[bytes, ...] = (LAYER_ONE, LAYER_TWO), how: str = "gzip", **more: Any
+    files: Files, layers: tuple[bytes, ...] = (LAYER_ONE, LAYER_TWO), compression: str = "gzip", **overrides: Any
 ) -> dict[str, Any]:
     """Add an image's blobs to `files`; return its manifest's descriptor."""
-    ending = "" if how == "plain" else f"+{how}"
-    parts = [put(files, packed(layer, how), OCI + "layer.v1.tar" + ending) for layer in layers]
-    of = {"schemaVersion": 2, "mediaType": OCI + "manifest.v1+json", "layers": parts}
-    of["config"] = put(files, dump(config(*layers, **more)), OCI + "config.v1+json")
-    return put(files, dump(of), OCI + "manifest.v1+json")
+    suffix = "" if compression == "plain" else f"+{compression}"
+    descriptors = [add_blob(files, compress(layer, compression), OCI + "layer.v1.tar" + suffix) for layer in layers]
+    document = {"schemaVersion": 2, "mediaType": OCI + "manifest.v1+json", "layers": descriptors}
+    document["config"] = add_blob(files, dump(config(*layers, **overrides)), OCI + "config.v1+json")
+    return add_blob(files, dump(document), OCI + "manifest.v1+json")
 
 
 def layout(*manifests: dict[str, Any], files: Files) -> Files:
@@ -68,29 +70,29 @@ def layout(*manifests: dict[str, Any], files: Files) -> Files:
     return {"oci-layout": b'{"imageLayoutVersion":"1.0.0"}', "index.json": dump(index)} | files
 
 
-def image(how: str = "gzip", **more: Any) -> Files:
-    """Return an honest image with two layers as an OCI layout."""
+def image(compression: str = "gzip", **overrides: Any) -> Files:
+    """Return a valid image with two layers as an OCI layout."""
     files: Files = {}
-    return layout(manifest(files, how=how, **more), files=files)
+    return layout(manifest(files, compression=compression, **overrides), files=files)
 
 
-def saved(tags: tuple[str, ...] = ("registry.test/team/app:1.2",)) -> Files:
-    """Return the same as `docker save` writes it."""
+def docker_save(tags: tuple[str, ...] = ("registry.test/team/app:1.2",)) -> Files:
+    """Return the same image in `docker save` format."""
     content = dump(config(LAYER_ONE, LAYER_TWO))
     name = sha(content)[7:] + ".json"
-    list_ = [{"Config": name, "RepoTags": list(tags), "Layers": ["1/layer.tar", "2/layer.tar"]}]
-    return {name: content, "manifest.json": dump(list_), "1/layer.tar": LAYER_ONE, "2/layer.tar": LAYER_TWO}
+    entries = [{"Config": name, "RepoTags": list(tags), "Layers": ["1/layer.tar", "2/layer.tar"]}]
+    return {name: content, "manifest.json": dump(entries), "1/layer.tar": LAYER_ONE, "2/layer.tar": LAYER_TWO}
 
 
-def archive(files: Files, how: str = "plain") -> bytes:
-    return packed(tar_of(*(file(name, content) for name, content in files.items())), how)
+def archive(files: Files, compression: str = "plain") -> bytes:
+    return compress(tar_of(*(file(name, content) for name, content in files.items())), compression)
 
 
-def write(folder: Path, files: Files) -> Path:
+def write(root: Path, files: Files) -> Path:
     for name, content in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes(content)
-    return folder
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_bytes(content)
+    return root
 
 
 def tar_with_links(files: Files, links: dict[str, str], kind: bytes = tarfile.SYMTYPE) -> bytes:
@@ -98,9 +100,9 @@ def tar_with_links(files: Files, links: dict[str, str], kind: bytes = tarfile.SY
     with tarfile.open(fileobj=out, mode="w") as tar:
         for name, content in files.items():
             tar.addfile(_sized(name, content), io.BytesIO(content))
-        for name, to in links.items():
+        for name, target in links.items():
             member = tarfile.TarInfo(name)
-            member.type, member.linkname = kind, to
+            member.type, member.linkname = kind, target
             tar.addfile(member)
     return out.getvalue()
 
@@ -112,5 +114,5 @@ def _sized(name: str, content: bytes) -> tarfile.TarInfo:
 
 
 def bomb(size_bytes: int) -> bytes:
-    """Return a gzip'ed tar that is much larger inside."""
+    """Return a small gzipped tar that unpacks to `size_bytes`."""
     return gzip.compress(tar_of(file("zero", bytes(size_bytes))))

@@ -1,28 +1,29 @@
-"""Registries for tests: a small one that misbehaves on demand, and the real one of Debian's package."""
+"""Registries for tests: a fake one with fault injection, and Debian's `docker-registry`."""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import shutil
 import signal
 import socket
 import subprocess
 import threading
-import time
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
 from tests.rootfs.ociimages import Files
+from tests.support.waiting import wait_until
 
 USER, PASSWORD = "reader", "opensesame"
 _HTPASSWD = "reader:$2b$05$enJUzz1Lvhv9BqjvVbh0Eu21y6PrCY0WHsXMcQdYfjfmMB.dLQZyS\n"
 
 
-class Handler(BaseHTTPRequestHandler):
-    """Answers from `files`: `manifests/WANTED`, `blobs/sha256:…`; `faults` may answer first."""
+class RegistryHandler(BaseHTTPRequestHandler):
+    """Serves `manifests/REFERENCE` and `blobs/DIGEST` from the server's `files`, unless a fault handles the request."""
 
     server: Any
     protocol_version = "HTTP/1.1"
@@ -42,8 +43,10 @@ class Handler(BaseHTTPRequestHandler):
             kind = f"application/vnd.oci.image.{'index' if b'manifests' in content else 'manifest'}.v1+json"
         begin = self.headers.get("Range", "").removeprefix("bytes=").removesuffix("-")
         if begin:
-            at = int(begin)
-            return self.reply(206, content[at:], **{"Content-Range": f"bytes {at}-{len(content) - 1}/{len(content)}"})
+            offset = int(begin)
+            return self.reply(
+                206, content[offset:], **{"Content-Range": f"bytes {offset}-{len(content) - 1}/{len(content)}"}
+            )
         return self.reply(200, content, **{"Content-Type": kind})
 
     def reply(self, status: int, content: bytes, **headers: str) -> None:
@@ -59,17 +62,17 @@ class Handler(BaseHTTPRequestHandler):
     def log_message(self, *_: Any) -> None: ...
 
 
-Fault = Callable[[Handler], bool]
+Fault = Callable[[RegistryHandler], bool]
 
 
-class Odd(ThreadingHTTPServer):
+class FakeRegistry(ThreadingHTTPServer):
     """A registry with one repository, `app`."""
 
     daemon_threads = True
     block_on_close = False
 
     def __init__(self, files: Files) -> None:
-        super().__init__(("127.0.0.1", 0), Handler)
+        super().__init__(("127.0.0.1", 0), RegistryHandler)
         self.files = files
         self.faults: list[Fault] = []
         self.requests: list[tuple[str, dict[str, str]]] = []
@@ -78,16 +81,14 @@ class Odd(ThreadingHTTPServer):
     def name(self) -> str:
         return f"127.0.0.1:{self.server_port}"
 
-    def asked(self, part: str) -> list[dict[str, str]]:
+    def headers_of_requests(self, part: str) -> list[dict[str, str]]:
         return [headers for path, headers in self.requests if part in path]
 
     def handle_error(self, *_: Any) -> None: ...
 
 
-def of_layout(files: Files, tag: str = "latest") -> Files:
-    """Return an OCI layout as what a registry answers."""
-    import json
-
+def served_files(files: Files, tag: str = "latest") -> Files:
+    """Convert an OCI layout to the files that a registry serves, by URL path."""
     served: Files = {}
     for name, content in files.items():
         if name.startswith("blobs/sha256/"):
@@ -99,8 +100,8 @@ def of_layout(files: Files, tag: str = "latest") -> Files:
 
 
 @contextlib.contextmanager
-def odd(files: Files) -> Iterator[Odd]:
-    with Odd(of_layout(files)) as server:
+def fake_registry(files: Files) -> Iterator[FakeRegistry]:
+    with FakeRegistry(served_files(files)) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True)
         thread.start()
         try:
@@ -111,39 +112,40 @@ def odd(files: Files) -> Iterator[Odd]:
 
 
 @contextlib.contextmanager
-def real(folder: Path, *, certificate: Path | None = None) -> Iterator[str]:
-    """Start Debian's `docker-registry` with a password; give its name."""
+def real_registry(directory: Path, *, certificate: Path | None = None) -> Iterator[str]:
+    """Run Debian's `docker-registry` with Basic authentication, and yield its `HOST:PORT`."""
     program = shutil.which("docker-registry")
     assert program
-    folder.mkdir()
+    directory.mkdir()
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    (folder / "htpasswd").write_text(_HTPASSWD)
+    (directory / "htpasswd").write_text(_HTPASSWD)
     tls = f"\n  tls:\n    certificate: {certificate}\n    key: {certificate}" if certificate else ""
-    (folder / "config.yml").write_text(
-        f"version: 0.1\nlog:\n  level: error\nstorage:\n  filesystem:\n    rootdirectory: {folder}/data\n"
+    (directory / "config.yml").write_text(
+        f"version: 0.1\nlog:\n  level: error\nstorage:\n  filesystem:\n    rootdirectory: {directory}/data\n"
         f"http:\n  addr: 127.0.0.1:{port}{tls}\n"
-        f"auth:\n  htpasswd:\n    realm: test\n    path: {folder}/htpasswd\n"
+        f"auth:\n  htpasswd:\n    realm: test\n    path: {directory}/htpasswd\n"
     )
-    with (folder / "log").open("wb") as log:
-        registry = subprocess.Popen([program, "serve", str(folder / "config.yml")], stdout=log, stderr=log)
+    with (directory / "log").open("wb") as log:
+        registry = subprocess.Popen([program, "serve", str(directory / "config.yml")], stdout=log, stderr=log)
+
+    def is_listening() -> bool:
+        assert registry.poll() is None, (directory / "log").read_text()
+        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), 1):
+            return True
+        return False
+
     try:
-        end = time.monotonic() + 20
-        while True:
-            with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), 1):
-                break
-            assert time.monotonic() < end, (folder / "log").read_text()
-            assert registry.poll() is None, (folder / "log").read_text()
-            time.sleep(0.02)
+        wait_until("the registry listens", is_listening)
         yield f"127.0.0.1:{port}"
     finally:
         registry.send_signal(signal.SIGTERM)
         registry.wait(20)
 
 
-def push(registry: str, layout: Path, name: str, *more: str) -> None:
-    """Push with skopeo."""
+def push(registry: str, layout: Path, name: str, *options: str) -> None:
+    """Push an OCI layout to a registry with skopeo."""
     command = [
         "skopeo",
         "--insecure-policy",
@@ -152,6 +154,6 @@ def push(registry: str, layout: Path, name: str, *more: str) -> None:
         "--dest-tls-verify=false",
         f"--dest-creds={USER}:{PASSWORD}",
     ]
-    command += [*more, f"oci:{layout}", f"docker://{registry}/{name}"]
+    command += [*options, f"oci:{layout}", f"docker://{registry}/{name}"]
     run = subprocess.run(command, capture_output=True, text=True, timeout=60, env=dict(os.environ) | {"NO_PROXY": "*"})
     assert run.returncode == 0, run.stderr

@@ -1,4 +1,4 @@
-"""Makes small tars for tests."""
+"""Build small tar archives for tests."""
 
 import gzip
 import hashlib
@@ -24,15 +24,15 @@ def file(name: str, content: bytes = b"", *, mode: int = 0o644, uid: int = 0) ->
     return member, content
 
 
-def folder(name: str, *, mode: int = 0o755, uid: int = 0) -> tuple[tarfile.TarInfo, bytes]:
+def directory(name: str, *, mode: int = 0o755, uid: int = 0) -> tuple[tarfile.TarInfo, bytes]:
     member = tarfile.TarInfo(name)
     member.type, member.mode, member.uid, member.gid, member.mtime = tarfile.DIRTYPE, mode, uid, uid, 1_600_000_000
     return member, b""
 
 
-def link(name: str, to: str, *, is_hard: bool = False) -> tuple[tarfile.TarInfo, bytes]:
+def link(name: str, target: str, *, is_hard: bool = False) -> tuple[tarfile.TarInfo, bytes]:
     member = tarfile.TarInfo(name)
-    member.type, member.linkname = tarfile.LNKTYPE if is_hard else tarfile.SYMTYPE, to
+    member.type, member.linkname = tarfile.LNKTYPE if is_hard else tarfile.SYMTYPE, target
     return member, b""
 
 
@@ -42,15 +42,15 @@ def device(name: str, kind: bytes = tarfile.CHRTYPE) -> tuple[tarfile.TarInfo, b
     return member, b""
 
 
-def packed(raw: bytes, how: str) -> bytes:
-    if how == "gzip":
+def compress(raw: bytes, compression: str) -> bytes:
+    if compression == "gzip":
         return gzip.compress(raw, mtime=0)
-    return zstandard.ZstdCompressor().compress(raw) if how == "zstd" else raw
+    return zstandard.ZstdCompressor().compress(raw) if compression == "zstd" else raw
 
 
-def saved(folder: Path, content: bytes) -> tuple[Path, str]:
+def save_blob(parent: Path, content: bytes) -> tuple[Path, str]:
     """Write a blob and return its path and digest."""
     digest = hashlib.sha256(content).hexdigest()
-    path = folder / f"{digest}.blob"
+    path = parent / f"{digest}.blob"
     path.write_bytes(content)
     return path, f"sha256:{digest}"

@@ -1,4 +1,4 @@
-"""The mount plan as a value: what is in it, in which order, and what it refuses."""
+"""Tests for the mount plan: its steps, their order and the targets that it rejects."""
 
 from pathlib import Path
 
@@ -29,25 +29,25 @@ def test_root_comes_first_with_the_top_layer_on_top() -> None:
     assert options == "lowerdir=/l/top:/l/base,upperdir=/j/upper,workdir=/j/work,volatile"
 
 
-def test_paths_with_signs_that_mean_something_to_overlayfs_are_escaped() -> None:
+def test_special_characters_in_overlay_paths_are_escaped() -> None:
     options = planned(lower=("/a:b,c\\d",))[0][5]
     assert isinstance(options, str)
     assert options.startswith("lowerdir=/a\\:b\\,c\\\\d,")
 
 
-def test_too_many_layers_are_refused_before_the_kernel_cuts_them_off() -> None:
+def test_too_many_layers_are_rejected_before_the_kernel_truncates_them() -> None:
     with pytest.raises(NameInvalid, match="layers"):
         planned(lower=tuple(f"/var/lib/hostd/layers/{i:064x}" for i in range(260)))
 
 
-def test_every_mount_of_proc_and_sys_comes_before_what_hides_parts_of_it() -> None:
+def test_proc_and_sys_are_mounted_before_their_paths_are_masked() -> None:
     hiding = ("mask", "cover")
     targets = [step[1 if step[0] in hiding else 2] if step[0] in ("mount", *hiding) else None for step in planned()]
     assert targets.index("/proc") < targets.index("/proc/kcore")
     assert targets.index("/sys") < targets.index("/sys/firmware")
 
 
-def test_nothing_of_the_hosts_is_mounted_but_what_was_asked_for() -> None:
+def test_no_host_path_is_mounted_unless_requested() -> None:
     sources = {step[1] for step in planned() if step[0] == "mount"}
     assert not {source for source in sources if str(source).startswith("/")}
     assert planned().index(("mknod", "/dev/null", 0o666, 1, 3)) < planned().index(("mask", "/proc/kcore"))
@@ -61,10 +61,10 @@ def test_read_only_paths_are_bound_onto_themselves_and_then_made_read_only() -> 
     assert flags[1] & MS_RDONLY
 
 
-def test_bind_makes_its_target_and_loses_devices_and_setuid() -> None:
+def test_bind_creates_its_target_and_is_nodev_nosuid() -> None:
     bind = Bind(source="/var/lib/x", target="/data", is_read_only=False)
-    made, mounted, remounted = planned(bind)[-3:]
-    assert made == ("mkdir", "/data", 0o755)
+    created, mounted, remounted = planned(bind)[-3:]
+    assert created == ("mkdir", "/data", 0o755)
     assert mounted == ("mount", "/var/lib/x", "/data", None, MS_BIND, None)
     assert remounted[4] == mounts.MS_REMOUNT | MS_BIND | mounts.MS_NOSUID | mounts.MS_NODEV
 
@@ -88,12 +88,12 @@ def test_outer_binds_come_before_inner_ones() -> None:
     "target",
     ["", "/", "data", "/a/../etc", "/a/./b", "//a", "/a/", "/proc/1", "/sys", "/dev/sda", "/.hostd/init", "/a\0b"],
 )
-def test_odd_or_system_targets_are_refused(target: str) -> None:
+def test_malformed_or_reserved_targets_are_rejected(target: str) -> None:
     with pytest.raises(NameInvalid):
         planned(Bind(source="/x", target=target, is_read_only=True))
 
 
-def test_names_that_only_begin_like_a_system_directory_are_fine() -> None:
+def test_targets_that_only_share_a_prefix_with_reserved_paths_are_allowed() -> None:
     assert mounts.check_target("/processes/x") == "/processes/x"
     assert mounts.check_target("/devices") == "/devices"
 
@@ -103,6 +103,6 @@ def test_plan_has_a_link_to_init() -> None:
 
 
 def test_probe_sees_this_kernel() -> None:
-    found = mounts.probe()
-    assert "/proc/sys" in found.read_only
-    assert not set(found.masked_files) & set(found.masked_dirs)
+    kernel = mounts.probe()
+    assert "/proc/sys" in kernel.read_only
+    assert not set(kernel.masked_files) & set(kernel.masked_dirs)

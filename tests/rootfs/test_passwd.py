@@ -1,4 +1,4 @@
-"""Whom a user's name means in an image: as overlayfs would show it, and nothing of the host."""
+"""Tests for resolving users and paths in an image's layers, as overlayfs would and without reading the host."""
 
 import os
 import stat
@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from rootfs.errors import NameInvalid
-from rootfs.layers.lookup import Found, find, read
+from rootfs.layers.lookup import ResolvedPath, find, read
 from rootfs.layers.unpack import unpack
 from rootfs.passwd import User, find_user
-from tests.rootfs.tars import file, folder, link, saved, tar_of
+from tests.rootfs.tars import directory, file, link, save_blob, tar_of
 
 pytestmark = pytest.mark.needs_root
 
@@ -19,13 +19,13 @@ GROUP = b"staff:x:50:app\nbroken\nown:x:1002:app\ncert:x:101:root,app\nempty:x:9
 
 
 def layers(tmp_path: Path, *contents: bytes) -> list[Path]:
-    found = []
+    paths = []
     for index, content in enumerate(contents):
         path = tmp_path / f"layer{index}"
         path.mkdir()
-        unpack(saved(tmp_path, content)[0], path)
-        found.append(path)
-    return found
+        unpack(save_blob(tmp_path, content)[0], path)
+        paths.append(path)
+    return paths
 
 
 @pytest.mark.parametrize(
@@ -45,12 +45,12 @@ def layers(tmp_path: Path, *contents: bytes) -> list[Path]:
     ],
 )
 def test_names_and_numbers(tmp_path: Path, text: str, user: User) -> None:
-    found = layers(tmp_path, tar_of(file("etc/passwd", PASSWD), file("etc/group", GROUP)))
-    assert find_user(found, text) == user
+    paths = layers(tmp_path, tar_of(file("etc/passwd", PASSWD), file("etc/group", GROUP)))
+    assert find_user(paths, text) == user
 
 
 @pytest.mark.parametrize("text", ["nobody", "app:nogroup", "a/b", "a b", "app:staff:x", "x" * 300, "-"])
-def test_nobody_of_that_name(tmp_path: Path, text: str) -> None:
+def test_unknown_or_malformed_user_is_rejected(tmp_path: Path, text: str) -> None:
     with pytest.raises(NameInvalid):
         find_user(layers(tmp_path, tar_of(file("etc/passwd", PASSWD), file("etc/group", GROUP))), text)
 
@@ -61,10 +61,10 @@ def test_upper_layers_win_and_whiteouts_hide(tmp_path: Path) -> None:
     gone = tar_of(file("etc/.wh.group"), file("opt/.wh..wh..opq"), file("d", b"now a file"))
     assert find_user(layers(tmp_path, low, changed), "app:6") == User(uid=5, gid=6, home="/")
     (tmp_path / "again").mkdir()
-    found = layers(tmp_path / "again", low, gone)
-    assert read(found, "etc/passwd") == PASSWD
-    assert (read(found, "etc/group"), read(found, "opt/x"), read(found, "d/f")) == (b"", b"", b"")
-    assert read(found, "d") == b"now a file"
+    paths = layers(tmp_path / "again", low, gone)
+    assert read(paths, "etc/passwd") == PASSWD
+    assert (read(paths, "etc/group"), read(paths, "opt/x"), read(paths, "d/f")) == (b"", b"", b"")
+    assert read(paths, "d") == b"now a file"
 
 
 @pytest.mark.parametrize(
@@ -74,34 +74,34 @@ def test_upper_layers_win_and_whiteouts_hide(tmp_path: Path) -> None:
         ([link("etc", "usr/etc"), file("usr/etc/passwd", PASSWD)], PASSWD),
         ([link("etc/passwd", "../../../../usr/passwd"), file("usr/passwd", PASSWD)], PASSWD),
         ([link("etc/passwd", "/etc/shadow")], b""),
-        ([link("etc/passwd", "../../../../../../../../etc/passwd"), folder("x")], None),
+        ([link("etc/passwd", "../../../../../../../../etc/passwd"), directory("x")], None),
         ([link("etc/passwd", "passwd")], None),
         ([link("etc", "/proc/self/root/etc")], b""),
-        ([folder("etc/passwd")], b""),
+        ([directory("etc/passwd")], b""),
         ([file("etc", b"x")], b""),
         ([file("etc/passwd", b"x" * 2_000_000)], None),
     ],
 )
 def test_symlinks_stay_inside(tmp_path: Path, members: list[tuple], content: bytes | None) -> None:  # type: ignore[type-arg]
-    found = layers(tmp_path, tar_of(*members))
+    paths = layers(tmp_path, tar_of(*members))
     if content is None:
         with pytest.raises(NameInvalid):
-            read(found, "etc/passwd")
+            read(paths, "etc/passwd")
     else:
-        assert read(found, "etc/passwd") == content
+        assert read(paths, "etc/passwd") == content
 
 
-def test_a_fifo_is_not_waited_for(tmp_path: Path) -> None:
-    (found,) = layers(tmp_path, tar_of(folder("etc")))
-    os.mkfifo(found / "etc/passwd")
-    assert read([found], "etc/passwd") == b""
+def test_fifo_does_not_block_a_read(tmp_path: Path) -> None:
+    (paths,) = layers(tmp_path, tar_of(directory("etc")))
+    os.mkfifo(paths / "etc/passwd")
+    assert read([paths], "etc/passwd") == b""
 
 
-def test_a_path_is_found_without_its_links(tmp_path: Path) -> None:
-    low = tar_of(folder("usr/lib"), link("lib", "usr/lib"), file("usr/lib/f", b"f"), link("gone", "/usr/no/../such"))
-    found = layers(tmp_path, low, tar_of(file("usr/lib/g", b"g")))
-    assert find(found, "/lib/f") == Found("usr/lib/f", stat.S_IFREG, b"f", found[0])
-    assert find(found, "lib/g") == Found("usr/lib/g", stat.S_IFREG, b"g", found[1])
-    assert find(found, "lib/") == Found("usr/lib", stat.S_IFDIR)
-    assert (find(found, "lib/x/y"), find(found, "gone")) == (Found("usr/lib/x/y"), Found("usr/such"))
-    assert (find(found, "lib/f/x"), find(found, "/..")) == (Found("usr/lib/f/x"), Found("", stat.S_IFDIR))
+def test_find_resolves_symlinks(tmp_path: Path) -> None:
+    low = tar_of(directory("usr/lib"), link("lib", "usr/lib"), file("usr/lib/f", b"f"), link("gone", "/usr/no/../such"))
+    paths = layers(tmp_path, low, tar_of(file("usr/lib/g", b"g")))
+    assert find(paths, "/lib/f") == ResolvedPath("usr/lib/f", stat.S_IFREG, b"f", paths[0])
+    assert find(paths, "lib/g") == ResolvedPath("usr/lib/g", stat.S_IFREG, b"g", paths[1])
+    assert find(paths, "lib/") == ResolvedPath("usr/lib", stat.S_IFDIR)
+    assert (find(paths, "lib/x/y"), find(paths, "gone")) == (ResolvedPath("usr/lib/x/y"), ResolvedPath("usr/such"))
+    assert (find(paths, "lib/f/x"), find(paths, "/..")) == (ResolvedPath("usr/lib/f/x"), ResolvedPath("", stat.S_IFDIR))

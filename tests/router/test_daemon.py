@@ -1,17 +1,15 @@
-"""The router's loop with the real discovery daemon and the real HAProxy."""
+"""Tests for the router daemon, with a real discovery daemon and a real HAProxy."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
 import os
-import shutil
 import signal
 import socket
-import sys
 import tempfile
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import msgspec
@@ -19,51 +17,31 @@ import pytest
 
 from discovery.client import Services, Store
 from discovery.types import Instance
-from discovery.wire.errors import ServiceError
 from hostd.conditions import Conditions
 from hostd.types import Condition
-from router.client import PREFIX, Routes
+from router.client import ROUTES_PREFIX, Routes
 from router.daemon import Router
 from router.errors import RouteExists, RouteNotFound
-from router.haproxy.config import Settings
+from router.haproxy.config import HaproxySettings
+from router.table import RoutingTable, build_table
 from router.types import Route
-from tests.router.haproxy.test_process import backend, free_port, get
-from tests.router.test_client import make_pair
+from tests.router.helpers import backend, free_port, get, make_pair, needs_haproxy, running_discovery, wait_for_status
+from tests.support.waiting import async_wait_until
 from tests.support.web import Session
 
-pytestmark = pytest.mark.skipif(shutil.which("haproxy") is None, reason="needs haproxy (Debian package)")
-DEADLINE_S = 20.0
-
-
-@asynccontextmanager
-async def running_discovery(folder: Path) -> AsyncIterator[asyncio.subprocess.Process]:
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "discovery.daemon", "--state-dir", str(folder / "state")),
-        *("--socket", str(folder / "d.sock"), "--raft-address", f"127.0.0.1:{free_port()}", "--member-id", "m"),
-    )
-    try:
-        async with Store(f"unix://{folder}/d.sock") as store, asyncio.timeout(DEADLINE_S):
-            while True:
-                with suppress(ServiceError):
-                    await store.get("/ready")
-                    break
-                await asyncio.sleep(0.05)
-        yield process
-    finally:
-        with suppress(ProcessLookupError):
-            process.send_signal(signal.SIGTERM)
-        await process.wait()
+pytestmark = needs_haproxy
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(prefix="router-") as name:  # short: a unix socket's path has 107 bytes
+def short_dir() -> Iterator[Path]:
+    # A Unix socket's path is limited to 107 bytes, so `tmp_path` is too long.
+    with tempfile.TemporaryDirectory(prefix="router-") as name:
         yield Path(name)
 
 
 @asynccontextmanager
-async def running_router(folder: Path, settings: Settings) -> AsyncIterator[Router]:
-    address = f"unix://{folder}/d.sock"
+async def running_router(short_dir: Path, settings: HaproxySettings) -> AsyncIterator[Router]:
+    address = f"unix://{short_dir}/d.sock"
     async with Store(address) as store, Services(address) as services:
         router = Router(settings, store, services)
         async with asyncio.TaskGroup() as group:
@@ -74,60 +52,65 @@ async def running_router(folder: Path, settings: Settings) -> AsyncIterator[Rout
                 task.cancel()
 
 
-async def until_status(settings: Settings, host: str, wanted: int) -> None:
-    async with asyncio.timeout(DEADLINE_S):
-        while True:
-            with suppress(OSError):
-                if (await get(settings, host))[0] == wanted:
-                    return
-            await asyncio.sleep(0.02)
+async def wait_for_server_hosts(router: Router, expected: list[list[str]]) -> None:
+    """Wait until the router's backends have servers on these hosts, one list per backend."""
+    await async_wait_until(
+        f"the backends use {expected}",
+        lambda: (
+            [[server.host for server in backend.servers] for backend in router.desired_table().backends] == expected
+        ),
+    )
 
 
-async def test_routes_and_instances_are_followed_through_deaths_of_both_neighbours(folder: Path) -> None:
-    settings = Settings(directory=folder, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1")
-    address = f"unix://{folder}/d.sock"
+async def test_router_tracks_changes_across_crashes_of_haproxy_and_discovery(short_dir: Path) -> None:
+    settings = HaproxySettings(
+        directory=short_dir, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1"
+    )
+    address = f"unix://{short_dir}/d.sock"
     async with backend("web") as instance, Store(address) as store, Services(address) as services:
-        async with running_discovery(folder) as discovery, running_router(folder, settings) as router:
-            await until_status(settings, "a.test", 404)
+        async with running_discovery(short_dir) as discovery, running_router(short_dir, settings) as router:
+            await wait_for_status(settings, "a.test", 404)
             route = await Routes(store).add(Route(id="1", kind="http", service="web", owner="app", domain="a.test"))
-            await until_status(settings, "a.test", 503)
+            await wait_for_status(settings, "a.test", 503)
             await services.register(instance)
-            await until_status(settings, "a.test", 200)
+            await wait_for_status(settings, "a.test", 200)
 
             os.kill(router._haproxy.pid, signal.SIGKILL)
-            await until_status(settings, "a.test", 200)
+            await wait_for_status(settings, "a.test", 200)
 
             discovery.kill()
             await discovery.wait()
             assert (await get(settings, "a.test"))[0] == 200
-            async with running_discovery(folder):
+            async with running_discovery(short_dir):
                 assert (await get(settings, "a.test"))[0] == 200
                 await services.deregister("web", instance.id)
-                await until_status(settings, "a.test", 503)
+                await wait_for_status(settings, "a.test", 503)
                 await Routes(store).remove(route.id)
-                await until_status(settings, "a.test", 404)
+                await wait_for_status(settings, "a.test", 404)
 
 
-async def test_a_host_that_does_not_answer_gets_no_requests(folder: Path) -> None:
-    settings = Settings(directory=folder, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1")
-    address = f"unix://{folder}/d.sock"
-    async with running_discovery(folder), Store(address) as store, Services(address) as services:
+async def test_unreachable_host_gets_no_requests(short_dir: Path) -> None:
+    settings = HaproxySettings(
+        directory=short_dir, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1"
+    )
+    address = f"unix://{short_dir}/d.sock"
+    async with running_discovery(short_dir), Store(address) as store, Services(address) as services:
         await Routes(store).add(Route(id="1", kind="http", service="web", owner="app", domain="a.test"))
         with (
-            socket.create_server(("127.0.0.2", 0), backlog=0) as silent,
-            socket.create_connection(silent.getsockname()),
+            socket.create_server(("127.0.0.2", 0), backlog=0) as unreachable,
+            socket.create_connection(unreachable.getsockname()),
         ):
-            for host in ("127.0.0.1", "127.0.0.2"):  # the first refuses, the second has a full queue
+            # The first refuses connections, and the second has a full accept queue.
+            for host in ("127.0.0.1", "127.0.0.2"):
                 for service in ("hostd", "web"):
-                    here = Instance(id=host[-1], service=service, host=host, port=silent.getsockname()[1])
-                    await services.register(here)
-            async with running_router(folder, settings) as router, asyncio.timeout(DEADLINE_S):
-                while [s.host for backend in router.wanted().backends for s in backend.servers] != ["127.0.0.1"]:
-                    await asyncio.sleep(0.02)
+                    instance = Instance(id=host[-1], service=service, host=host, port=unreachable.getsockname()[1])
+                    await services.register(instance)
+            async with running_router(short_dir, settings) as router:
+                await wait_for_server_hosts(router, [["127.0.0.1"]])
 
 
-async def test_a_route_is_unique_and_free_ports_are_found(folder: Path) -> None:
-    async with running_discovery(folder), Store(f"unix://{folder}/d.sock") as store:
+async def test_routes_are_unique_and_tcp_ports_are_allocated(short_dir: Path) -> None:
+    async with running_discovery(short_dir), Store(f"unix://{short_dir}/d.sock") as store:
         routes = Routes(store)
         first = Route(id="1", kind="http", service="web", owner="one", domain="a.test")
         await routes.add(first)
@@ -142,10 +125,12 @@ async def test_a_route_is_unique_and_free_ports_are_found(folder: Path) -> None:
             await routes.remove("2")
 
 
-async def test_whatever_is_stored_as_a_route_harms_no_other(folder: Path) -> None:
-    """As it may have been stored by an earlier version: the others are served, and the owner is told."""
-    settings = Settings(directory=folder, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1")
-    certificate, key = make_pair(folder, "-newkey", "rsa:2048", "-passout", "pass:secret")
+async def test_invalid_stored_routes_do_not_affect_others(short_dir: Path) -> None:
+    """The valid routes are served, and the problems with the others are published."""
+    settings = HaproxySettings(
+        directory=short_dir, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1"
+    )
+    certificate, key = make_pair(short_dir, "-newkey", "rsa:2048", "-passout", "pass:secret")
     locked = Route(id="locked", kind="http", service="web", domain="b.test", certificate=certificate, private_key=key)
     stored = {
         "http/b.test/": msgspec.json.encode(locked),
@@ -154,11 +139,11 @@ async def test_whatever_is_stored_as_a_route_harms_no_other(folder: Path) -> Non
         "tcp/99999": b'{"id": "t", "kind": "tcp", "service": "web", "port": 99999}',
         "http/e.test/": b'{"id": "e", "kind": "http", "service": "web", "domain": "e.test", "unknown": 1}',
     }
-    async with backend("web") as instance, running_discovery(folder), Store(f"unix://{folder}/d.sock") as store:
-        async with Services(f"unix://{folder}/d.sock") as services:
+    async with backend("web") as instance, running_discovery(short_dir), Store(f"unix://{short_dir}/d.sock") as store:
+        async with Services(f"unix://{short_dir}/d.sock") as services:
             await services.register(instance)
         for key_of_route, value in stored.items():
-            await store.put(PREFIX + key_of_route, value)
+            await store.put(ROUTES_PREFIX + key_of_route, value)
         routes = Routes(store)
         await routes.add(Route(id="good", kind="http", service="web", domain="a.test", created_at=1))
         with socket.socket() as holder:
@@ -166,48 +151,47 @@ async def test_whatever_is_stored_as_a_route_harms_no_other(folder: Path) -> Non
             holder.listen()
             taken = Route(id="taken", kind="tcp", service="web", port=holder.getsockname()[1], created_at=2)
             await routes.add(taken)
-            async with running_router(folder, settings):
-                await until_status(settings, "a.test", 200)
-                await until_status(settings, "b.test", 200)
+            async with running_router(short_dir, settings):
+                await wait_for_status(settings, "a.test", 200)
+                await wait_for_status(settings, "b.test", 200)
                 assert (await get(settings, "d.test"))[0] == 404
 
                 async def problems() -> dict[str, str]:
                     return {route.id: route.problem for route in await routes.statuses() if route.problem}
 
-                async with asyncio.timeout(DEADLINE_S):
-                    while set(await problems()) != {"locked", "taken"}:
-                        await asyncio.sleep(0.05)
-                    assert "passphrase" in (await problems())["locked"]
-                    assert "in use" in (await problems())["taken"]
-                    holder.close()
-                    while set(await problems()) != {"locked"}:
-                        await asyncio.sleep(0.05)
+                async def has_problems(*route_ids: str) -> bool:
+                    return set(await problems()) == set(route_ids)
+
+                await async_wait_until("both problems are published", lambda: has_problems("locked", "taken"))
+                assert "passphrase" in (await problems())["locked"]
+                assert "in use" in (await problems())["taken"]
+                holder.close()
+                await async_wait_until("the port problem is cleared", lambda: has_problems("locked"))
                 async with Session().get(f"http://127.0.0.1:{taken.port}/") as response:
                     assert response.status == 200
 
 
-def test_an_instance_of_an_unrouted_service_changes_nothing() -> None:
-    from router.table import Table, build
-
-    assert build([], {"x": [Instance(id="1", service="x", host="10.0.0.1", port=1)]}) == Table()
+def test_instance_of_an_unrouted_service_changes_nothing() -> None:
+    assert build_table([], {"x": [Instance(id="1", service="x", host="10.0.0.1", port=1)]}) == RoutingTable()
 
 
-async def test_pushes_avoid_an_unhealthy_node_unless_all_are_and_app_requests_do_not(folder: Path) -> None:
-    settings = Settings(directory=folder, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1")
-    address, hosts = f"unix://{folder}/d.sock", ["127.0.0.1", "127.0.0.2"]
+async def test_pushes_avoid_unhealthy_nodes_but_app_requests_do_not(short_dir: Path) -> None:
+    settings = HaproxySettings(
+        directory=short_dir, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1"
+    )
+    address, hosts = f"unix://{short_dir}/d.sock", ["127.0.0.1", "127.0.0.2"]
     conditions = Conditions("node")
     conditions.set("disk", Condition("disk", "the disk is full", blocks_placement=True))
-    async with running_discovery(folder), Store(address) as store, Services(address) as services:
+    async with running_discovery(short_dir), Store(address) as store, Services(address) as services:
         for service in ("gitreceive", "web"):
             await Routes(store).add(Route(id=service, kind="http", service=service, domain=f"{service}.test"))
         for service, host in itertools.product(("hostd", "gitreceive", "web"), hosts):
             await services.register(Instance(id=host[-1], service=service, host=host, port=1))
-        async with running_router(folder, settings) as router, asyncio.timeout(DEADLINE_S):
+        async with running_router(short_dir, settings) as router:
             for own, expected in zip(await services.instances("hostd"), (hosts[1:], hosts), strict=True):
                 published: asyncio.Queue[Instance] = asyncio.Queue()
                 conditions.set("mtu", None)
                 publishing = asyncio.ensure_future(conditions.publish(own, published.put_nowait))
                 await services.register(await published.get())
                 publishing.cancel()
-                while [[s.host for s in each.servers] for each in router.wanted().backends] != [expected, hosts]:
-                    await asyncio.sleep(0.02)
+                await wait_for_server_hosts(router, [expected, hosts])

@@ -213,11 +213,11 @@ _unpacked_layers: list[Path] = []
 
 def _unpack_layers(images: Path) -> Path:
     """Unpack all layers of an image store, once per process. They are deleted at exit."""
-    from rootfs.layers.cache import Layers
-    from rootfs.oci.store import Store
+    from rootfs.layers.cache import LayerCache
+    from rootfs.oci.store import ImageStore
 
     async def unpack(into: Path) -> None:
-        store, layers = Store(images), Layers(into)
+        store, layers = ImageStore(images), LayerCache(into)
         layers.open()
         for digest in {layer.digest for image in store.images() for layer in image.layers}:
 

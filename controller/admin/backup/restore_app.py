@@ -133,12 +133,12 @@ class SavedApp:
     def routes(self, domain: str) -> list[Route]:
         """Return the routes, with the default domain moved below `domain`, the domain of the target cluster."""
         old, new = (f"{self.app.name}.{each}" for each in (_domain(self.values[_CLUSTER_KEY]), domain))
-        routes = [each for each in self._decode_prefix(router.PREFIX, Route) if each.owner == self.app.id]
+        routes = [each for each in self._decode_prefix(router.ROUTES_PREFIX, Route) if each.owner == self.app.id]
         moved = (
             replace(each, domain=new, certificate="", private_key="") if each.domain == old != new else each
             for each in routes
         )
-        return list({router.key_of(each): each for each in moved}.values())
+        return list({router.route_key(each): each for each in moved}.values())
 
 
 class AppRestore:
@@ -256,13 +256,14 @@ class AppRestore:
 
     async def _check_routes(self, names: dict[str, str]) -> None:
         present = await self._router.list()
-        own = {router.key_of(each) for each in present if each.owner == self._app.id}
+        own = {router.route_key(each) for each in present if each.owner == self._app.id}
         others = [each for each in present if each.owner != self._app.id]
-        for route in (each for each in self._routes if router.key_of(each) not in own):
-            if other := router.clash(router.check(route), others, is_default=self._is_default(route)):
+        for route in (each for each in self._routes if router.route_key(each) not in own):
+            if other := router.find_conflict(router.validate_route(route), others, is_default=self._is_default(route)):
                 holder = names.get(other.owner, "")
                 raise Conflict(
-                    f"{self._app.name} needs {router.name_of(route)}, but {router.name_of(other)} is now routed to "
+                    f"{self._app.name} needs {router.route_name(route)}, "
+                    f"but {router.route_name(other)} is now routed to "
                     + (f"app {holder}" if holder else "an app that is being deleted"),
                     hint=f"flynn -a {holder} route remove {other.id}" if holder else "try again in two minutes",
                 )
@@ -447,11 +448,12 @@ class AppRestore:
                             await host.wait(job.spec.id)
 
     async def _set_routes(self) -> None:
-        desired = {router.key_of(each): each for each in self._routes}
+        desired = {router.route_key(each): each for each in self._routes}
         for route in await self._router.list(self._app.id):
-            if restored := desired.pop(router.key_of(route), None):
+            if restored := desired.pop(router.route_key(route), None):
                 await self._store.txn(
-                    [compare_value(router.key_of(route), encode(route))], [Put(router.key_of(route), encode(restored))]
+                    [compare_value(router.route_key(route), encode(route))],
+                    [Put(router.route_key(route), encode(restored))],
                 )
             else:
                 await self._router.remove(route.id)

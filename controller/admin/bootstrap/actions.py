@@ -400,7 +400,7 @@ class Bootstrapper:
         ]
         route = existing[0] if existing else await routes.add(validation.route(new, app, clock.now_s()))
         certificate = {"certificate": new.certificate, "private_key": new.private_key} if new.certificate else {}
-        await routes.change(route.id, proxy_token=step.proxy_token, **certificate)
+        await routes.update(route.id, proxy_token=step.proxy_token, **certificate)
         return route.id
 
     # waiting

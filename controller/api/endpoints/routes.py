@@ -58,7 +58,7 @@ async def update_route(request: ApiRequest[RouteChange]) -> Route:
         raise InvalidRoute("a TCP route has no certificate or sticky sessions", hint="only its service can be changed")
     if change.service is not None:
         await backend.store.check_services(request.app, {change.service})
-    route = await backend.routes.change(route.id, **fields)
+    route = await backend.routes.update(route.id, **fields)
     await _record_event(backend.store, "route", route)
     return _redact(route)
 

@@ -40,23 +40,23 @@ from hostd.runtime.storage.volumes import VolumeStore
 from hostd.types import ImageUser, JobSpec, LayerRef, Resources, parse_job_id
 from netns.syscalls import closing
 from rootfs import mounts
-from rootfs.artifacts import Artifacts, Resolve, ServiceTls
+from rootfs.artifacts import ArtifactFetcher, Resolve, ServiceTls
 from rootfs.errors import (
     BlobMismatch,
     BlobMissing,
-    DiskFull,
     FetchFailed,
     ImageMissing,
     NameInvalid,
+    OutOfSpace,
     RootfsError,
 )
-from rootfs.layers.cache import Layers, stacked
+from rootfs.layers.cache import LayerCache, lower_dirs
 from rootfs.layers.removal import remove_tree
-from rootfs.layers.stream import Limits
+from rootfs.layers.stream import UnpackLimits
 from rootfs.mounts import Bind, Step
-from rootfs.oci.store import Store
+from rootfs.oci.store import ImageStore
 from rootfs.passwd import find_user
-from rootfs.types import hex_of
+from rootfs.types import digest_hex
 
 _HOSTNAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,62})?")
 _TRASH_PREFIX = ".gone-"
@@ -95,10 +95,10 @@ class FilesStep:
         disk_pool: int = POOL_SIZE,
     ) -> None:
         """Do no I/O on the state directory yet. `peer_addresses` lists other hosts from which to fetch layers."""
-        self.images = Store(state_dir / "images")
-        self.layers = Layers(state_dir / "layers")
-        self._downloads = Store(state_dir / "downloads")
-        self._artifacts = Artifacts(self._downloads, resolve=resolve, service_tls=service_tls)
+        self.images = ImageStore(state_dir / "images")
+        self.layers = LayerCache(state_dir / "layers")
+        self._downloads = ImageStore(state_dir / "downloads")
+        self._artifacts = ArtifactFetcher(self._downloads, resolve=resolve, service_tls=service_tls)
         self._peer_addresses = peer_addresses
         self._fetching: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._state_dir = state_dir
@@ -186,7 +186,7 @@ class FilesStep:
             raise failed.exceptions[0] from None
         for layer in layers:
             self.layers.touch(layer.digest)
-        return stacked(self.layers.path_of(layer.digest) for layer in layers)
+        return lower_dirs(self.layers.path_of(layer.digest) for layer in layers)
 
     async def _ensure(self, layer: LayerRef) -> None:
         async def get_blob() -> Path:
@@ -197,18 +197,18 @@ class FilesStep:
             return await self._artifacts.fetch(layer.url, layer.digest, layer.size_bytes)
 
         try:
-            limits = Limits.of(layer.unpacked_bytes_max) if layer.unpacked_bytes_max else None
+            limits = UnpackLimits.for_disk_space(layer.unpacked_bytes_max) if layer.unpacked_bytes_max else None
             await self.layers.ensure(layer.digest, get_blob, limits)
         finally:
             self._downloads.remove_blob(layer.digest)
 
-    async def fetch(self, layer: LayerRef, into: Store) -> Path:
-        """Fetch a layer of an image from the first other host that has it. Raises `BlobMissing`, `DiskFull`."""
+    async def fetch(self, layer: LayerRef, into: ImageStore) -> Path:
+        """Fetch a layer of an image from the first other host that has it. Raises `BlobMissing`, `OutOfSpace`."""
         lock = self._fetching.setdefault(layer.digest, asyncio.Lock())
         async with lock:  # A new node's first jobs need the layers that it is already replicating.
             return into.blob(layer.digest) if into.has_blob(layer.digest) else await self._fetch(layer, into)
 
-    async def _fetch(self, layer: LayerRef, into: Store) -> Path:
+    async def _fetch(self, layer: LayerRef, into: ImageStore) -> Path:
         for address in self._peer_addresses():
             try:
                 async with HostClient(address) as host, asyncio.timeout(FETCH_STALL_S) as deadline:
@@ -453,7 +453,7 @@ class FilesStep:
         for image in await asyncio.to_thread(self.images.images):
             referenced.update(layer.digest for layer in image.layers)
         referenced |= self.in_use()
-        await asyncio.to_thread(self._host_layers.collect, {hex_of(digest) for digest in referenced})
+        await asyncio.to_thread(self._host_layers.collect, {digest_hex(digest) for digest in referenced})
         return await self.layers.collect(referenced)
 
     async def close(self) -> None:
@@ -499,7 +499,7 @@ def _translate_errors() -> Iterator[None]:
         raise ImageNotFound(str(error), hint=error.hint) from error
     except FetchFailed as error:
         raise Unavailable(str(error), hint=error.hint) from error
-    except DiskFull as error:
+    except OutOfSpace as error:
         raise HostFull(str(error), hint=error.hint) from error
     except RootfsError as error:
         raise LaunchFailed(str(error), hint=error.hint, step="files") from error

@@ -122,7 +122,7 @@ async def test_git_receive_and_its_route_share_a_token_after_every_run(
             (route,) = [route for route in await routes.list() if route.port == 2222]
             assert len(route.proxy_token) == 32
             assert route.proxy_token == receive.spec.env["ROUTER_TOKEN"]
-            await routes.change(route.id, proxy_token="")
+            await routes.update(route.id, proxy_token="")
     key = next(job for job in bare_host.up() if job.spec.labels["app_name"] == "controller").spec.env["CONTROLLER_KEY"]
     async with await controller_of(discovery, key) as client:
         assert {shown.proxy_token for shown in await client.all_routes()} == {""}

@@ -49,7 +49,7 @@ from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNo
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import DOMAIN, KEY, DiscoveryDaemon, new_release, running_app
 from tests.controller.fake_host import FakeHost
-from tests.router.test_client import EC, make_pair
+from tests.router.helpers import EC, make_pair
 from tests.support.waiting import async_wait_until
 
 PUBLIC_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKfJmJdkQrWKZ4q0ZsHwyoPPPVx6m7b3nXoVx8tsxIvN me@laptop"

@@ -16,8 +16,8 @@ import pytest
 from controller.blobstore import replication
 from controller.blobstore.errors import InsufficientStorage
 from discovery.wire.errors import Unavailable
-from rootfs.artifacts import Artifacts
-from rootfs.oci.store import Store
+from rootfs.artifacts import ArtifactFetcher
+from rootfs.oci.store import ImageStore
 from tests.controller.blobstore.stores import ADDRESS, Stores, eventually, store_blob
 
 CONTENT = random.Random(1).randbytes(40_000_000)
@@ -36,8 +36,8 @@ async def test_a_blob_lies_at_two_of_three_and_hosts_find_it_at_any(stores: Stor
     assert len({int(stores.blob_path(name, SMALL_DIGEST).stat().st_mtime) for name in having}) == 1
     for name in having:  # each alone may be left
         await stores.stop(name)
-        images = Store(tmp_path / f"without-{name}")
-        path = await Artifacts(images, resolve=stores.resolve).fetch(
+        images = ImageStore(tmp_path / f"without-{name}")
+        path = await ArtifactFetcher(images, resolve=stores.resolve).fetch(
             ADDRESS + await stores.readable_path(SMALL_DIGEST), SMALL_DIGEST
         )
         assert path.read_bytes() == SMALL
@@ -148,8 +148,10 @@ async def test_a_damaged_blob_is_not_served_and_made_good_from_the_other(
     with stores.blob_path("one", DIGEST).open("r+b") as file:
         file.seek(20_000_000)
         file.write(b"damage")
-    images = Store(tmp_path / "images")
-    path = await Artifacts(images, resolve=stores.resolve).fetch(ADDRESS + await stores.readable_path(DIGEST), DIGEST)
+    images = ImageStore(tmp_path / "images")
+    path = await ArtifactFetcher(images, resolve=stores.resolve).fetch(
+        ADDRESS + await stores.readable_path(DIGEST), DIGEST
+    )
     assert path.read_bytes() == CONTENT
     assert (tmp_path / "one" / "damaged" / DIGEST[7:]).exists()
     await eventually(lambda: stores.instances_with(DIGEST) == {"one", "two"})

@@ -18,8 +18,8 @@ from controller.blobstore.errors import BlobNotFound
 from controller.types import BucketAccess
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
-from rootfs.artifacts import Artifacts
-from rootfs.oci.store import Store
+from rootfs.artifacts import ArtifactFetcher
+from rootfs.oci.store import ImageStore
 from tests.controller.blobstore.stores import ADDRESS, Stores, eventually, store_blob
 from tests.controller.blobstore.test_daemon import breaking_link
 from tests.support.s3 import S3Server, s3_server
@@ -56,7 +56,9 @@ async def test_blobs_are_in_the_bucket_alone_and_every_instance_serves_them(
         assert (tmp_path / "blob").read_bytes() == CONTENT
         assert {blob.digest for blob in await shelf.list_blobs(shelf.address)} == {DIGEST, SMALL_DIGEST}
         url = ADDRESS + await stores.readable_path(DIGEST)
-        path = await Artifacts(Store(tmp_path / name / "host"), resolve=stores.resolve).fetch(url, DIGEST, len(CONTENT))
+        path = await ArtifactFetcher(ImageStore(tmp_path / name / "host"), resolve=stores.resolve).fetch(
+            url, DIGEST, len(CONTENT)
+        )
         assert path.read_bytes() == CONTENT
     await shelf.delete(shelf.address, DIGEST, min_age_s=600)
     await shelf.fetch(DIGEST, tmp_path / "blob")
@@ -142,7 +144,7 @@ async def test_a_download_from_the_bucket_is_resumed(stores: Stores, s3: S3Serve
     await store_blob(stores.url("one"), CONTENT)
     async with breaking_link(stores.url("one"), len(CONTENT) // 2) as link:
         await BlobClient(link, "key").fetch(DIGEST, tmp_path / "blob")
-        path = await Artifacts(Store(tmp_path / "host")).fetch(
+        path = await ArtifactFetcher(ImageStore(tmp_path / "host")).fetch(
             link + await stores.readable_path(DIGEST), DIGEST, len(CONTENT)
         )
     assert (tmp_path / "blob").read_bytes() == path.read_bytes() == CONTENT

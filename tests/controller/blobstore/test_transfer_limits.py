@@ -25,8 +25,8 @@ from discovery.wire.errors import Unauthorized, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.types import MIB
-from rootfs.artifacts import Artifacts
-from rootfs.oci.store import Store
+from rootfs.artifacts import ArtifactFetcher
+from rootfs.oci.store import ImageStore
 from tests.controller.blobstore.stores import Stores, eventually, store_blob
 from tests.controller.fake_host import free_port
 from tests.discovery.wire.tls.test_services import job_environment, node_tls
@@ -104,7 +104,7 @@ async def test_reading_needs_the_key_a_node_certificate_or_a_ticket_for_that_blo
         return [("127.0.0.1", daemon.port)]
 
     node = TlsFiles(daemon.tls / "ca.pem", daemon.tls / "member.pem")
-    artifacts = Artifacts(Store(tmp_path / "host"), resolve=resolve, service_tls=node.client_context)
+    artifacts = ArtifactFetcher(ImageStore(tmp_path / "host"), resolve=resolve, service_tls=node.client_context)
     assert (await artifacts.fetch(f"https://blobstore.discoverd{PATH}", DIGEST)).read_bytes() == CONTENT
     async with HttpClient(daemon.place, peer=ServicePeer("blobstore", node)) as host:
         with pytest.raises(Unauthorized):

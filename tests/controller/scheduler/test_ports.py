@@ -17,7 +17,7 @@ from discovery.wire.errors import Conflict, Invalid
 from hostd.types import JobSpec, Port
 from router.client import PORTS_REPLIES
 from router.daemon import Router
-from router.haproxy.config import Settings
+from router.haproxy.config import HaproxySettings
 from tests.controller.client import ControllerClient
 from tests.controller.conftest import DiscoveryDaemon, new_release, running_app
 from tests.controller.fake_host import FakeHost, free_port
@@ -90,7 +90,9 @@ async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped
         except Conflict:
             return False
 
-    settings = Settings(directory=short_dir, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1")
+    settings = HaproxySettings(
+        directory=short_dir, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1"
+    )
     async with Services(discovery.address) as services, asyncio.TaskGroup() as group:
         await services.register(Instance(id="one", service="deleted-web", host="127.0.0.1", port=57003))
         router = Router(settings, raw, services, "127.0.0.1")

@@ -266,6 +266,6 @@ async def test_platform_domains_ports_and_services_are_reserved(
 async def test_app_creation_fails_if_its_default_domain_is_taken(client: ControllerClient) -> None:
     await client.create_app(NewApp(name="first"))
     await client.add_route("first", NewRoute(domain=f"second.{DOMAIN}"))
-    with pytest.raises(RouteExists, match=rf"second\.{DOMAIN} is routed already, to first"):
+    with pytest.raises(RouteExists, match=rf"second\.{DOMAIN} is already routed, to first"):
         await client.create_app(NewApp(name="second"))
     assert [app.name for app in await client.apps()] == ["first"]

@@ -18,8 +18,8 @@ import pytest
 from hostd.errors import LaunchFailed
 from hostd.types import ExecSpec, ExecStarted, JobSpec, LayerRef, VolumeMount
 from rootfs.build import layer_tar
-from rootfs.oci.store import Store
-from rootfs.types import ImageConfig
+from rootfs.oci.store import ImageStore
+from rootfs.types import StoredImageConfig
 from tests.hostd.escape.spawner.daemon import HOST_ROOT_FD
 from tests.hostd.escape.test_escape import is_running, start_weak_daemon
 from tests.support.waiting import wait_until
@@ -60,7 +60,7 @@ def links(machine: LabNode, name: str, targets: Mapping[str, str | bytes]) -> La
     """Store a layer on the node and return it. String values become symlinks and bytes values become files."""
     path = machine.directory / f"{name}.tar.zst"
     node = layer_tar.from_files([(link, target, 0o777) for link, target in targets.items()], path)
-    Store(machine.state_dir / "images").add_blob(path, node.digest, node.size_bytes)
+    ImageStore(machine.state_dir / "images").add_blob(path, node.digest, node.size_bytes)
     return LayerRef(digest=node.digest, size_bytes=node.size_bytes)
 
 
@@ -167,9 +167,9 @@ def test_missing_working_directory_is_created_only_inside_job(machine: LabNode) 
 def test_untrusted_image_cannot_use_descriptor_as_working_directory(machine: LabNode) -> None:
     """`hostd run --image` takes the directory from the image."""
     base = machine.image()
-    store = Store(machine.state_dir / "images")
+    store = ImageStore(machine.state_dir / "images")
     for name, path in (("honest", "/srv/app"), ("foreign", SELF.format(0))):
-        store.set_image(name, store.image(base.name).layers, ImageConfig(working_dir=path))
+        store.set_image(name, store.image(base.name).layers, StoredImageConfig(working_dir=path))
     assert machine.hostd("run", "--image", "honest", "--", "pwd").stdout == "/srv/app\n"
     done = machine.hostd("run", "--image", "foreign", "--", "pwd")
     assert (done.returncode != 0, done.stdout) == (True, "")

@@ -22,8 +22,7 @@ from hostd.logs.logs import LogManager
 from hostd.runtime.storage.manager import FilesStep
 from hostd.types import JobSpec, LayerRef
 from rootfs.layers.removal import remove_tree
-from rootfs.types import ImageConfig
-from rootfs.types import Layer as ImageLayer
+from rootfs.types import StoredImageConfig, StoredLayer
 from tests.hostd.jobs.test_jobs import ended_record
 from tests.hostd.jobs.test_store import make_record
 from tests.rootfs.tars import file, tar_of
@@ -67,15 +66,15 @@ class GcHarness:
         layer = LayerRef(digest=self.files.images.add_blob(raw), size_bytes=len(raw))
         await self.files.apply(JobSpec(id="x", layers=(layer,), args=("x",)), hostname="x")
         await self.files.undo("x")
-        await asyncio.to_thread(self.files.layers.settle)  # Otherwise it may reset the layer's age during a test.
+        await asyncio.to_thread(self.files.layers.sync)  # Otherwise it may reset the layer's age during a test.
         return layer
 
     def add_image(self, name: str, *layers: LayerRef) -> None:
         image_layers = [
-            ImageLayer(digest=item.digest, size_bytes=item.size_bytes, media_type=item.media_type, diff_id=item.digest)
+            StoredLayer(digest=item.digest, size_bytes=item.size_bytes, media_type=item.media_type, diff_id=item.digest)
             for item in layers
         ]
-        self.files.images.set_image(name, image_layers, ImageConfig())
+        self.files.images.set_image(name, image_layers, StoredImageConfig())
 
     def age(self, *layers: LayerRef, by_s: float = 1e6) -> None:
         for layer in layers:

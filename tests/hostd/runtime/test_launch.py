@@ -27,7 +27,7 @@ from hostd.runtime.spawner.messages import Spawned, SpawnRequest
 from hostd.runtime.storage.manager import FilesState, FilesStep
 from hostd.types import BindMount, JobSpec, LayerRef, Port, Resources
 from netns.errors import KernelError
-from rootfs.oci.store import Store
+from rootfs.oci.store import ImageStore
 from tests.hostd.runtime.isolation import DEADLINE_S, exit_of, read_all, spawner_in, wait_for_exit
 from tests.netns import topology
 from tests.rootfs import tars
@@ -269,12 +269,12 @@ class RealLauncher:
             seccomp=SeccompCache(directory / "state" / "seccomp"),
         )
         links = [tars.link(name, f"usr/{name}") for name in ("bin", "sbin", "lib", "lib64")]
-        directories = [tars.folder(name) for name in ("proc", "sys", "dev", "etc", "tmp", "usr")]
+        directories = [tars.directory(name) for name in ("proc", "sys", "dev", "etc", "tmp", "usr")]
         self.blob = tars.tar_of(*links, *directories)
 
     async def open(self) -> None:
         await self.files.open()
-        Store(self.files.images.path).add_blob(self.blob)
+        ImageStore(self.files.images.path).add_blob(self.blob)
         await self.network.prepare()
         await self.network.reconcile({})
 

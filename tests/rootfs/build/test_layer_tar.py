@@ -1,4 +1,4 @@
-"""Layer tars: same in, same out; what overlayfs wrote comes back from them."""
+"""Tests for writing layer tars: reproducibility, and conversion of overlayfs upper directories."""
 
 import os
 import subprocess
@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from rootfs.build import layer_tar
-from rootfs.layers.stream import unpacked
+from rootfs.layers.stream import decompress
 from rootfs.layers.unpack import unpack
 
-BELOW = """
+LOWER_SCRIPT = """
 mkdir etc gone bin
 chmod 711 bin
 echo old | tee etc/changed etc/moded etc/same gone/a gone/b bin/perl
@@ -21,33 +21,33 @@ ln bin/perl bin/perl5
 
 def members(path: Path) -> dict[str, int]:
     """Return the names in a layer, with their modes."""
-    with path.open("rb") as file, tarfile.open(fileobj=unpacked(file), mode="r|") as tar:
+    with path.open("rb") as file, tarfile.open(fileobj=decompress(file), mode="r|") as tar:
         return {member.name: member.mode for member in tar}
 
 
-def written(tmp_path: Path, script: str) -> Path:
-    """Return what overlayfs writes when a script changes the files of `BELOW`."""
+def upper_dir_after(tmp_path: Path, script: str) -> Path:
+    """Run a script on an overlay of the files in `LOWER_SCRIPT`, and return the upper directory."""
     for name in ("below", "upper", "work", "root"):
         (tmp_path / name).mkdir()
-    subprocess.run(["sh", "-ec", BELOW], cwd=tmp_path / "below", check=True, stdout=subprocess.DEVNULL)
+    subprocess.run(["sh", "-ec", LOWER_SCRIPT], cwd=tmp_path / "below", check=True, stdout=subprocess.DEVNULL)
     mount = "mount -t overlay overlay -o lowerdir=below,upperdir=upper,workdir=work,redirect_dir=off root"
     subprocess.run(["unshare", "-m", "sh", "-ec", f"{mount}; cd root; {script}"], cwd=tmp_path, check=True)
     return tmp_path / "upper"
 
 
-def test_tree_leaves_out_devices_logs_documents_and_what_belongs_to_one_machine(tmp_path: Path) -> None:
+def test_tree_excludes_devices_logs_documentation_and_machine_specific_files(tmp_path: Path) -> None:
     tree = tmp_path / "tree"
-    there = ["dev/fd", "etc/hostname", "etc/apt/apt.conf.d/99mmdebstrap", "var/log/dpkg.log", "tmp/x"]
-    there += ["usr/share/man/man1/ls.1", "usr/share/doc/ls/README", "usr/share/doc/ls/copyright"]
-    for name in there:
+    names = ["dev/fd", "etc/hostname", "etc/apt/apt.conf.d/99mmdebstrap", "var/log/dpkg.log", "tmp/x"]
+    names += ["usr/share/man/man1/ls.1", "usr/share/doc/ls/README", "usr/share/doc/ls/copyright"]
+    for name in names:
         (tree / name).parent.mkdir(parents=True, exist_ok=True)
         (tree / name).touch()
     layer_tar.from_tree(tree, tmp_path / "out")
     assert [name for name in members(tmp_path / "out") if not (tree / name).is_dir()] == ["usr/share/doc/ls/copyright"]
-    assert "usr/share/man/man1" in members(tmp_path / "out")  # some packages link into it and fail without
+    assert "usr/share/man/man1" in members(tmp_path / "out")  # Some packages link into it and fail if it is missing.
 
 
-def test_layer_says_what_it_is(tmp_path: Path) -> None:
+def test_layer_has_correct_size_and_digest(tmp_path: Path) -> None:
     layer = layer_tar.from_files([("a/b", b"x", 0o644)], tmp_path / "out")
     assert layer.size_bytes == (tmp_path / "out").stat().st_size
     (tmp_path / "into").mkdir()
@@ -63,22 +63,29 @@ def test_same_files_in_any_order_give_the_same_digest(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs_root
-def test_tree_on_others_has_what_was_changed_and_removed(tmp_path: Path) -> None:
+def test_upper_directory_gives_changed_files_and_whiteouts(tmp_path: Path) -> None:
     script = "rm -r gone; echo new >etc/changed; chmod 600 etc/moded; echo n >etc/new; echo n >bin/new; rm bin/perl5"
-    layer_tar.from_tree(written(tmp_path, script), tmp_path / "out")
-    found = members(tmp_path / "out")
-    assert found.pop(".wh.gone") == found.pop("bin/.wh.perl5") == 0o600
+    layer_tar.from_tree(upper_dir_after(tmp_path, script), tmp_path / "out")
+    modes = members(tmp_path / "out")
+    assert modes.pop(".wh.gone") == modes.pop("bin/.wh.perl5") == 0o600
     files = {"etc/changed": 0o644, "etc/moded": 0o600, "etc/new": 0o644, "bin/new": 0o644}
-    assert found == {".": 0o755, "etc": 0o755, "bin": 0o711, **files}
+    assert modes == {".": 0o755, "etc": 0o755, "bin": 0o711, **files}
 
 
 @pytest.mark.needs_root
-def test_what_took_the_place_of_something_hides_it(tmp_path: Path) -> None:
+def test_replaced_directory_is_opaque(tmp_path: Path) -> None:
     script = "rm -r gone etc/same; mkdir gone etc/same; echo c >gone/c; rm -r bin; echo file >bin"
-    layer_tar.from_tree(written(tmp_path, script), tmp_path / "out")
+    layer_tar.from_tree(upper_dir_after(tmp_path, script), tmp_path / "out")
     assert sorted(members(tmp_path / "out")) == [
-        ".", "bin", "etc", "etc/same", "etc/same/.wh..wh..opq", "gone", "gone/.wh..wh..opq", "gone/c",
-    ]  # fmt: skip
+        ".",
+        "bin",
+        "etc",
+        "etc/same",
+        "etc/same/.wh..wh..opq",
+        "gone",
+        "gone/.wh..wh..opq",
+        "gone/c",
+    ]
     (tmp_path / "into").mkdir()
     unpack(tmp_path / "out", tmp_path / "into")
     assert os.getxattr(tmp_path / "into/gone", "trusted.overlay.opaque") == b"y"
@@ -87,7 +94,7 @@ def test_what_took_the_place_of_something_hides_it(tmp_path: Path) -> None:
 @pytest.mark.needs_root
 def test_hard_links_stay_linked(tmp_path: Path) -> None:
     script = "ln bin/perl bin/perl6; echo x >bin/x; ln bin/x bin/y"
-    layer_tar.from_tree(written(tmp_path, script), tmp_path / "out")
+    layer_tar.from_tree(upper_dir_after(tmp_path, script), tmp_path / "out")
     (tmp_path / "into").mkdir()
     unpack(tmp_path / "out", tmp_path / "into")
     assert (tmp_path / "into/bin/perl6").read_text() == "old\n"

@@ -1,4 +1,4 @@
-"""What goes into the layers of code and dependencies."""
+"""Tests for the content of the `code`, `deps` and `tools` layers."""
 
 import hashlib
 import marshal
@@ -11,12 +11,12 @@ import pytest
 
 from rootfs.build import python_layers
 from rootfs.build.recipes import Wheel
-from rootfs.errors import BuildFailed
+from rootfs.errors import ImageBuildFailed
 
 REPOSITORY = Path(python_layers.__file__).resolve().parents[2]
 
 
-def test_code_is_what_jobs_import_without_byte_code() -> None:
+def test_code_layer_has_the_modules_that_jobs_import_and_no_bytecode() -> None:
     names = {name for name, _, _ in python_layers.code_files(REPOSITORY)}
     graph = grimp.build_graph("netns", "rootfs", "discovery", "hostd", "controller", "router", "buildpack")
     for package in ("controller", "router", "buildpack"):
@@ -37,54 +37,54 @@ def test_code_layer_has_every_library_that_the_builder_imports() -> None:
     assert "opt/hostd/deps/packaging/specifiers.py" in names
 
 
-def test_folder_without_our_packages_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(BuildFailed, match="buildpack"):
+def test_directory_without_the_platform_packages_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(ImageBuildFailed, match="buildpack"):
         python_layers.code_files(tmp_path)
 
 
-def test_deps_are_all_that_we_require_and_not_what_tests_do() -> None:
+def test_deps_include_runtime_but_not_test_dependencies() -> None:
     names = {distribution.name.lower() for distribution in python_layers.deps()}
     assert {"starlette", "uvicorn", "cryptography", "cffi", "msgspec"} <= names
     assert not names & {"pytest", "mypy", "hostd"}
 
 
 def test_deps_have_their_binaries_but_no_scripts() -> None:
-    files = python_layers.deps_files(each for each in python_layers.deps() if each.name == "msgspec")
+    files = python_layers.deps_files(item for item in python_layers.deps() if item.name == "msgspec")
     assert any(name.endswith(".so") for name, _, _ in files)
     assert all(name.startswith("opt/hostd/deps/") and ".." not in name for name, _, _ in files)
 
 
-def test_byte_code_is_unchecked_says_where_it_will_lie_and_repeats() -> None:
+def test_bytecode_is_unchecked_reproducible_and_has_the_image_path() -> None:
     source = b"def f() -> set[str]:\n    return {'a', 'b', 'c'} & {'x'}\n"
     files: list[python_layers.LayerFile] = [("opt/x/m.py", source, 0o644), ("opt/x/bad.py", b"def (", 0o644)]
-    first, again = python_layers.compiled(files), python_layers.compiled(files)
+    first, again = python_layers.with_bytecode(files), python_layers.with_bytecode(files)
     assert first == again
-    ((name, content, _),) = [each for each in first if each[0].endswith(".pyc")]
+    ((name, content, _),) = [item for item in first if item[0].endswith(".pyc")]
     assert name.startswith("opt/x/__pycache__/m.")
     assert isinstance(content, bytes)
     assert content[4:8] == b"\x01\x00\x00\x00"
     assert marshal.loads(content[16:]).co_filename == "/opt/x/m.py"
 
 
-def test_hash_sees_names_contents_and_modes() -> None:
+def test_hash_covers_names_contents_and_modes() -> None:
     base: list[python_layers.LayerFile] = [("a", b"1", 0o644), ("b", b"2", 0o644)]
     hashes = {
-        python_layers.hash_of(base),
-        python_layers.hash_of([("a", b"1", 0o755), base[1]]),
-        python_layers.hash_of([("a", b"12", 0o644), ("b", b"", 0o644)]),
-        python_layers.hash_of([("a", "1", 0o644), base[1]]),
+        python_layers.hash_files(base),
+        python_layers.hash_files([("a", b"1", 0o755), base[1]]),
+        python_layers.hash_files([("a", b"12", 0o644), ("b", b"", 0o644)]),
+        python_layers.hash_files([("a", "1", 0o644), base[1]]),
     }
     assert len(hashes) == 4
-    assert python_layers.hash_of(reversed(base)) == python_layers.hash_of(base)
+    assert python_layers.hash_files(reversed(base)) == python_layers.hash_files(base)
 
 
-def test_wheel_that_does_not_exist_is_told(tmp_path: Path) -> None:
+def test_missing_wheel_is_reported(tmp_path: Path) -> None:
     wheel = Wheel(requirement=f"{tmp_path}/nosuch-1-py3-none-any.whl", sha256=("0" * 64,), files={})
-    with pytest.raises(BuildFailed, match="nosuch"):
+    with pytest.raises(ImageBuildFailed, match="nosuch"):
         python_layers.wheel_files(wheel, tmp_path)
 
 
-def test_a_wheel_with_another_hash_is_refused(tmp_path: Path) -> None:
+def test_wheel_with_wrong_hash_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "tool-1-py3-none-any.whl"
     with zipfile.ZipFile(path, "w") as archive:
         archive.writestr("tool", "#!/bin/sh\n")
@@ -95,5 +95,5 @@ def test_a_wheel_with_another_hash_is_refused(tmp_path: Path) -> None:
     files = {"tool": "usr/local/bin/tool"}
     good = Wheel(requirement=str(path), sha256=(wrong, right), files=files)
     assert python_layers.wheel_files(good, tmp_path) == [("usr/local/bin/tool", b"#!/bin/sh\n", 0o755)]
-    with pytest.raises(BuildFailed, match=rf"Expected sha256 {wrong}\n.*Got +{right}"):
+    with pytest.raises(ImageBuildFailed, match=rf"Expected sha256 {wrong}\n.*Got +{right}"):
         python_layers.wheel_files(Wheel(requirement=str(path), sha256=(wrong,), files=files), tmp_path)

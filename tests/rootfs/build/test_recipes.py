@@ -1,42 +1,42 @@
-"""Recipes: the ones we ship, and how they stand on each other."""
+"""Tests for the shipped image recipes and their inheritance."""
 
 from pathlib import Path
 
 import pytest
 
 from rootfs.build import recipes
-from rootfs.errors import BuildFailed, ImageMissing
+from rootfs.errors import ImageBuildFailed, ImageMissing
 
 
-def test_shipped_recipes_load_with_lower_ones_first() -> None:
-    found = recipes.load()
-    assert {"base", "system", "stack", "build"} <= set(found)
-    names = list(found)
-    assert all(names.index(recipe.extends) < names.index(name) for name, recipe in found.items() if recipe.extends)
+def test_shipped_recipes_load_parents_first() -> None:
+    loaded = recipes.load()
+    assert {"base", "system", "stack", "build"} <= set(loaded)
+    names = list(loaded)
+    assert all(names.index(recipe.extends) < names.index(name) for name, recipe in loaded.items() if recipe.extends)
 
 
-def test_choosing_takes_what_lies_below() -> None:
-    found = recipes.load()
-    assert [recipe.name for recipe in recipes.chosen(found, ["build"])] == ["base", "stack", "build"]
-    assert len(recipes.chosen(found, None)) == len(found)
+def test_select_includes_ancestors() -> None:
+    loaded = recipes.load()
+    assert [recipe.name for recipe in recipes.select(loaded, ["build"])] == ["base", "stack", "build"]
+    assert len(recipes.select(loaded, None)) == len(loaded)
     with pytest.raises(ImageMissing, match="nosuch"):
-        recipes.chosen(found, ["nosuch"])
+        recipes.select(loaded, ["nosuch"])
 
 
 def test_environment_is_inherited_and_overridden() -> None:
-    env = recipes.config_of(recipes.load(), "build").env
+    env = recipes.image_config(recipes.load(), "build").env
     assert env["LANG"] == "C.UTF-8"
     assert env["PYTHONPATH"] == "/opt/hostd/code:/opt/hostd/deps"
     assert env["NODE_EXTRA_CA_CERTS"].startswith("/etc/ssl")
 
 
-def test_key_changes_with_packages_below_and_suite() -> None:
-    found = recipes.load()
-    key = recipes.packages_key(found, "stack", "bookworm", "x86_64")
-    assert key == recipes.packages_key(found, "stack", "bookworm", "x86_64")
-    assert key != recipes.packages_key(found, "stack", "trixie", "x86_64")
-    assert key != recipes.packages_key(found, "stack", "bookworm", "aarch64")
-    assert key != recipes.packages_key(found, "system", "bookworm", "x86_64")
+def test_cache_key_depends_on_packages_suite_and_architecture() -> None:
+    loaded = recipes.load()
+    key = recipes.packages_key(loaded, "stack", "bookworm", "x86_64")
+    assert key == recipes.packages_key(loaded, "stack", "bookworm", "x86_64")
+    assert key != recipes.packages_key(loaded, "stack", "trixie", "x86_64")
+    assert key != recipes.packages_key(loaded, "stack", "bookworm", "aarch64")
+    assert key != recipes.packages_key(loaded, "system", "bookworm", "x86_64")
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ def test_key_changes_with_packages_below_and_suite() -> None:
         "description = 'x'\nlayers = ['z']",
     ],
 )
-def test_wrong_recipes_are_refused(tmp_path: Path, text: str) -> None:
+def test_invalid_recipe_is_rejected(tmp_path: Path, text: str) -> None:
     (tmp_path / "a.toml").write_text(text)
-    with pytest.raises(BuildFailed, match="recipe"):
+    with pytest.raises(ImageBuildFailed, match="recipe"):
         recipes.load(tmp_path)

@@ -1,14 +1,14 @@
-"""Which archives count as this machine's Debian."""
+"""Tests for selecting Debian's official sources from apt's configuration."""
 
 from pathlib import Path
 
 import pytest
 
 from rootfs.build import sources
-from rootfs.errors import BuildFailed
+from rootfs.errors import ImageBuildFailed
 
 DEB822 = """Types: deb
-# a remark
+# a comment
 URIs: http://archive.invalid/debian
 Suites: bookworm bookworm-updates
 Components: main contrib
@@ -35,7 +35,7 @@ URIs: http://off.invalid/debian
 Suites: bookworm
 Components: main
 """
-ONE_LINE = """# deb http://remark.invalid bookworm main
+ONE_LINE = """# deb http://comment.invalid bookworm main
 deb [arch=amd64 signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://archive.invalid/one bookworm main
 deb [signed-by=/etc/apt/keyrings/vendor.gpg] http://vendor.invalid/two bookworm main
 deb http://vendor.invalid/three bookworm stable
@@ -51,18 +51,18 @@ def apt(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def found(apt: Path, lists: Path | None = None) -> list[tuple[str, str]]:
-    return [(each.uri, each.suite) for each in sources.debian_sources("bookworm", apt, lists or apt / "lists")]
+def selected(apt: Path, lists: Path | None = None) -> list[tuple[str, str]]:
+    return [(source.uri, source.suite) for source in sources.debian_sources("bookworm", apt, lists or apt / "lists")]
 
 
 def test_deb822_gives_release_updates_and_security(apt: Path) -> None:
     (apt / "sources.list.d/debian.sources").write_text(DEB822)
-    assert found(apt) == [
+    assert selected(apt) == [
         ("http://archive.invalid/debian", "bookworm"),
         ("http://archive.invalid/debian", "bookworm-updates"),
         ("http://archive.invalid/security", "bookworm-security"),
     ]
-    lines = [each.line() for each in sources.debian_sources("bookworm", apt, apt / "lists")]
+    lines = [source.line() for source in sources.debian_sources("bookworm", apt, apt / "lists")]
     key = "/usr/share/keyrings/debian-archive-keyring.gpg"
     assert lines[0] == f"deb [signed-by={key}] http://archive.invalid/debian bookworm main"
     assert lines[2] == "deb http://archive.invalid/security bookworm-security main"
@@ -70,22 +70,22 @@ def test_deb822_gives_release_updates_and_security(apt: Path) -> None:
 
 def test_one_line_sources_of_vendors_are_skipped(apt: Path) -> None:
     (apt / "sources.list").write_text(ONE_LINE)
-    assert found(apt) == [("http://archive.invalid/one", "bookworm"), ("http://unkeyed.invalid/five", "bookworm")]
+    assert selected(apt) == [("http://archive.invalid/one", "bookworm"), ("http://unkeyed.invalid/five", "bookworm")]
 
 
-def test_archive_that_says_it_is_another_one_is_skipped(apt: Path) -> None:
+def test_archive_with_another_origin_is_skipped(apt: Path) -> None:
     (apt / "sources.list").write_text(ONE_LINE)
     lists = apt / "lists"
     lists.mkdir()
     (lists / "unkeyed.invalid_five_dists_bookworm_InRelease").write_text("Origin: vendor\nSuite: bookworm\n")
     (lists / "archive.invalid_one_dists_bookworm_InRelease").write_text("Origin: Debian\nSuite: stable\n")
-    assert found(apt, lists) == [("http://archive.invalid/one", "bookworm")]
+    assert selected(apt, lists) == [("http://archive.invalid/one", "bookworm")]
 
 
-def test_machine_without_its_own_release_is_told(apt: Path) -> None:
+def test_missing_source_for_the_release_is_reported(apt: Path) -> None:
     (apt / "sources.list").write_text("deb http://vendor.invalid bookworm-updates main\n")
-    with pytest.raises(BuildFailed, match="bookworm"):
-        found(apt)
+    with pytest.raises(ImageBuildFailed, match="bookworm"):
+        selected(apt)
 
 
 def test_codename_needs_debian(tmp_path: Path) -> None:
@@ -93,12 +93,14 @@ def test_codename_needs_debian(tmp_path: Path) -> None:
     path.write_text('ID=debian\nVERSION_CODENAME=bookworm\nNAME="Debian GNU/Linux"\n')
     assert sources.codename(path) == "bookworm"
     path.write_text("ID=fedora\n")
-    with pytest.raises(BuildFailed):
+    with pytest.raises(ImageBuildFailed):
         sources.codename(path)
 
 
-def test_another_release_comes_from_the_machines_own_archives() -> None:
-    here = sources.codename()
-    found = {(each.uri, each.suite) for each in sources.archive("forky")}
-    assert found == {(each.uri, each.suite.replace(here, "forky")) for each in sources.debian_sources(here)}
-    assert any(suite == "forky" for _, suite in found)
+def test_another_release_uses_the_same_archives() -> None:
+    host_suite = sources.codename()
+    rewritten = {(source.uri, source.suite) for source in sources.for_suite("forky")}
+    assert rewritten == {
+        (source.uri, source.suite.replace(host_suite, "forky")) for source in sources.debian_sources(host_suite)
+    }
+    assert any(suite == "forky" for _, suite in rewritten)

@@ -1,4 +1,4 @@
-"""Unpacking: honest layers come out exactly, dishonest ones not at all."""
+"""Tests for unpacking layers: valid layers are reproduced exactly, and malicious ones are rejected."""
 
 import hashlib
 import os
@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from rootfs.errors import BlobMismatch, LayerInvalid
-from rootfs.layers.stream import Limits
-from rootfs.layers.unpack import look_through, unpack
-from tests.rootfs.tars import device, file, folder, link, packed, saved, tar_of
+from rootfs.layers.stream import UnpackLimits
+from rootfs.layers.unpack import unpack, validate_layer
+from tests.rootfs.tars import compress, device, directory, file, link, save_blob, tar_of
 
 pytestmark = pytest.mark.needs_root  # owners and whiteouts
 
@@ -23,26 +23,31 @@ def into(tmp_path: Path) -> Path:
     return path
 
 
-def blob(tmp_path: Path, *members: tuple[tarfile.TarInfo, bytes], how: str = "plain") -> Path:
-    return saved(tmp_path, packed(tar_of(*members), how))[0]
+def blob(tmp_path: Path, *members: tuple[tarfile.TarInfo, bytes], compression: str = "plain") -> Path:
+    return save_blob(tmp_path, compress(tar_of(*members), compression))[0]
 
 
-@pytest.mark.parametrize("how", ["plain", "gzip", "zstd"])
-def test_files_come_out_with_owner_mode_and_time(tmp_path: Path, into: Path, how: str) -> None:
+@pytest.mark.parametrize("compression", ["plain", "gzip", "zstd"])
+def test_files_keep_owner_mode_and_mtime(tmp_path: Path, into: Path, compression: str) -> None:
     big = os.urandom(3_000_000)
-    members = [folder("./"), folder("a", mode=0o1777, uid=7), file("a/x", big, mode=0o4750, uid=1234), link("l", "a/x")]
+    members = [
+        directory("./"),
+        directory("a", mode=0o1777, uid=7),
+        file("a/x", big, mode=0o4750, uid=1234),
+        link("l", "a/x"),
+    ]
     members.append(link("a/h", "a/x", is_hard=True))
-    assert unpack(blob(tmp_path, *members, how=how), into) == len(big)
-    found = (into / "a/x").stat()
-    assert (found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode)) == (1234, 1234, 0o4750)
-    assert found.st_mtime == (into / "a").stat().st_mtime == 1_600_000_000
+    assert unpack(blob(tmp_path, *members, compression=compression), into) == len(big)
+    status = (into / "a/x").stat()
+    assert (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)) == (1234, 1234, 0o4750)
+    assert status.st_mtime == (into / "a").stat().st_mtime == 1_600_000_000
     assert stat.S_IMODE((into / "a").stat().st_mode) == 0o1777
     assert (into / "l").readlink() == Path("a/x")
-    assert (into / "a/h").stat().st_ino == found.st_ino
+    assert (into / "a/h").stat().st_ino == status.st_ino
     assert (into / "a/x").read_bytes() == big
 
 
-def test_missing_parents_are_made_readable_whatever_the_umask(tmp_path: Path, into: Path) -> None:
+def test_missing_parents_are_created_readable_regardless_of_umask(tmp_path: Path, into: Path) -> None:
     before = os.umask(0o077)
     try:
         unpack(blob(tmp_path, file("deep/er/x")), into)
@@ -51,9 +56,9 @@ def test_missing_parents_are_made_readable_whatever_the_umask(tmp_path: Path, in
     assert stat.S_IMODE((into / "deep").stat().st_mode) == 0o755
 
 
-def test_whiteouts_become_what_overlayfs_reads(tmp_path: Path, into: Path) -> None:
-    members = [file("etc/.wh.gone"), folder("opaque"), file("opaque/.wh..wh..opq"), file("opaque/new", b"x")]
-    members += [file(".wh.both"), folder("both"), file("x/.wh..wh.plnk")]
+def test_whiteouts_are_converted_for_overlayfs(tmp_path: Path, into: Path) -> None:
+    members = [file("etc/.wh.gone"), directory("opaque"), file("opaque/.wh..wh..opq"), file("opaque/new", b"x")]
+    members += [file(".wh.both"), directory("both"), file("x/.wh..wh.plnk")]
     unpack(blob(tmp_path, *members), into)
     gone = (into / "etc/gone").stat()
     assert stat.S_ISCHR(gone.st_mode)
@@ -64,7 +69,7 @@ def test_whiteouts_become_what_overlayfs_reads(tmp_path: Path, into: Path) -> No
 
 
 def test_later_member_of_the_same_name_wins(tmp_path: Path, into: Path) -> None:
-    unpack(blob(tmp_path, file("x", b"1"), file("x", b"2"), folder("d"), folder("d", mode=0o700)), into)
+    unpack(blob(tmp_path, file("x", b"1"), file("x", b"2"), directory("d"), directory("d", mode=0o700)), into)
     assert (into / "x").read_bytes() == b"2"
     assert stat.S_IMODE((into / "d").stat().st_mode) == 0o700
 
@@ -83,7 +88,7 @@ def test_later_member_of_the_same_name_wins(tmp_path: Path, into: Path) -> None:
         [link("h", "../x", is_hard=True)],
         [link("h", "nosuch", is_hard=True)],
         [link("h", "new/x", is_hard=True)],
-        [folder("d"), file("d/f"), link("d", "d/f", is_hard=True)],
+        [directory("d"), file("d/f"), link("d", "d/f", is_hard=True)],
         [link("s", "h/.."), file("f"), link("h", "s/f", is_hard=True)],
         [file(".wh.gone"), link("h", "gone", is_hard=True)],
         [file(".wh..")],
@@ -92,7 +97,7 @@ def test_later_member_of_the_same_name_wins(tmp_path: Path, into: Path) -> None:
         [file("x" * 300)],
     ],
 )
-def test_what_no_honest_tool_makes_is_refused(
+def test_malicious_members_are_rejected(
     tmp_path: Path, into: Path, members: list[tuple[tarfile.TarInfo, bytes]]
 ) -> None:
     with pytest.raises(LayerInvalid):
@@ -101,56 +106,56 @@ def test_what_no_honest_tool_makes_is_refused(
     assert all(path.lstat().st_rdev == 0 for path in into.rglob("*"))
 
 
-def found_in(folder: Path) -> dict[str, str]:
-    """Say what lies where: a file's content, a symlink's target, or the kind of anything else."""
-    kinds = {stat.S_IFDIR: "folder", stat.S_IFCHR: "whiteout"}
-    found = {}
-    for path in sorted(folder.rglob("*")):
+def describe_tree(root: Path) -> dict[str, str]:
+    """Map each path to its content, its symlink target or its type."""
+    kinds = {stat.S_IFDIR: "dir", stat.S_IFCHR: "whiteout"}
+    entries = {}
+    for path in sorted(root.rglob("*")):
         kind = stat.S_IFMT(path.lstat().st_mode)
         text = f"-> {path.readlink()}" if path.is_symlink() else path.read_text() if path.is_file() else kinds[kind]
         is_opaque = kind == stat.S_IFDIR and "trusted.overlay.opaque" in os.listxattr(path)
-        found[str(path.relative_to(folder))] = "opaque" if is_opaque else text
-    return found
+        entries[str(path.relative_to(root))] = "opaque" if is_opaque else text
+    return entries
 
 
 @pytest.mark.parametrize(
     ("members", "expected"),
     [
-        # absolute names, as ko and buildpacks write them, and hard links to them
-        ([file("/app/x", b"x"), link("/h", "/app/x", is_hard=True)], {"app": "folder", "app/x": "x", "h": "x"}),
-        ([file("//a/./b/../x", b"x"), file("/../y", b"y")], {"a": "folder", "a/x": "x", "y": "y"}),
-        # device nodes are left out, with their other names
-        ([device("dev/null"), device("sda", tarfile.BLKTYPE), link("d", "sda", is_hard=True)], {"dev": "folder"}),
+        # Absolute names, as ko and buildpacks write them, and hard links to those names.
+        ([file("/app/x", b"x"), link("/h", "/app/x", is_hard=True)], {"app": "dir", "app/x": "x", "h": "x"}),
+        ([file("//a/./b/../x", b"x"), file("/../y", b"y")], {"a": "dir", "a/x": "x", "y": "y"}),
+        # Device nodes and their hard links are skipped.
+        ([device("dev/null"), device("sda", tarfile.BLKTYPE), link("d", "sda", is_hard=True)], {"dev": "dir"}),
         ([file("x", b"x"), device("x"), file("x", b"y")], {"x": "y"}),
-        # umoci: a folder that is gone, and what was in it
-        ([file("w/.wh.a"), file("w/a/.wh.old"), file("w/a/b/.wh.c")], {"w": "folder", "w/a": "whiteout"}),
-        ([file("w/a/b/.wh.c"), file("w/a/.wh.old"), file("w/.wh.a")], {"w": "folder", "w/a": "whiteout"}),
-        ([file("w/a/.wh.old"), link("w/a", "b")], {"w": "folder", "w/a": "-> b"}),
-        ([link("w/a", "b"), folder("w/b"), file("w/a/.wh.old")], {"w": "folder", "w/a": "-> b", "w/b": "folder"}),
-        # a whiteout hides nothing of its own layer, wherever it stands
+        # umoci writes whiteouts for a removed directory and also for its entries.
+        ([file("w/.wh.a"), file("w/a/.wh.old"), file("w/a/b/.wh.c")], {"w": "dir", "w/a": "whiteout"}),
+        ([file("w/a/b/.wh.c"), file("w/a/.wh.old"), file("w/.wh.a")], {"w": "dir", "w/a": "whiteout"}),
+        ([file("w/a/.wh.old"), link("w/a", "b")], {"w": "dir", "w/a": "-> b"}),
+        ([link("w/a", "b"), directory("w/b"), file("w/a/.wh.old")], {"w": "dir", "w/a": "-> b", "w/b": "dir"}),
+        # A whiteout never hides entries of its own layer, in either order.
         ([file(".wh.a"), file("a/x", b"x")], {"a": "opaque", "a/x": "x"}),
         ([file("a/x", b"x"), file(".wh.a")], {"a": "opaque", "a/x": "x"}),
         ([file("x", b"x"), file(".wh.x")], {"x": "x"}),
-        # the later member stays
-        ([folder("d"), file("d/e/f"), file("d", b"x")], {"d": "x"}),
-        ([file("d", b"x"), folder("d")], {"d": "folder"}),
-        ([link("d", "/etc"), folder("d"), file("d/x", b"x")], {"d": "folder", "d/x": "x"}),
-        # links lead where they would in the image
-        ([link("a", "/etc"), file("a/x", b"x")], {"a": "-> /etc", "etc": "folder", "etc/x": "x"}),
+        # The later member wins.
+        ([directory("d"), file("d/e/f"), file("d", b"x")], {"d": "x"}),
+        ([file("d", b"x"), directory("d")], {"d": "dir"}),
+        ([link("d", "/etc"), directory("d"), file("d/x", b"x")], {"d": "dir", "d/x": "x"}),
+        # Symlinks resolve relative to the image's root.
+        ([link("a", "/etc"), file("a/x", b"x")], {"a": "-> /etc", "etc": "dir", "etc/x": "x"}),
         ([link("a", "../.."), file("a/x", b"x")], {"a": "-> ../..", "x": "x"}),
         (
-            [folder("u/l"), link("l", "u/l"), file("l/f", b"f"), link("h", "l/f", is_hard=True)],
-            {"u": "folder", "u/l": "folder", "l": "-> u/l", "u/l/f": "f", "h": "f"},
+            [directory("u/l"), link("l", "u/l"), file("l/f", b"f"), link("h", "l/f", is_hard=True)],
+            {"u": "dir", "u/l": "dir", "l": "-> u/l", "u/l/f": "f", "h": "f"},
         ),
     ],
 )
-def test_what_foreign_tools_write_is_taken(
+def test_unusual_layers_from_other_tools_are_accepted(
     tmp_path: Path, into: Path, members: list[tuple[tarfile.TarInfo, bytes]], expected: dict[str, str]
 ) -> None:
     path = blob(tmp_path, *members)
-    look_through(path)
+    validate_layer(path)
     unpack(path, into)
-    assert found_in(into) == expected
+    assert describe_tree(into) == expected
     assert sorted(path.name for path in tmp_path.iterdir()) == sorted([into.name, path.name])
 
 
@@ -159,21 +164,21 @@ def test_hard_link_to_a_symlink_does_not_follow_it(tmp_path: Path, into: Path) -
     assert (into / "h").is_symlink()
 
 
-def test_bombs_end_at_the_limit(tmp_path: Path, into: Path) -> None:
-    path = blob(tmp_path, file("zero", bytes(5_000_000)), how="zstd")
+def test_decompression_bomb_stops_at_the_limit(tmp_path: Path, into: Path) -> None:
+    path = blob(tmp_path, file("zero", bytes(5_000_000)), compression="zstd")
     assert path.stat().st_size < 10_000
     with pytest.raises(LayerInvalid, match="more than 1000000 bytes"):
-        unpack(path, into, limits=Limits(bytes_max=1_000_000))
+        unpack(path, into, limits=UnpackLimits(bytes_max=1_000_000))
     with pytest.raises(LayerInvalid, match="entries"):
-        unpack(blob(tmp_path, *(file(f"f{i}") for i in range(9))), into, limits=Limits(entries_max=8))
+        unpack(blob(tmp_path, *(file(f"f{i}") for i in range(9))), into, limits=UnpackLimits(entries_max=8))
 
 
-def test_huge_name_header_is_refused_before_it_is_read(tmp_path: Path, into: Path) -> None:
+def test_huge_extended_header_is_rejected_before_it_is_read(tmp_path: Path, into: Path) -> None:
     member = tarfile.TarInfo("pax")
     member.type, member.size = tarfile.XHDTYPE, 2**40
     header = member.tobuf(tarfile.GNU_FORMAT)
-    with pytest.raises(LayerInvalid, match="header of"):
-        unpack(saved(tmp_path, header + bytes(1024))[0], into)
+    with pytest.raises(LayerInvalid, match="header is too large"):
+        unpack(save_blob(tmp_path, header + bytes(1024))[0], into)
 
 
 def with_headers(name: str, **headers: str) -> tuple[tarfile.TarInfo, bytes]:
@@ -182,7 +187,7 @@ def with_headers(name: str, **headers: str) -> tuple[tarfile.TarInfo, bytes]:
     return member, content
 
 
-def test_attributes_that_overlayfs_would_obey_stay_out(tmp_path: Path, into: Path) -> None:
+def test_overlayfs_xattrs_are_dropped(tmp_path: Path, into: Path) -> None:
     member, content = file("d/x", b"x")
     keys = ("trusted.overlay.redirect", "trusted.x", "user.overlay.opaque", "user.overlay.impure")
     member.pax_headers = {f"{kind}.xattr.{key}": "/etc" for key in keys for kind in ("SCHILY", "LIBARCHIVE")}
@@ -190,7 +195,7 @@ def test_attributes_that_overlayfs_would_obey_stay_out(tmp_path: Path, into: Pat
     assert os.listxattr(into / "d/x") == []
 
 
-def test_attributes_of_users_and_file_capabilities_stay(tmp_path: Path, into: Path) -> None:
+def test_user_xattrs_and_file_capabilities_are_kept(tmp_path: Path, into: Path) -> None:
     capability = bytes.fromhex("0100000200040000000000000000000000000000")  # cap_net_bind_service+ep
     member, content = file("d/x", b"x", uid=7)
     member.pax_headers = {
@@ -204,22 +209,22 @@ def test_attributes_of_users_and_file_capabilities_stay(tmp_path: Path, into: Pa
 
 
 @pytest.mark.parametrize("value", ["x", "x" * 4000])
-def test_attributes_that_no_disk_takes_are_refused(tmp_path: Path, into: Path, value: str) -> None:
+def test_invalid_xattr_is_rejected(tmp_path: Path, into: Path, value: str) -> None:
     member, content = file("x", b"x")
     member.pax_headers = {"SCHILY.xattr.security.capability": value}
     with pytest.raises(LayerInvalid, match="attribute"):
         unpack(blob(tmp_path, (member, content)), into)
 
 
-def test_name_that_is_no_utf_8_stays_as_it_is(tmp_path: Path, into: Path) -> None:
+def test_non_utf8_name_is_preserved(tmp_path: Path, into: Path) -> None:
     raw = bytearray(tar_of(file("name-?", b"x")))
     raw[raw.index(b"?")] = 0xFF
     raw[148:156] = b"%06o\0 " % (sum(raw[:148]) + sum(raw[156:512]) + 8 * 32)
-    unpack(saved(tmp_path, bytes(raw))[0], into)
+    unpack(save_blob(tmp_path, bytes(raw))[0], into)
     assert os.listdir(os.fsencode(into)) == [b"name-\xff"]
 
 
-def test_sparse_files_are_refused_before_they_are_believed(tmp_path: Path, into: Path) -> None:
+def test_sparse_files_are_rejected(tmp_path: Path, into: Path) -> None:
     for headers in (
         {"GNU.sparse.major": "1", "GNU.sparse.minor": "0", "GNU.sparse.realsize": "9" * 18},
         {"GNU.sparse.map": "0,1", "GNU.sparse.size": "5"},
@@ -231,20 +236,20 @@ def test_sparse_files_are_refused_before_they_are_believed(tmp_path: Path, into:
     old = tarfile.TarInfo("x")
     old.type = tarfile.GNUTYPE_SPARSE
     with pytest.raises(LayerInvalid, match="sparse"):
-        unpack(saved(tmp_path, old.tobuf(tarfile.GNU_FORMAT) + bytes(1024))[0], into)
+        unpack(save_blob(tmp_path, old.tobuf(tarfile.GNU_FORMAT) + bytes(1024))[0], into)
 
 
-def test_a_member_of_negative_size_is_refused(tmp_path: Path, into: Path) -> None:
+def test_member_with_negative_size_is_rejected(tmp_path: Path, into: Path) -> None:
     raw = bytearray(tar_of(file("a", b"x"), file("b", b"x")))
     raw[1024 + 124 : 1024 + 136] = b"\xff" * 11 + b"\x00"  # base 256: -256
     raw[1024 + 148 : 1024 + 156] = b"%06o\0 " % (sum(raw[1024:1172]) + sum(raw[1180:1536]) + 8 * 32)
     with pytest.raises(LayerInvalid):
-        unpack(saved(tmp_path, bytes(raw))[0], into)
+        unpack(save_blob(tmp_path, bytes(raw))[0], into)
     with pytest.raises(LayerInvalid):
         unpack(blob(tmp_path, with_headers("x", size="-512")), into)
 
 
-def test_many_small_global_headers_are_a_bomb_too(tmp_path: Path, into: Path) -> None:
+def test_total_size_of_global_headers_is_limited(tmp_path: Path, into: Path) -> None:
     def header(index: int) -> bytes:
         record = f"{index}=".encode() + b"x" * 60_000 + b"\n"
         record = f"{len(record) + 6} ".encode() + record
@@ -252,34 +257,34 @@ def test_many_small_global_headers_are_a_bomb_too(tmp_path: Path, into: Path) ->
         member.type, member.size = tarfile.XGLTYPE, len(record)
         return member.tobuf(tarfile.USTAR_FORMAT) + record + bytes(-len(record) % 512)
 
-    with pytest.raises(LayerInvalid, match="too many bytes of names"):
-        unpack(saved(tmp_path, b"".join(header(i) for i in range(100, 140)) + bytes(1024))[0], into)
+    with pytest.raises(LayerInvalid, match="names and attributes are too large"):
+        unpack(save_blob(tmp_path, b"".join(header(i) for i in range(100, 140)) + bytes(1024))[0], into)
 
 
-def test_what_lies_behind_the_tar_counts_too(tmp_path: Path, into: Path) -> None:
-    path, _ = saved(tmp_path, packed(tar_of(file("x")) + bytes(5_000_000), "zstd"))
-    limits = Limits(free_bytes=1_000_000, ratio_max=10)
+def test_data_after_the_end_of_the_tar_counts_towards_the_limit(tmp_path: Path, into: Path) -> None:
+    path, _ = save_blob(tmp_path, compress(tar_of(file("x")) + bytes(5_000_000), "zstd"))
+    limits = UnpackLimits(ratio_exempt_bytes=1_000_000, ratio_max=10)
     with pytest.raises(LayerInvalid, match="more than 1000000 bytes"):
         unpack(path, into, diff_id="sha256:" + "0" * 64, limits=limits)
 
 
-def test_ratio_counts_only_above_what_is_free(tmp_path: Path, into: Path) -> None:
-    path = blob(tmp_path, file("zero", bytes(5_000_000)), how="gzip")
-    unpack(path, into, limits=Limits(ratio_max=1))
+def test_compression_ratio_is_limited_only_above_the_exempt_size(tmp_path: Path, into: Path) -> None:
+    path = blob(tmp_path, file("zero", bytes(5_000_000)), compression="gzip")
+    unpack(path, into, limits=UnpackLimits(ratio_max=1))
     (tmp_path / "other").mkdir()
     with pytest.raises(LayerInvalid, match="more than"):
-        unpack(path, tmp_path / "other", limits=Limits(ratio_max=10, free_bytes=1_000_000))
+        unpack(path, tmp_path / "other", limits=UnpackLimits(ratio_max=10, ratio_exempt_bytes=1_000_000))
 
 
-def test_bytes_inside_must_be_those_of_the_diff_id(tmp_path: Path, into: Path) -> None:
+def test_uncompressed_content_must_match_the_diff_id(tmp_path: Path, into: Path) -> None:
     raw = tar_of(file("x", b"good"))
-    path, _ = saved(tmp_path, packed(raw, "gzip"))
+    path, _ = save_blob(tmp_path, compress(raw, "gzip"))
     unpack(path, into, diff_id="sha256:" + hashlib.sha256(raw).hexdigest())
-    with pytest.raises(BlobMismatch, match="its image says"):
-        look_through(path, diff_id="sha256:" + "0" * 64)
+    with pytest.raises(BlobMismatch, match="the image config lists"):
+        validate_layer(path, diff_id="sha256:" + "0" * 64)
 
 
-def test_hard_link_keeps_what_it_was_made_of_when_the_name_is_taken_again(tmp_path: Path, into: Path) -> None:
+def test_hard_link_keeps_its_content_when_its_target_is_replaced(tmp_path: Path, into: Path) -> None:
     members = [file("a", b"old"), link("h", "a", is_hard=True), link("a", "/etc/passwd"), file("b", b"b")]
     unpack(blob(tmp_path, *members), into)
     assert (into / "h").read_bytes() == b"old"
@@ -289,7 +294,7 @@ def test_hard_link_keeps_what_it_was_made_of_when_the_name_is_taken_again(tmp_pa
 @pytest.mark.parametrize(
     "members",
     [
-        [folder("d"), file("d/f"), link("d", "/etc"), link("h", "d/f", is_hard=True)],
+        [directory("d"), file("d/f"), link("d", "/etc"), link("h", "d/f", is_hard=True)],
         [link("h", "h", is_hard=True)],
         [file("a"), link("a", "a", is_hard=True)],
         [link("s", "x" * 300), file("s/x")],
@@ -299,33 +304,33 @@ def test_hard_link_keeps_what_it_was_made_of_when_the_name_is_taken_again(tmp_pa
         [(tarfile.TarInfo("."), b"")],
     ],
 )
-def test_looking_through_refuses_what_unpacking_refuses(
+def test_validation_rejects_what_unpacking_rejects(
     tmp_path: Path, into: Path, members: list[tuple[tarfile.TarInfo, bytes]]
 ) -> None:
     path = blob(tmp_path, *members)
     with pytest.raises(LayerInvalid):
-        look_through(path)
+        validate_layer(path)
     with pytest.raises(LayerInvalid):
         unpack(path, into)
 
 
-def test_looking_through_writes_nothing(tmp_path: Path) -> None:
-    path = blob(tmp_path, folder("d"), file("d/x", b"12345"), link("l", "d/x"), file(".wh.y"))
+def test_validation_writes_nothing(tmp_path: Path) -> None:
+    path = blob(tmp_path, directory("d"), file("d/x", b"12345"), link("l", "d/x"), file(".wh.y"))
     before = sorted(tmp_path.rglob("*"))
-    assert look_through(path) == (5, 4)
+    assert validate_layer(path) == (5, 4)
     assert sorted(tmp_path.rglob("*")) == before
 
 
 @pytest.mark.parametrize("cut", [10, 600, 1500])
-@pytest.mark.parametrize("how", ["plain", "gzip", "zstd"])
-def test_torn_layer_is_refused(tmp_path: Path, into: Path, how: str, cut: int) -> None:
-    content = packed(tar_of(file("x", os.urandom(4000))), how)[:cut]
+@pytest.mark.parametrize("compression", ["plain", "gzip", "zstd"])
+def test_truncated_layer_is_rejected(tmp_path: Path, into: Path, compression: str, cut: int) -> None:
+    content = compress(tar_of(file("x", os.urandom(4000))), compression)[:cut]
     with pytest.raises(LayerInvalid):
-        unpack(saved(tmp_path, content)[0], into)
+        unpack(save_blob(tmp_path, content)[0], into)
 
 
-def test_bytes_must_be_those_of_the_digest(tmp_path: Path, into: Path) -> None:
-    path, digest = saved(tmp_path, tar_of(file("x", b"good")))
+def test_content_must_match_the_digest(tmp_path: Path, into: Path) -> None:
+    path, digest = save_blob(tmp_path, tar_of(file("x", b"good")))
     unpack(path, into, digest=digest)
     (tmp_path / "other").mkdir()
     path.write_bytes(tar_of(file("x", b"evil")))
@@ -334,26 +339,26 @@ def test_bytes_must_be_those_of_the_digest(tmp_path: Path, into: Path) -> None:
 
 
 @pytest.mark.parametrize("header", [{"uid": "99999999999"}, {"mtime": "1e400"}, {"mtime": "nan"}, {"gid": "-7"}])
-def test_numbers_that_no_kernel_knows_are_refused(tmp_path: Path, into: Path, header: dict[str, str]) -> None:
+def test_out_of_range_owner_or_mtime_is_rejected(tmp_path: Path, into: Path, header: dict[str, str]) -> None:
     member, content = file("x", b"x")
     member.pax_headers = header
     with pytest.raises(LayerInvalid):
         unpack(blob(tmp_path, (member, content)), into)
 
 
-def test_a_path_without_an_end_is_refused(tmp_path: Path, into: Path) -> None:
+def test_extremely_long_path_is_rejected(tmp_path: Path, into: Path) -> None:
     with pytest.raises(LayerInvalid):
         unpack(blob(tmp_path, file("d/" * 20_000 + "x")), into)
 
 
-def test_a_layer_may_end_with_its_last_byte_of_content_but_no_sooner(tmp_path: Path) -> None:
-    whole = tar_of(file("last", b"content"))
-    blob, end = tmp_path / "layer", whole.index(b"content") + len(b"content")
-    for name in ("whole", "torn"):
+def test_final_padding_may_be_missing_but_content_may_not(tmp_path: Path) -> None:
+    content = tar_of(file("last", b"content"))
+    blob, end = tmp_path / "layer", content.index(b"content") + len(b"content")
+    for name in ("complete", "truncated"):
         (tmp_path / name).mkdir()
-    blob.write_bytes(whole[:end])
-    unpack(blob, tmp_path / "whole")
-    assert (tmp_path / "whole/last").read_bytes() == b"content"
-    blob.write_bytes(whole[: end - 1])
+    blob.write_bytes(content[:end])
+    unpack(blob, tmp_path / "complete")
+    assert (tmp_path / "complete/last").read_bytes() == b"content"
+    blob.write_bytes(content[: end - 1])
     with pytest.raises(LayerInvalid):
-        unpack(blob, tmp_path / "torn")
+        unpack(blob, tmp_path / "truncated")

@@ -1,19 +1,19 @@
-"""hostd reads images in several threads, right after its start."""
+"""Tests for decoding image documents concurrently, as hostd does right after it starts."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
 
-FIRST_AT_ONCE = """
+CONCURRENT_DECODE_SCRIPT = """
 import sys, threading
-from rootfs.oci import documents as documents
+from rootfs.oci import documents
 
 def read():
     barrier.wait()
-    for kind in (documents.Config, documents.Manifest, documents.Index):
+    for kind in (documents.ConfigDocument, documents.ImageManifest, documents.ImageIndex):
         try:
-            documents.decode(b'{"config": {}, "rootfs": {}}', kind, "it")
+            documents.decode(b'{"config": {}, "rootfs": {}}', kind, "document")
         except documents.ImageInvalid:
             pass
 
@@ -24,7 +24,10 @@ for thread in [threading.Thread(target=read) for _ in range(8)]:
 """
 
 
-def test_several_threads_may_be_the_first_to_read_a_document() -> None:
-    """Without decoders made at import every third of these processes died of a segmentation fault."""
-    ended = [subprocess.run([sys.executable, "-c", FIRST_AT_ONCE], check=False).returncode for _ in range(20)]
-    assert set(ended) == {0}
+def test_first_decode_is_safe_in_several_threads() -> None:
+    """Without the decoders that are built at import, one in three of these processes crashed with SIGSEGV."""
+    for _ in range(20):
+        result = subprocess.run(
+            [sys.executable, "-c", CONCURRENT_DECODE_SCRIPT], capture_output=True, text=True, check=False
+        )
+        assert (result.returncode, result.stderr) == (0, "")

@@ -1,6 +1,7 @@
-"""Images from the world: every honest form gives the same image, every dishonest one nothing that has a name."""
+"""Tests for importing images: every valid format gives the same image, and an invalid image is never named."""
 
 import os
+import random
 import shutil
 import subprocess
 import tarfile
@@ -13,26 +14,26 @@ import pytest
 
 from rootfs.build import recipes
 from rootfs.errors import BlobMismatch, ImageExists, ImageInvalid, ImageMissing, LayerInvalid, NameInvalid, RootfsError
-from rootfs.layers.stream import Limits
+from rootfs.layers.stream import UnpackLimits
 from rootfs.oci.importer import ImageLimits, import_images
-from rootfs.oci.store import Store
-from rootfs.types import Image, ImageConfig
+from rootfs.oci.store import ImageStore
+from rootfs.types import StoredImage, StoredImageConfig
 from tests.rootfs.ociimages import (
     ARCHITECTURE,
     LAYER_ONE,
     LAYER_TWO,
     OCI,
-    OTHER,
+    OTHER_ARCHITECTURE,
     Files,
+    add_blob,
     archive,
     bomb,
     config,
+    docker_save,
     dump,
     image,
     layout,
     manifest,
-    put,
-    saved,
     sha,
     tar_with_links,
     write,
@@ -41,183 +42,192 @@ from tests.rootfs.tars import file, link, tar_of
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Store:
-    return Store(tmp_path / "images")
+def store(tmp_path: Path) -> ImageStore:
+    return ImageStore(tmp_path / "images")
 
 
-def imported(store: Store, tmp_path: Path, content: bytes, **more: Any) -> tuple[Image, ...]:
+def imported(store: ImageStore, tmp_path: Path, content: bytes, **more: Any) -> tuple[StoredImage, ...]:
     path = tmp_path / "app.tar"
     path.write_bytes(content)
     return import_images(store, path, **more)
 
 
-def _import_as(store: Store, tmp_path: Path, files: Files, *, is_archive: bool) -> None:
+def _import_as(store: ImageStore, tmp_path: Path, files: Files, *, is_archive: bool) -> None:
     if is_archive:
         imported(store, tmp_path, archive(files))
     else:
         import_images(store, write(tmp_path / "layout", files))
 
 
-def _with(layers: tuple[bytes, ...] = (LAYER_ONE,), media_type: str = "", **more: Any) -> Files:
-    """Return a layout whose manifest is not made by `manifest`."""
+def _custom_layout(layers: tuple[bytes, ...] = (LAYER_ONE,), media_type: str = "", **more: Any) -> Files:
+    """Return a layout with a hand-built manifest. `more` adds fields to each layer descriptor."""
     files: Files = {}
-    parts = [put(files, layer, media_type or OCI + "layer.v1.tar", **more) for layer in layers]
-    of = {"schemaVersion": 2, "layers": parts, "config": put(files, dump(config(*layers)), OCI + "config.v1+json")}
-    return layout(put(files, dump(of), OCI + "manifest.v1+json"), files=files)
+    parts = [add_blob(files, layer, media_type or OCI + "layer.v1.tar", **more) for layer in layers]
+    document = {
+        "schemaVersion": 2,
+        "layers": parts,
+        "config": add_blob(files, dump(config(*layers)), OCI + "config.v1+json"),
+    }
+    return layout(add_blob(files, dump(document), OCI + "manifest.v1+json"), files=files)
 
 
-def check_whole(store: Store, found: Image) -> None:
-    assert [layer.diff_id for layer in found.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
-    assert found.config.entrypoint == ("/bin/echo",)
-    assert found.config.cmd == ("hello",)
-    assert found.config.env == {"A": "1", "PATH": "/bin"}
-    assert (found.config.working_dir, found.config.user) == ("/srv", "app")
-    assert (found.config.volumes, found.config.exposed_ports) == (("/data",), ("8080/tcp",))
-    assert (found.config.stop_signal, found.config.labels) == ("SIGQUIT", {"a": "b"})
-    for layer in found.layers:
+def assert_complete(store: ImageStore, stored: StoredImage) -> None:
+    assert [layer.diff_id for layer in stored.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
+    assert stored.config.entrypoint == ("/bin/echo",)
+    assert stored.config.cmd == ("hello",)
+    assert stored.config.env == {"A": "1", "PATH": "/bin"}
+    assert (stored.config.working_dir, stored.config.user) == ("/srv", "app")
+    assert (stored.config.volumes, stored.config.exposed_ports) == (("/data",), ("8080/tcp",))
+    assert (stored.config.stop_signal, stored.config.labels) == ("SIGQUIT", {"a": "b"})
+    for layer in stored.layers:
         assert sha(store.read_blob(layer.digest)) == layer.digest
-    assert store.image(found.name) == found
+    assert store.image(stored.name) == stored
 
 
-@pytest.mark.parametrize("packing", ["plain", "gzip", "zstd"])
-@pytest.mark.parametrize("how", ["plain", "gzip", "zstd"])
-def test_oci_archive(store: Store, tmp_path: Path, packing: str, how: str) -> None:
-    (found,) = imported(store, tmp_path, archive(image(how), packing))
-    assert found.name == "app"
-    check_whole(store, found)
+@pytest.mark.parametrize("archive_compression", ["plain", "gzip", "zstd"])
+@pytest.mark.parametrize("compression", ["plain", "gzip", "zstd"])
+def test_oci_archive(store: ImageStore, tmp_path: Path, archive_compression: str, compression: str) -> None:
+    (stored,) = imported(store, tmp_path, archive(image(compression), archive_compression))
+    assert stored.name == "app"
+    assert_complete(store, stored)
 
 
-def test_oci_directory_keeps_the_digest(store: Store, tmp_path: Path) -> None:
+def test_oci_directory_keeps_the_digest(store: ImageStore, tmp_path: Path) -> None:
     files = image()
-    (found,) = import_images(store, write(tmp_path / "layout", files), name="other")
-    check_whole(store, found)
-    assert found.digest == msgspec.json.decode(files["index.json"])["manifests"][0]["digest"]
+    (stored,) = import_images(store, write(tmp_path / "layout", files), name="other")
+    assert_complete(store, stored)
+    assert stored.digest == msgspec.json.decode(files["index.json"])["manifests"][0]["digest"]
 
 
-def test_importing_twice_is_once(store: Store, tmp_path: Path) -> None:
+def test_import_is_idempotent(store: ImageStore, tmp_path: Path) -> None:
     first = imported(store, tmp_path, archive(image()))
     assert imported(store, tmp_path, archive(image())) == first
     assert len(store.images()) == 1
 
 
-@pytest.mark.parametrize("packing", ["plain", "gzip"])
-def test_docker_save(store: Store, tmp_path: Path, packing: str) -> None:
-    (found,) = imported(store, tmp_path, archive(saved(), packing))
-    assert found.name == "app-1.2"
-    check_whole(store, found)
+@pytest.mark.parametrize("archive_compression", ["plain", "gzip"])
+def test_docker_save(store: ImageStore, tmp_path: Path, archive_compression: str) -> None:
+    (stored,) = imported(store, tmp_path, archive(docker_save(), archive_compression))
+    assert stored.name == "app-1.2"
+    assert_complete(store, stored)
 
 
-def test_docker_save_with_several_names(store: Store, tmp_path: Path) -> None:
-    found = imported(store, tmp_path, archive(saved(("x/one:latest", "two:3"))))
-    assert [each.name for each in found] == ["one", "two-3"]
-    with pytest.raises(ImageInvalid, match="--name is for one"):
-        imported(store, tmp_path, archive(saved(("x/one:latest", "two:3"))), name="three")
+def test_docker_save_with_several_names(store: ImageStore, tmp_path: Path) -> None:
+    stored = imported(store, tmp_path, archive(docker_save(("x/one:latest", "two:3"))))
+    assert [entry.name for entry in stored] == ["one", "two-3"]
+    with pytest.raises(ImageInvalid, match="--name requires exactly one"):
+        imported(store, tmp_path, archive(docker_save(("x/one:latest", "two:3"))), name="three")
 
 
 @pytest.mark.parametrize("kind", [tarfile.SYMTYPE, tarfile.LNKTYPE])
-def test_docker_save_with_layers_as_links(store: Store, tmp_path: Path, kind: bytes) -> None:
-    files = saved()
+def test_docker_save_with_layers_as_links(store: ImageStore, tmp_path: Path, kind: bytes) -> None:
+    files = docker_save()
     files["blobs/one.tar"] = files.pop("1/layer.tar")
-    to = "../blobs/one.tar" if kind == tarfile.SYMTYPE else "blobs/one.tar"
-    (found,) = imported(store, tmp_path, tar_with_links(files, {"1/layer.tar": to}, kind))
-    check_whole(store, found)
+    target = "../blobs/one.tar" if kind == tarfile.SYMTYPE else "blobs/one.tar"
+    (stored,) = imported(store, tmp_path, tar_with_links(files, {"1/layer.tar": target}, kind))
+    assert_complete(store, stored)
 
 
-def test_of_many_machines_it_takes_this_one(store: Store, tmp_path: Path) -> None:
+def test_multi_platform_index_selects_this_platform(store: ImageStore, tmp_path: Path) -> None:
     files: Files = {}
     own = manifest(files) | {"platform": {"os": "linux", "architecture": ARCHITECTURE}}
-    other = manifest(files, (LAYER_ONE,), architecture=OTHER) | {"platform": {"os": "linux", "architecture": OTHER}}
-    proof = manifest(files, (LAYER_TWO,)) | {"platform": {"os": "unknown", "architecture": "unknown"}}
-    inner = put(files, dump({"schemaVersion": 2, "manifests": [proof, other, own]}), OCI + "index.v1+json")
-    (found,) = imported(store, tmp_path, archive(layout(inner, files=files)))
-    check_whole(store, found)
+    other = manifest(files, (LAYER_ONE,), architecture=OTHER_ARCHITECTURE) | {
+        "platform": {"os": "linux", "architecture": OTHER_ARCHITECTURE}
+    }
+    attestation = manifest(files, (LAYER_TWO,)) | {"platform": {"os": "unknown", "architecture": "unknown"}}
+    inner = add_blob(files, dump({"schemaVersion": 2, "manifests": [attestation, other, own]}), OCI + "index.v1+json")
+    (stored,) = imported(store, tmp_path, archive(layout(inner, files=files)))
+    assert_complete(store, stored)
     newer = manifest(files, (LAYER_ONE,)) | {"platform": own["platform"] | {"variant": "v9"}}
-    inner = put(files, dump({"schemaVersion": 2, "manifests": [newer, own]}), OCI + "index.v1+json")
-    (plainest,) = imported(store, tmp_path, archive(layout(inner, files=files)))
-    assert plainest.layers == found.layers
-    with pytest.raises(ImageInvalid, match=f"no image for linux/{ARCHITECTURE}, only linux/{OTHER}"):
+    inner = add_blob(files, dump({"schemaVersion": 2, "manifests": [newer, own]}), OCI + "index.v1+json")
+    (baseline,) = imported(store, tmp_path, archive(layout(inner, files=files)))
+    assert baseline.layers == stored.layers
+    with pytest.raises(ImageInvalid, match=f"no image for linux/{ARCHITECTURE}, only linux/{OTHER_ARCHITECTURE}"):
         imported(store, tmp_path, archive(layout(other, other, files=files)))
 
 
 @pytest.mark.parametrize(
-    ("said", "meant"), [("/srv/../opt/./app/", "/opt/app"), ("", "/"), (None, "/"), ("srv", "srv")]
+    ("configured", "expected"), [("/srv/../opt/./app/", "/opt/app"), ("", "/"), (None, "/"), ("srv", "srv")]
 )
-def test_a_working_directory_is_a_plain_path(store: Store, tmp_path: Path, said: str | None, meant: str) -> None:
+def test_working_directory_is_normalized(
+    store: ImageStore, tmp_path: Path, configured: str | None, expected: str
+) -> None:
     files: Files = {}
-    (found,) = imported(store, tmp_path, archive(layout(manifest(files, config={"WorkingDir": said}), files=files)))
-    assert found.config.working_dir == meant
+    content = archive(layout(manifest(files, config={"WorkingDir": configured}), files=files))
+    (stored,) = imported(store, tmp_path, content)
+    assert stored.config.working_dir == expected
 
 
-def test_what_is_optional_may_be_null(store: Store, tmp_path: Path) -> None:
-    words = ("User", "ExposedPorts", "Env", "Entrypoint", "Cmd", "Volumes", "WorkingDir", "Labels", "StopSignal")
+def test_optional_fields_may_be_null(store: ImageStore, tmp_path: Path) -> None:
+    fields = ("User", "ExposedPorts", "Env", "Entrypoint", "Cmd", "Volumes", "WorkingDir", "Labels", "StopSignal")
     for number, runtime in enumerate(
-        (None, {}, dict.fromkeys(words), {"Healthcheck": {"Test": ["NONE"]}, "Memory": 1})
+        (None, {}, dict.fromkeys(fields), {"Healthcheck": {"Test": ["NONE"]}, "Memory": 1})
     ):
         more: dict[str, Any] = {"config": runtime, "created": None, "author": None, "history": None, "variant": "v8"}
         files: Files = {}
         content = archive(layout(manifest(files, **more), files=files))
-        (found,) = imported(store, tmp_path, content, name=f"image-{number}")
-        assert found.config == ImageConfig()
+        (stored,) = imported(store, tmp_path, content, name=f"image-{number}")
+        assert stored.config == StoredImageConfig()
 
 
 @pytest.mark.parametrize("platform", [{}, {"platform": {"os": "linux", "architecture": ARCHITECTURE}}])
 @pytest.mark.parametrize("name", ["", "latest", "registry.test/app:1"])
-def test_of_a_layout_that_was_written_twice_it_takes_the_newer_image(
-    store: Store, tmp_path: Path, name: str, platform: dict[str, Any]
+def test_layout_written_twice_gives_the_newer_image(
+    store: ImageStore, tmp_path: Path, name: str, platform: dict[str, Any]
 ) -> None:
-    """As skopeo leaves it: the older image has no name any more."""
+    """skopeo leaves the older image in the index without a name."""
     files: Files = {}
     old, new = manifest(files, (LAYER_ONE,)) | platform, manifest(files) | platform
     if name:
         new["annotations"] = {"org.opencontainers.image.ref.name": name}
-    (found,) = imported(store, tmp_path, archive(layout(old, new, files=files)), name="chosen")
-    check_whole(store, found)
+    (stored,) = imported(store, tmp_path, archive(layout(old, new, files=files)), name="chosen")
+    assert_complete(store, stored)
 
 
 @pytest.mark.parametrize(
     "files",
     [
-        _with(media_type=OCI + "layer.nondistributable.v1.tar"),
-        _with(media_type="application/vnd.docker.image.rootfs.foreign.diff.tar.gzip"),
-        _with(urls=["https://elsewhere.test/layer"]),
+        _custom_layout(media_type=OCI + "layer.nondistributable.v1.tar"),
+        _custom_layout(media_type="application/vnd.docker.image.rootfs.foreign.diff.tar.gzip"),
+        _custom_layout(urls=["https://elsewhere.test/layer"]),
     ],
 )
-def test_a_layer_that_may_not_be_passed_on_is_taken_if_it_is_there(store: Store, tmp_path: Path, files: Files) -> None:
-    (found,) = imported(store, tmp_path, archive(files))
-    assert store.has_blob(found.layers[0].digest)
+def test_foreign_layer_is_accepted_if_the_archive_contains_it(store: ImageStore, tmp_path: Path, files: Files) -> None:
+    (stored,) = imported(store, tmp_path, archive(files))
+    assert store.has_blob(stored.layers[0].digest)
 
 
-def test_a_layer_may_be_there_twice_and_empty(store: Store, tmp_path: Path) -> None:
+def test_layers_may_be_empty_or_repeated(store: ImageStore, tmp_path: Path) -> None:
     files: Files = {}
     empty = bytes(1024)
-    (found,) = imported(store, tmp_path, archive(layout(manifest(files, (LAYER_ONE, empty, empty)), files=files)))
-    assert [layer.diff_id for layer in found.layers] == [sha(LAYER_ONE), sha(empty), sha(empty)]
+    (stored,) = imported(store, tmp_path, archive(layout(manifest(files, (LAYER_ONE, empty, empty)), files=files)))
+    assert [layer.diff_id for layer in stored.layers] == [sha(LAYER_ONE), sha(empty), sha(empty)]
 
 
-def test_no_image_from_elsewhere_is_called_as_the_platforms_own(store: Store, tmp_path: Path) -> None:
+def test_platform_image_names_are_reserved(store: ImageStore, tmp_path: Path) -> None:
     for name in recipes.load():
-        with pytest.raises(NameInvalid, match="platform's own"):
-            imported(store, tmp_path, archive(saved((f"x/{name}:latest",))), is_replacing=True)
+        with pytest.raises(NameInvalid, match="reserved for a platform image"):
+            imported(store, tmp_path, archive(docker_save((f"x/{name}:latest",))), is_replacing=True)
     assert store.images() == ()
 
 
-def test_a_name_is_not_taken_over(store: Store, tmp_path: Path) -> None:
+def test_existing_name_is_replaced_only_on_request(store: ImageStore, tmp_path: Path) -> None:
     imported(store, tmp_path, archive(image()))
     files: Files = {}
     other = archive(layout(manifest(files, (LAYER_ONE,)), files=files))
     with pytest.raises(ImageExists):
         imported(store, tmp_path, other)
-    (found,) = imported(store, tmp_path, other, is_replacing=True)
-    assert store.images() == (found,)
+    (stored,) = imported(store, tmp_path, other, is_replacing=True)
+    assert store.images() == (stored,)
 
 
-def test_removed_image_leaves_its_blobs_to_collect(store: Store, tmp_path: Path) -> None:
-    (found,) = imported(store, tmp_path, archive(image()))
-    store.remove_image(found.name)
+def test_blobs_of_a_removed_image_remain_until_collected(store: ImageStore, tmp_path: Path) -> None:
+    (stored,) = imported(store, tmp_path, archive(image()))
+    store.remove_image(stored.name)
     with pytest.raises(ImageMissing):
-        store.remove_image(found.name)
-    assert store.collect(keep=[found.layers[0].digest]) > 0
-    assert [path.name for path in store.blobs.iterdir()] == [found.layers[0].digest[7:]]
+        store.remove_image(stored.name)
+    assert store.collect(keep=[stored.layers[0].digest]) > 0
+    assert [path.name for path in store.blobs.iterdir()] == [stored.layers[0].digest[7:]]
 
 
 Change = Callable[[Files], None]
@@ -238,28 +248,28 @@ def _replace(text: str, by: str) -> Change:
     return change
 
 
-def _cut(files: Files) -> None:
+def _truncate_largest(files: Files) -> None:
     name = max(files, key=lambda name: len(files[name]))
     files[name] = files[name][:-7]
 
 
-def _flip(files: Files) -> None:
+def _corrupt_largest(files: Files) -> None:
     name = max(files, key=lambda name: len(files[name]))
     content = bytearray(files[name])
     content[len(content) // 2] ^= 1
     files[name] = bytes(content)
 
 
-def _drop(files: Files) -> None:
+def _delete_largest(files: Files) -> None:
     del files[max(files, key=lambda name: len(files[name]))]
 
 
 @pytest.mark.parametrize(
     "change",
     [
-        _cut,
-        _flip,
-        _drop,
+        _truncate_largest,
+        _corrupt_largest,
+        _delete_largest,
         _edit("index.json", manifests=[]),
         _edit("index.json", manifests=[{"digest": "sha256:../../../etc/passwd", "size": 1}]),
         _edit("index.json", manifests=[{"digest": "sha512:" + "0" * 128, "size": 1}]),
@@ -271,7 +281,7 @@ def _drop(files: Files) -> None:
         _replace('{"imageLayoutVersion":"1.0.0"}', ""),
     ],
 )
-def test_broken_layout_is_refused(store: Store, tmp_path: Path, change: Change) -> None:
+def test_corrupt_layout_is_rejected(store: ImageStore, tmp_path: Path, change: Change) -> None:
     files = image()
     change(files)
     if files.get("oci-layout") == b"":
@@ -282,48 +292,51 @@ def test_broken_layout_is_refused(store: Store, tmp_path: Path, change: Change) 
     assert store.images() == ()
 
 
-def _cycle() -> Files:
+def _deeply_nested_indexes() -> Files:
     files: Files = {}
-    inner = put(files, dump({"manifests": [manifest(files)]}), OCI + "index.v1+json")
+    inner = add_blob(files, dump({"manifests": [manifest(files)]}), OCI + "index.v1+json")
     for _ in range(6):
-        inner = put(files, dump({"manifests": [inner]}), OCI + "index.v1+json")
+        inner = add_blob(files, dump({"manifests": [inner]}), OCI + "index.v1+json")
     return layout(inner, files=files)
 
 
-def _config(content: bytes) -> Files:
+def _layout_with_config(content: bytes) -> Files:
     files: Files = {}
-    part = put(files, LAYER_ONE, OCI + "layer.v1.tar")
-    of = {"schemaVersion": 2, "layers": [part], "config": put(files, content, OCI + "config.v1+json")}
-    return layout(put(files, dump(of), OCI + "manifest.v1+json"), files=files)
+    part = add_blob(files, LAYER_ONE, OCI + "layer.v1.tar")
+    document = {"schemaVersion": 2, "layers": [part], "config": add_blob(files, content, OCI + "config.v1+json")}
+    return layout(add_blob(files, dump(document), OCI + "manifest.v1+json"), files=files)
 
 
-def _of_schema_1() -> Files:
+def _schema1_layout() -> Files:
     files: Files = {}
-    return layout(put(files, dump({"schemaVersion": 1, "fsLayers": []}), ""), files=files)
+    return layout(add_blob(files, dump({"schemaVersion": 1, "fsLayers": []}), ""), files=files)
 
 
 @pytest.mark.parametrize(
-    ("files", "why"),
+    ("files", "reason"),
     [
-        (_with(media_type="application/octet-stream"), "no tar"),
-        (_with(()), "no layers"),
-        (_with((LAYER_ONE,) * 128), "128 layers"),
-        (_with((b"no tar at all" * 100,)), "cannot be read"),
-        (_cycle(), "deep"),
-        (_of_schema_1(), "first format"),
-        (_config(b"[" * 1_000_000), "does not parse"),
-        (_config(b"{" + b" " * 5_000_000 + b"}"), "not 0 to"),
-        (_config(dump(config(LAYER_TWO))), "its image says"),
-        (_config(dump(config(LAYER_ONE, LAYER_ONE))), "lists 2 layers"),
-        (_config(dump(config(LAYER_ONE, architecture=OTHER))), "an image for"),
-        (_config(dump(config(LAYER_ONE, config={"Env": ["A=" + "x" * 200_000]}))), "more words"),
-        (_config(dump(config(LAYER_ONE, config={"Cmd": ["a\0b"]}))), "zero byte"),
-        (_config(dump(config(LAYER_ONE, config={"Cmd": 7}))), "does not parse"),
-        (_config(dump(config(LAYER_ONE) | {"rootfs": {"type": "tree", "diff_ids": [sha(LAYER_ONE)]}})), "of 'tree'"),
+        (_custom_layout(media_type="application/octet-stream"), "unsupported media type"),
+        (_custom_layout(()), "no layers"),
+        (_custom_layout((LAYER_ONE,) * 128), "128 layers"),
+        (_custom_layout((b"no tar at all" * 100,)), "cannot be read"),
+        (_deeply_nested_indexes(), "deep"),
+        (_schema1_layout(), "schema 1"),
+        (_layout_with_config(b"[" * 1_000_000), "cannot parse"),
+        (_layout_with_config(b"{" + b" " * 5_000_000 + b"}"), "expected 0 to"),
+        (_layout_with_config(dump(config(LAYER_TWO))), "the image config lists"),
+        (_layout_with_config(dump(config(LAYER_ONE, LAYER_ONE))), "lists 2 layers"),
+        (_layout_with_config(dump(config(LAYER_ONE, architecture=OTHER_ARCHITECTURE))), "the image is for"),
+        (_layout_with_config(dump(config(LAYER_ONE, config={"Env": ["A=" + "x" * 200_000]}))), "too long"),
+        (_layout_with_config(dump(config(LAYER_ONE, config={"Cmd": ["a\0b"]}))), "NUL byte"),
+        (_layout_with_config(dump(config(LAYER_ONE, config={"Cmd": 7}))), "cannot parse"),
+        (
+            _layout_with_config(dump(config(LAYER_ONE) | {"rootfs": {"type": "tree", "diff_ids": [sha(LAYER_ONE)]}})),
+            "type 'tree'",
+        ),
     ],
 )
-def test_what_no_honest_tool_writes_is_refused(store: Store, tmp_path: Path, files: Files, why: str) -> None:
-    with pytest.raises(RootfsError, match=why):
+def test_invalid_image_is_rejected(store: ImageStore, tmp_path: Path, files: Files, reason: str) -> None:
+    with pytest.raises(RootfsError, match=reason):
         imported(store, tmp_path, archive(files))
     assert store.images() == ()
 
@@ -336,90 +349,94 @@ def test_what_no_honest_tool_writes_is_refused(store: Store, tmp_path: Path, fil
         tar_of(link("h", "/etc/passwd", is_hard=True)),
     ],
 )
-def test_hostile_layer_does_not_even_become_a_blob(store: Store, tmp_path: Path, layer: bytes) -> None:
+def test_malicious_layer_is_not_stored(store: ImageStore, tmp_path: Path, layer: bytes) -> None:
     with pytest.raises(LayerInvalid):
-        imported(store, tmp_path, archive(_with((layer,))))
+        imported(store, tmp_path, archive(_custom_layout((layer,))))
     assert not store.has_blob(sha(layer))
     assert [path.name for path in store.blobs.iterdir() if path.name.startswith(".")] == []
 
 
-def test_limits_of_a_layer_and_of_an_image(store: Store, tmp_path: Path) -> None:
+def test_limits_of_a_layer_and_of_an_image(store: ImageStore, tmp_path: Path) -> None:
     files: Files = {}
     big = [tar_of(file(f"zero{i}", bytes(600_000))) for i in range(2)]
     content = archive(layout(manifest(files, tuple(big)), files=files))
-    limits = ImageLimits(layer=Limits(free_bytes=500_000, ratio_max=2))
+    limits = ImageLimits(layer=UnpackLimits(ratio_exempt_bytes=500_000, ratio_max=2))
     with pytest.raises(LayerInvalid, match="more than 500000 bytes"):
         imported(store, tmp_path, content, limits=limits)
-    with pytest.raises(ImageInvalid, match="more than one image"):
+    with pytest.raises(ImageInvalid, match="image is too large"):
         imported(store, tmp_path, content, limits=ImageLimits(bytes_max=1_000_000))
-    with pytest.raises(ImageInvalid, match="more than one image"):
+    with pytest.raises(ImageInvalid, match="image is too large"):
         imported(store, tmp_path, content, limits=ImageLimits(entries_max=1))
     assert store.images() == ()
     imported(store, tmp_path, content)
 
 
-def test_bomb_of_an_archive_ends_at_the_limit(store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rootfs.oci.archive._LIMITS", Limits(free_bytes=1_000_000, ratio_max=10))
+def test_archive_decompression_bomb_stops_at_the_limit(
+    store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rootfs.oci.archive._LIMITS", UnpackLimits(ratio_exempt_bytes=1_000_000, ratio_max=10))
     with pytest.raises(ImageInvalid, match="more than 1000000 bytes"):
         imported(store, tmp_path, bomb(5_000_000))
     assert sorted(path.name for path in store.path.iterdir() if path.name != ".busy") == ["blobs", "oci-layout"]
 
 
-def test_links_out_of_an_archive_or_a_directory_lead_nowhere(store: Store, tmp_path: Path) -> None:
+def test_links_cannot_escape_an_archive_or_directory(store: ImageStore, tmp_path: Path) -> None:
     (tmp_path / "secret").write_bytes(LAYER_ONE)
-    files = saved()
+    files = docker_save()
     del files["1/layer.tar"]
-    for to in ("../../secret", str(tmp_path / "secret")):
+    for target in ("../../secret", str(tmp_path / "secret")):
         with pytest.raises(ImageInvalid, match="has no"):
-            imported(store, tmp_path, tar_with_links(files, {"1/layer.tar": to}))
-        place = write(tmp_path / "saved", files)
-        (place / "1").mkdir(exist_ok=True)
-        (place / "1/layer.tar").symlink_to(to)
+            imported(store, tmp_path, tar_with_links(files, {"1/layer.tar": target}))
+        source_dir = write(tmp_path / "saved", files)
+        (source_dir / "1").mkdir(exist_ok=True)
+        (source_dir / "1/layer.tar").symlink_to(target)
         with pytest.raises(ImageInvalid, match="has no"):
-            import_images(store, place)
-        shutil.rmtree(place)
+            import_images(store, source_dir)
+        shutil.rmtree(source_dir)
     loop = tar_with_links(files, {"1/layer.tar": "../2/loop", "2/loop": "../1/layer.tar"})
     with pytest.raises(ImageInvalid, match="has no"):
         imported(store, tmp_path, loop)
 
 
-def test_layers_named_out_of_the_directory_are_refused(store: Store, tmp_path: Path) -> None:
-    files = saved()
+def test_layer_path_outside_the_source_is_rejected(store: ImageStore, tmp_path: Path) -> None:
+    files = docker_save()
     files["manifest.json"] = files["manifest.json"].replace(b"1/layer.tar", b"../../etc/passwd")
     for is_archive in (True, False):
         with pytest.raises(ImageInvalid, match="has no"):
             _import_as(store, tmp_path, files, is_archive=is_archive)
 
 
-def test_a_fifo_does_not_keep_it_waiting(store: Store, tmp_path: Path) -> None:
-    place = write(tmp_path / "layout", image())
-    (place / "index.json").unlink()
-    os.mkfifo(place / "index.json")
+def test_fifo_does_not_block_the_import(store: ImageStore, tmp_path: Path) -> None:
+    source_dir = write(tmp_path / "layout", image())
+    (source_dir / "index.json").unlink()
+    os.mkfifo(source_dir / "index.json")
     with pytest.raises(ImageInvalid):
-        import_images(store, place)
+        import_images(store, source_dir)
 
 
-def test_of_two_files_of_one_name_the_later_counts(store: Store, tmp_path: Path) -> None:
+def test_later_archive_member_of_the_same_name_wins(store: ImageStore, tmp_path: Path) -> None:
     members = [file("/" + name, content) for name, content in image().items()]
-    (found,) = imported(store, tmp_path, tar_of(link("index.json", "nosuch"), *members))
-    check_whole(store, found)
+    (stored,) = imported(store, tmp_path, tar_of(link("index.json", "nosuch"), *members))
+    assert_complete(store, stored)
     with pytest.raises(ImageInvalid, match="index"):
         imported(store, tmp_path, tar_of(*members, file("./index.json", b"{}")))
 
 
-@pytest.mark.parametrize("content", [b"", b"\0" * 2048, b"\x1f\x8b\x08", b"PK\x03\x04" * 500, os.urandom(4096)])
-def test_no_archive_is_refused(store: Store, tmp_path: Path, content: bytes) -> None:
+@pytest.mark.parametrize(
+    "content", [b"", b"\0" * 2048, b"\x1f\x8b\x08", b"PK\x03\x04" * 500, random.Random(0).randbytes(4096)]
+)
+def test_file_that_is_not_an_archive_is_rejected(store: ImageStore, tmp_path: Path, content: bytes) -> None:
     with pytest.raises(ImageInvalid):
         imported(store, tmp_path, content)
 
 
-def test_a_name_that_cannot_be_one_wants_another(store: Store, tmp_path: Path) -> None:
+def test_invalid_derived_name_suggests_the_name_option(store: ImageStore, tmp_path: Path) -> None:
     path = tmp_path / "My App!.tar"
     path.write_bytes(archive(image()))
-    with pytest.raises(NameInvalid) as refused:
+    with pytest.raises(NameInvalid) as raised:
         import_images(store, path)
-    assert "--name" in refused.value.hint
-    with pytest.raises(ImageInvalid, match="not there"):
+    assert "--name" in raised.value.hint
+    with pytest.raises(ImageInvalid, match="does not exist"):
         import_images(store, tmp_path / "nosuch")
 
 
@@ -427,11 +444,11 @@ def test_a_name_that_cannot_be_one_wants_another(store: Store, tmp_path: Path) -
 @pytest.mark.parametrize(
     "form", ["oci-archive:{}/x.tar:team/app:7", "docker-archive:{}/x.tar:team/app:7", "oci:{}/x.tar:7"]
 )
-def test_what_skopeo_writes(store: Store, tmp_path: Path, form: str) -> None:
+def test_imports_skopeo_output(store: ImageStore, tmp_path: Path, form: str) -> None:
     write(tmp_path / "layout", image())
     command = ["skopeo", "--insecure-policy", "copy", "-q", f"oci:{tmp_path}/layout", form.format(tmp_path)]
     run = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert run.returncode == 0, run.stderr
-    (found,) = import_images(store, tmp_path / "x.tar")
-    assert found.name == ("x" if form.startswith("oci:") else "app-7")
-    check_whole(store, found)
+    (stored,) = import_images(store, tmp_path / "x.tar")
+    assert stored.name == ("x" if form.startswith("oci:") else "app-7")
+    assert_complete(store, stored)

@@ -1,4 +1,4 @@
-"""Pulling: from a real registry it works, from an odd one nothing worse than a refusal comes."""
+"""Tests for pulling from a real registry and from a fake one that misbehaves."""
 
 import os
 import shutil
@@ -21,42 +21,57 @@ from rootfs.errors import (
     NameInvalid,
     RootfsError,
 )
-from rootfs.oci import reference as references
-from rootfs.oci.credentials import Credentials, CredentialsFile, challenge_of
-from rootfs.oci.registry import Patience, check_login, pull
-from rootfs.oci.store import Store
-from rootfs.types import Image
-from tests.rootfs.ociimages import LAYER_ONE, LAYER_TWO, dump, image, layout, manifest, sha, write
-from tests.rootfs.registries import PASSWORD, USER, Handler, Odd, odd, push, real
+from rootfs.oci.credentials import CredentialsFile, RegistryCredentials, parse_challenge
+from rootfs.oci.reference import is_loopback, local_name, parse
+from rootfs.oci.registry import RetryPolicy, check_login, pull
+from rootfs.oci.store import ImageStore
+from rootfs.types import StoredImage
+from tests.rootfs.ociimages import (
+    ARCHITECTURE,
+    LAYER_ONE,
+    LAYER_TWO,
+    OCI,
+    OTHER_ARCHITECTURE,
+    Files,
+    add_blob,
+    dump,
+    image,
+    layout,
+    manifest,
+    sha,
+    write,
+)
+from tests.rootfs.registries import PASSWORD, USER, FakeRegistry, RegistryHandler, fake_registry, push, real_registry
 from tests.rootfs.tars import file, tar_of
+from tests.support.waiting import wait_until
 
-HASTY = Patience(stall_timeout_s=1.0, attempts=3, pause_s=0.01, trickle_bytes=1000)
+FAST_RETRIES = RetryPolicy(stall_timeout_s=1.0, attempts=3, delay_s=0.01, progress_bytes_min=1000)
 NOISE = os.urandom(3_000_000)
 FILES = image("plain")
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Store:
-    return Store(tmp_path / "images")
+def store(tmp_path: Path) -> ImageStore:
+    return ImageStore(tmp_path / "images")
 
 
 @pytest.fixture
-def server() -> Iterator[Odd]:
-    with odd(FILES) as found:
-        yield found
+def server() -> Iterator[FakeRegistry]:
+    with fake_registry(FILES) as registry:
+        yield registry
 
 
-def pulled(store: Store, registry: str, path: str = "app", **more: Any) -> Image:
-    more.setdefault("patience", HASTY)
-    return pull(store, references.parse(f"{registry}/{path}"), is_insecure=True, **more)
+def pulled(store: ImageStore, registry: str, path: str = "app", **more: Any) -> StoredImage:
+    more.setdefault("retry_policy", FAST_RETRIES)
+    return pull(store, parse(f"{registry}/{path}"), is_insecure=True, **more)
 
 
-def nothing_half(store: Store) -> bool:
+def has_only_complete_blobs(store: ImageStore) -> bool:
     blobs = list(store.blobs.iterdir()) if store.blobs.is_dir() else []
     return all(path.name == sha(path.read_bytes())[7:] for path in blobs)
 
 
-# --- the real one
+# --- real registry
 
 needs_registry = pytest.mark.skipif(
     not (shutil.which("docker-registry") and shutil.which("skopeo")), reason="needs docker-registry and skopeo"
@@ -64,40 +79,40 @@ needs_registry = pytest.mark.skipif(
 
 
 @needs_registry
-def test_a_real_registry_with_a_password(store: Store, tmp_path: Path) -> None:
+def test_pull_from_real_registry_with_password(store: ImageStore, tmp_path: Path) -> None:
     write(tmp_path / "layout", image())
-    credentials = Credentials(USER, PASSWORD)
-    with real(tmp_path / "registry") as name:
+    credentials = RegistryCredentials(USER, PASSWORD)
+    with real_registry(tmp_path / "registry") as name:
         push(name, tmp_path / "layout", "team/app:1.2")
         push(name, tmp_path / "layout", "team/app:docker", "--format=v2s2")
-        found = pulled(store, name, "team/app:1.2", credentials=credentials)
-        assert (found.name, found.reference) == ("app-1.2", f"{name}/team/app:1.2")
-        assert [layer.diff_id for layer in found.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
-        assert store.image(found.reference) == found
-        assert pulled(store, name, "team/app:1.2", credentials=credentials) == found
-        by_digest = pulled(store, name, f"team/app@{found.digest}", credentials=credentials, name="x")
-        assert by_digest.digest == found.digest
+        stored = pulled(store, name, "team/app:1.2", credentials=credentials)
+        assert (stored.name, stored.reference) == ("app-1.2", f"{name}/team/app:1.2")
+        assert [layer.diff_id for layer in stored.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
+        assert store.image(stored.reference) == stored
+        assert pulled(store, name, "team/app:1.2", credentials=credentials) == stored
+        by_digest = pulled(store, name, f"team/app@{stored.digest}", credentials=credentials, name="x")
+        assert by_digest.digest == stored.digest
         docker = pulled(store, name, "team/app:docker", credentials=credentials)
         assert [layer.diff_id for layer in docker.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
         assert "docker" in docker.layers[0].media_type
         check_login(store, name, credentials, is_insecure=True)
-        with pytest.raises(AccessDenied, match="wants credentials"):
+        with pytest.raises(AccessDenied, match="requires credentials"):
             pulled(store, name, "team/app:1.2", name="y")
-        for act in (
-            lambda: pulled(store, name, "team/app:1.2", name="y", credentials=Credentials(USER, "wrong")),
-            lambda: check_login(store, name, Credentials(USER, "wrong"), is_insecure=True),
+        for attempt in (
+            lambda: pulled(store, name, "team/app:1.2", name="y", credentials=RegistryCredentials(USER, "wrong")),
+            lambda: check_login(store, name, RegistryCredentials(USER, "wrong"), is_insecure=True),
         ):
-            with pytest.raises(AccessDenied) as refused:
-                act()
-            assert "wrong" not in str(refused.value)
+            with pytest.raises(AccessDenied) as raised:
+                attempt()
+            assert "wrong" not in str(raised.value)
         with pytest.raises(ImageMissing):
             pulled(store, name, "team/app:nosuch", credentials=credentials)
-        with pytest.raises(FetchFailed):  # it speaks http, and nobody allowed that
-            pull(store, references.parse(f"{name}/team/app:1.2"), name="y", credentials=credentials, patience=HASTY)
+        with pytest.raises(FetchFailed):  # The registry serves plain HTTP, which this pull does not allow.
+            pull(store, parse(f"{name}/team/app:1.2"), name="y", credentials=credentials, retry_policy=FAST_RETRIES)
 
 
 @needs_registry
-def test_tls_with_an_authority_of_this_host(store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tls_uses_the_hosts_trusted_cas(store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     certificate = tmp_path / "registry.pem"
     command = [
         "openssl",
@@ -116,55 +131,55 @@ def test_tls_with_an_authority_of_this_host(store: Store, tmp_path: Path, monkey
     both = tmp_path / "both.pem"
     both.write_bytes(certificate.read_bytes() + Path(f"{certificate}.key").read_bytes())
     write(tmp_path / "layout", image())
-    with real(tmp_path / "registry", certificate=both) as name:
+    with real_registry(tmp_path / "registry", certificate=both) as name:
         push(name, tmp_path / "layout", "app:1")
-        reference, credentials = references.parse(f"{name}/app:1"), Credentials(USER, PASSWORD)
+        reference, credentials = parse(f"{name}/app:1"), RegistryCredentials(USER, PASSWORD)
         with pytest.raises(FetchFailed, match=r"(?i)certificate"):
-            pull(store, reference, credentials=credentials, patience=HASTY)
+            pull(store, reference, credentials=credentials, retry_policy=FAST_RETRIES)
         monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
-        assert pull(store, reference, credentials=credentials, patience=HASTY).name == "app-1"
+        assert pull(store, reference, credentials=credentials, retry_policy=FAST_RETRIES).name == "app-1"
 
 
-# --- the odd one
+# --- fake registry
 
 
-def test_pull_and_again(store: Store, server: Odd) -> None:
-    found = pulled(store, server.name)
-    assert found.name == "app"
-    asked = len(server.requests)
-    assert pulled(store, server.name) == found
-    assert len(server.requests) == asked + 1  # the manifest; all else is here
+def test_second_pull_fetches_only_the_manifest(store: ImageStore, server: FakeRegistry) -> None:
+    stored = pulled(store, server.name)
+    assert stored.name == "app"
+    request_count = len(server.requests)
+    assert pulled(store, server.name) == stored
+    assert len(server.requests) == request_count + 1
     assert not list((store.path / "partial").iterdir())
 
 
-def test_many_machines(store: Store) -> None:
-    from tests.rootfs.ociimages import ARCHITECTURE, OCI, OTHER, Files, put
-
+def test_multi_platform_index_selects_this_platform(store: ImageStore) -> None:
     files: Files = {}
     own = manifest(files) | {"platform": {"os": "linux", "architecture": ARCHITECTURE}}
-    other = manifest(files, (LAYER_ONE,), architecture=OTHER) | {"platform": {"os": "linux", "architecture": OTHER}}
-    inner = put(files, dump({"schemaVersion": 2, "manifests": [other, own]}), OCI + "index.v1+json")
-    with odd(layout(inner, files=files)) as server:
+    other = manifest(files, (LAYER_ONE,), architecture=OTHER_ARCHITECTURE) | {
+        "platform": {"os": "linux", "architecture": OTHER_ARCHITECTURE}
+    }
+    inner = add_blob(files, dump({"schemaVersion": 2, "manifests": [other, own]}), OCI + "index.v1+json")
+    with fake_registry(layout(inner, files=files)) as server:
         assert pulled(store, server.name).digest == own["digest"]
 
 
-def test_a_newer_image_takes_the_name_only_from_the_same_reference(store: Store, server: Odd) -> None:
+def test_image_from_another_reference_replaces_a_name_only_on_request(store: ImageStore, server: FakeRegistry) -> None:
     pulled(store, server.name)
-    with odd(image("zstd")) as other:
+    with fake_registry(image("zstd")) as other:
         with pytest.raises(ImageExists):
             pulled(store, other.name)
         assert pulled(store, other.name, is_replacing=True).reference == f"{other.name}/app:latest"
 
 
-def big() -> dict[str, bytes]:
+def large_image() -> dict[str, bytes]:
     files: dict[str, bytes] = {}
     return layout(manifest(files, (tar_of(file("noise", NOISE)),), "plain"), files=files)
 
 
-def _cut_blobs(after: int, times: int) -> Any:
+def _interrupt_blobs(after: int, times: int) -> Any:
     cuts: list[int] = []
 
-    def fault(request: Handler) -> bool:
+    def fault(request: RegistryHandler) -> bool:
         if "/blobs/" not in request.path or len(cuts) >= times:
             return False
         name = request.path.rpartition("/v2/app/")[2]
@@ -182,41 +197,43 @@ def _cut_blobs(after: int, times: int) -> Any:
     return fault, cuts
 
 
-def test_what_breaks_off_goes_on_where_it_was(store: Store) -> None:
-    with odd(big()) as server:
-        fault, cuts = _cut_blobs(1_100_000, 100)
+def test_interrupted_download_resumes(store: ImageStore) -> None:
+    with fake_registry(large_image()) as server:
+        fault, cuts = _interrupt_blobs(1_100_000, 100)
         server.faults.append(fault)
         pulled(store, server.name)
         assert cuts == [0, 1_100_000]
-        ranges = [headers["Range"] for headers in server.asked("/blobs/") if "Range" in headers]
+        ranges = [headers["Range"] for headers in server.headers_of_requests("/blobs/") if "Range" in headers]
         assert ranges == ["bytes=1100000-", "bytes=2200000-"]
 
 
-def test_a_pull_that_gives_up_is_taken_up_by_the_next(store: Store) -> None:
-    with odd(big()) as server:
-        fault, _ = _cut_blobs(500_000, 3)
+def test_next_pull_resumes_a_failed_one(store: ImageStore) -> None:
+    with fake_registry(large_image()) as server:
+        fault, _ = _interrupt_blobs(500_000, 3)
         server.faults.append(fault)
-        with pytest.raises(FetchFailed, match="broke off"):
-            pulled(store, server.name, patience=Patience(attempts=3, pause_s=0.01))
+        with pytest.raises(FetchFailed, match="interrupted"):
+            pulled(store, server.name, retry_policy=RetryPolicy(attempts=3, delay_s=0.01))
         assert store.images() == ()
-        assert nothing_half(store)
+        assert has_only_complete_blobs(store)
         (partial,) = (store.path / "partial").iterdir()
         assert partial.stat().st_size == 1_500_000
         server.requests.clear()
         pulled(store, server.name)
-        assert [headers.get("Range") for headers in server.asked("/blobs/") if "Range" in headers] == ["bytes=1500000-"]
+        assert [headers.get("Range") for headers in server.headers_of_requests("/blobs/") if "Range" in headers] == [
+            "bytes=1500000-"
+        ]
 
 
-def _forget_range(request: Handler) -> bool:
+def _ignore_range(request: RegistryHandler) -> bool:
     del request.headers["Range"]
     return False
 
 
 @pytest.mark.parametrize("has_ranges", [True, False])
-def test_rubbish_that_lay_there_is_thrown_away(store: Store, has_ranges: bool) -> None:
-    with odd(big()) as server:
+def test_corrupt_partial_download_is_discarded(store: ImageStore, has_ranges: bool) -> None:
+    with fake_registry(large_image()) as server:
         if not has_ranges:
-            server.faults.append(_forget_range)
+            server.faults.append(_ignore_range)
         digest = sha(tar_of(file("noise", NOISE)))
         store.partial(digest).parent.mkdir(parents=True)
         store.partial(digest).write_bytes(b"rubbish" * 1000)
@@ -224,10 +241,10 @@ def test_rubbish_that_lay_there_is_thrown_away(store: Store, has_ranges: bool) -
         assert store.has_blob(digest)
 
 
-def test_killed_pull_leaves_nothing_half(store: Store, tmp_path: Path) -> None:
-    with odd(big()) as server:
+def test_killed_pull_leaves_no_incomplete_blob(store: ImageStore, tmp_path: Path) -> None:
+    with fake_registry(large_image()) as server:
 
-        def trickle(request: Handler) -> bool:
+        def trickle(request: RegistryHandler) -> bool:
             if "/blobs/" not in request.path or "Range" in request.headers:
                 return False
             content = request.server.files[request.path.rpartition("/v2/app/")[2]]
@@ -240,26 +257,27 @@ def test_killed_pull_leaves_nothing_half(store: Store, tmp_path: Path) -> None:
         server.faults.append(trickle)
         script = (
             "import sys; "
-            "from pathlib import Path; from rootfs.oci.store import Store; from rootfs.oci.registry import pull;"
+            "from pathlib import Path; from rootfs.oci.store import ImageStore; from rootfs.oci.registry import pull;"
             " from rootfs.oci.reference import parse; "
-            "pull(Store(Path(sys.argv[1])), parse(sys.argv[2]), is_insecure=True)"
+            "pull(ImageStore(Path(sys.argv[1])), parse(sys.argv[2]), is_insecure=True)"
         )
-        puller = subprocess.Popen([sys.executable, "-c", script, str(store.path), f"{server.name}/app"])
-        end = time.monotonic() + 20
         partial = store.path / "partial"
-        while not (partial.is_dir() and any(path.stat().st_size >= 900_000 for path in partial.iterdir())):
-            assert time.monotonic() < end
-            time.sleep(0.01)
-        puller.kill()
-        puller.wait()
+        with subprocess.Popen([sys.executable, "-c", script, str(store.path), f"{server.name}/app"]) as puller:
+            try:
+                wait_until(
+                    "part of the layer is downloaded",
+                    lambda: partial.is_dir() and any(path.stat().st_size >= 900_000 for path in partial.iterdir()),
+                )
+            finally:
+                puller.kill()
         assert store.images() == ()
-        assert nothing_half(store)
+        assert has_only_complete_blobs(store)
         assert pulled(store, server.name).name == "app"
-        assert any("Range" in headers for headers in server.asked("/blobs/"))
+        assert any("Range" in headers for headers in server.headers_of_requests("/blobs/"))
 
 
 def _reply(part: str, status: int, content: bytes, **headers: str) -> Any:
-    def fault(request: Handler) -> bool:
+    def fault(request: RegistryHandler) -> bool:
         if part not in request.path:
             return False
         request.reply(status, content, **headers)
@@ -268,7 +286,7 @@ def _reply(part: str, status: int, content: bytes, **headers: str) -> Any:
     return fault
 
 
-def _endless(request: Handler) -> bool:
+def _endless(request: RegistryHandler) -> bool:
     if "/blobs/" not in request.path:
         return False
     request.send_response(200)
@@ -280,7 +298,7 @@ def _endless(request: Handler) -> bool:
         return True
 
 
-def _trickle(request: Handler) -> bool:
+def _trickle(request: RegistryHandler) -> bool:
     if "/blobs/" not in request.path:
         return False
     request.send_response(200)
@@ -295,86 +313,86 @@ def _trickle(request: Handler) -> bool:
     return True
 
 
-def _silence(request: Handler) -> bool:
+def _no_response(request: RegistryHandler) -> bool:
     time.sleep(3)
     return True
 
 
-def _nonsense(request: Handler) -> bool:
+def _not_http(request: RegistryHandler) -> bool:
     request.wfile.write(b"SSH-2.0-OpenSSH_9.2\r\n" * 10)
     return True
 
 
-ODDITIES: dict[str, tuple[Any, Any]] = {
-    "another blob": (_reply("/blobs/", 200, b"something else"), (BlobMismatch, FetchFailed)),
+FAULTS: dict[str, tuple[Any, Any]] = {
+    "wrong blob": (_reply("/blobs/", 200, b"something else"), (BlobMismatch, FetchFailed)),
     "endless blob": (_endless, BlobMismatch),
-    "longer than promised": (_reply("/blobs/", 200, b"x" * 100_000), BlobMismatch),
+    "oversized blob": (_reply("/blobs/", 200, b"x" * 100_000), BlobMismatch),
     "empty blob": (_reply("/blobs/", 200, b""), FetchFailed),
     "no blob": (_reply("/blobs/", 404, b""), RootfsError),
     "wrong range": (_reply("/blobs/", 206, b"x", **{"Content-Range": "bytes 7-8/9"}), FetchFailed),
     "range not satisfiable": (_reply("/blobs/", 416, b""), FetchFailed),
     "trickle": (_trickle, FetchFailed),
-    "silence": (_silence, FetchFailed),
-    "nonsense": (_nonsense, FetchFailed),
+    "no response": (_no_response, FetchFailed),
+    "not HTTP": (_not_http, FetchFailed),
     "broken server": (_reply("/v2/", 500, b""), FetchFailed),
     "too many requests": (_reply("/v2/", 429, b"", Retry_After="0"), FetchFailed),
-    "redirects in circles": (_reply("/v2/", 302, b"", Location="/v2/app/manifests/latest"), FetchFailed),
+    "redirect loop": (_reply("/v2/", 302, b"", Location="/v2/app/manifests/latest"), FetchFailed),
     "redirect to a file": (_reply("/v2/", 307, b"", Location="file:///etc/passwd"), FetchFailed),
-    "redirect to nowhere": (_reply("/v2/", 307, b""), FetchFailed),
+    "redirect without location": (_reply("/v2/", 307, b""), FetchFailed),
     "huge manifest": (_reply("/manifests/", 200, b" " * 5_000_000), ImageInvalid),
-    "manifest that is none": (_reply("/manifests/", 200, b"[" * 100_000), ImageInvalid),
-    "another digest": (_reply("/manifests/", 200, b"{}", Docker_Content_Digest="sha256:" + "0" * 64), BlobMismatch),
-    "first format": (_reply("/manifests/", 200, b'{"schemaVersion":1,"fsLayers":[]}'), ImageInvalid),
+    "malformed manifest": (_reply("/manifests/", 200, b"[" * 100_000), ImageInvalid),
+    "wrong digest": (_reply("/manifests/", 200, b"{}", Docker_Content_Digest="sha256:" + "0" * 64), BlobMismatch),
+    "schema 1": (_reply("/manifests/", 200, b'{"schemaVersion":1,"fsLayers":[]}'), ImageInvalid),
     "forbidden": (_reply("/v2/", 403, b""), AccessDenied),
-    "a proof nobody knows": (_reply("/v2/", 401, b"", WWW_Authenticate="Negotiate"), AccessDenied),
+    "unknown auth scheme": (_reply("/v2/", 401, b"", WWW_Authenticate="Negotiate"), AccessDenied),
     "no challenge": (_reply("/v2/", 401, b""), AccessDenied),
-    "a token from a file": (
+    "token realm is a file": (
         _reply("/v2/", 401, b"", WWW_Authenticate='Bearer realm="file:///x"'),
         AccessDenied,
     ),
-    "a token in clear text": (
+    "token realm is plain HTTP": (
         _reply("/v2/", 401, b"", WWW_Authenticate='Bearer realm="http://a.test/"'),
         AccessDenied,
     ),
 }
 
 
-@pytest.mark.parametrize("name", ODDITIES)
-def test_an_odd_registry_is_refused_in_time(store: Store, server: Odd, name: str) -> None:
-    fault, wanted = ODDITIES[name]
+@pytest.mark.parametrize("name", FAULTS)
+def test_misbehaving_registry_fails_the_pull_promptly(store: ImageStore, server: FakeRegistry, name: str) -> None:
+    fault, expected_error = FAULTS[name]
     server.faults.append(fault)
-    began = time.monotonic()
-    with pytest.raises(wanted):
+    started_s = time.monotonic()
+    with pytest.raises(expected_error):
         pulled(store, server.name)
-    assert time.monotonic() - began < 15
+    assert time.monotonic() - started_s < 15
     assert store.images() == ()
-    assert nothing_half(store)
+    assert has_only_complete_blobs(store)
 
 
-def test_nobody_there(store: Store) -> None:
+def test_unreachable_registry(store: ImageStore) -> None:
     with pytest.raises(FetchFailed, match=r"127\.0\.0\.1:1"):
         pulled(store, "127.0.0.1:1")
 
 
-def test_a_busy_registry_is_asked_again(store: Store, server: Odd) -> None:
+def test_busy_registry_is_retried(store: ImageStore, server: FakeRegistry) -> None:
     replies = [503, 429, 500, 502]
 
-    def fault(request: Handler) -> bool:
+    def fault(request: RegistryHandler) -> bool:
         if not replies:
             return False
         request.reply(replies.pop(), b"")
         return True
 
     server.faults.append(fault)
-    pulled(store, server.name, patience=Patience(attempts=5, pause_s=0.01))
+    pulled(store, server.name, retry_policy=RetryPolicy(attempts=5, delay_s=0.01))
 
 
-# --- who we are
+# --- authentication
 
 
-def _wants(scheme: str, proof: str) -> Any:
-    def fault(request: Handler) -> bool:
-        if request.path.startswith("/token") or request.headers.get("Authorization") == proof:
+def _require_auth(scheme: str, authorization: str) -> Any:
+    def fault(request: RegistryHandler) -> bool:
+        if request.path.startswith("/token") or request.headers.get("Authorization") == authorization:
             return False
         request.reply(401, b"", WWW_Authenticate=scheme)
         return True
@@ -382,77 +400,79 @@ def _wants(scheme: str, proof: str) -> Any:
     return fault
 
 
-def test_token_is_fetched_with_the_password_and_sent_instead_of_it(store: Store, server: Odd) -> None:
-    server.faults.append(_wants(f'Bearer realm="http://{server.name}/token",service="reg"', "Bearer t0ken"))
+def test_token_is_fetched_with_the_password_and_sent_instead_of_it(store: ImageStore, server: FakeRegistry) -> None:
+    server.faults.append(_require_auth(f'Bearer realm="http://{server.name}/token",service="reg"', "Bearer t0ken"))
     server.faults.append(_reply("/token", 200, b'{"token":"t0ken"}'))
-    pulled(store, server.name, credentials=Credentials("me", "secret"))
-    (asked,) = server.asked("/token")
-    assert asked["Authorization"] == Credentials("me", "secret").basic()
+    pulled(store, server.name, credentials=RegistryCredentials("me", "secret"))
+    (token_request,) = server.headers_of_requests("/token")
+    assert token_request["Authorization"] == RegistryCredentials("me", "secret").basic()
     (path,) = [path for path, _ in server.requests if "/token" in path]
     assert path == "/token?service=reg&scope=repository%3Aapp%3Apull"
-    proofs = {headers.get("Authorization", "") for path, headers in server.requests if "/token" not in path}
-    assert proofs == {"", "Bearer t0ken"}
+    authorizations = {headers.get("Authorization", "") for path, headers in server.requests if "/token" not in path}
+    assert authorizations == {"", "Bearer t0ken"}
 
 
 @pytest.mark.parametrize("answer", [b"", b"{}", b'{"token":7}', b'{"token":"a\\nb"}', b"[" * 5000, b" " * 100_000])
-def test_token_that_is_none_is_refused(store: Store, server: Odd, answer: bytes) -> None:
-    server.faults.append(_wants(f'Bearer realm="http://{server.name}/token"', "Bearer x"))
+def test_invalid_token_is_rejected(store: ImageStore, server: FakeRegistry, answer: bytes) -> None:
+    server.faults.append(_require_auth(f'Bearer realm="http://{server.name}/token"', "Bearer x"))
     server.faults.append(_reply("/token", 200, answer))
     with pytest.raises((AccessDenied, ImageInvalid)):
-        pulled(store, server.name, credentials=Credentials("me", "secret"))
+        pulled(store, server.name, credentials=RegistryCredentials("me", "secret"))
 
 
-def test_a_redirect_to_another_host_carries_no_proof(store: Store, server: Odd) -> None:
-    server.faults.append(_wants('Basic realm="x"', Credentials("me", "secret").basic()))
-    with odd(FILES) as other:
+def test_redirect_to_another_host_carries_no_credentials(store: ImageStore, server: FakeRegistry) -> None:
+    server.faults.append(_require_auth('Basic realm="x"', RegistryCredentials("me", "secret").basic()))
+    with fake_registry(FILES) as other:
 
-        def away(request: Handler) -> bool:
+        def redirect(request: RegistryHandler) -> bool:
             if "/blobs/" not in request.path:
                 return False
             request.reply(307, b"", Location=f"http://{other.name}{request.path}")
             return True
 
-        server.faults.append(away)
-        pulled(store, server.name, credentials=Credentials("me", "secret"))
+        server.faults.append(redirect)
+        pulled(store, server.name, credentials=RegistryCredentials("me", "secret"))
         assert len(other.requests) == 3
         assert not [headers for _, headers in other.requests if "Authorization" in headers]
 
 
-def test_password_never_travels_in_clear_text(store: Store, server: Odd, monkeypatch: pytest.MonkeyPatch) -> None:
-    server.faults.append(_wants('Basic realm="x"', Credentials("me", "secret").basic()))
+def test_password_is_never_sent_in_clear_text(
+    store: ImageStore, server: FakeRegistry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server.faults.append(_require_auth('Basic realm="x"', RegistryCredentials("me", "secret").basic()))
     monkeypatch.setattr("rootfs.oci.registry.is_loopback", lambda registry: False)
     monkeypatch.setenv("no_proxy", "*")
     with pytest.raises(AccessDenied, match="clear text"):
-        pulled(store, server.name, credentials=Credentials("me", "secret"))
+        pulled(store, server.name, credentials=RegistryCredentials("me", "secret"))
     assert not [headers for _, headers in server.requests if "Authorization" in headers]
 
 
-def test_credentials_are_for_root_alone(tmp_path: Path) -> None:
+def test_credentials_file_is_private_and_validated(tmp_path: Path) -> None:
     path = tmp_path / "registries.json"
-    kept = CredentialsFile(path)
-    assert kept.get("a.test") is None
-    kept.set("a.test", Credentials("me", "s:cret"))
-    kept.set("b.test", Credentials("you", ""))
+    credentials_file = CredentialsFile(path)
+    assert credentials_file.get("a.test") is None
+    credentials_file.set("a.test", RegistryCredentials("me", "s:cret"))
+    credentials_file.set("b.test", RegistryCredentials("you", ""))
     assert path.stat().st_mode & 0o777 == 0o600
-    assert kept.get("a.test") == Credentials("me", "s:cret")
-    assert "s:cret" not in repr(kept.get("a.test"))
+    assert credentials_file.get("a.test") == RegistryCredentials("me", "s:cret")
+    assert "s:cret" not in repr(credentials_file.get("a.test"))
     assert b"s:cret" not in path.read_bytes()
-    assert kept.remove("b.test")
-    assert not kept.remove("b.test")
+    assert credentials_file.remove("b.test")
+    assert not credentials_file.remove("b.test")
     path.chmod(0o640)
-    with pytest.raises(AccessDenied, match="by others"):
-        kept.get("a.test")
+    with pytest.raises(AccessDenied, match="by other users"):
+        credentials_file.get("a.test")
     path.chmod(0o600)
     for content in (b"[]", b'{"auths":{"a.test":{"auth":"!"}}}', b"\xff"):
         path.write_bytes(content)
-        with pytest.raises(AccessDenied, match="broken"):
-            kept.get("a.test")
+        with pytest.raises(AccessDenied, match="malformed"):
+            credentials_file.get("a.test")
     with pytest.raises(NameInvalid):
-        kept.set("a.test", Credentials("a:b", ""))
+        credentials_file.set("a.test", RegistryCredentials("a:b", ""))
 
 
 @pytest.mark.parametrize(
-    ("text", "found"),
+    ("text", "expected"),
     [
         ('Bearer realm="https://a/t",service="s, x"', ("bearer", {"realm": "https://a/t", "service": "s, x"})),
         ("Basic realm=plain", ("basic", {"realm": "plain"})),
@@ -460,16 +480,16 @@ def test_credentials_are_for_root_alone(tmp_path: Path) -> None:
         ("", ("", {})),
         ("Bearer " + "=" * 10000, ("bearer", {})),
     ],
-)  # fmt: skip
-def test_challenges(text: str, found: tuple[str, dict[str, str]]) -> None:
-    assert challenge_of(text) == found
+)
+def test_parse_challenge(text: str, expected: tuple[str, dict[str, str]]) -> None:
+    assert parse_challenge(text) == expected
 
 
-# --- what people call images
+# --- references
 
 
 @pytest.mark.parametrize(
-    ("text", "whole", "local"),
+    ("text", "expanded", "local"),
     [
         ("app", "d.test/app:latest", "app"),
         ("team/app:1.2", "d.test/team/app:1.2", "app-1.2"),
@@ -480,9 +500,9 @@ def test_challenges(text: str, found: tuple[str, dict[str, str]]) -> None:
         ("r.test/app@sha256:" + "a" * 64, "r.test/app@sha256:" + "a" * 64, "app"),
     ],
 )
-def test_references(text: str, whole: str, local: str) -> None:
-    assert str(references.parse(text, "d.test")) == whole
-    assert references.local_name(text) == local
+def test_parse_reference(text: str, expanded: str, local: str) -> None:
+    assert str(parse(text, "d.test")) == expanded
+    assert local_name(text) == local
 
 
 @pytest.mark.parametrize(
@@ -503,19 +523,19 @@ def test_references(text: str, whole: str, local: str) -> None:
         "a" * 2000,
     ],
 )
-def test_references_that_are_none(text: str) -> None:
+def test_invalid_reference_is_rejected(text: str) -> None:
     with pytest.raises(NameInvalid):
-        references.parse(text, "d.test")
+        parse(text, "d.test")
 
 
-def test_a_short_name_needs_a_registry_that_somebody_set() -> None:
-    with pytest.raises(NameInvalid) as refused:
-        references.parse("app")
-    assert "default_registry" in refused.value.hint
+def test_short_name_needs_a_default_registry() -> None:
+    with pytest.raises(NameInvalid) as raised:
+        parse("app")
+    assert "default_registry" in raised.value.hint
 
 
 @pytest.mark.parametrize(
-    ("registry", "is_here"),
+    ("registry", "expected"),
     [
         ("127.0.0.1:5000", True),
         ("localhost", True),
@@ -524,5 +544,5 @@ def test_a_short_name_needs_a_registry_that_somebody_set() -> None:
         ("localhost.a", False),
     ],
 )
-def test_loopback(registry: str, is_here: bool) -> None:
-    assert references.is_loopback(registry) == is_here
+def test_is_loopback(registry: str, expected: bool) -> None:
+    assert is_loopback(registry) == expected

@@ -23,7 +23,7 @@ from hostd.runtime.network.manager import NetworkState, NetworkStep, remove_left
 from hostd.types import Port
 from netns import nat_legacy, sysctls
 from netns.links import link_index
-from router.haproxy.ports import Ports
+from router.haproxy.ports import ListeningSockets
 from tests.netns import namespaces, topology
 from tests.support.waiting import async_wait_until
 
@@ -154,11 +154,11 @@ async def test_tcp_route_cannot_bind_a_port_mapped_to_a_job(step: NetworkStep) -
     user = 65534  # the router opens its sockets as HAProxy's user
     await step.apply("database", (Port(number=5432),), False)
     with pytest.raises(OSError):
-        Ports("").open(5432, user)
+        ListeningSockets("").open(5432, user)
     await step.undo("database")
-    ports = Ports("")
+    ports = ListeningSockets("")
     ports.open(5432, user)
-    ports.keep(())
+    ports.close_except(())
 
 
 async def test_automatic_port_skips_ports_of_host_processes(step: NetworkStep) -> None:

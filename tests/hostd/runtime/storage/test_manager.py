@@ -22,11 +22,10 @@ from hostd.runtime.spawner import init
 from hostd.runtime.storage import manager
 from hostd.runtime.storage.manager import FilesState, FilesStep
 from hostd.types import MIB, BindMount, JobSpec, LayerRef, VolumeMount
-from rootfs.types import ImageConfig
-from rootfs.types import Layer as ImageLayer
+from rootfs.types import StoredImageConfig, StoredLayer
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
-from tests.rootfs.tars import file, folder, link, tar_of
-from tests.rootfs.test_artifacts import CONTENT, DIGEST, Server
+from tests.rootfs.tars import directory, file, link, tar_of
+from tests.rootfs.test_artifacts import CONTENT, DIGEST, BlobServer
 from tests.support import web
 from tests.support.waiting import SLOWNESS
 
@@ -84,7 +83,9 @@ def layer(step: FilesStep, *members: Any) -> LayerRef:
 
 
 def base(step: FilesStep) -> LayerRef:
-    return layer(step, folder("./"), folder("etc"), file("etc/passwd", b"root"), folder("data"), link("var", "/data"))
+    return layer(
+        step, directory("./"), directory("etc"), file("etc/passwd", b"root"), directory("data"), link("var", "/data")
+    )
 
 
 def job(*layers: LayerRef, **fields: Any) -> JobSpec:
@@ -197,7 +198,7 @@ def certificate(text: str) -> str:
         # Fedora's layout
         (
             [
-                folder("etc/pki/tls/certs"),
+                directory("etc/pki/tls/certs"),
                 link("etc/ssl/certs", "../pki/tls/certs"),
                 link("etc/pki/tls/certs/ca-bundle.crt", "/etc/pki/extracted/bundle.pem"),
             ],
@@ -270,10 +271,10 @@ async def test_volume_size_is_enforced(step: FilesStep, tmp_path: Path) -> None:
 @pytest.mark.parametrize("size_bytes", [0, 64 * MIB])
 async def test_new_volume_is_initialized_from_image(step: FilesStep, size_bytes: int) -> None:
     step.disks.unavailable_reason = ""
-    data = folder("srv/data", mode=0o750, uid=1000)
+    data = directory("srv/data", mode=0o750, uid=1000)
     members = [data, file("srv/data/old"), file("srv/data/own", b"own", uid=1001), file("srv/data/.hidden")]
     links = [link("data", "/srv/data"), link("out", "/usr/share")]  # /usr/share is not empty on the host.
-    low = layer(step, *members, *links, folder("usr/share"), folder("empty", uid=7))
+    low = layer(step, *members, *links, directory("usr/share"), directory("empty", uid=7))
     top = layer(step, data, file("srv/data/.wh.old"), link("srv/data/link", "/etc/passwd"))
     volumes = tuple(
         VolumeMount(name=name, path=f"/{name}", size_bytes=size_bytes) for name in ("data", "out", "empty", "new")
@@ -322,7 +323,7 @@ async def test_image_symlink_cannot_redirect_mount(step: FilesStep, tmp_path: Pa
     outside = tmp_path / "outside"
     outside.mkdir()
     up = "../../../../../../../.." + str(outside)
-    evil = layer(step, folder("./"), folder(str(outside)[1:]), link("data", str(outside)), link("up", up))
+    evil = layer(step, directory("./"), directory(str(outside)[1:]), link("data", str(outside)), link("up", up))
     volumes = (VolumeMount(name="a", path="/data/x"), VolumeMount(name="b", path="/up/y"))
     state = await step.apply(job(evil, volumes=volumes), hostname="web-1")
     assert evaluate_in_root(state, "[can_write('/data/x/f'), can_write('/up/y/f')]") == [True, True]
@@ -376,8 +377,8 @@ async def test_layer_with_path_traversal_is_rejected(step: FilesStep, tmp_path: 
 
 
 async def test_oversized_slug_is_rejected_and_cleaned_up(step: FilesStep, tmp_path: Path) -> None:
-    bomb = layer(step, folder("./"), file("app/zeros", bytes(3_000_000)))
-    many = layer(step, folder("./"), *(file(f"app/{number}") for number in range(100)))
+    bomb = layer(step, directory("./"), file("app/zeros", bytes(3_000_000)))
+    many = layer(step, directory("./"), *(file(f"app/{number}") for number in range(100)))
     for slug, reason in ((bomb, "unpacks to more than 1000000 bytes"), (many, "more than 61 entries")):
         with pytest.raises(LaunchFailed, match=reason):
             await step.apply(job(msgspec.structs.replace(slug, unpacked_bytes_max=1_000_000)), hostname="web-1")
@@ -404,7 +405,7 @@ async def serving(raw: bytes) -> AsyncIterator[tuple[str, list[None]]]:
 
 
 async def test_layer_is_fetched_once_and_download_is_deleted(step: FilesStep, tmp_path: Path) -> None:
-    raw = tar_of(folder("./"), file("app", b"x"))
+    raw = tar_of(directory("./"), file("app", b"x"))
     digest = "sha256:" + hashlib.sha256(raw).hexdigest()
     async with serving(raw) as (address, requests):
         remote = LayerRef(digest=digest, size_bytes=len(raw), url=f"{address}/x")
@@ -418,7 +419,7 @@ async def test_layer_is_fetched_once_and_download_is_deleted(step: FilesStep, tm
 
 
 async def test_layer_from_peer_can_be_served_to_third_host(tmp_path: Path) -> None:
-    raw = tar_of(folder("./"), file("app", b"x"))
+    raw = tar_of(directory("./"), file("app", b"x"))
     digest = "sha256:" + hashlib.sha256(raw).hexdigest()
     async with serving(raw) as (address, _):
         step = FilesStep(tmp_path / "state", peer_addresses=lambda: [address])
@@ -536,7 +537,7 @@ async def test_partially_unpacked_layers_are_ignored(tmp_path: Path) -> None:
         "    await step.apply(JobSpec(id='web-1', layers=(layer,), args=('true',)), hostname='web-1')\n"
         "asyncio.run(main())\n"
     )
-    raw = tar_of(folder("./"), *(file(f"f{number}", b"x" * 100) for number in range(4_000)))
+    raw = tar_of(directory("./"), *(file(f"f{number}", b"x" * 100) for number in range(4_000)))
     setup = FilesStep(tmp_path / "state")
     digest = setup.images.add_blob(raw)
     layers = tmp_path / "state/layers"
@@ -558,8 +559,10 @@ async def test_partially_unpacked_layers_are_ignored(tmp_path: Path) -> None:
 
 async def test_unpack_images_unpacks_stored_layers(step: FilesStep) -> None:
     kept = base(step)
-    stored = ImageLayer(digest=kept.digest, size_bytes=kept.size_bytes, media_type=kept.media_type, diff_id=kept.digest)
-    step.images.set_image("base", [stored], ImageConfig())
+    stored = StoredLayer(
+        digest=kept.digest, size_bytes=kept.size_bytes, media_type=kept.media_type, diff_id=kept.digest
+    )
+    step.images.set_image("base", [stored], StoredImageConfig())
     await step.unpack_images()
     assert step.layers.has(kept.digest)
     await step.unpack_images()
@@ -568,8 +571,10 @@ async def test_unpack_images_unpacks_stored_layers(step: FilesStep) -> None:
 async def test_disk_error_in_unpack_images_is_only_logged(step: FilesStep, caplog: pytest.LogCaptureFixture) -> None:
     """Regression test: an exception in this daemon task made the daemon restart all its components in a loop."""
     kept = base(step)
-    stored = ImageLayer(digest=kept.digest, size_bytes=kept.size_bytes, media_type=kept.media_type, diff_id=kept.digest)
-    step.images.set_image("base", [stored], ImageConfig())
+    stored = StoredLayer(
+        digest=kept.digest, size_bytes=kept.size_bytes, media_type=kept.media_type, diff_id=kept.digest
+    )
+    step.images.set_image("base", [stored], StoredImageConfig())
     shutil.rmtree(step.layers.path)
     step.layers.path.touch()
     await step.unpack_images()
@@ -577,8 +582,8 @@ async def test_disk_error_in_unpack_images_is_only_logged(step: FilesStep, caplo
 
 
 async def test_concurrent_requests_fetch_layer_once(tmp_path: Path) -> None:
-    other = Server()
-    async with web.serving(other.answer) as other.port:
+    other = BlobServer()
+    async with web.serving(other.handle) as other.port:
         step = FilesStep(tmp_path / "state", peer_addresses=lambda: [f"http://127.0.0.1:{other.port}"])
         layer = LayerRef(digest=DIGEST, size_bytes=len(CONTENT))
         await asyncio.gather(step.fetch(layer, step.images), step.fetch(layer, step.images))
@@ -596,7 +601,7 @@ async def test_layer_fetch_skips_a_host_that_stalls(
             writer.write(sent)
             await reader.read()
 
-    async with await asyncio.start_server(stall, "127.0.0.1") as frozen, web.serving(Server().answer) as port:
+    async with await asyncio.start_server(stall, "127.0.0.1") as frozen, web.serving(BlobServer().handle) as port:
         ports = frozen.sockets[0].getsockname()[1], port
         step = FilesStep(tmp_path / "state", peer_addresses=lambda: [f"http://127.0.0.1:{item}" for item in ports])
         async with asyncio.timeout(5 * SLOWNESS):

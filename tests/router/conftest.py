@@ -1,0 +1,24 @@
+"""Fixtures that run a real HAProxy on free loopback ports."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from router.haproxy.config import HaproxySettings
+from router.haproxy.process import Haproxy
+from tests.router.helpers import free_port
+
+
+@pytest.fixture
+def settings(tmp_path: Path) -> HaproxySettings:
+    return HaproxySettings(directory=tmp_path, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1")
+
+
+@pytest.fixture
+async def haproxy(settings: HaproxySettings) -> AsyncIterator[Haproxy]:
+    proxy = Haproxy(settings)
+    yield proxy
+    await proxy.stop()

@@ -1,0 +1,104 @@
+"""Shared helpers for the router's tests: backends, routes, requests, certificates and a discovery daemon."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import pytest
+from starlette.requests import HTTPConnection
+from starlette.responses import JSONResponse, PlainTextResponse, Response
+
+from discovery.client import Store
+from discovery.types import Instance
+from discovery.wire.errors import ServiceError
+from router.haproxy.config import HaproxySettings
+from router.types import Route
+from tests.support.waiting import async_wait_until
+from tests.support.web import Session, serving
+
+needs_haproxy = pytest.mark.skipif(shutil.which("haproxy") is None, reason="needs haproxy (Debian package)")
+RSA = ("-newkey", "rsa:2048")
+EC = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
+
+
+def free_port() -> int:
+    with socket.socket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        return int(sock.getsockname()[1])
+
+
+@asynccontextmanager
+async def backend(name: str, gate: Callable[[], Awaitable[None]] | None = None) -> AsyncIterator[Instance]:
+    async def handler(request: HTTPConnection) -> Response:
+        if gate is not None:
+            await gate()
+        if request.scope["path"] == "/headers":
+            return JSONResponse([list(pair) for pair in request.headers.items()])
+        return PlainTextResponse(f"{name} {request.headers.get('X-Forwarded-Proto')}")
+
+    async with serving(handler) as port:
+        yield Instance(id=str(port), service=name, host="127.0.0.1", port=port)
+
+
+def route(service: str, domain: str, path: str = "/", **fields: object) -> Route:
+    return Route(id=domain + path, kind="http", service=service, domain=domain, path=path, **fields)  # type: ignore[arg-type]
+
+
+async def get(settings: HaproxySettings, host: str, path: str = "/") -> tuple[int, str]:
+    url = f"http://127.0.0.1:{settings.http_port}{path}"
+    async with Session().get(url, headers={"Host": host}) as response:
+        return response.status, await response.text()
+
+
+def make_pair(directory: Path, *options: str) -> tuple[str, str]:
+    files = ["-keyout", str(directory / "key"), "-out", str(directory / "crt")]
+    command = ["openssl", "req", "-x509", "-days", "2", "-subj", "/CN=a.test", *files, *options]
+    subprocess.run(command, check=True, capture_output=True)
+    return (directory / "crt").read_text(), (directory / "key").read_text()
+
+
+@asynccontextmanager
+async def running_discovery(directory: Path) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Run a single-member discovery daemon that listens on `d.sock` in the directory."""
+    command = [
+        sys.executable,
+        "-m",
+        "discovery.daemon",
+        f"--state-dir={directory}/state",
+        f"--socket={directory}/d.sock",
+    ]
+    process = await asyncio.create_subprocess_exec(*command, f"--raft-address=127.0.0.1:{free_port()}", "--member-id=m")
+    try:
+        async with Store(f"unix://{directory}/d.sock") as store:
+
+            async def is_ready() -> bool:
+                with suppress(ServiceError):
+                    await store.get("/ready")
+                    return True
+                return False
+
+            await async_wait_until("discovery is ready", is_ready)
+        yield process
+    finally:
+        with suppress(ProcessLookupError):
+            process.send_signal(signal.SIGTERM)
+        await process.wait()
+
+
+async def wait_for_status(settings: HaproxySettings, host: str, status: int) -> None:
+    """Wait until a request for `host` returns the given HTTP status."""
+
+    async def has_status() -> bool:
+        with suppress(OSError, ServiceError):  # HAProxy may still be starting.
+            return (await get(settings, host))[0] == status
+        return False
+
+    await async_wait_until(f"{host} returns {status}", has_status)
